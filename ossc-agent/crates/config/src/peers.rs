@@ -12,7 +12,7 @@ use super::lenient::size;
 use super::resolve::seconds;
 use super::{Environment, Error};
 use ossc_base::{ByteSize, Nic};
-use ossc_peer::{Config, ManifestFiles, Name, Security, TlsFiles, Trial};
+use ossc_peer::{Config, ManifestFiles, Name, Security, TestHooks, TlsFiles};
 
 /// Two for each of eight nodes; with more slots, each block would only arrive later.
 const DEFAULT_SERVE_SLOTS: NonZeroU32 = NonZeroU32::new(16).unwrap();
@@ -177,10 +177,10 @@ fn manifest(settings: &PeerFlags) -> Result<Option<ManifestFiles>, Error> {
 
 /// Test hooks, as the tests' variables set them.
 #[cfg(debug_assertions)]
-fn test_hooks(env: &Environment) -> Trial {
+fn test_hooks(env: &Environment) -> TestHooks {
     let start = env.get("OSSC_TEST_PEERS_START").and_then(|text| text.parse().ok());
     let what = env.get("OSSC_TEST_PEERS");
-    Trial {
+    TestHooks {
         start: start.map(|millis| std::time::UNIX_EPOCH + std::time::Duration::from_millis(millis)),
         owners_only: what == Some("owners-only"),
         corrupt_checksums: what == Some("lies"),
@@ -189,8 +189,8 @@ fn test_hooks(env: &Environment) -> Trial {
 
 /// A release build has no test hooks.
 #[cfg(not(debug_assertions))]
-fn test_hooks(_env: &Environment) -> Trial {
-    Trial::default()
+fn test_hooks(_env: &Environment) -> TestHooks {
+    TestHooks::default()
 }
 
 /// How peers authenticate each other; None if no setting says it.

@@ -1,23 +1,27 @@
 //! State that all connections of a load share, and the phases of their shutdown.
 
-use std::error::Error;
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::sync::{Semaphore, mpsc};
 
-use super::Event;
+use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
 use super::queue::Queue;
 use super::rate_limit::{ClusterRateLimiter, RateLimiter};
 use super::retry::RetryPolicy;
+use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
 use super::sync::Lock;
-use super::transfer::Transfer;
 use super::write_slots::WriteSlots;
-use ossc_base::error_chain;
+use super::{Config, Event};
 use ossc_flow::ConcurrencyLimit;
 use ossc_peer::Peers;
 use ossc_store::Store;
+
+/// Maximum of connections that have a chunk of 2 MiB in their buffer, so that the agent stays below 128 MiB.
+const MAX_LARGE_BUFFERS: usize = 16;
 
 /// State that all connections share.
 pub(super) struct FetchContext {
@@ -43,10 +47,59 @@ pub(super) struct FetchContext {
 }
 
 impl FetchContext {
-    /// Records that a request has failed and is sent again.
-    pub(super) fn on_retryable_failure(&self, transfer: &mut Transfer<'_>, cause: &(dyn Error + 'static)) {
-        self.last_failure.with(|last| *last = error_chain(cause));
-        transfer.set_failing(true);
+    /// The state at the start of a load, with the blocks that the store has.
+    pub(super) fn new(
+        config: &Config,
+        store: Arc<Store>,
+        retry: RetryPolicy,
+        peers: Option<Peers>,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Self {
+        let connections = config.threads.saturating_mul(config.connections_per_thread);
+        let mut scheduler = BlockScheduler::new(connections);
+        let mut full = VecDeque::new();
+        for file in store.files() {
+            scheduler.add_file(file.layout(), |block| !file.lacks_bytes() || file.ready().is_ready(block));
+            if file.ready().is_full() && !file.is_complete() {
+                full.push_back(file.id());
+            }
+        }
+        let block_sources = store.files().iter().map(|file| {
+            let mut at_start = file.ready().snapshot();
+            if file.is_unproven() {
+                at_start.fill(u64::MAX);
+            }
+            BlockSources::new(at_start)
+        });
+        let queue = Queue::new(scheduler, full, peers.clone()).with_block_sources(block_sources.collect());
+        // Their readers wait for the comparison, and nothing is fetched.
+        store
+            .files()
+            .iter()
+            .filter(|file| file.is_unproven())
+            .for_each(|file| queue.begin_eviction(file.id()));
+        let write_slots = WriteSlots::new(store.files().len(), config.threads.get());
+        Self {
+            store,
+            queue,
+            write_slots,
+            nics: NicBalancer::new(config.nics.len(), Instant::now()),
+            stall_detector: StallDetector::new(retry.stall_timeout),
+            concurrency: ConcurrencyLimit::new(connections.get(), config.threads.get()),
+            rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
+            origin_rate_limiter: ClusterRateLimiter::new(
+                config.origin_max_rate,
+                peers.clone(),
+                Instant::now(),
+            ),
+            events,
+            retry_policy: retry,
+            last_failure: Lock::new("nothing arrives".to_owned()),
+            peers,
+            ready_file_permit: Semaphore::new(1),
+            large_buffers: Semaphore::new(MAX_LARGE_BUFFERS),
+            max_request_bytes: config.max_request_bytes,
+        }
     }
 
     /// A number that grows while bytes arrive from any source.

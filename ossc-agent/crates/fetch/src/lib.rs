@@ -30,13 +30,11 @@ mod worker;
 mod worker_threads;
 mod write_slots;
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedSender;
 
 pub use error::FetchError;
@@ -44,20 +42,11 @@ pub use introspect::{BlockState, ConnectionStats, NicStats};
 pub use progress::{FetchStats, FileState, PriorityStats, Progress};
 
 use self::context::FetchContext;
-use self::introspect::BlockSources;
-use self::nic_balancer::NicBalancer;
-use self::queue::Queue;
-use self::rate_limit::{ClusterRateLimiter, RateLimiter};
 use self::retry::RetryPolicy;
-use self::scheduler::BlockScheduler;
 use self::source::Source;
-use self::stall_detector::StallDetector;
-use self::sync::Lock;
 use self::worker::Connector;
 use self::worker_threads::WorkerThreads;
-use self::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, ByteRange, FileId, Nic, Priority};
-use ossc_flow::ConcurrencyLimit;
 use ossc_peer::Peers;
 use ossc_store::Store;
 
@@ -75,8 +64,6 @@ const MAX_THREADS: u32 = 16;
 const CONNECTIONS_PER_THREAD: u32 = 8;
 /// Default maximum of connections. Each has a chunk of 256 KiB in a buffer, and the agent must stay below 128 MiB.
 const MAX_CONNECTIONS: u32 = 96;
-/// Maximum of connections that have a chunk of 2 MiB in their buffer, for the same reason.
-const MAX_LARGE_BUFFERS: usize = 16;
 /// Default maximum of bytes per request. At this size the number of requests per second is no cost, and a broken
 /// request is resumed anyway.
 const MAX_REQUEST_BYTES: u64 = 32 << 20;
@@ -208,51 +195,7 @@ impl Fetcher {
         peers: Option<Peers>,
         events: UnboundedSender<Event>,
     ) -> Result<Self, StartError> {
-        let connections = config.threads.saturating_mul(config.connections_per_thread);
-        let mut scheduler = BlockScheduler::new(connections);
-        let mut full = VecDeque::new();
-        for file in store.files() {
-            scheduler.add_file(file.layout(), |block| !file.lacks_bytes() || file.ready().is_ready(block));
-            if file.ready().is_full() && !file.is_complete() {
-                full.push_back(file.id());
-            }
-        }
-        let block_sources = store.files().iter().map(|file| {
-            let mut at_start = file.ready().snapshot();
-            if file.is_unproven() {
-                at_start.fill(u64::MAX);
-            }
-            BlockSources::new(at_start)
-        });
-        let queue = Queue::new(scheduler, full, peers.clone()).with_block_sources(block_sources.collect());
-        // Their readers wait for the comparison, and nothing is fetched.
-        store
-            .files()
-            .iter()
-            .filter(|file| file.is_unproven())
-            .for_each(|file| queue.begin_eviction(file.id()));
-        let write_slots = WriteSlots::new(store.files().len(), config.threads.get());
-        let shared = Arc::new(FetchContext {
-            store,
-            queue,
-            write_slots,
-            nics: NicBalancer::new(config.nics.len(), Instant::now()),
-            stall_detector: StallDetector::new(retry.stall_timeout),
-            concurrency: ConcurrencyLimit::new(connections.get(), config.threads.get()),
-            rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
-            origin_rate_limiter: ClusterRateLimiter::new(
-                config.origin_max_rate,
-                peers.clone(),
-                Instant::now(),
-            ),
-            events,
-            retry_policy: retry,
-            last_failure: Lock::new("nothing arrives".to_owned()),
-            peers,
-            ready_file_permit: Semaphore::new(1),
-            large_buffers: Semaphore::new(MAX_LARGE_BUFFERS),
-            max_request_bytes: config.max_request_bytes,
-        });
+        let shared = Arc::new(FetchContext::new(config, store, retry, peers, events));
         if config.is_paused {
             shared.concurrency.pause();
         }

@@ -3,10 +3,11 @@
 
 use tokio::sync::watch;
 
+use super::block_checks::BlockChecks;
 use super::context::{FetchContext, ShutdownPhase};
 use super::queue::ControlFlow;
 use super::scheduler::BlockPicker;
-use super::transfer::{Transfer, TransferError};
+use super::transfer::{Sender, Transfer, TransferError};
 use ossc_base::{BlockIndex, FileId, Priority};
 use ossc_peer::{BodyError, FetchSource, OriginLease, PeerMode, Peers};
 
@@ -44,7 +45,7 @@ pub(super) async fn fetch_from_peers(
     if extent.blocks.len() != 1 || peers.mode() != PeerMode::Sharing {
         return PeerFetch::ReadOrigin(Some(peers.register_origin_read(extent.file, extent.blocks)));
     }
-    let mut fetch = peers.fetch(extent.file, BlockIndex(extent.blocks.start), priority == Priority::Demand);
+    let mut fetch = peers.fetch(extent.file, transfer.block(), priority == Priority::Demand);
     loop {
         let source = tokio::select! {
             source = fetch.next() => source,
@@ -55,31 +56,27 @@ pub(super) async fn fetch_from_peers(
             FetchSource::Origin(lease) => return PeerFetch::ReadOrigin(Some(lease)),
         };
         // A peer that sends slowly is given up, so no progress of small chunks has to be seen.
-        let _large_buffer = transfer.choose_chunk_size(&shared.large_buffers, true);
-        match transfer.receive(&mut *body, &shared.rate_limiter, None).await {
+        let _large_buffer = transfer.choose_chunk_size(true);
+        let checks = BlockChecks::new(body.block_crc64(), body.expected_hash());
+        match transfer.receive(&mut *body, Sender::Peer(checks)).await {
             Ok(ControlFlow::Continue | ControlFlow::Break) => {
                 fetch.received(body, Ok(()));
                 return PeerFetch::Done;
             }
-            Err(
-                error @ (TransferError::Source(_)
-                | TransferError::Still { .. }
-                | TransferError::Crawls
-                | TransferError::SlowToEnd { .. }),
-            ) => {
+            Err(TransferError::Write(error)) => return PeerFetch::WriteFailed(error),
+            Err(error) => {
                 tracing::debug!(
                     event = "peer_block_failed",
                     trouble = ?error,
                     "cannot receive a block from a peer; trying the next source"
                 );
                 let cause =
-                    if let TransferError::Source(fault) = &error { fault.cause.downcast_ref() } else { None };
+                    if let TransferError::Source(error) = &error { error.cause.downcast_ref() } else { None };
                 // All other errors count as a truncated body.
                 let truncated = BodyError::Transport(std::io::ErrorKind::UnexpectedEof.into());
                 fetch.received(body, Err(cause.unwrap_or(&truncated)));
                 transfer.restart_block();
             }
-            Err(TransferError::Write(error)) => return PeerFetch::WriteFailed(error),
         }
     }
 }

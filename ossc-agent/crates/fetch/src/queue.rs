@@ -219,13 +219,8 @@ impl Queue {
         self.state.with(|state| !state.scheduler.has_missing())
     }
 
-    /// Wakes an idle connection. Called when peers announce blocks.
+    /// Wakes an idle connection: when peers announce blocks, or in place of a connection that becomes inactive.
     pub(super) fn wake(&self) {
-        self.signal.notify_one();
-    }
-
-    /// Wakes another connection in place of one that becomes inactive.
-    pub(super) fn wake_other(&self) {
         self.signal.notify_one();
     }
 

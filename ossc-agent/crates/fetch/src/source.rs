@@ -22,8 +22,8 @@ pub(super) enum RetryAction {
 
 /// A failed request or a broken body.
 #[derive(Debug)]
-pub(super) struct Fault {
-    pub(super) remedy: RetryAction,
+pub(super) struct RequestError {
+    pub(super) action: RetryAction,
     pub(super) cause: Box<dyn Error + Send + Sync>,
 }
 
@@ -38,10 +38,11 @@ pub(super) trait Source {
     fn set_purpose(&mut self, _priority: Priority, _attempt: u32) {}
 
     /// Sends a ranged GET once. Returns when the head of the response has arrived and matches the request.
-    async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Self::Body<'a>, Fault>;
+    async fn get<'a>(&'a mut self, object: &Object, range: ByteRange)
+    -> Result<Self::Body<'a>, RequestError>;
 
     /// Asks for the checksum of the whole object; `None` if the origin has none.
-    async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, Fault> {
+    async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, RequestError> {
         Ok(self.get(object, ByteRange::new(0, 1)).await?.object_crc64())
     }
 }
@@ -51,18 +52,8 @@ pub(super) trait Body {
     /// CRC-64 of the whole object, if the response has it.
     fn object_crc64(&self) -> Option<u64>;
 
-    /// CRC-64 of the requested block, if the response has it. Only peers send it.
-    fn block_crc64(&self) -> Option<u64> {
-        None
-    }
-
-    /// BLAKE3 hash of the requested block, if a manifest has it.
-    fn expected_hash(&self) -> Option<blake3::Hash> {
-        None
-    }
-
     /// Waits until `next` can return `max` bytes at once. May be dropped and called again.
-    async fn fill(&mut self, max: usize) -> Result<(), Fault>;
+    async fn fill(&mut self, max: usize) -> Result<(), RequestError>;
 
     /// How many of the bytes that `fill` waits for have arrived.
     fn buffered(&self) -> usize;
@@ -71,18 +62,14 @@ pub(super) trait Body {
     fn received(&self) -> &[u8];
 
     /// Whether the body is not encrypted, so that the kernel can write it into a file.
-    fn is_plain(&self) -> bool {
-        false
-    }
+    fn is_plain(&self) -> bool;
 
     /// Puts the next bytes of a plain body into `sink`: at least one and at most `max`, or none after the end of the range.
     /// May be dropped and called again.
-    async fn receive_into(&mut self, _sink: &mut FileSink<'_>, _max: usize) -> Result<usize, Fault> {
-        Ok(0)
-    }
+    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, RequestError>;
 
     /// The next bytes, at least one and at most `max`; `None` after the end of the range.
-    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, Fault>;
+    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError>;
 }
 
 impl Source for ossc_origin::Connection {
@@ -96,12 +83,12 @@ impl Source for ossc_origin::Connection {
         &'a mut self,
         object: &Object,
         range: ByteRange,
-    ) -> Result<ossc_origin::Body<'a>, Fault> {
-        Self::get(self, object, range).await.map_err(Fault::from)
+    ) -> Result<ossc_origin::Body<'a>, RequestError> {
+        Self::get(self, object, range).await.map_err(RequestError::from)
     }
 
-    async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, Fault> {
-        Self::object_crc64(self, object).await.map_err(Fault::from)
+    async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, RequestError> {
+        Self::object_crc64(self, object).await.map_err(RequestError::from)
     }
 }
 
@@ -110,8 +97,8 @@ impl Body for ossc_origin::Body<'_> {
         Self::object_crc64(self)
     }
 
-    async fn fill(&mut self, max: usize) -> Result<(), Fault> {
-        Self::fill(self, max).await.map_err(Fault::from)
+    async fn fill(&mut self, max: usize) -> Result<(), RequestError> {
+        Self::fill(self, max).await.map_err(RequestError::from)
     }
 
     fn buffered(&self) -> usize {
@@ -126,12 +113,12 @@ impl Body for ossc_origin::Body<'_> {
         Self::is_plain(self)
     }
 
-    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, Fault> {
-        Self::receive_into(self, sink, max).await.map_err(Fault::from)
+    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, RequestError> {
+        Self::receive_into(self, sink, max).await.map_err(RequestError::from)
     }
 
-    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, Fault> {
-        Self::next(self, max).await.map_err(Fault::from)
+    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError> {
+        Self::next(self, max).await.map_err(RequestError::from)
     }
 }
 
@@ -140,16 +127,8 @@ impl Body for ossc_peer::BlockBody {
         None
     }
 
-    fn block_crc64(&self) -> Option<u64> {
-        Some(Self::block_crc64(self))
-    }
-
-    fn expected_hash(&self) -> Option<blake3::Hash> {
-        Self::expected_hash(self)
-    }
-
-    async fn fill(&mut self, max: usize) -> Result<(), Fault> {
-        Self::fill(self, max).await.map_err(Fault::from)
+    async fn fill(&mut self, max: usize) -> Result<(), RequestError> {
+        Self::fill(self, max).await.map_err(RequestError::from)
     }
 
     fn buffered(&self) -> usize {
@@ -164,24 +143,24 @@ impl Body for ossc_peer::BlockBody {
         Self::is_plain(self)
     }
 
-    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, Fault> {
-        Self::receive_into(self, sink, max).await.map_err(Fault::from)
+    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, RequestError> {
+        Self::receive_into(self, sink, max).await.map_err(RequestError::from)
     }
 
-    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, Fault> {
-        Self::next(self, max).await.map_err(Fault::from)
+    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError> {
+        Self::next(self, max).await.map_err(RequestError::from)
     }
 }
 
-impl From<ossc_peer::BodyError> for Fault {
+impl From<ossc_peer::BodyError> for RequestError {
     fn from(error: ossc_peer::BodyError) -> Self {
-        Self { remedy: RetryAction::TryAgain, cause: error.into() }
+        Self { action: RetryAction::TryAgain, cause: error.into() }
     }
 }
 
-impl From<ossc_origin::Error> for Fault {
+impl From<ossc_origin::Error> for RequestError {
     fn from(error: ossc_origin::Error) -> Self {
-        let remedy = if error.is_changed() {
+        let action = if error.is_changed() {
             RetryAction::GiveUpFile
         } else if error.is_throttled() {
             RetryAction::SlowDown
@@ -190,7 +169,7 @@ impl From<ossc_origin::Error> for Fault {
         } else {
             RetryAction::GiveUp
         };
-        Self { remedy, cause: error.into() }
+        Self { action, cause: error.into() }
     }
 }
 
@@ -201,7 +180,7 @@ mod tests {
     #[test]
     fn errors_map_to_retry_actions() {
         let target = || "oss://bucket/key".to_owned();
-        for (error, remedy) in [
+        for (error, action) in [
             (ossc_origin::Error::ShortBody { target: target(), missing: 1 }, RetryAction::TryAgain),
             (ossc_origin::Error::Stalled { target: target(), bytes: 0, seconds: 20 }, RetryAction::TryAgain),
             (
@@ -211,7 +190,7 @@ mod tests {
             (ossc_origin::Error::Range { target: target(), start: 0, end: 2, size: 1 }, RetryAction::GiveUp),
         ] {
             let text = error.to_string();
-            assert_eq!(Fault::from(error).remedy, remedy, "{text}");
+            assert_eq!(RequestError::from(error).action, action, "{text}");
         }
     }
 }

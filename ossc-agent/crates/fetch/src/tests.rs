@@ -260,18 +260,18 @@ fn a_permanent_failure_reaches_exactly_the_readers_of_its_blocks() {
 
 #[test]
 fn tries_are_bounded() {
-    for (remedy, requests) in
+    for (action, requests) in
         [(RetryAction::TryAgain, 8..=8), (RetryAction::SlowDown, 5..=40), (RetryAction::GiveUp, 1..=1)]
     {
-        let origin = Origin::new(1, move |_| Reply { fault: Some(remedy), ..Reply::default() });
+        let origin = Origin::new(1, move |_| Reply { fault: Some(action), ..Reply::default() });
         let load = Load::start(1, 1, &[BLOCK], origin);
         assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Err(Errno::EIO));
         let count = load.origin.requests().len();
-        assert!(requests.contains(&count), "{remedy:?}: {count}");
+        assert!(requests.contains(&count), "{action:?}: {count}");
         let counts = load.fetcher.progress().counts;
         assert_eq!(counts.requests, count as u64);
         assert_eq!(counts.retries, count as u64 - 1);
-        assert_eq!(counts.throttled, if remedy == RetryAction::SlowDown { counts.retries } else { 0 });
+        assert_eq!(counts.throttled, if action == RetryAction::SlowDown { counts.retries } else { 0 });
     }
 }
 

@@ -3,22 +3,23 @@
 //! broken body, the next try requests the next missing byte and continues the checksum of the partial block. `worker`
 //! decides whether to retry.
 
+use std::error::Error;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
 use super::block_checks::BlockChecks;
+use super::context::FetchContext;
 use super::file_sink::FileSink;
-use super::nic_balancer::{NicBalancer, RxSnapshot};
-use super::queue::{ControlFlow, Queue};
-use super::rate_limit::{ClusterRateLimiter, RateLimiter};
+use super::nic_balancer::RxSnapshot;
+use super::queue::ControlFlow;
 use super::request_size::{ENDGAME, SLOW_NIC};
-use super::source::{Body, Fault, RetryAction, Source};
-use super::stall_detector::{StallDetector, Timeout, WaitKind};
-use super::write_slots::{WritePermit, WriteSlots};
-use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
+use super::source::{Body, RequestError, RetryAction, Source};
+use super::stall_detector::{Timeout, WaitKind};
+use super::write_slots::WritePermit;
+use ossc_base::{BlockIndex, ByteRange, Extent, Layout, error_chain};
 use ossc_store::File;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::ALIGNMENT;
@@ -42,23 +43,23 @@ const MAX_CONSECUTIVE_STALLS: u32 = 6;
 /// Why a try ended early.
 #[derive(Debug)]
 pub(super) enum TransferError {
-    Source(Fault),
+    Source(RequestError),
     /// The request stalled while others make progress; `silent` if its NIC receives nothing.
-    Still {
+    Stalled {
         silent: bool,
     },
     /// The request is far slower than those through another NIC.
-    Crawls,
+    Straggler,
     /// Endgame: all missing blocks are in flight, and this request would finish sooner through another NIC.
-    SlowToEnd {
+    EndgameStraggler {
         nic: usize,
     },
     Write(ossc_store::Error),
 }
 
-impl From<Fault> for TransferError {
-    fn from(fault: Fault) -> Self {
-        Self::Source(fault)
+impl From<RequestError> for TransferError {
+    fn from(error: RequestError) -> Self {
+        Self::Source(error)
     }
 }
 
@@ -75,57 +76,27 @@ struct ShortBody {
 #[error("the file has lost bytes, because another program has shortened it")]
 struct LostBytes;
 
-/// Shared limits and measurements that apply to a request, and its NIC.
-#[derive(Clone, Copy)]
-pub(super) struct TransferContext<'a> {
-    pub(super) stall_detector: &'a StallDetector,
-    pub(super) rate_limiter: &'a RateLimiter,
-    pub(super) origin_rate_limiter: &'a ClusterRateLimiter,
-    pub(super) nics: &'a NicBalancer,
-    pub(super) nic: usize,
-    /// The source must connect first.
-    pub(super) is_new_connection: bool,
+/// The sender of a body.
+pub(super) enum Sender {
+    /// The object store. Its request is abandoned if it stalls or is far slower than others.
+    Origin(OriginRequest),
+    /// A peer. The body limits its time itself, and its block is compared with what it should be.
+    Peer(BlockChecks),
 }
 
-/// Detects that the body of a response stalls or is far slower than others.
-pub(super) struct ProgressCheck<'a> {
-    context: TransferContext<'a>,
+/// A request to the object store whose body is received.
+pub(super) struct OriginRequest {
+    nic: usize,
     timeout: Timeout,
-    /// When the request was sent.
-    asked: Instant,
+    sent_at: Instant,
+    /// Offset of its first byte.
+    start: u64,
     rx_before: RxSnapshot,
 }
 
-impl TransferContext<'_> {
-    fn on_bytes(&self, bytes: usize) {
-        self.nics.on_bytes(self.nic, bytes as u64, Instant::now());
-    }
-}
-
-impl ProgressCheck<'_> {
-    /// Fails if the request should continue through another NIC, after `received` bytes and with `left` missing.
-    fn check(&self, received: u64, left: u64, queue: &Queue) -> Result<(), TransferError> {
-        let TransferContext { nics, nic, .. } = self.context;
-        let elapsed = self.asked.elapsed();
-        // Every candidate of `SLOW_NIC` is one of `ENDGAME` too.
-        if !ENDGAME.is_candidate(received, left, elapsed) {
-            return Ok(());
-        }
-        let Some((fastest, others)) = nics.fastest_other(nic, &self.rx_before) else { return Ok(()) };
-        if SLOW_NIC.is_straggler(received, left, elapsed, others) {
-            return Err(TransferError::Crawls);
-        }
-        if ENDGAME.is_straggler(received, left, elapsed, others) && queue.is_endgame() {
-            return Err(TransferError::SlowToEnd { nic: fastest });
-        }
-        Ok(())
-    }
-}
-
 pub(super) struct Transfer<'a> {
+    shared: &'a FetchContext,
     file: &'a File,
-    write_slots: &'a WriteSlots,
-    queue: &'a Queue,
     layout: Layout,
     /// Maximum of bytes received and written at once: a power of two that divides a block.
     chunk_size: u64,
@@ -142,8 +113,6 @@ pub(super) struct Transfer<'a> {
     allowed: usize,
     /// How long chunks have waited for write slots.
     contention: Duration,
-    /// The current body comes from a peer.
-    from_peer: bool,
     /// Stalled requests since the last chunk arrived.
     consecutive_stalls: u32,
     /// No byte has arrived since the last request failed, which may have been that of another transfer.
@@ -151,13 +120,12 @@ pub(super) struct Transfer<'a> {
 }
 
 impl<'a> Transfer<'a> {
-    pub(super) fn new(file: &'a File, write_slots: &'a WriteSlots, queue: &'a Queue, extent: Extent) -> Self {
+    pub(super) fn new(shared: &'a FetchContext, file: &'a File, extent: Extent) -> Self {
         let layout = file.layout();
         let range = layout.range_of_blocks(extent.blocks.clone());
         Self {
+            shared,
             file,
-            write_slots,
-            queue,
             layout,
             chunk_size: MIN_CHUNK_SIZE,
             remaining: extent,
@@ -167,20 +135,15 @@ impl<'a> Transfer<'a> {
             crc64: Crc64::new(file.object().polynomial),
             allowed: 0,
             contention: Duration::ZERO,
-            from_peer: false,
             consecutive_stalls: 0,
             is_failing: true,
         }
     }
 
     /// Chooses the size of the next chunks. The permit must be held while they are received.
-    pub(super) fn choose_chunk_size<'p>(
-        &mut self,
-        large_buffers: &'p Semaphore,
-        is_fast: bool,
-    ) -> Option<SemaphorePermit<'p>> {
+    pub(super) fn choose_chunk_size(&mut self, is_fast: bool) -> Option<SemaphorePermit<'a>> {
         // A slow connection would hold a large buffer for long.
-        let large_buffer = is_fast.then(|| large_buffers.try_acquire().ok()).flatten();
+        let large_buffer = is_fast.then(|| self.shared.large_buffers.try_acquire().ok()).flatten();
         let chunk_size = match &large_buffer {
             Some(_) => MAX_CHUNK_SIZE,
             None if is_fast => CHUNK_SIZE,
@@ -192,19 +155,20 @@ impl<'a> Transfer<'a> {
 
     /// Restarts the first remaining block, so that it does not mix the bytes of two senders.
     pub(super) fn restart_block(&mut self) {
-        self.position = self.layout.range_of(BlockIndex(self.remaining.blocks.start)).start();
+        self.position = self.layout.range_of(self.block()).start();
         self.crc64 = Crc64::new(self.file.object().polynomial);
     }
 
-    /// Fetches the remaining blocks. Returns `Break` if the file has failed, was evicted or lost bytes, or if the load is
-    /// shutting down.
+    /// Fetches the remaining blocks from a source that uses this NIC, and has to connect first if `is_new_connection`. Returns
+    /// `Break` if the file has failed, was evicted or lost bytes, or if the load is shutting down.
     pub(super) async fn fetch(
         &mut self,
         source: &mut impl Source,
-        context: TransferContext<'_>,
+        nic: usize,
+        is_new_connection: bool,
     ) -> Result<ControlFlow, TransferError> {
-        let TransferContext { stall_detector, nics, nic, is_new_connection, .. } = context;
-        let (asked, rx_before) = (Instant::now(), nics.snapshot());
+        let FetchContext { stall_detector, nics, .. } = self.shared;
+        let (sent_at, rx_before) = (Instant::now(), nics.snapshot());
         let response_timeout = stall_detector.timeout(self.consecutive_stalls, is_new_connection);
         let mut body = {
             let mut wait = stall_detector.track(WaitKind::Response, response_timeout);
@@ -215,23 +179,19 @@ impl<'a> Transfer<'a> {
                     wait.complete();
                     break body;
                 }
-                let silent = nics.has_no_rx_since(nic, asked);
+                let silent = nics.has_no_rx_since(nic, sent_at);
                 if wait.is_stalled(false, silent) {
-                    return Err(TransferError::Still { silent });
+                    return Err(TransferError::Stalled { silent });
                 }
             }
         };
-        context.on_bytes(0);
+        nics.on_bytes(nic, 0, Instant::now());
         if !is_new_connection {
-            stall_detector.record_latency(asked.elapsed());
+            stall_detector.record_latency(sent_at.elapsed());
         }
-        let progress_check = ProgressCheck {
-            context,
-            timeout: stall_detector.timeout(self.consecutive_stalls, true),
-            asked,
-            rx_before,
-        };
-        let result = self.receive(&mut body, context.rate_limiter, Some(progress_check)).await;
+        let timeout = stall_detector.timeout(self.consecutive_stalls, true);
+        let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before };
+        let result = self.receive(&mut body, Sender::Origin(request)).await;
         if result.is_err() {
             // The received bytes of an unwritten chunk are lost. The next try uses small chunks, to lose fewer.
             self.chunk_size = MIN_CHUNK_SIZE;
@@ -239,44 +199,62 @@ impl<'a> Transfer<'a> {
         result
     }
 
-    /// Receives a body that begins at the next missing byte. Without a `progress_check`, the body has its own timeout.
+    /// Receives a body that begins at the next missing byte.
     pub(super) async fn receive(
         &mut self,
         body: &mut impl Body,
-        rate_limiter: &RateLimiter,
-        progress_check: Option<ProgressCheck<'_>>,
+        mut sender: Sender,
     ) -> Result<ControlFlow, TransferError> {
-        let from = self.position;
         if let Some(crc64) = body.object_crc64() {
             self.file.set_object_crc64(crc64);
         }
-        let crc64 = body.block_crc64();
-        self.from_peer = crc64.is_some();
         self.allowed = 0;
-        let mut checks = BlockChecks::new(crc64, body.expected_hash());
         while self.position < self.end {
-            let progress_check = progress_check.as_ref();
             if body.is_plain() && self.file.takes_from_sockets() {
-                self.receive_into_file(body, rate_limiter, from, progress_check, &mut checks).await?;
+                self.receive_into_file(body, &mut sender).await?;
             } else {
-                self.receive_chunk(body, rate_limiter, from, progress_check, &mut checks).await?;
+                self.receive_chunk(body, &mut sender).await?;
             }
-            let block = BlockIndex(self.remaining.blocks.start);
             if self.is_failing {
                 self.set_failing(false);
             }
-            if self.position == self.layout.range_of(block).end()
-                && self.publish(block, self.crc64.value()) == ControlFlow::Break
-            {
+            if self.position == self.block_end() && self.commit(&sender) == ControlFlow::Break {
                 return Ok(ControlFlow::Break);
             }
-            let Some(progress_check) = &progress_check else { continue };
+            let Sender::Origin(request) = &sender else { continue };
             self.consecutive_stalls = 0;
             if self.position < self.end {
-                progress_check.check(self.position - from, self.end - self.position, self.queue)?;
+                self.check_speed(request, self.position)?;
             }
         }
         Ok(ControlFlow::Continue)
+    }
+
+    /// Fails if a request, whose bytes have arrived up to `offset`, should continue through another NIC.
+    fn check_speed(&self, request: &OriginRequest, offset: u64) -> Result<(), TransferError> {
+        let (received, left) = (offset - request.start, self.end.saturating_sub(offset));
+        let elapsed = request.sent_at.elapsed();
+        // Every candidate of `SLOW_NIC` is one of `ENDGAME` too.
+        if !ENDGAME.is_candidate(received, left, elapsed) {
+            return Ok(());
+        }
+        let Some((fastest, others)) = self.shared.nics.fastest_other(request.nic, &request.rx_before) else {
+            return Ok(());
+        };
+        if SLOW_NIC.is_straggler(received, left, elapsed, others) {
+            return Err(TransferError::Straggler);
+        }
+        if ENDGAME.is_straggler(received, left, elapsed, others) && self.shared.queue.is_endgame() {
+            return Err(TransferError::EndgameStraggler { nic: fastest });
+        }
+        Ok(())
+    }
+
+    /// Counts received bytes for the NIC of a request.
+    fn count_bytes(&self, sender: &Sender, bytes: usize) {
+        if let Sender::Origin(request) = sender {
+            self.shared.nics.on_bytes(request.nic, bytes as u64, Instant::now());
+        }
     }
 
     /// Size of the next chunk, of at most `chunk_size` bytes. Chunks end at aligned offsets of the file, so that the page
@@ -290,10 +268,7 @@ impl<'a> Transfer<'a> {
     async fn receive_into_file(
         &mut self,
         body: &mut impl Body,
-        rate_limiter: &RateLimiter,
-        from: u64,
-        progress_check: Option<&ProgressCheck<'_>>,
-        checks: &mut BlockChecks,
+        sender: &mut Sender,
     ) -> Result<(), TransferError> {
         // After the bytes that arrived with the head, the next ones end at a page. See `ossc_sys::file::AlignedBuffer`.
         let is_aligned = self.position.is_multiple_of(ALIGNMENT as u64);
@@ -301,12 +276,11 @@ impl<'a> Transfer<'a> {
             self.next_chunk(if is_aligned { self.chunk_size.min(CHUNK_SIZE) } else { ALIGNMENT as u64 });
         // Fewer bytes may arrive than are allowed. The rest is for the next ones.
         if self.allowed < max {
-            self.acquire_bandwidth(max - self.allowed, rate_limiter, progress_check).await;
+            self.acquire_bandwidth(max - self.allowed, sender).await;
             self.allowed = max;
         }
         let mut sink = FileSink { file: self.file, offset: self.position, error: None };
-        let received =
-            self.wait(body, async |body| body.receive_into(&mut sink, max).await, from, progress_check).await;
+        let received = self.wait(body, async |body| body.receive_into(&mut sink, max).await, sender).await;
         if let Some(error) = sink.error {
             return Err(TransferError::Write(error));
         }
@@ -315,16 +289,14 @@ impl<'a> Transfer<'a> {
             return Err(self.short_body());
         }
         self.allowed = self.allowed.saturating_sub(count);
-        if let Some(progress_check) = progress_check {
-            progress_check.context.on_bytes(count);
-        }
+        self.count_bytes(sender, count);
         if !self.file.add_to_checksum(self.position, count, &mut self.crc64) {
             self.restart_block();
-            return Err(Fault { remedy: RetryAction::TryAgain, cause: LostBytes.into() }.into());
+            return Err(RequestError { action: RetryAction::TryAgain, cause: LostBytes.into() }.into());
         }
         // After another source has completed the file, the checksum lacks bytes, and the file takes none.
         if !self.file.is_complete() && self.file.generation() == self.generation {
-            self.check(checks, &[], count, self.crc64.value())?;
+            self.check(sender, &[], count, self.crc64.value())?;
         }
         self.position += count as u64;
         Ok(())
@@ -334,21 +306,16 @@ impl<'a> Transfer<'a> {
     async fn receive_chunk(
         &mut self,
         body: &mut impl Body,
-        rate_limiter: &RateLimiter,
-        from: u64,
-        progress_check: Option<&ProgressCheck<'_>>,
-        checks: &mut BlockChecks,
+        sender: &mut Sender,
     ) -> Result<(), TransferError> {
         let max = self.next_chunk(self.chunk_size);
         let mut crc64 = self.crc64;
         let mut checked = 0;
         loop {
             let until = max.min(checked + CHECKSUM_BYTES);
-            self.acquire_bandwidth(until - checked, rate_limiter, progress_check).await;
-            self.wait(body, async |body| body.fill(until).await, from, progress_check).await?;
-            if let Some(progress_check) = progress_check {
-                progress_check.context.on_bytes(until - checked);
-            }
+            self.acquire_bandwidth(until - checked, sender).await;
+            self.wait(body, async |body| body.fill(until).await, sender).await?;
+            self.count_bytes(sender, until - checked);
             // Each step is added to the checksum while it is in the processor's cache; the last one below.
             match body.received().get(checked..until).filter(|_| until < max) {
                 Some(bytes) => crc64.update(bytes),
@@ -359,11 +326,11 @@ impl<'a> Transfer<'a> {
         let Some(bytes) = body.next(max).await? else { return Err(self.short_body()) };
         // Before the write, which evicts these bytes from the processor's cache.
         crc64.update(bytes.get(checked..).unwrap_or_default());
-        self.check(checks, bytes, bytes.len(), crc64.value())?;
+        self.check(sender, bytes, bytes.len(), crc64.value())?;
         let permit = if self.file.has_parallel_writes() {
             None
         } else {
-            self.write_slots.acquire(self.remaining.file, &mut self.contention).await
+            self.shared.write_slots.acquire(self.remaining.file, &mut self.contention).await
         };
         self.file.write_at(self.position, bytes).map_err(TransferError::Write)?;
         self.contention += permit.as_ref().map_or(Duration::ZERO, WritePermit::contended_for);
@@ -373,87 +340,78 @@ impl<'a> Transfer<'a> {
     }
 
     /// Compares a block from a peer with what it should be, after the last of its bytes. `bytes` are the next `count` ones, if
-    /// `checks` needs them, and up to their end the block has the checksum `crc64`.
+    /// the comparison needs them, and up to their end the block has the checksum `crc64`.
     fn check(
         &self,
-        checks: &mut BlockChecks,
+        sender: &mut Sender,
         bytes: &[u8],
         count: usize,
         crc64: u64,
     ) -> Result<(), TransferError> {
-        let block = BlockIndex(self.remaining.blocks.start);
-        let ends_block = self.position + count as u64 == self.layout.range_of(block).end();
+        let Sender::Peer(checks) = sender else { return Ok(()) };
+        let ends_block = self.position + count as u64 == self.block_end();
         checks
             .check(bytes, crc64, ends_block)
-            .map_or(Ok(()), |corruption| Err(Fault::from(corruption).into()))
+            .map_or(Ok(()), |corruption| Err(RequestError::from(corruption).into()))
     }
 
-    async fn acquire_bandwidth(
-        &self,
-        bytes: usize,
-        rate_limiter: &RateLimiter,
-        progress_check: Option<&ProgressCheck<'_>>,
-    ) {
-        let block = BlockIndex(self.remaining.blocks.start);
-        let is_awaited = || self.queue.is_awaited(self.remaining.file, block);
-        rate_limiter.acquire(bytes as u64, is_awaited).await;
-        if let Some(progress_check) = progress_check {
-            progress_check.context.origin_rate_limiter.acquire(bytes as u64, is_awaited).await;
+    async fn acquire_bandwidth(&self, bytes: usize, sender: &Sender) {
+        let is_awaited = || self.is_awaited();
+        self.shared.rate_limiter.acquire(bytes as u64, is_awaited).await;
+        if let Sender::Origin(_) = sender {
+            self.shared.origin_rate_limiter.acquire(bytes as u64, is_awaited).await;
         }
     }
 
     /// The body ended although the response promised the whole range.
     fn short_body(&self) -> TransferError {
         let cause = ShortBody { at: self.position, missing: self.end - self.position }.into();
-        Fault { remedy: RetryAction::TryAgain, cause }.into()
+        RequestError { action: RetryAction::TryAgain, cause }.into()
     }
 
-    /// Waits until `receive` has taken bytes of a body that began at `from`, or until the body stalls or is too slow.
-    /// `receive` may be called again. Without a `progress_check`, the body itself limits the time.
+    /// Waits until `receive` has taken bytes of a body, or until the body stalls or is too slow. `receive` may be called again.
     async fn wait<B: Body, T>(
         &self,
         body: &mut B,
-        mut receive: impl AsyncFnMut(&mut B) -> Result<T, Fault>,
-        from: u64,
-        progress_check: Option<&ProgressCheck<'_>>,
+        mut receive: impl AsyncFnMut(&mut B) -> Result<T, RequestError>,
+        sender: &Sender,
     ) -> Result<T, TransferError> {
-        let Some(progress_check) = progress_check else { return Ok(receive(body).await?) };
-        let TransferContext { stall_detector, nics, nic, .. } = progress_check.context;
-        let mut wait = stall_detector.track(WaitKind::Chunk, progress_check.timeout);
+        let Sender::Origin(request) = sender else { return Ok(receive(body).await?) };
+        let mut wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
         let (mut buffered, mut last_progress) = (body.received().len(), Instant::now());
         loop {
-            if let Ok(received) = timeout(progress_check.timeout.duration, receive(body)).await {
+            if let Ok(received) = timeout(request.timeout.duration, receive(body)).await {
                 let received = received?;
                 wait.complete();
                 return Ok(received);
             }
             let before = std::mem::replace(&mut buffered, body.buffered());
             if buffered > before {
-                progress_check.context.on_bytes(0);
+                self.count_bytes(sender, 0);
                 last_progress = Instant::now();
             }
-            let silent = nics.has_no_rx_since(nic, last_progress);
+            let silent = self.shared.nics.has_no_rx_since(request.nic, last_progress);
             if wait.is_stalled(buffered > before, silent) {
-                return Err(TransferError::Still { silent });
+                return Err(TransferError::Stalled { silent });
             }
-            let received = self.position - from + buffered as u64;
-            progress_check.check(received, self.end - from - received, self.queue)?;
+            self.check_speed(request, self.position + buffered as u64)?;
         }
     }
 
-    /// Commits a written block with this checksum, so that readers can have it.
-    fn publish(&mut self, block: BlockIndex, crc64: u64) -> ControlFlow {
-        if !self.file.commit_if_current(self.generation, block, crc64) {
+    /// Commits the first remaining block, which is written, so that readers can have it.
+    fn commit(&mut self, sender: &Sender) -> ControlFlow {
+        let block = self.block();
+        if !self.file.commit_if_current(self.generation, block, self.crc64.value()) {
             // The file was evicted, or its bytes were lost, since the transfer began.
-            self.queue.give_back(&self.remaining);
+            self.shared.queue.give_back(&self.remaining);
             return ControlFlow::Break;
         }
-        if self.from_peer {
-            self.queue.record_peer_block(self.remaining.file, block);
+        if let Sender::Peer(_) = sender {
+            self.shared.queue.record_peer_block(self.remaining.file, block);
         }
         self.crc64 = Crc64::new(self.file.object().polynomial);
         self.remaining.blocks.start += 1;
-        self.queue.block_ready(self.remaining.file, block)
+        self.shared.queue.block_ready(self.remaining.file, block)
     }
 
     /// Blocks that are not committed yet.
@@ -472,11 +430,29 @@ impl<'a> Transfer<'a> {
         self.consecutive_stalls < MAX_CONSECUTIVE_STALLS
     }
 
-    /// Records that a request has failed and is sent again, or that its bytes arrive now.
-    pub(super) fn set_failing(&mut self, is_failing: bool) {
+    /// Records that a request has failed and is sent again.
+    pub(super) fn on_retryable_failure(&mut self, cause: &(dyn Error + 'static)) {
+        self.shared.last_failure.with(|last| *last = error_chain(cause));
+        self.set_failing(true);
+    }
+
+    fn set_failing(&mut self, is_failing: bool) {
         self.is_failing = is_failing;
-        let block = BlockIndex(self.remaining.blocks.start);
-        self.queue.set_failing(self.remaining.file, block, is_failing);
+        self.shared.queue.set_failing(self.remaining.file, self.block(), is_failing);
+    }
+
+    /// The first block that is not committed.
+    pub(super) fn block(&self) -> BlockIndex {
+        BlockIndex(self.remaining.blocks.start)
+    }
+
+    fn block_end(&self) -> u64 {
+        self.layout.range_of(self.block()).end()
+    }
+
+    /// Whether a reader waits for that block.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.shared.queue.is_awaited(self.remaining.file, self.block())
     }
 
     /// How long chunks have waited for write slots since the last call.
@@ -491,6 +467,6 @@ impl<'a> Transfer<'a> {
 
     /// Missing bytes of the first block that is not committed.
     pub(super) fn failed_range(&self) -> ByteRange {
-        ByteRange::new(self.position, self.layout.range_of(BlockIndex(self.remaining.blocks.start)).end())
+        ByteRange::new(self.position, self.block_end())
     }
 }

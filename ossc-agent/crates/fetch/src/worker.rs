@@ -19,9 +19,9 @@ use super::peer_source::{PeerFetch, fetch_from_peers};
 use super::queue::Work;
 use super::request_size::RequestSizer;
 use super::retry::Retry;
-use super::source::{Fault, RetryAction, Source};
-use super::transfer::{MAX_CHUNK_SIZE, Transfer, TransferContext, TransferError};
-use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Polynomial, Priority, error_chain};
+use super::source::{RequestError, RetryAction, Source};
+use super::transfer::{MAX_CHUNK_SIZE, Transfer, TransferError};
+use ossc_base::{ByteRange, Extent, FileId, Polynomial, Priority, error_chain};
 use ossc_store::{File, FinalizeOutcome};
 
 /// Wait before the origin is asked again for a checksum that it did not return.
@@ -41,6 +41,13 @@ pub(super) type Connector<S> = Arc<dyn Fn(usize) -> S + Send + Sync>;
 #[error("the request stalled on several connections in a row")]
 struct StalledError;
 
+/// Place of a connection: it is number `nth` of its thread, which is number `thread` of `threads`. Numbers begin at 0.
+pub(super) struct Position {
+    pub(super) nth: u32,
+    pub(super) thread: u32,
+    pub(super) threads: u32,
+}
+
 /// One connection's task.
 pub(super) struct Worker<S> {
     shared: Arc<FetchContext>,
@@ -59,11 +66,10 @@ pub(super) struct Worker<S> {
 }
 
 impl<S: Source> Worker<S> {
-    /// Creates the `nth` connection of a thread, which is number `thread` of `threads`.
     pub(super) fn new(
         shared: Arc<FetchContext>,
         connector: Connector<S>,
-        (nth, thread, threads): (u32, u32, u32),
+        Position { nth, thread, threads }: Position,
         phase: watch::Receiver<ShutdownPhase>,
     ) -> Self {
         let nic = shared.nics.assign(nth, thread, threads);
@@ -90,7 +96,7 @@ impl<S: Source> Worker<S> {
                 let is_inactive = !self.shared.concurrency.is_active(self.number);
                 if is_inactive {
                     // Another connection takes over the remaining work.
-                    self.shared.queue.wake_other();
+                    self.shared.queue.wake();
                     self.shared.nics.release(self.nic);
                 }
                 let (must_recheck, full_file) = tokio::select! {
@@ -129,7 +135,7 @@ impl<S: Source> Worker<S> {
     async fn fetch(&mut self, extent: Extent, priority: Priority) {
         let shared = Arc::clone(&self.shared);
         let Some(file) = shared.store.file(extent.file) else { return };
-        let mut transfer = Transfer::new(file, &shared.write_slots, &shared.queue, extent);
+        let mut transfer = Transfer::new(&shared, file, extent);
         // Peers may wait for these blocks as long as the lease is held.
         let _lease = match fetch_from_peers(&shared, &mut transfer, priority, &mut self.phase).await {
             PeerFetch::ReadOrigin(lease) => lease,
@@ -140,7 +146,7 @@ impl<S: Source> Worker<S> {
             }
         };
         let is_fast = self.request_sizer.next_request_bytes() >= MAX_CHUNK_SIZE;
-        let _large_buffer = transfer.choose_chunk_size(&shared.large_buffers, is_fast);
+        let _large_buffer = transfer.choose_chunk_size(is_fast);
         let nic = shared.nics.rebalance(self.nic, Instant::now());
         if nic != self.nic {
             self.connect(nic);
@@ -153,15 +159,7 @@ impl<S: Source> Worker<S> {
             self.source.set_purpose(priority, tries);
             let (started, from, blocks) =
                 (Instant::now(), transfer.position(), transfer.remaining().blocks.len());
-            let context = TransferContext {
-                stall_detector: &shared.stall_detector,
-                rate_limiter: &shared.rate_limiter,
-                origin_rate_limiter: &shared.origin_rate_limiter,
-                nics: &shared.nics,
-                nic: self.nic,
-                is_new_connection: self.is_new_connection,
-            };
-            let result = transfer.fetch(&mut self.source, context).await;
+            let result = transfer.fetch(&mut self.source, self.nic, self.is_new_connection).await;
             let elapsed = started.elapsed();
             let bytes = transfer.position() - from;
             self.request_sizer.record(bytes, elapsed);
@@ -171,10 +169,10 @@ impl<S: Source> Worker<S> {
             if result.is_ok() && shared.nics.on_success(self.nic) {
                 tracing::info!(event = "nic_recovered", nic = self.nic, "NIC works again and is in use");
             }
-            let fault = match result {
+            let error = match result {
                 Ok(_) => return,
-                Err(TransferError::Source(fault)) => fault,
-                Err(TransferError::SlowToEnd { nic }) => {
+                Err(TransferError::Source(error)) => error,
+                Err(TransferError::EndgameStraggler { nic }) => {
                     let (object, range) = (&file.object().key, transfer.failed_range());
                     tracing::debug!(
                         event = "request_moved",
@@ -190,7 +188,7 @@ impl<S: Source> Worker<S> {
                     shared.queue.count_retry(false);
                     continue;
                 }
-                Err(error @ (TransferError::Still { .. } | TransferError::Crawls))
+                Err(error @ (TransferError::Stalled { .. } | TransferError::Straggler))
                     if transfer.count_stall() =>
                 {
                     tracing::debug!(
@@ -202,17 +200,17 @@ impl<S: Source> Worker<S> {
                         "request stalled or is too slow; requesting the remaining range on a new connection"
                     );
                     self.reconnect(match error {
-                        TransferError::Crawls => Some(nic_balancer::NicFailure::Slow),
+                        TransferError::Straggler => Some(nic_balancer::NicFailure::Slow),
                         // The NIC still receives for other requests, so it has not failed.
-                        TransferError::Still { silent: false } => None,
+                        TransferError::Stalled { silent: false } => None,
                         _ => Some(nic_balancer::NicFailure::Broken),
                     });
-                    shared.on_retryable_failure(&mut transfer, &StalledError);
+                    transfer.on_retryable_failure(&StalledError);
                     shared.queue.count_retry(false);
                     continue;
                 }
-                Err(TransferError::Still { .. } | TransferError::Crawls) => {
-                    Fault { remedy: RetryAction::TryAgain, cause: StalledError.into() }
+                Err(TransferError::Stalled { .. } | TransferError::Straggler) => {
+                    RequestError { action: RetryAction::TryAgain, cause: StalledError.into() }
                 }
                 Err(TransferError::Write(error)) => {
                     let cause = |key, range| Cause::Write { key, range, source: error.into() };
@@ -222,7 +220,7 @@ impl<S: Source> Worker<S> {
             if transfer.remaining().blocks.len() < blocks {
                 retry.progressed();
             }
-            let wait = match fault.remedy {
+            let wait = match error.action {
                 RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
                 RetryAction::SlowDown => {
                     shared.concurrency.on_throttled(Instant::now());
@@ -232,22 +230,22 @@ impl<S: Source> Worker<S> {
                 RetryAction::GiveUpFile => {
                     let object = file.object();
                     let (key, etag) = (object.key.clone(), object.etag.clone());
-                    return shared.fail_file(file.id(), Cause::Changed { key, etag, source: fault.cause });
+                    return shared.fail_file(file.id(), Cause::Changed { key, etag, source: error.cause });
                 }
             };
-            if fault.remedy != RetryAction::GiveUp {
-                shared.on_retryable_failure(&mut transfer, &*fault.cause);
+            if error.action != RetryAction::GiveUp {
+                transfer.on_retryable_failure(&*error.cause);
             }
             let Some(wait) = wait else {
-                if fault.remedy == RetryAction::GiveUp {
-                    shared.send_event(Event::Refused(file.id(), error_chain(&*fault.cause)));
+                if error.action == RetryAction::GiveUp {
+                    shared.send_event(Event::Refused(file.id(), error_chain(&*error.cause)));
                 } else if shared.retry_policy.reader_timeout.is_some() {
                     return shared.queue.back_off(transfer.remaining(), shared.retry_policy.retry_pause);
                 }
-                let cause = |key, range| Cause::Origin { key, range, source: fault.cause };
+                let cause = |key, range| Cause::Origin { key, range, source: error.cause };
                 return shared.fail_extent(file, &transfer, cause);
             };
-            if !self.wait_before_retry(file, &transfer, &fault, wait).await {
+            if !self.wait_before_retry(file, &transfer, &error, wait).await {
                 return;
             }
         }
@@ -280,7 +278,7 @@ impl<S: Source> Worker<S> {
         &mut self,
         file: &File,
         transfer: &Transfer<'_>,
-        fault: &Fault,
+        error: &RequestError,
         wait: Duration,
     ) -> bool {
         tracing::debug!(
@@ -288,21 +286,20 @@ impl<S: Source> Worker<S> {
             object = file.object().key,
             range = %transfer.failed_range(),
             ?wait,
-            cause = error_chain(&*fault.cause),
+            cause = error_chain(&*error.cause),
             "request failed; retrying after this wait"
         );
-        let is_broken = fault.remedy == RetryAction::TryAgain;
+        let is_broken = error.action == RetryAction::TryAgain;
         if is_broken {
             self.reconnect(Some(nic_balancer::NicFailure::Broken));
         }
-        let block = BlockIndex(transfer.remaining().blocks.start);
-        let is_awaited = is_broken && self.shared.queue.is_awaited(file.id(), block);
+        let is_awaited = is_broken && transfer.is_awaited();
         tokio::select! {
             () = tokio::time::sleep(if is_awaited { wait.min(MAX_READER_BACKOFF) } else { wait }) => {}
-            () = self.shared.queue.next_reader(file.id(), block), if is_broken => {}
+            () = self.shared.queue.next_reader(file.id(), transfer.block()), if is_broken => {}
             _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => return false,
         }
-        self.shared.queue.count_retry(fault.remedy == RetryAction::SlowDown);
+        self.shared.queue.count_retry(error.action == RetryAction::SlowDown);
         true
     }
 
@@ -311,15 +308,15 @@ impl<S: Source> Worker<S> {
     async fn fetch_crc64(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while file.object_crc64().is_none() && file.layout().size() > 0 {
-            let fault = match self.source.object_crc64(file.object()).await {
+            let error = match self.source.object_crc64(file.object()).await {
                 Ok(Some(crc64)) => {
                     file.set_object_crc64(crc64);
                     continue;
                 }
                 Ok(None) => return true,
-                Err(fault) => fault,
+                Err(error) => error,
             };
-            let wait = match fault.remedy {
+            let wait = match error.action {
                 RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
                 RetryAction::SlowDown => retry.after_throttled(fastrand::f64()),
                 // Some caches in front of a store refuse each HEAD.
@@ -328,12 +325,12 @@ impl<S: Source> Worker<S> {
                 RetryAction::GiveUpFile => {
                     let object = file.object();
                     let (key, etag) = (object.key.clone(), object.etag.clone());
-                    self.shared.fail_file(file.id(), Cause::Changed { key, etag, source: fault.cause });
+                    self.shared.fail_file(file.id(), Cause::Changed { key, etag, source: error.cause });
                     return false;
                 }
             };
             let Some(wait) = wait else {
-                let cause = error_chain(&*fault.cause);
+                let cause = error_chain(&*error.cause);
                 tracing::warn!(
                     event = "checksum_unavailable",
                     object = file.object().key,
@@ -357,7 +354,7 @@ impl<S: Source> Worker<S> {
     }
 
     /// Verifies a full file. Readers could already read each block, because it arrived over a checked request. So a
-    /// mismatch is a fault of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
+    /// mismatch is a error of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
     /// fetched once more, and fails permanently after a second mismatch.
     async fn finalize(&mut self, id: FileId) {
         let Some(file) = self.shared.store.file(id).cloned() else { return };

@@ -19,7 +19,7 @@ use super::context::{FetchContext, ShutdownPhase};
 use super::queue::Queue;
 use super::reader_timeout;
 use super::source::Source;
-use super::worker::{Connector, Worker};
+use super::worker::{Connector, Position, Worker};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
@@ -128,7 +128,7 @@ impl<S: Source + 'static> WorkerThread<S> {
                 let mut tasks = JoinSet::new();
                 for nth in 0..connections {
                     let (shared, connector) = (Arc::clone(&self.shared), Arc::clone(&self.connector));
-                    let position = (nth, self.number, self.threads);
+                    let position = Position { nth, thread: self.number, threads: self.threads };
                     tasks.spawn_local(Worker::new(shared, connector, position, self.phase.clone()).run());
                 }
                 let mut phase = self.phase.clone();

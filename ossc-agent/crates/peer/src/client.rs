@@ -77,7 +77,7 @@ impl MinRateCheck {
         let (took, bytes) = (self.began.elapsed(), self.lent + buffered as u64);
         let (max_time, is_measured) = self.max_transfer_time;
         let is_too_slow = took > max_time && (is_measured || bytes < MIN_RATE * took.as_secs());
-        is_too_slow.then_some(BodyError::Crawls { bytes, seconds: took.as_secs() })
+        is_too_slow.then_some(BodyError::TooSlow { bytes, seconds: took.as_secs() })
     }
 }
 
@@ -99,7 +99,7 @@ pub enum BodyError {
     },
     /// The transfer is too slow.
     #[error("a block from a peer is too slow: {bytes} bytes in {seconds} s")]
-    Crawls {
+    TooSlow {
         /// Bytes that arrived.
         bytes: u64,
         /// Duration of the transfer.
@@ -330,7 +330,7 @@ impl BlockFetch {
         let outcome = match result {
             Ok(()) => RequestOutcome::Got,
             Err(BodyError::Transport(_)) => RequestOutcome::Failed,
-            Err(BodyError::Crawls { .. }) => RequestOutcome::TooSlow,
+            Err(BodyError::TooSlow { .. }) => RequestOutcome::TooSlow,
             Err(BodyError::Corrupt { .. } | BodyError::Forged { .. }) => RequestOutcome::Corrupt,
         };
         if outcome == RequestOutcome::Got {

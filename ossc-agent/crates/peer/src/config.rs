@@ -40,7 +40,7 @@ pub struct Config {
     /// How peers authenticate each other.
     pub security: Security,
     /// Settings for tests and the testbed.
-    pub test_hooks: Trial,
+    pub test_hooks: TestHooks,
 }
 
 /// The file with the host name of this machine (hostname(7), proc_sys_kernel(5)).
@@ -62,7 +62,7 @@ impl Config {
 
 /// Settings for tests only; a release build has no way to set them.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Trial {
+pub struct TestHooks {
     /// Start of the load, at a time when all nodes know each other.
     pub start: Option<SystemTime>,
     /// Blocks are requested only from their owners.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::auth::Auth;
 use super::cluster_state::NodeIndex;
-use super::config::Trial;
+use super::config::TestHooks;
 use super::connection_pool::ConnectionPool;
 use super::id::{Name, ObjectId};
 use super::refusal::RefusalLog;
@@ -42,7 +42,7 @@ pub(super) struct PeerContext {
     pub(super) hashes: Mutex<HashMap<(FileId, BlockIndex), String>>,
     /// Set when all members have answered once, or the time for discovery is over.
     pub(super) discovered: OnceLock<()>,
-    pub(super) test_hooks: Trial,
+    pub(super) test_hooks: TestHooks,
     /// Hashes from the manifest, by file and block; None without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
     pub(super) store: Arc<Store>,

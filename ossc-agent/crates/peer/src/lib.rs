@@ -49,7 +49,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
 pub use client::{BlockBody, BlockFetch, BodyError, FetchSource, OriginLease};
-pub use config::{Config, ManifestFiles, Security, TlsFiles, Trial};
+pub use config::{Config, ManifestFiles, Security, TestHooks, TlsFiles};
 pub use error::Error;
 pub use id::{BadName, Name, ObjectId};
 pub use membership::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};

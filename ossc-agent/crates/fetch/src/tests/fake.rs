@@ -7,7 +7,8 @@ use std::time::SystemTime;
 use crc_fast::{CrcAlgorithm, Digest};
 use tokio::sync::watch;
 
-use crate::source::{Body, Fault, RetryAction, Source};
+use crate::file_sink::FileSink;
+use crate::source::{Body, RequestError, RetryAction, Source};
 use ossc_base::{ByteRange, ETag, Object};
 
 /// The bytes of an object at `offset`.
@@ -123,14 +124,14 @@ pub(super) struct FakeConnection {
 #[error("scripted fault")]
 struct Scripted;
 
-fn fault(remedy: RetryAction) -> Fault {
-    Fault { remedy, cause: Scripted.into() }
+fn fault(action: RetryAction) -> RequestError {
+    RequestError { action, cause: Scripted.into() }
 }
 
 impl Source for FakeConnection {
     type Body<'a> = FakeBody;
 
-    async fn get(&mut self, object: &Object, range: ByteRange) -> Result<FakeBody, Fault> {
+    async fn get(&mut self, object: &Object, range: ByteRange) -> Result<FakeBody, RequestError> {
         let request = {
             let mut log = self.origin.log.lock().unwrap();
             let request = Request {
@@ -147,8 +148,8 @@ impl Source for FakeConnection {
         if let Some(mut hold) = reply.hold {
             hold.wait_for(|is_released| *is_released).await.unwrap();
         }
-        if let Some(remedy) = reply.fault {
-            return Err(fault(remedy));
+        if let Some(action) = reply.fault {
+            return Err(fault(action));
         }
         Ok(FakeBody {
             crc64: crc64(object),
@@ -177,7 +178,7 @@ impl Body for FakeBody {
         Some(self.crc64)
     }
 
-    async fn fill(&mut self, _: usize) -> Result<(), Fault> {
+    async fn fill(&mut self, _: usize) -> Result<(), RequestError> {
         Ok(())
     }
 
@@ -189,7 +190,15 @@ impl Body for FakeBody {
         &[]
     }
 
-    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, Fault> {
+    fn is_plain(&self) -> bool {
+        false
+    }
+
+    async fn receive_into(&mut self, _: &mut FileSink<'_>, _: usize) -> Result<usize, RequestError> {
+        unreachable!("the body is not plain")
+    }
+
+    async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError> {
         // Lets other connections of the thread run, as a socket would.
         tokio::task::yield_now().await;
         if self.break_at.is_some_and(|at| self.at >= at) {

@@ -1,20 +1,22 @@
 //! Tests of a block from a peer that goes straight into a file in memory.
 
-use std::collections::VecDeque;
-use std::num::{NonZeroU32, NonZeroU64};
+use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crc_fast::{CrcAlgorithm, checksum};
+use tokio::sync::mpsc::unbounded_channel;
 
 use super::fake::{content, object};
-use super::{BLOCK, SmallDisk, open_store};
+use super::{BLOCK, FAST_RETRY, SmallDisk, open_store};
+use crate::Config;
+use crate::block_checks::BlockChecks;
+use crate::context::FetchContext;
 use crate::file_sink::FileSink;
-use crate::queue::{ControlFlow, Queue, Work};
+use crate::queue::{ControlFlow, Work};
 use crate::rate_limit::RateLimiter;
-use crate::scheduler::BlockScheduler;
-use crate::source::{Body, Fault, RetryAction};
-use crate::transfer::Transfer;
-use crate::write_slots::WriteSlots;
+use crate::source::{Body, RequestError, RetryAction};
+use crate::transfer::{Sender, Transfer};
 use ossc_base::BlockIndex;
 use ossc_store::File;
 
@@ -34,11 +36,7 @@ impl<F: FnMut(usize)> Body for PeerBody<F> {
         None
     }
 
-    fn block_crc64(&self) -> Option<u64> {
-        Some(checksum(CrcAlgorithm::Crc64Xz, &self.block))
-    }
-
-    async fn fill(&mut self, _: usize) -> Result<(), Fault> {
+    async fn fill(&mut self, _: usize) -> Result<(), RequestError> {
         unreachable!("the body is plain")
     }
 
@@ -54,16 +52,16 @@ impl<F: FnMut(usize)> Body for PeerBody<F> {
         true
     }
 
-    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, Fault> {
+    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, RequestError> {
         (self.on_piece)(self.position);
         let piece = &self.block[self.position..][..max.min(PIECE)];
         let written = ossc_origin::Sink::write(sink, piece);
-        written.map_err(|error| Fault { remedy: RetryAction::GiveUp, cause: error.into() })?;
+        written.map_err(|error| RequestError { action: RetryAction::GiveUp, cause: error.into() })?;
         self.position += piece.len();
         Ok(piece.len())
     }
 
-    async fn next(&mut self, _: usize) -> Result<Option<&[u8]>, Fault> {
+    async fn next(&mut self, _: usize) -> Result<Option<&[u8]>, RequestError> {
         unreachable!("the body is plain")
     }
 }
@@ -74,23 +72,24 @@ fn receive_block(max_rate: Option<NonZeroU64>, on_piece: impl Fn(&File, &[u8], u
     let store = open_store(disk.0.path(), &[BLOCK]);
     let file = &store.files()[0];
     assert!(file.takes_from_sockets());
-    let mut scheduler = BlockScheduler::new(NonZeroU32::MIN);
-    scheduler.add_file(file.layout(), |_| false);
-    let queue = Queue::new(scheduler, VecDeque::new(), None);
-    queue.start_background();
-    let write_slots = WriteSlots::new(1, 1);
+    let mut shared =
+        FetchContext::new(&Config::default(), Arc::clone(&store), FAST_RETRY, None, unbounded_channel().0);
     // The limit was not used for a while.
-    let rate_limiter =
+    shared.rate_limiter =
         RateLimiter::new(max_rate, Instant::now().checked_sub(Duration::from_secs(1)).unwrap());
+    shared.queue.start_background();
     let mut block = vec![0; usize::try_from(BLOCK).unwrap()];
     content(&object("part-0", BLOCK).key, 0, &mut block);
     let right = block.clone();
     let mut body = PeerBody { block, position: 0, on_piece: |at| on_piece(file, &right, at) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(async {
-        let Work::Fetch(extent, _) = queue.next(BLOCK, || 0, true).await else { panic!("nothing to fetch") };
-        let mut transfer = Transfer::new(file, &write_slots, &queue, extent);
-        let received = transfer.receive(&mut body, &rate_limiter, None);
+        let Work::Fetch(extent, _) = shared.queue.next(BLOCK, || 0, true).await else {
+            panic!("nothing to fetch")
+        };
+        let mut transfer = Transfer::new(&shared, file, extent);
+        let checks = BlockChecks::new(checksum(CrcAlgorithm::Crc64Xz, &right), None);
+        let received = transfer.receive(&mut body, Sender::Peer(checks));
         let received = tokio::time::timeout(Duration::ZERO, received).await.expect("the limit was exceeded");
         assert_eq!(received.unwrap(), ControlFlow::Continue);
     });

@@ -14,13 +14,13 @@ fn start(connections: u32, sizes: &[u64], origin: Arc<Origin>, reader_timeout: D
 #[test]
 fn readers_wait_longer_than_the_tries_of_a_request() {
     let outage = 2 * FAST_RETRY.tries as usize;
-    for remedy in [RetryAction::TryAgain, RetryAction::SlowDown] {
+    for action in [RetryAction::TryAgain, RetryAction::SlowDown] {
         let origin = Origin::new(1 << 20, move |request| Reply {
-            fault: (request.number < outage).then_some(remedy),
+            fault: (request.number < outage).then_some(action),
             ..Reply::default()
         });
         let load = start(1, &[BLOCK], origin, Duration::from_secs(3600));
-        assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Ok(()), "{remedy:?}");
+        assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Ok(()), "{action:?}");
     }
 }
 
