@@ -23,7 +23,7 @@ pub use backoff::{Backoff, ThrottleBackoff};
 pub use blocks::{BlockIndex, BlockSize, Extent, FileId, Layout};
 pub use error_chain::error_chain;
 pub use json::Json;
-pub use lock::lock;
+pub use lock::{ignore_poison, lock};
 pub use natural_order::natural_order;
 pub use nic::{Nic, ParseNicError};
 pub use object::{ETag, Object, SourceId};

@@ -1,9 +1,15 @@
-//! Locks a mutex, also after another thread panicked with the lock held.
+//! Takes locks, also after another thread panicked with the lock held.
+//!
+//! To be used where such a panic leaves a valid value, which lacks one change at worst.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{LockResult, Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex and ignores poisoning. To be used where a panic with the lock held leaves a valid value, which lacks
-/// one change at worst.
+/// Locks a mutex and ignores poisoning.
 pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    ignore_poison(mutex.lock())
+}
+
+/// The guard of any lock or condition variable, poisoned or not.
+pub fn ignore_poison<T>(result: LockResult<T>) -> T {
+    result.unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,10 +3,10 @@
 //! panic has poisoned is still used, because its state is consistent between any two statements.
 
 use std::pin::pin;
-use std::sync::PoisonError;
 use std::time::Instant;
 
 use super::primitives::{Mutex, Notify, sleep_until};
+use ossc_base::ignore_poison;
 
 /// State that is only reachable while holding its lock, for the length of a closure.
 #[derive(Debug)]
@@ -19,7 +19,8 @@ impl<T> Lock<T> {
 
     /// Runs `update` on the state. It must not block, run callbacks, or take another lock.
     pub(super) fn with<R>(&self, update: impl FnOnce(&mut T) -> R) -> R {
-        update(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        let mut state = ignore_poison(self.0.lock());
+        update(&mut state)
     }
 }
 

@@ -6,14 +6,14 @@
 mod peer;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 use serde::Serialize;
 
 pub use self::peer::PeerRequest;
-use ossc_base::{ByteRange, lock};
+use ossc_base::{ByteRange, ignore_poison, lock};
 use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
 
@@ -180,7 +180,7 @@ impl AuditLog {
                 );
                 return;
             }
-            state = self.0.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = ignore_poison(self.0.changed.wait_timeout(state, left)).0;
         }
         if state.dropped > 0 {
             tracing::warn!(
@@ -204,7 +204,7 @@ impl Queue {
             if state.is_closed {
                 return false;
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = ignore_poison(self.changed.wait(state));
         }
         let mut lines = std::mem::take(&mut state.lines);
         let mut lost = std::mem::take(&mut state.dropped);

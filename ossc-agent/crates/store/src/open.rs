@@ -160,7 +160,8 @@ pub(super) fn open(
         files.push(Arc::new(apply_plan(
             item,
             id,
-            (&directories, &cache_epoch),
+            &directories,
+            &cache_epoch,
             &mut inherited,
             &mut rollback,
         )?));
@@ -275,7 +276,8 @@ fn block_layout(object: &Object, plan: &FilePlan, block_size: BlockSize) -> Resu
 fn apply_plan(
     item: PlannedFile,
     id: FileId,
-    (directories, cache_epoch): (&Arc<Directories>, &Arc<str>),
+    directories: &Arc<Directories>,
+    cache_epoch: &Arc<str>,
     inherited: &mut InheritedFds,
     rollback: &mut Rollback,
 ) -> Result<File, Error> {

@@ -3,13 +3,13 @@
 
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use super::Store;
 use super::error::Error;
 use super::rollback::{Rollback, UndoStep};
 use super::start_plan::UnlistedFile;
-use ossc_base::FileId;
+use ossc_base::{FileId, lock};
 
 /// The remaining steps of a start, and the undo steps for those that are done.
 #[derive(Default)]
@@ -110,6 +110,6 @@ impl Store {
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingStart> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending)
     }
 }

@@ -14,14 +14,14 @@ mod schedule;
 
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use self::budget::MemoryBudget;
 pub use self::budget::MemoryUse;
 use self::schedule::{Piece, Schedule};
-use ossc_base::{ByteRange, FileId, lock};
+use ossc_base::{ByteRange, FileId, ignore_poison, lock};
 use ossc_flow::ConcurrencyLimit;
 use ossc_order::Plan;
 use ossc_sys::io_priority::IoPriority;
@@ -237,7 +237,7 @@ impl SharedState {
             }
             let stopping = lock(&self.is_stopping);
             let waited = self.stop_signal.wait_timeout_while(stopping, pause, |is_stopping| !*is_stopping);
-            if *waited.unwrap_or_else(PoisonError::into_inner).0 {
+            if *ignore_poison(waited).0 {
                 return;
             }
         }

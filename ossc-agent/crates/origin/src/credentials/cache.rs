@@ -3,13 +3,14 @@
 //! old ones. A failed renewal is no error as long as the old keys are valid. Keys that the store rejects are renewed at once,
 //! and only once.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::{CredentialSource, Credentials};
 use crate::clock::ServerClock;
 use crate::dial::Dialer;
 use crate::error::CredentialsError;
+use ossc_base::ignore_poison;
 
 /// Keys are renewed at the latest with this lifetime left (credentials-go: 180 s).
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(180);
@@ -139,12 +140,12 @@ impl CredentialCache {
             }
             (Err(error), _) => return Err(error),
         };
-        *self.cached.write().unwrap_or_else(PoisonError::into_inner) = Some(next.clone());
+        *ignore_poison(self.cached.write()) = Some(next.clone());
         Ok(next.credentials)
     }
 
     fn cached(&self) -> Option<CachedCredentials> {
-        self.cached.read().unwrap_or_else(PoisonError::into_inner).clone()
+        ignore_poison(self.cached.read()).clone()
     }
 }
 

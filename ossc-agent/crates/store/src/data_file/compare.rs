@@ -5,7 +5,8 @@
 //! The agent calls [`File::compare`].
 
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use nix::sys::stat::fchmod;
 
@@ -17,19 +18,32 @@ use crate::state_dir::DATA_MODE;
 use ossc_base::BlockIndex;
 use ossc_sys::file::FileStat;
 
+/// What a file is compared with.
+#[derive(Debug, Default)]
+pub(super) struct PendingComparison {
+    expected: OnceLock<UnprovenFile>,
+    has_matched: AtomicBool,
+}
+
+impl PendingComparison {
+    /// `None` if the file needs no comparison, or has passed it.
+    fn expected(&self) -> Option<&UnprovenFile> {
+        self.expected.get().filter(|_| !self.has_matched.load(Ordering::Acquire))
+    }
+}
+
 impl File {
     /// Says that the file has all its bytes, but perhaps not those of the object.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
-        self.expected.get_or_init(|| expected);
-        self.is_unproven.store(true, Ordering::Release);
+        self.comparison.expected.get_or_init(|| expected);
         // Whatever its ready file says stays as it is.
-        self.record_dirty.store(false, Ordering::Release);
+        self.record.set_dirty(false);
     }
 
     /// Whether the file has to be compared with its object first ([`Self::compare`]).
     #[must_use]
     pub fn is_unproven(&self) -> bool {
-        self.is_unproven.load(Ordering::Acquire)
+        self.comparison.expected().is_some()
     }
 
     /// Whether bytes are missing, which would read as zeros.
@@ -41,7 +55,7 @@ impl File {
     /// Reads the whole file. If it is the listed object, it is complete from now on; otherwise nothing changes, and the
     /// next start knows that without reading it again.
     pub fn compare(&self) -> Result<bool, Error> {
-        let Some(expected) = self.expected.get().filter(|_| self.is_unproven()) else { return Ok(true) };
+        let Some(expected) = self.comparison.expected() else { return Ok(true) };
         let blocks = || (0..self.layout.block_count()).map(BlockIndex);
         let polynomial = self.object.polynomial;
         let pieces: Vec<_> =
@@ -69,7 +83,7 @@ impl File {
         blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
         self.finalize()?;
         // Last, because from now on the file is recorded, and could be hidden if it were incomplete.
-        self.is_unproven.store(false, Ordering::Release);
+        self.comparison.has_matched.store(true, Ordering::Release);
         self.flush_record()?;
         Ok(true)
     }

@@ -8,7 +8,6 @@
 //! ready, which also survives a power loss. Only then are the bytes freed.
 
 use std::os::fd::AsFd;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::File;
@@ -67,22 +66,21 @@ impl File {
     pub fn evict(&self) -> Result<EvictOutcome, Error> {
         let mut disk = self.lock();
         // An abandoned request may still be writing.
-        let _no_writes = self.write_lock.write().unwrap_or_else(PoisonError::into_inner);
+        let exclusive = self.blocks.lock_exclusive();
         let Some(completion) = disk.completion.filter(|_| self.layout.size() > 0) else {
             return Ok(EvictOutcome::NotEvictable);
         };
         // Its entries match the same version and inode, so a restart would take the evicted blocks as ready.
         self.truncate_journal()?;
-        self.generation.fetch_add(1, Ordering::AcqRel);
         self.complete.store(false, Ordering::Release);
-        self.ready.clear();
+        exclusive.invalidate(None);
         let in_use = self.is_in_use();
         if !matches!(in_use, Ok(false)) {
             self.restore_ready();
             return in_use.map(|_| EvictOutcome::InUse);
         }
         disk.completion = None;
-        self.record_dirty.store(true, Ordering::Release);
+        self.record.set_dirty(true);
         if let Err(error) = self.write_record(&disk, true) {
             disk.completion = Some(completion);
             self.restore_ready();
@@ -97,9 +95,9 @@ impl File {
 
     /// Marks every block as ready again if no byte was freed. The journal is unused again.
     fn restore_ready(&self) {
-        self.needs_cleanup.store(true, Ordering::Release);
+        self.record.needs_cleanup.store(true, Ordering::Release);
         for block in (0..self.layout.block_count()).map(BlockIndex) {
-            self.ready.set(block);
+            self.blocks.ready.set(block);
         }
         self.complete.store(true, Ordering::Release);
     }

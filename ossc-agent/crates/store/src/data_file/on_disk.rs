@@ -5,20 +5,44 @@
 //! `Store` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation. A
 //! disk error that reports lost bytes overrides every ready bit: no block of that file is ready any more.
 
-use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::{DiskState, File};
 use crate::error::Error;
-use crate::journal::JournalKey;
 use crate::ready_file::{Completion, Identity, ReadyRecord};
 use crate::rollback::UndoStep;
-use ossc_base::{BlockIndex, ByteRange, Object, SourceId};
+use ossc_base::{ByteRange, Object, SourceId, lock};
 use ossc_sys::file;
 
 /// Bytes that are written to the disk at once before a sync: some hundred milliseconds for a slow disk.
 const WRITEBACK_STEP: usize = 32 << 20;
+
+/// How the ready file and the temporary files differ from the state in memory.
+#[derive(Debug)]
+pub(super) struct RecordState {
+    /// The ready file is out of date.
+    is_dirty: AtomicBool,
+    /// The file is complete, and its journal or temporary files still exist.
+    pub(super) needs_cleanup: AtomicBool,
+    /// Locked while the ready file is written, and always after `File::disk`, which may be released before the write.
+    writer: Mutex<()>,
+}
+
+impl RecordState {
+    pub(super) fn outdated() -> Self {
+        Self {
+            is_dirty: AtomicBool::new(true),
+            needs_cleanup: AtomicBool::new(false),
+            writer: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the ready file was out of date before.
+    pub(super) fn set_dirty(&self, is_dirty: bool) -> bool {
+        self.is_dirty.swap(is_dirty, Ordering::AcqRel)
+    }
+}
 
 impl File {
     /// Restores what an earlier run recorded about this inode, unless the disk has lost bytes since.
@@ -53,7 +77,7 @@ impl File {
                 completion.modified = self.set_modified()?.into();
             }
             // The earlier run removed the temporary files before it marked the file as durable.
-            self.needs_cleanup.store(!completion.durable, Ordering::Release);
+            self.record.needs_cleanup.store(!completion.durable, Ordering::Release);
             self.complete.store(true, Ordering::Release);
         }
         let now = self.to_record(disk.completion);
@@ -61,7 +85,7 @@ impl File {
             now.object == record.object && now.completion == record.completion && !record.is_unlisted;
         // A file that was identified by its checksum has no valid ready file yet. Its record is never durable.
         let is_new = record.completion.is_some_and(|completion| !completion.durable);
-        self.record_dirty.store(!is_known || is_new, Ordering::Release);
+        self.record.set_dirty(!is_known || is_new);
         self.try_write_record(&disk);
         Ok(())
     }
@@ -126,14 +150,14 @@ impl File {
         self.flush_record()?;
         let mut disk = self.lock();
         // Another thread may still be writing the record of a file that just became complete.
-        let Ok(_recording) = self.record_lock.try_lock() else { return Ok(()) };
-        let is_recorded = disk.completion.is_some() && !self.record_dirty.load(Ordering::Acquire);
-        if is_recorded && self.needs_cleanup.swap(false, Ordering::AcqRel) {
+        let Ok(_recording) = self.record.writer.try_lock() else { return Ok(()) };
+        let is_recorded = disk.completion.is_some() && !self.record.is_dirty.load(Ordering::Acquire);
+        if is_recorded && self.record.needs_cleanup.swap(false, Ordering::AcqRel) {
             self.remove_temporaries()?;
             let expected = self.object.modified.into();
             if let Some(completion) = disk.completion.as_mut().filter(|found| found.modified != expected) {
                 completion.modified = self.set_modified()?.into();
-                self.record_dirty.store(true, Ordering::Release);
+                self.record.set_dirty(true);
             }
         }
         Ok(())
@@ -143,8 +167,8 @@ impl File {
     /// virus scanner that waits for this file.
     pub fn flush_record(&self) -> Result<(), Error> {
         let disk = self.lock();
-        let _recording = self.record_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        if !self.record_dirty.swap(false, Ordering::AcqRel) {
+        let _recording = lock(&self.record.writer);
+        if !self.record.set_dirty(false) {
             return Ok(());
         }
         let record = self.to_record(disk.completion);
@@ -176,8 +200,8 @@ impl File {
         if is_cancelled.load(Ordering::Relaxed) || generation != self.generation() {
             return Ok(());
         }
-        let _recording = self.record_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_recorded = !self.record_dirty.swap(true, Ordering::AcqRel);
+        let _recording = lock(&self.record.writer);
+        let is_recorded = !self.record.set_dirty(true);
         disk.completion = Some(Completion { durable: true, ..completion });
         let record = self.to_record(disk.completion);
         let state = &self.directories.state;
@@ -185,7 +209,7 @@ impl File {
             true => state.write_synced_record(&record)?,
             false => state.write_record(&record, !synced)?,
         }
-        self.record_dirty.store(false, Ordering::Release);
+        self.record.set_dirty(false);
         Ok(())
     }
 
@@ -243,8 +267,8 @@ impl File {
 
     /// Writes the ready file if it is out of date. The caller's lock prevents changes during the write.
     pub(super) fn write_record(&self, disk: &DiskState, sync: bool) -> Result<(), Error> {
-        let _recording = self.record_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.record_dirty.swap(false, Ordering::AcqRel) {
+        let _recording = lock(&self.record.writer);
+        if self.record.set_dirty(false) {
             self.write_ready_file(&self.to_record(disk.completion), sync)
         } else {
             Ok(())
@@ -254,65 +278,13 @@ impl File {
     fn write_ready_file(&self, record: &ReadyRecord, sync: bool) -> Result<(), Error> {
         let outcome = self.directories.state.write_record(record, sync);
         if outcome.is_err() {
-            self.record_dirty.store(true, Ordering::Release);
+            self.record.set_dirty(true);
         }
         outcome
     }
 
-    /// Opens the journal, unless the file has a single block. Committing a block then opens no file: open(2) may wait
-    /// for a virus scanner, which may be waiting for this very block.
-    pub(crate) fn open_journal(&self) -> Result<(), Error> {
-        if self.layout.block_count() > 1 {
-            let journal = self.directories.state.open_journal(&self.name.hash())?;
-            *self.journal.write().unwrap_or_else(PoisonError::into_inner) = Some(journal);
-        }
-        Ok(())
-    }
-
-    /// Records a committed block for the next agent, in case this one is killed before it writes the ready file.
-    pub(super) fn append_to_journal(&self, block: BlockIndex, crc64: u64) {
-        let journal = self.journal.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(mut journal) = journal.as_ref() else { return };
-        let key = self.journal_key.get_or_init(|| JournalKey::of(&self.to_record(None)));
-        // One write(2), which is torn only if the kernel crashes.
-        if let Err(error) = journal.write_all(&key.encode_entry(block, crc64)) {
-            tracing::debug!(
-                event = "journal_write_failed",
-                file = ?self.path,
-                %error,
-                "cannot add a block to the journal; the next write of the ready file records it"
-            );
-        }
-    }
-
-    /// Empties the journal, because its blocks are no longer ready. New blocks will be committed.
-    pub(super) fn truncate_journal(&self) -> Result<(), Error> {
-        if let Some(journal) = &*self.journal.read().unwrap_or_else(PoisonError::into_inner) {
-            return journal.set_len(0).map_err(Error::io("empty the journal of", &self.path));
-        }
-        self.remove_temporaries()?;
-        self.open_journal()
-    }
-
-    /// Empties the journal; a failure is only logged.
-    pub(super) fn try_truncate_journal(&self) {
-        if let Err(error) = self.truncate_journal() {
-            tracing::warn!(
-                event = "journal_truncate_failed",
-                %error,
-                "cannot empty a journal; a restart may take its invalid blocks as ready"
-            );
-        }
-    }
-
-    /// Removes the journal and the temporary files, which a complete file does not need.
-    fn remove_temporaries(&self) -> Result<(), Error> {
-        drop(self.journal.write().unwrap_or_else(PoisonError::into_inner).take());
-        self.directories.state.remove_temporaries(&self.name.hash())
-    }
-
     /// The current state. Bits are loaded before checksums, because a checksum is stored before its bit.
-    fn to_record(&self, completion: Option<Completion>) -> ReadyRecord {
+    pub(super) fn to_record(&self, completion: Option<Completion>) -> ReadyRecord {
         ReadyRecord {
             // The next load may have its sources in another order.
             object: Object {
@@ -326,8 +298,8 @@ impl File {
             identity: Identity::of(&self.stat),
             completion,
             is_unlisted: false,
-            bits: self.ready.snapshot(),
-            crcs: self.crcs.iter().map(|crc| crc.load(Ordering::Relaxed)).collect(),
+            bits: self.blocks.ready.snapshot(),
+            crcs: self.blocks.crcs().collect(),
         }
     }
 }

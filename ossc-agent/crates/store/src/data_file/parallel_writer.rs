@@ -7,9 +7,9 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use ossc_base::ByteRange;
+use ossc_base::{ByteRange, lock};
 use ossc_sys::mapped_file::MappedFile;
 
 /// Threads that use pwrite(2) at the same time. A mapping costs a quarter more processor time than to wait for one other
@@ -26,12 +26,7 @@ pub(super) struct ParallelWriter {
 
 impl ParallelWriter {
     /// Writes all bytes. `size` is that of the file.
-    pub(super) fn write_at(
-        &self,
-        (file, size): (&fs::File, u64),
-        bytes: &[u8],
-        offset: u64,
-    ) -> io::Result<()> {
+    pub(super) fn write_at(&self, file: &fs::File, size: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
         let take_one = |count| (count < MAX_PWRITES).then_some(count + 1);
         let must_wait = self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_one).is_err();
         if must_wait && self.mapping(file, size).is_some_and(|mapping| mapping.write_at(bytes, offset)) {
@@ -68,7 +63,7 @@ impl ParallelWriter {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<MappedFile>>> {
-        self.mapping.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.mapping)
     }
 }
 
@@ -81,7 +76,7 @@ mod tests {
         let file = tempfile::tempfile_in("/dev/shm").unwrap();
         file.set_len(8192).unwrap();
         let writer = ParallelWriter::default();
-        let write = |bytes: &[u8], offset| writer.write_at((&file, 8192), bytes, offset).unwrap();
+        let write = |bytes: &[u8], offset| writer.write_at(&file, 8192, bytes, offset).unwrap();
         write(b"first", 0);
         assert!(writer.lock().is_none() && writer.pwrites.load(Ordering::Relaxed) == 0);
         writer.pwrites.store(MAX_PWRITES, Ordering::Relaxed);

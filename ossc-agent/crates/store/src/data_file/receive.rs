@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::PoisonError;
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
@@ -36,10 +35,10 @@ impl File {
     /// Receives at most `max` bytes of one block at this offset, without waiting. As with [`Self::write_at`], only
     /// `commit` makes the block ready, and bytes of a ready block are discarded.
     pub fn receive_at(&self, socket: BorrowedFd<'_>, offset: u64, max: usize) -> Result<usize, ReceiveError> {
-        let _writing = self.write_lock.read().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.blocks.lock_shared();
         let block = u32::try_from(offset / self.layout.block_size().bytes()).map(BlockIndex);
         if !self.is_complete()
-            && block.is_ok_and(|block| !self.ready.is_ready(block))
+            && block.is_ok_and(|block| !self.blocks.ready.is_ready(block))
             && let Some(mapping) = self.parallel_writer.mapping(&self.handle, self.layout.size())
         {
             match mapping.receive_at(socket, offset, max) {
@@ -63,7 +62,7 @@ impl File {
     /// it.
     #[must_use]
     pub fn add_to_checksum(&self, offset: u64, len: usize, crc64: &mut Crc64) -> bool {
-        let _writing = self.write_lock.read().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.blocks.lock_shared();
         if self.is_complete() {
             // Another source was faster, so this checksum is not needed. A new mapping would prevent the eviction.
             return true;
