@@ -258,7 +258,14 @@ impl Simulation {
             let me = (sim.names[node].clone(), sim.weight(node));
             let files = vec![(object(), layout)];
             sim.nodes.push(SimulatedNode {
-                scheduler: PeerScheduler::new(sim.config.settings.clone(), me, files, node as u64, begin),
+                scheduler: PeerScheduler::new(
+                    sim.config.settings.clone(),
+                    me.0,
+                    me.1,
+                    files,
+                    node as u64,
+                    begin,
+                ),
                 have: BlockSet::new(sim.config.blocks),
                 taken: BlockSet::new(sim.config.blocks),
                 lookups: HashMap::new(),

@@ -97,8 +97,7 @@ impl ReaderProtection {
             None => Keeper::start(settings, gate_fds, &files, stale)?,
         };
         tracing::info!(event = "gate_chosen", %mode, "gate chosen");
-        let mut fd_store =
-            service::store_fds(&config.store.model_dir, (group.as_fd(), record.as_fd()), store);
+        let mut fd_store = service::store_fds(&config.store.model_dir, group.as_fd(), record.as_fd(), store);
         let learner = Arc::clone(learner);
         let observer = move |access| learner.on_gate_access(access);
         let lock_group = group.as_fd().try_clone_to_owned();
@@ -106,7 +105,7 @@ impl ReaderProtection {
         let programs = ReadOnlyPrograms::new(&config.state_dir);
         let lock = FileLock::new(&config.store.model_dir, lock_group, mode, programs);
         let start_gate = || -> Result<_, Error> {
-            let gate = Gate::start(mode, capacity, (group, record), fetcher.clone(), observer)?;
+            let gate = Gate::start(mode, capacity, group, record, fetcher.clone(), observer)?;
             let (complete, incomplete): (Vec<_>, Vec<_>) =
                 store.files().iter().partition(|file| file.is_complete());
             lock.add_incomplete(incomplete.iter().copied().filter(|file| file.lacks_bytes()));

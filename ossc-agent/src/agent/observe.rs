@@ -150,7 +150,7 @@ impl ProbeSession {
 
     /// Whether the probes of a complete load can be detached: every block was accessed, or no new one for a long time.
     /// To be called every few seconds.
-    pub(super) fn is_finished(&mut self, (touched, all): (u64, u64), now: Instant) -> bool {
+    pub(super) fn is_finished(&mut self, touched: u64, all: u64, now: Instant) -> bool {
         if touched != self.touched_blocks {
             (self.touched_blocks, self.last_new_touch) = (touched, now);
         }
@@ -196,12 +196,12 @@ mod tests {
         let mut session = ProbeSession::new(Some(probes));
         let start = session.last_new_touch;
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert!(!session.is_finished((0, 9), at(299)));
-        assert!(!session.is_finished((5, 9), at(299)));
-        assert!(!session.is_finished((5, 9), at(598)));
-        assert!(session.is_finished((5, 9), at(599)));
-        assert!(session.is_finished((9, 9), at(0)));
+        assert!(!session.is_finished(0, 9, at(299)));
+        assert!(!session.is_finished(5, 9, at(299)));
+        assert!(!session.is_finished(5, 9, at(598)));
+        assert!(session.is_finished(5, 9, at(599)));
+        assert!(session.is_finished(9, 9, at(0)));
         session.probes = None;
-        assert!(!session.is_finished((9, 9), at(0)), "the probes are detached already");
+        assert!(!session.is_finished(9, 9, at(0)), "the probes are detached already");
     }
 }

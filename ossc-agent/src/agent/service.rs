@@ -114,7 +114,8 @@ pub(super) struct FdStore {
 /// Stores the descriptors that hold readers in the manager. To be called before any file is marked.
 pub(super) fn store_fds(
     model_dir: &Path,
-    (group, record): (BorrowedFd<'_>, BorrowedFd<'_>),
+    group: BorrowedFd<'_>,
+    record: BorrowedFd<'_>,
     store: &Store,
 ) -> FdStore {
     let duplicate =

@@ -281,7 +281,7 @@ fn measure_sources(
     let mut sum = 0;
     for source in sources {
         let name = source.map_or("throughput".to_owned(), |source| format!("throughput {source}"));
-        match measure_source(client, sample, source, (threads, each), time) {
+        match measure_source(client, sample, source, threads, each, time) {
             Ok(rate) => {
                 sum += rate;
                 let seen = format!("{}/s with {connections} connections", ByteSize(rate));
@@ -306,14 +306,17 @@ fn measure_source(
     client: &Client,
     sample: &Object,
     source: Option<&Nic>,
-    (threads, each): (u32, u32),
+    threads: u32,
+    connections_per_thread: u32,
     time: Duration,
 ) -> Result<u64, Error> {
     let began = Instant::now();
     let until = began + time;
-    let work = |first| move || read_by_thread(client, sample, source, first..first + each, until);
+    let work =
+        |first| move || read_by_thread(client, sample, source, first..first + connections_per_thread, until);
     let ended: Vec<(u64, Option<Error>)> = thread::scope(|scope| {
-        let threads: Vec<_> = (0..threads).map(|index| scope.spawn(work(index * each))).collect();
+        let threads: Vec<_> =
+            (0..threads).map(|index| scope.spawn(work(index * connections_per_thread))).collect();
         threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
     });
     let bytes: u64 = ended.iter().map(|(bytes, _)| bytes).sum();

@@ -56,7 +56,7 @@ fn message(bytes: &[u8]) {
         return;
     };
     let (object, now) = (ObjectId::from_bytes(OBJECT), Instant::now());
-    let mut scheduler = PeerScheduler::new(Settings::default(), (me, 1.0), vec![(object, layout)], 1, now);
+    let mut scheduler = PeerScheduler::new(Settings::default(), me, 1.0, vec![(object, layout)], 1, now);
     request(bytes, &mut scheduler, now);
     reply(bytes, &mut scheduler, now);
     if let Ok(text) = std::str::from_utf8(bytes) {

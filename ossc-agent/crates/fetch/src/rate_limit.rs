@@ -175,7 +175,7 @@ mod tests {
                 let name: Name = name.parse().unwrap();
                 let files = vec![(object, layout)];
                 let scheduler =
-                    PeerScheduler::new(Settings::default(), (name.clone(), *weight), files, 1, begin);
+                    PeerScheduler::new(Settings::default(), name.clone(), *weight, files, 1, begin);
                 Node {
                     name,
                     scheduler,

@@ -148,7 +148,7 @@ impl BlockScheduler {
             u32::try_from(self.missing / u64::from(self.connections.get())).unwrap_or(u32::MAX).max(1);
         let max = |file: &FileBlocks| blocks_per_request(request_bytes, file.layout()).min(share);
         let planned = [&mut self.readahead, &mut self.planned].into_iter().find_map(|queue| {
-            claim_next(&mut self.files, queue, (now, Priority::Planned), |file, _| max(file))
+            claim_next(&mut self.files, queue, now, Priority::Planned, |file, _| max(file))
         });
         let (extent, priority) = match planned {
             Some(extent) => (extent, Priority::Planned),
@@ -198,7 +198,7 @@ impl BlockScheduler {
     pub(super) fn next_demand(&mut self, request_bytes: u64, now: Instant) -> Option<(Extent, Priority)> {
         for queue in [&mut self.ranges, &mut self.whole_files] {
             // A reader waits for the last byte of its range, so every connection takes a share of it.
-            if let Some(extent) = claim_next(&mut self.files, queue, (now, Priority::Demand), |file, left| {
+            if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Demand, |file, left| {
                 blocks_per_request(request_bytes, file.layout()).min(left.div_ceil(self.connections.get()))
             }) {
                 self.missing -= u64::from(extent.blocks.end - extent.blocks.start);
@@ -446,7 +446,8 @@ fn blocks_per_request(request_bytes: u64, layout: Layout) -> u32 {
 fn claim_next(
     files: &mut [FileBlocks],
     queue: &mut VecDeque<RangeRequest>,
-    (now, priority): (Instant, Priority),
+    now: Instant,
+    priority: Priority,
     max: impl Fn(&FileBlocks, u32) -> u32,
 ) -> Option<Extent> {
     let mut at = 0;

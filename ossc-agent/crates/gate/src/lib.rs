@@ -91,7 +91,8 @@ impl Gate {
     pub fn start(
         mode: Mode,
         capacity: Capacity,
-        (group, record): (Group, PendingEvents),
+        group: Group,
+        record: PendingEvents,
         fetcher: impl RangeFetcher + 'static,
         observer: impl Fn(Access) + Send + 'static,
     ) -> Result<Self, Error> {

@@ -71,4 +71,5 @@ pub use self::request_observer::Observers;
 pub use self::secret::Secret;
 pub use self::sink::Sink;
 pub use self::stream::MaybeTlsStream;
+pub use self::timeout::with_timeout;
 pub use self::tls_stream::TlsStream;

@@ -247,7 +247,8 @@ impl Records {
         message: &mut Option<Message<'_>>,
     ) -> (usize, io::Result<bool>) {
         let records = records.unwrap_or_default();
-        let buffers = (room, &mut self.plaintext, &mut self.outgoing, &mut self.is_closed);
+        let Self { plaintext, outgoing, is_closed, .. } = self;
+        let buffers = Output { room, plaintext, outgoing, is_closed };
         match &mut self.session {
             Session::Client(session) => step(session.process_tls_records(records), buffers, message),
             Session::Server(session) => step(session.process_tls_records(records), buffers, message),
@@ -255,10 +256,18 @@ impl Records {
     }
 }
 
+/// The caller's buffer, and the fields of [`Records`] that rustls fills.
+struct Output<'a, 'b> {
+    room: &'a mut ReadBuf<'b>,
+    plaintext: &'a mut BytesMut,
+    outgoing: &'a mut BytesMut,
+    is_closed: &'a mut bool,
+}
+
 /// [`Records::advance`] for a client or a server.
 fn step<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
-    (room, plaintext, outgoing, is_closed): (&mut ReadBuf<'_>, &mut BytesMut, &mut BytesMut, &mut bool),
+    Output { room, plaintext, outgoing, is_closed }: Output<'_, '_>,
     message: &mut Option<Message<'_>>,
 ) -> (usize, io::Result<bool>) {
     let handle = || {

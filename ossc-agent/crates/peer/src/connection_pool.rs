@@ -17,8 +17,9 @@ use super::id::Name;
 use super::lock;
 use super::protocol::{self, MAX_BODY, ResponseHead};
 use super::refusal::Refusal;
-use super::stream::{HEAD_ROOM, with_timeout};
+use super::stream::HEAD_ROOM;
 use ossc_base::Nic;
+use ossc_origin::with_timeout;
 use ossc_origin::{PieceBuffer, Sink, Stream};
 use ossc_sys::socket::HappyEyeballs;
 

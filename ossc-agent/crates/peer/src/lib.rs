@@ -162,7 +162,7 @@ impl Peers {
             ..cluster_state::Settings::default()
         };
         let scheduler =
-            PeerScheduler::new(settings, (me.clone(), config.weight), files, fastrand::u64(..), started);
+            PeerScheduler::new(settings, me.clone(), config.weight, files, fastrand::u64(..), started);
         let inner = Arc::new(PeerContext {
             me,
             instance: fastrand::u64(..),

@@ -51,7 +51,8 @@ impl PeerScheduler {
     #[must_use]
     pub fn new(
         settings: Settings,
-        (name, weight): (Name, f64),
+        name: Name,
+        weight: f64,
         files: Vec<(ObjectId, Layout)>,
         seed: u64,
         now: Instant,

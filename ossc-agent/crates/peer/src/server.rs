@@ -18,9 +18,10 @@ use super::protocol::{self, Headers, RequestKind};
 use super::refusal::Refusal;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
-use super::stream::{HEAD_ROOM, Stream, receive_body, with_timeout};
+use super::stream::{HEAD_ROOM, Stream, receive_body};
 use super::upload_slots::UploadPermit;
 use ossc_base::{BlockIndex, ByteRange, FileId};
+use ossc_origin::with_timeout;
 use ossc_store::File;
 use ossc_sys::file::AlignedBuffer;
 
@@ -149,7 +150,7 @@ impl Responder<'_> {
         match decision {
             Decision::Send(file) => match inner.upload_slots.try_acquire(&request.from, request.urgent) {
                 Some(permit) => {
-                    self.send_block((file, request.block), permit).await?;
+                    self.send_block(file, request.block, permit).await?;
                     inner.scheduler().on_block_sent(&request.from, (file, request.block));
                     Ok(())
                 }
@@ -168,7 +169,8 @@ impl Responder<'_> {
 
     async fn send_block(
         &mut self,
-        (id, block): (FileId, BlockIndex),
+        id: FileId,
+        block: BlockIndex,
         mut permit: UploadPermit,
     ) -> io::Result<()> {
         permit.wait_for_slot().await;

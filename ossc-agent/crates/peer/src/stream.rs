@@ -1,7 +1,6 @@
-//! Byte stream between two agents, small bodies, and timeouts. `protocol` defines the messages.
+//! Byte stream between two agents, and small bodies. `protocol` defines the messages.
 
 use std::io;
-use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use tokio::io::AsyncReadExt as _;
@@ -26,13 +25,4 @@ pub(super) async fn receive_body(
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(body)
-}
-
-/// Result of the future, or `TimedOut` after `limit`. The error does not name the limit in seconds, as that of
-/// `ossc-origin` does, because some limits here are shorter than a second.
-pub(super) async fn with_timeout<T>(
-    limit: Duration,
-    future: impl Future<Output = io::Result<T>>,
-) -> io::Result<T> {
-    tokio::time::timeout(limit, future).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

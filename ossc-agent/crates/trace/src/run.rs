@@ -93,7 +93,7 @@ async fn trace<'a>(
         ..lock(&recorder).summary()
     };
     let result =
-        event_loop(config, &mut signals, command.as_mut(), (&recorder, &summary_so_far), &mut writer).await;
+        event_loop(config, &mut signals, command.as_mut(), &recorder, &summary_so_far, &mut writer).await;
     let duration_ns = monotonic_ns().saturating_sub(start_ns);
     let dropped = probes.dropped();
     // When this returns, the recorder has all accesses.
@@ -143,7 +143,8 @@ async fn event_loop(
     config: &Config,
     signals: &mut Signals,
     mut command: Option<&mut ChildProcess>,
-    (recorder, summary_so_far): (&Mutex<Recorder>, &dyn Fn() -> Summary),
+    recorder: &Mutex<Recorder>,
+    summary_so_far: &dyn Fn() -> Summary,
     writer: &mut TraceOutput<'_>,
 ) -> io::Result<Option<u8>> {
     let mut tick = interval(TICK);

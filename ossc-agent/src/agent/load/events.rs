@@ -58,8 +58,8 @@ impl Load<'_> {
         }
         let all_complete = progress.files_complete == progress.files;
         self.parts.protection.iter_mut().for_each(|protection| protection.maintain(all_complete));
-        let touched = self.parts.learner.touched_blocks();
-        if self.is_complete() && self.probes.is_finished(touched, Instant::now()) {
+        let (touched, all) = self.parts.learner.touched_blocks();
+        if self.is_complete() && self.probes.is_finished(touched, all, Instant::now()) {
             self.probes.detach();
             self.save_access_order();
         }

@@ -218,7 +218,8 @@ impl GateFixture {
         let (seen, accesses) = mpsc::channel();
         let observer = move |access| seen.send(access).unwrap_or_default();
         let gate =
-            Gate::start(mode, Capacity::new(capacity), kernel, MockFetcher(requested), observer).unwrap();
+            Gate::start(mode, Capacity::new(capacity), kernel.0, kernel.1, MockFetcher(requested), observer)
+                .unwrap();
         gate.gate_file(Arc::clone(&file) as Arc<dyn GatedFile>).unwrap();
         gate.start_listening(pending);
         Self { file, gate, requests, accesses, dir }

@@ -19,7 +19,7 @@ const OBJECT: ObjectId = ObjectId::from_bytes([9; 16]);
 /// Scheduler of a node that loads a model of 100 blocks.
 fn scheduler(weight: f64, settings: Settings, now: Instant) -> PeerScheduler {
     let layout = Layout::new(100 * BlockSize::MIN_AUTOMATIC.bytes(), BlockSize::MIN_AUTOMATIC).unwrap();
-    PeerScheduler::new(settings, ("me".parse().unwrap(), weight), vec![(OBJECT, layout)], 1, now)
+    PeerScheduler::new(settings, "me".parse().unwrap(), weight, vec![(OBJECT, layout)], 1, now)
 }
 
 /// First block that the node is to read from the origin.

@@ -21,7 +21,7 @@ fn object() -> ObjectId {
 fn node(name: &str, weight: f64, settings: Settings, now: Instant) -> PeerScheduler {
     let layout =
         Layout::new(u64::from(BLOCKS) * BlockSize::MIN_AUTOMATIC.bytes(), BlockSize::MIN_AUTOMATIC).unwrap();
-    PeerScheduler::new(settings, (name.parse().unwrap(), weight), vec![(object(), layout)], 1, now)
+    PeerScheduler::new(settings, name.parse().unwrap(), weight, vec![(object(), layout)], 1, now)
 }
 
 fn roomy() -> Settings {
