@@ -13,11 +13,12 @@ use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, shards};
 use e2e::reader::{Outcome, Reader};
 use e2e::scratch::FileSystem;
+use e2e::syscall_breakpoint::SyscallBreakpoint;
 use e2e::test_node::TestNode;
 use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use oss_server::{Config, Object};
+use oss_server::{Config, Fault, Object, Operation, Rule};
 
 use crate::{MIB, reader_command};
 
@@ -97,6 +98,30 @@ fn keeper_holds_readers_until_the_next_agent_takes_over() -> anyhow::Result<()> 
     second.wait_for(ALL_COMPLETE)?;
     second.terminate()?.expect_status(exit::OK)?;
     site.verify_files()?;
+    wait_keeper_exit(&site)
+}
+
+/// The agent waits for a new keeper that has stopped at its start.
+#[test]
+fn open_continues_while_the_keeper_is_replaced() -> anyhow::Result<()> {
+    let _turn = test_slots::acquire();
+    let site = TestNode::new(FileSystem::Tmpfs, Config::default(), shards(2, FILE))?;
+    let stall = Rule::new(Fault::Stall { after: Some(0), time: None }).operation(Operation::Get);
+    let stall = site.origin().server().faults().add(stall);
+    let mut agent = site.agent().spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    let reader = held_reader(&site, &agent)?;
+    let breakpoint = SyscallBreakpoint::set(agent.process().pid()?, "setsid", 1)?;
+    keepers(&site.model_dir())?.into_iter().try_for_each(|keeper| kill(keeper, Signal::SIGKILL))?;
+    let keeper = breakpoint.wait_hit(|| false)?.context("a new keeper")?;
+    stall.remove();
+    let outcome = reader.expect_correct(TIMEOUT);
+    let has_given_up = named(&agent.log().snapshot(), "keeper_restart_failed").next().is_some();
+    kill(keeper, Signal::SIGCONT)?;
+    outcome?;
+    ensure!(!has_given_up, "the reader waited as long as the agent");
+    agent.wait_for(ALL_COMPLETE)?;
+    agent.terminate()?.expect_status(exit::OK)?;
     wait_keeper_exit(&site)
 }
 

@@ -15,7 +15,8 @@ use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
 use super::sync::Lock;
 use super::write_slots::WriteSlots;
-use super::{Config, Event};
+use super::{Config, Event, FetchCallback};
+use ossc_base::FileId;
 use ossc_flow::ConcurrencyLimit;
 use ossc_peer::Peers;
 use ossc_store::Store;
@@ -34,6 +35,8 @@ pub(super) struct FetchContext {
     pub(super) rate_limiter: RateLimiter,
     pub(super) origin_rate_limiter: ClusterRateLimiter,
     pub(super) events: mpsc::UnboundedSender<Event>,
+    /// Callbacks for files that have all blocks and are not finalized yet.
+    completion_waiters: Lock<Vec<(FileId, FetchCallback)>>,
     pub(super) retry_policy: RetryPolicy,
     /// Why the latest request failed that is sent again.
     pub(super) last_failure: Lock<String>,
@@ -93,6 +96,7 @@ impl FetchContext {
                 Instant::now(),
             ),
             events,
+            completion_waiters: Lock::new(Vec::new()),
             retry_policy: retry,
             last_failure: Lock::new("nothing arrives".to_owned()),
             peers,
@@ -100,6 +104,22 @@ impl FetchContext {
             large_buffers: Semaphore::new(MAX_LARGE_BUFFERS),
             max_request_bytes: config.max_request_bytes,
         }
+    }
+
+    /// Calls `done` when the file is complete.
+    pub(super) fn await_completion(&self, file: FileId, done: FetchCallback) {
+        self.completion_waiters.with(|waiters| waiters.push((file, done)));
+        // Afterwards, because the file may become complete at any moment.
+        if self.store.file(file).is_some_and(|file| file.is_complete()) {
+            self.notify_completion(file);
+        }
+    }
+
+    /// Runs the callbacks of a file that is complete.
+    pub(super) fn notify_completion(&self, file: FileId) {
+        let done: Vec<_> =
+            self.completion_waiters.with(|waiters| waiters.extract_if(.., |(id, _)| *id == file).collect());
+        done.into_iter().for_each(|(_, done)| done(Ok(())));
     }
 
     /// A number that grows while bytes arrive from any source.

@@ -219,6 +219,12 @@ impl Fetcher {
         self.request(file, range, Priority::Demand, done);
     }
 
+    /// Calls `done` when a file that has all blocks is verified and has its times, or at once if it is complete. Never calls
+    /// it if the file fails ([`Event::Failed`]). Called by the gate.
+    pub fn await_completion(&self, file: FileId, done: FetchCallback) {
+        self.shared.await_completion(file, done);
+    }
+
     /// Plans `range` as [`Self::plan`] does, and calls `done` as [`Self::demand`] does. For the agent, which reads the
     /// header of a model file to plan the ranges that readers need first.
     pub fn plan_then(&self, file: FileId, range: ByteRange, done: FetchCallback) {

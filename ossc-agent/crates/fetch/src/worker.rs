@@ -380,6 +380,7 @@ async fn verify_and_finalize(shared: &Arc<FetchContext>, file: Arc<File>) {
                 "all blocks of the file are ready, and its checksum matches if OSS has one"
             );
             shared.send_event(Event::Complete(id));
+            shared.notify_completion(id);
             // In a task of its own, because a virus scanner may delay the write. Readers and this connection continue.
             tokio::task::spawn_local(write_ready_file(Arc::clone(shared), file));
         }

@@ -5,21 +5,25 @@ use nix::errno::Errno;
 
 use super::mailbox::{Mailbox, Message};
 use ossc_base::{ByteRange, FileId};
-use ossc_fetch::Fetcher;
+use ossc_fetch::{FetchCallback, Fetcher};
 
 /// Fetches the bytes that readers wait for.
 pub trait RangeFetcher: Send + Sync {
     /// Fetches `range` before all other work, then answers `reply`, at once or from another thread. Called on the
     /// gate's thread, so it must not block.
     fn fetch_range(&self, file: FileId, range: ByteRange, reply: FetchReply);
+
+    /// Answers `reply` when a file that has all its bytes is complete. Must not block either.
+    fn await_completion(&self, file: FileId, reply: FetchReply);
 }
 
 impl RangeFetcher for Fetcher {
     fn fetch_range(&self, file: FileId, range: ByteRange, reply: FetchReply) {
-        let done = move |outcome: Result<(), ossc_fetch::FetchError>| {
-            reply.send(outcome.map_err(|error| error.errno()));
-        };
-        self.demand(file, range, Box::new(done));
+        self.demand(file, range, reply.into_callback());
+    }
+
+    fn await_completion(&self, file: FileId, reply: FetchReply) {
+        Self::await_completion(self, file, reply.into_callback());
     }
 }
 
@@ -40,6 +44,10 @@ impl FetchReply {
     /// Reports that the range is loaded, or that it can never be loaded and its readers get this errno. Never blocks.
     pub fn send(mut self, outcome: Result<(), Errno>) {
         self.outcome = outcome;
+    }
+
+    fn into_callback(self) -> FetchCallback {
+        Box::new(move |outcome| self.send(outcome.map_err(|error| error.errno())))
     }
 }
 

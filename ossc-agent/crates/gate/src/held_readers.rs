@@ -44,6 +44,8 @@ struct HeldReader {
     first: bool,
     /// Whether its range was missing after a successful fetch, and is fetched once more.
     refetched: bool,
+    /// Whether its open(2) has all bytes, and waits until they are verified.
+    awaits_completion: bool,
 }
 
 pub(super) struct HeldReaders<D> {
@@ -80,7 +82,7 @@ impl<D: RangeFetcher> HeldReaders<D> {
         let (path, pid) = (file.path().display(), event.pid);
         log_first!(first, info, event = "reader_held", %path, pid, %range, "reader held");
         self.shared.record.insert(event.fd.as_raw_fd(), pid, PendingRead::File(file.inode(), range));
-        self.start_wait(event, (file, Vec::new()), range, first);
+        self.start_wait(event, file, Vec::new(), range, first);
     }
 
     /// Holds a reader of an earlier agent until each of these files has the range: it reads one of them.
@@ -98,14 +100,15 @@ impl<D: RangeFetcher> HeldReaders<D> {
             files = files.len() + 1,
             "reader of an unknown file held until all incomplete files have its range"
         );
-        self.start_wait(event, (file, files), range, false);
+        self.start_wait(event, file, files, range, false);
     }
 
     /// Lets a reader wait for a file, and then for the others.
     fn start_wait(
         &mut self,
         event: PermissionEvent,
-        (file, others): (Arc<dyn GatedFile>, Vec<Arc<dyn GatedFile>>),
+        file: Arc<dyn GatedFile>,
+        others: Vec<Arc<dyn GatedFile>>,
         range: ByteRange,
         first: bool,
     ) {
@@ -121,6 +124,7 @@ impl<D: RangeFetcher> HeldReaders<D> {
             metrics_id,
             first,
             refetched: false,
+            awaits_completion: false,
         });
     }
 
@@ -150,11 +154,13 @@ impl<D: RangeFetcher> HeldReaders<D> {
             return;
         }
         let Some(mut reader) = self.readers.remove(&ticket) else { return };
-        if reader.event.is_open && outcome.is_ok() && reader.file.covers(reader.range) {
-            // The checksum is not verified and the times are not set yet: the reader continues when the file is
-            // complete.
+        let was_awaiting = std::mem::take(&mut reader.awaits_completion);
+        if reader.event.is_open && !was_awaiting && outcome.is_ok() && reader.file.covers(reader.range) {
+            // The checksum is not verified and the times are not set yet.
+            reader.awaits_completion = true;
+            let file = reader.file.id();
             self.readers.insert(ticket, reader);
-            return;
+            return self.fetcher.await_completion(file, FetchReply::new(ticket, self.shared.mailbox.clone()));
         }
         if outcome.is_err() || reader.file.covers(reader.range) {
             self.next_file(reader, outcome);

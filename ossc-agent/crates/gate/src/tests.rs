@@ -172,6 +172,19 @@ fn open_waits_for_the_whole_file_where_reads_cannot() {
 }
 
 #[test]
+fn open_continues_when_the_fetcher_has_verified_the_file() {
+    let fixture = GateFixture::with_mode(TMPFS, Mode::Open, 1000);
+    let reader = fixture.dd(page(8192));
+    let request = fixture.next_request();
+    fixture.file.fill(request.range);
+    request.reply.send(Ok(()));
+    let completion = fixture.completions.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!(fixture.gate.snapshot().held, 1);
+    completion.send(Ok(()));
+    assert_eq!(reader.printed(), bytes_of(page(8192)));
+}
+
+#[test]
 fn single_reads_wait_where_open_passes() {
     let fixture = GateFixture::only_read();
     fixture.file.fill(page(0));

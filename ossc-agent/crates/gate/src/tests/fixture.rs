@@ -119,12 +119,19 @@ pub(super) struct FetchRequest {
     pub(super) reply: FetchReply,
 }
 
-struct MockFetcher(Sender<FetchRequest>);
+struct MockFetcher {
+    requests: Sender<FetchRequest>,
+    completions: Sender<FetchReply>,
+}
 
 impl RangeFetcher for MockFetcher {
     fn fetch_range(&self, file: FileId, range: ByteRange, reply: FetchReply) {
         assert_eq!(file, FileId(7));
-        self.0.send(FetchRequest { range, reply }).ok();
+        self.requests.send(FetchRequest { range, reply }).ok();
+    }
+
+    fn await_completion(&self, _: FileId, reply: FetchReply) {
+        self.completions.send(reply).ok();
     }
 }
 
@@ -132,6 +139,7 @@ pub(super) struct GateFixture {
     pub(super) file: Arc<TestFile>,
     pub(super) gate: Gate,
     pub(super) requests: Receiver<FetchRequest>,
+    pub(super) completions: Receiver<FetchReply>,
     pub(super) accesses: Receiver<Access>,
     pub(super) dir: TempDir,
 }
@@ -215,14 +223,14 @@ impl GateFixture {
         pending: Vec<InheritedEvent>,
     ) -> Self {
         let (requested, requests) = mpsc::channel();
+        let (awaited, completions) = mpsc::channel();
+        let fetcher = MockFetcher { requests: requested, completions: awaited };
         let (seen, accesses) = mpsc::channel();
         let observer = move |access| seen.send(access).unwrap_or_default();
-        let gate =
-            Gate::start(mode, Capacity::new(capacity), kernel.0, kernel.1, MockFetcher(requested), observer)
-                .unwrap();
+        let gate = Gate::start(mode, Capacity::new(capacity), kernel.0, kernel.1, fetcher, observer).unwrap();
         gate.gate_file(Arc::clone(&file) as Arc<dyn GatedFile>).unwrap();
         gate.start_listening(pending);
-        Self { file, gate, requests, accesses, dir }
+        Self { file, gate, requests, completions, accesses, dir }
     }
 
     pub(super) fn next_request(&self) -> FetchRequest {
