@@ -36,6 +36,10 @@ pub(super) struct Keeper {
     /// Serves an agent that the service has accepted
     #[arg(long, hide = true, conflicts_with = "model_dir")]
     accepted: bool,
+
+    /// Exits when a service starts, so that the agent gets a keeper from it
+    #[arg(long, hide = true, requires = "model_dir")]
+    await_service: bool,
 }
 
 impl Keeper {
@@ -45,7 +49,10 @@ impl Keeper {
             return exit::report(&error, false);
         }
         let result = if self.accepted || self.model_dir.is_some() {
-            ossc_keeper::run(&ossc_keeper::Config { model_dir: self.model_dir })
+            ossc_keeper::run(&ossc_keeper::Config {
+                model_dir: self.model_dir,
+                awaits_service: self.await_service,
+            })
         } else {
             let own = std::env::args_os().skip(2);
             let arguments: Vec<OsString> = own.chain([ACCEPTED.into()]).collect();

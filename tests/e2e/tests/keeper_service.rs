@@ -11,6 +11,7 @@ use e2e::events::EventLog;
 use e2e::eventually::eventually;
 use e2e::process::Process;
 use e2e::reader::Outcome;
+use e2e::syscall_breakpoint::SyscallBreakpoint;
 use e2e::test_node::TestNode;
 use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
@@ -20,7 +21,7 @@ use nix::sys::socket::{
 use nix::unistd::Pid;
 
 use crate::container::child;
-use crate::keeper::{held_reader, site};
+use crate::keeper::{RATE, held_reader, site};
 
 /// Creates namespaces for a container.
 const UNSHARE: [&str; 6] = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
@@ -170,6 +171,26 @@ fn an_agent_bridges_an_update_of_the_keeper() -> anyhow::Result<()> {
     let next = node.agent("120")?;
     reader.expect_correct(TIMEOUT)?;
     finish_load(&node, next)
+}
+
+/// On a node that boots, the pods of agent and keeper start at the same time.
+#[test]
+fn a_service_that_starts_together_with_the_keeper_of_the_agent_is_found() -> anyhow::Result<()> {
+    let _turn = test_slots::acquire();
+    let node = Node::new()?;
+    // The load cannot end meanwhile.
+    node.0.origin().server().set_rate(100_000);
+    let service = node.keeper()?;
+    let mut agent = node.agent("120")?;
+    let breakpoint = SyscallBreakpoint::set(child(supervisor(&mut agent)?, "ossc-agent")?, "setsid", 1)?;
+    service.stop()?;
+    let own_keeper = breakpoint.wait_hit(|| false)?.context("a keeper of the agent")?;
+    let service = node.keeper()?;
+    kill(own_keeper, Signal::SIGCONT)?;
+    agent.wait_for("keeper_service_found")?;
+    node.0.origin().server().set_rate(RATE);
+    finish_load(&node, agent)?;
+    service.wait_until_unused()
 }
 
 /// The service answers with a message of protocol version 3.

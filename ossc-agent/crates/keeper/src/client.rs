@@ -27,6 +27,9 @@ use ossc_sys::{lease, privileges, unix_socket};
 /// This program, even if another version has replaced its file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
+/// Argument for [`super::Config::awaits_service`].
+const AWAIT_SERVICE: &str = "--await-service";
+
 /// First word of the keeper's command line.
 const PROGRAM_NAME: &str = "ossc-agent";
 
@@ -271,11 +274,15 @@ fn reap(mut child: Child) {
 
 /// Starts a keeper: by the service, if there is one, or as a child process.
 fn start_keeper(settings: &Settings) -> Result<(OwnedFd, Option<Child>), Error> {
-    if let Some(socket) = service::connect(&settings.model_dir) {
-        return Ok((socket, None));
+    let mut arguments = settings.arguments.clone();
+    match service::connect().map(|socket| service::request_keeper(socket, &settings.model_dir)) {
+        Ok(Some(socket)) => return Ok((socket, None)),
+        Ok(None) => {}
+        // The keeper cannot find this out itself, because the service may start before it does.
+        Err(_) => arguments.push(AWAIT_SERVICE.into()),
     }
     let (socket, theirs) = unix_socket::pair().map_err(Error::Start)?;
-    let child = spawn_keeper(&settings.arguments, theirs).map_err(Error::Start)?;
+    let child = spawn_keeper(&arguments, theirs).map_err(Error::Start)?;
     Ok((socket, Some(child)))
 }
 

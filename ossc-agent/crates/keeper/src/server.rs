@@ -49,16 +49,17 @@ const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::SIGIO,
     Signal::SIGXFSZ,
 ];
-/// Interval between two checks whether a file is still in use, and between two attempts to hide files.
+/// Interval between two checks whether a file is still in use or a keeper service has started, and between two attempts to
+/// hide files.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval of checks for a keeper service. On a node that boots, it may start after the agent.
-const SERVICE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Settings from the keeper's command line.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Model directory whose readers are held. `None` in a keeper of the service, whose agent sends it.
     pub model_dir: Option<PathBuf>,
+    /// The agent has found no keeper service. This keeper exits when one starts.
+    pub awaits_service: bool,
 }
 
 /// Serves the agent at the other end of standard input, and its successors. Returns when no file needs a keeper.
@@ -98,7 +99,7 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
                 return Err(io::ErrorKind::InvalidData.into());
             };
             let keeper = KeeperProcess {
-                awaits_service: terminate.is_some() && !model_dir.is_outer() && !service::is_running(),
+                awaits_service: config.awaits_service,
                 model_dir,
                 group: Group::from_fd(group),
                 record,
@@ -144,7 +145,7 @@ impl Phase {
 
 struct KeeperProcess {
     model_dir: ModelDir,
-    /// No service ran when this keeper was started. It makes room for one.
+    /// See [`Config::awaits_service`].
     awaits_service: bool,
     group: Group,
     record: OwnedFd,
@@ -205,7 +206,7 @@ impl KeeperProcess {
 
     fn wait(&self) -> ReadySources {
         let (agent, timeout) = match &self.phase {
-            Phase::Guarding(agent) => (Some(agent.as_fd()), self.awaits_service.then_some(SERVICE_INTERVAL)),
+            Phase::Guarding(agent) => (Some(agent.as_fd()), self.awaits_service.then_some(POLL_INTERVAL)),
             Phase::Waiting { until } => {
                 let left = until.saturating_duration_since(Instant::now());
                 // After the deadline, while a starting agent has the lock, the keeper checks again at intervals.

@@ -104,12 +104,12 @@ fn accept(listener: &OwnedFd, arguments: &[OsString]) -> io::Result<()> {
 
 /// Whether a service accepts connections.
 pub(super) fn is_running() -> bool {
-    connect_socket().is_ok()
+    connect().is_ok()
 }
 
-/// The connection to a new keeper of the service; `None` without a service, or if it cannot serve this agent.
-pub(super) fn connect(model_dir: &Path) -> Option<OwnedFd> {
-    let socket = connect_socket().ok()?;
+/// Asks the service at the other end of `socket` for a keeper. Returns the connection to it; `None` if the service cannot
+/// serve this agent.
+pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path) -> Option<OwnedFd> {
     match introduce(&socket, model_dir) {
         Ok(Received::Message(Message::Ready { is_outer: true }, _)) => return Some(socket),
         Ok(Received::Version(theirs)) => tracing::warn!(
@@ -132,7 +132,8 @@ pub(super) fn connect(model_dir: &Path) -> Option<OwnedFd> {
     None
 }
 
-fn connect_socket() -> io::Result<OwnedFd> {
+/// Connects to the service.
+pub(super) fn connect() -> io::Result<OwnedFd> {
     let (parent, name) = parent_and_name(Path::new(SERVICE_SOCKET))?;
     unix_socket::connect_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)
 }
