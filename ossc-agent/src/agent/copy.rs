@@ -131,7 +131,7 @@ fn run_copy(state: &CopyState, directory: &Path, store: &Store, fetcher: &Fetche
     }
     // An evicted file is not fetched again for the copy.
     loop {
-        let is_load_complete = fetcher.is_load_complete();
+        let is_load_complete = fetcher.file_counts().is_load_complete();
         // Threads that fill memory from the copy may have found a damaged file, but cannot hide it.
         copy.hide_incomplete()?;
         if is_load_complete {

@@ -19,7 +19,7 @@ use super::refused_files::RefusedFiles;
 use super::{Error, Outcome, hub_cache, listing, peer_bridge, startup};
 use ossc_base::{ByteSize, FileId, Object, error_chain, millis};
 use ossc_config::{Config, Environment};
-use ossc_fetch::{Event, Fetcher};
+use ossc_fetch::{Event, Fetcher, FileCounts};
 use ossc_peer::Peers;
 use ossc_status::{LoadProgress, ProgressReporter};
 use ossc_store::{Completeness, StartOptions, Store};
@@ -132,14 +132,8 @@ async fn start(config: &mut Config, options: DownloadOptions) -> Result<Start, E
     // Another user may have loaded them, so this works without the lock and without a write.
     if is_complete(config, &objects, options.sync) {
         hub.iter().try_for_each(|hub| hub.show(config, &objects))?;
-        let files = objects.len();
-        let progress = LoadProgress {
-            ready: bytes,
-            total: bytes,
-            files,
-            files_complete: files,
-            ..LoadProgress::default()
-        };
+        let files = FileCounts { total: objects.len(), complete: objects.len(), evicted: 0 };
+        let progress = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
         return Ok(Start::Complete(progress));
     }
     let objects = listing::with_checksums(&client, model_dir, objects).await?;
@@ -229,7 +223,7 @@ impl RunningDownload {
         }
         tracing::info!(
             event = if outcome == Outcome::Complete { "load_completed" } else { "download_interrupted" },
-            files = progress.files_complete,
+            files = progress.files.complete,
             fetched = %ByteSize(progress.fetched),
             ms = millis(self.started.elapsed()),
             "download ended"
@@ -293,16 +287,7 @@ impl RunningDownload {
     }
 
     fn progress(&self) -> LoadProgress {
-        let fetched = self.fetcher.progress();
-        let files = self.store.files();
-        LoadProgress {
-            ready: fetched.bytes_ready,
-            total: fetched.bytes_total,
-            fetched: fetched.counts.bytes_fetched,
-            files_complete: files.iter().filter(|file| file.is_complete()).count(),
-            files: files.len(),
-            ..LoadProgress::default()
-        }
+        LoadProgress::of(&self.fetcher, 0)
     }
 }
 

@@ -29,7 +29,6 @@ use super::warmup::Warmup;
 use super::{Error, Outcome};
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
-use ossc_fetch::FileState;
 use ossc_gate::Mode;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
@@ -301,16 +300,6 @@ impl<'a> Load<'a> {
 }
 
 fn progress(parts: &LoadParts) -> LoadProgress {
-    let fetched = parts.fetcher.progress();
-    let states = parts.fetcher.file_states();
-    LoadProgress {
-        ready: fetched.bytes_ready,
-        total: fetched.bytes_total,
-        fetched: fetched.counts.bytes_fetched,
-        copied: fetched.counts.bytes_copied,
-        files_complete: states.iter().filter(|state| matches!(state, FileState::Complete)).count(),
-        files_evicted: states.iter().filter(|state| matches!(state, FileState::Evicted)).count(),
-        files: states.len(),
-        held: parts.protection.as_ref().map_or(0, |protection| protection.gate().snapshot().held),
-    }
+    let held = parts.protection.as_ref().map_or(0, |protection| protection.gate().snapshot().held);
+    LoadProgress::of(&parts.fetcher, held)
 }

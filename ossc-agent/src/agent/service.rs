@@ -239,15 +239,16 @@ impl ServiceNotifier {
 }
 
 fn status_text(progress: &LoadProgress) -> String {
-    let LoadProgress { ready, total, files_complete, files_evicted, files, held, .. } = *progress;
-    if progress.files_incomplete() == 0 {
-        let evicted = if files_evicted > 0 { format!(", {files_evicted} evicted") } else { String::new() };
-        return format!("complete: {files} files, {}{evicted}", ByteSize(total));
+    let LoadProgress { ready, total, files, held, .. } = *progress;
+    if files.is_load_complete() {
+        let evicted = if files.evicted > 0 { format!(", {} evicted", files.evicted) } else { String::new() };
+        return format!("complete: {} files, {}{evicted}", files.total, ByteSize(total));
     }
     let percent = ready.saturating_mul(100).checked_div(total).unwrap_or(100);
     let (ready, total) = (ByteSize(ready), ByteSize(total));
     format!(
-        "loading: {ready} of {total} ({percent} %), {files_complete} of {files} files, {held} readers waiting"
+        "loading: {ready} of {total} ({percent} %), {} of {} files, {held} readers waiting",
+        files.complete, files.total
     )
 }
 
@@ -257,19 +258,19 @@ mod tests {
 
     #[test]
     fn status_text_shows_progress_and_evicted_files() {
+        let files = |complete, evicted| ossc_fetch::FileCounts { total: 3, complete, evicted };
         let progress = LoadProgress {
             ready: 512 << 20,
             total: 2 << 30,
-            files_complete: 1,
-            files: 3,
+            files: files(1, 0),
             held: 4,
             ..LoadProgress::default()
         };
         let text = "loading: 512.0 MiB of 2.0 GiB (25 %), 1 of 3 files, 4 readers waiting";
         assert_eq!(status_text(&progress), text);
-        let done = LoadProgress { ready: 2 << 30, files_complete: 3, held: 0, ..progress };
+        let done = LoadProgress { ready: 2 << 30, files: files(3, 0), held: 0, ..progress };
         assert_eq!(status_text(&done), "complete: 3 files, 2.0 GiB");
-        let evicted = LoadProgress { files_complete: 2, files_evicted: 1, ..done };
+        let evicted = LoadProgress { files: files(2, 1), ..done };
         assert_eq!(status_text(&evicted), "complete: 3 files, 2.0 GiB, 1 evicted");
         let empty = LoadProgress { total: 0, ready: 0, ..progress };
         assert!(status_text(&empty).contains("(100 %)"));

@@ -83,6 +83,10 @@ fn report(downloaded: &Downloaded, started: Instant) {
         return print_message("interrupted; the same command continues the download");
     }
     let (size, time) = (ByteSize(progress.total), started.elapsed().as_secs_f64());
-    let files = if progress.files == 1 { "1 file".to_owned() } else { format!("{} files", progress.files) };
+    let files = if progress.files.total == 1 {
+        "1 file".to_owned()
+    } else {
+        format!("{} files", progress.files.total)
+    };
     print_result(format_args!("{dir}: {files}, {size}; fetched {fetched} in {time:.1} s"));
 }

@@ -39,7 +39,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 pub use error::FetchError;
 pub use introspect::{BlockState, ConnectionStats, NicStats};
-pub use progress::{FetchStats, FileState, PriorityStats, Progress};
+pub use progress::{FetchStats, FileCounts, FileState, PriorityStats, Progress};
 
 use self::context::FetchContext;
 use self::retry::RetryPolicy;
@@ -325,10 +325,10 @@ impl Fetcher {
         self.shared.queue.end_eviction(file, |block| self.is_ready(file, block));
     }
 
-    /// Whether each file is complete, or was evicted and not requested since.
+    /// Numbers of complete and evicted files.
     #[must_use]
-    pub fn is_load_complete(&self) -> bool {
-        self.file_states().iter().all(|state| matches!(state, FileState::Complete | FileState::Evicted))
+    pub fn file_counts(&self) -> FileCounts {
+        FileCounts::of(&self.file_states())
     }
 
     /// Connections to OSS, in total and for each NIC.
@@ -341,7 +341,7 @@ impl Fetcher {
     /// Shuts down: hands out no more work, waits up to `timeout` for the blocks in flight, joins the threads, and fails
     /// all remaining waiters. Later demands fail at once. Blocks the calling thread.
     pub fn drain(&self, timeout: Duration) {
-        self.threads.drain(&self.shared.queue, self.is_load_complete(), timeout);
+        self.threads.drain(&self.shared.queue, self.file_counts().is_load_complete(), timeout);
     }
 }
 

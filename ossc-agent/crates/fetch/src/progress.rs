@@ -19,6 +19,39 @@ pub enum FileState {
     Failed(FetchError),
 }
 
+/// Numbers of the files of a load.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FileCounts {
+    /// All files of the model.
+    pub total: usize,
+    /// Files that are [`FileState::Complete`].
+    pub complete: usize,
+    /// Files that are [`FileState::Evicted`].
+    pub evicted: usize,
+}
+
+impl FileCounts {
+    /// Counts these states.
+    #[must_use]
+    pub fn of(states: &[FileState]) -> Self {
+        let complete = states.iter().filter(|state| matches!(state, FileState::Complete)).count();
+        let evicted = states.iter().filter(|state| matches!(state, FileState::Evicted)).count();
+        Self { total: states.len(), complete, evicted }
+    }
+
+    /// Files that still lack bytes, or a checksum.
+    #[must_use]
+    pub fn incomplete(self) -> usize {
+        self.total - self.complete - self.evicted
+    }
+
+    /// Whether each file is complete, or was evicted and not requested since.
+    #[must_use]
+    pub fn is_load_complete(self) -> bool {
+        self.incomplete() == 0
+    }
+}
+
 /// Snapshot of a load's progress.
 #[derive(Debug, Clone)]
 pub struct Progress {

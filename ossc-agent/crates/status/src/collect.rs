@@ -17,7 +17,7 @@ use super::snapshot::{
 use super::{as_f64, as_u64};
 use ossc_base::text::printable;
 use ossc_base::{BlockIndex, FileId, Layout, lock};
-use ossc_fetch::{BlockState, ConnectionStats, Fetcher, FileState, PriorityStats};
+use ossc_fetch::{BlockState, ConnectionStats, Fetcher, FileCounts, FileState, PriorityStats};
 use ossc_peer::{PeerStats, PeerSummary, Peers};
 use ossc_store::Store;
 use ossc_sys::kernel_lock::LockState;
@@ -206,21 +206,18 @@ impl StatusCollector {
         let (progress, network) = (fetcher.progress(), fetcher.connection_stats());
         let files = store.files();
         let states = fetcher.file_states();
-        let files_complete = states.iter().filter(|state| matches!(state, FileState::Complete)).count();
+        let file_counts = FileCounts::of(&states);
         let evicted_files =
             files.iter().zip(&states).filter(|(_, state)| matches!(state, FileState::Evicted));
-        let evicted_sizes: Vec<_> = evicted_files.map(|(file, _)| file.layout().size()).collect();
-        let is_complete = files_complete + evicted_sizes.len() == files.len();
+        let evicted_bytes = evicted_files.map(|(file, _)| file.layout().size()).sum();
+        let is_complete = file_counts.is_load_complete();
         let blocks = files.iter().fold(BlockProgress::default(), |sum, file| BlockProgress {
             total: sum.total + u64::from(file.layout().block_count()),
             ready: sum.ready + u64::from(file.ready().count()),
         });
         let sources = self.sources(&network);
         let speed: f64 = sources.iter().map(|source| source.bytes_per_second).sum();
-        let missing = progress
-            .bytes_total
-            .saturating_sub(progress.bytes_ready)
-            .saturating_sub(evicted_sizes.iter().sum());
+        let missing = progress.bytes_total.saturating_sub(progress.bytes_ready).saturating_sub(evicted_bytes);
         let sums = self.components.requests.totals();
         let counts = &progress.counts;
         let readers = self.readers();
@@ -248,8 +245,8 @@ impl StatusCollector {
                 at_start: self.at_start,
             },
             blocks,
-            files_complete: files_complete as u64,
-            files_evicted: evicted_sizes.len() as u64,
+            files_complete: file_counts.complete as u64,
+            files_evicted: file_counts.evicted as u64,
             files_comparing: files.iter().filter(|file| file.is_unproven()).count() as u64,
             files_unverified: files.iter().filter(|file| file.is_unverified()).count() as u64,
             files_total: files.len() as u64,

@@ -8,6 +8,7 @@ use indicatif::ProgressBar;
 
 use super::Terminal;
 use ossc_base::ByteSize;
+use ossc_fetch::{Fetcher, FileCounts, Progress};
 use ossc_sys::standard_error;
 
 /// Interval between two log lines: short enough to see a stall, long enough for a journal.
@@ -24,21 +25,19 @@ pub struct LoadProgress {
     pub fetched: u64,
     /// Bytes read from the copy on a disk.
     pub copied: u64,
-    /// Files that are complete.
-    pub files_complete: usize,
-    /// Files that are evicted.
-    pub files_evicted: usize,
     /// Files of the model.
-    pub files: usize,
+    pub files: FileCounts,
     /// Readers held at this moment.
     pub held: u64,
 }
 
 impl LoadProgress {
-    /// Files that still lack bytes, or a checksum.
+    /// The progress of a fetcher, while `held` readers wait.
     #[must_use]
-    pub fn files_incomplete(&self) -> usize {
-        self.files - self.files_complete - self.files_evicted
+    pub fn of(fetcher: &Fetcher, held: u64) -> Self {
+        let Progress { bytes_ready: ready, bytes_total: total, counts, .. } = fetcher.progress();
+        let (fetched, copied) = (counts.bytes_fetched, counts.bytes_copied);
+        Self { ready, total, fetched, copied, files: fetcher.file_counts(), held }
     }
 
     /// Bytes that arrived in this run, from any source.
@@ -98,8 +97,8 @@ impl ProgressReporter {
             ready = %ByteSize(progress.ready),
             total = %ByteSize(progress.total),
             rate = %format_args!("{rate}/s"),
-            files_complete = progress.files_complete,
-            files = progress.files,
+            files_complete = progress.files.complete,
+            files = progress.files.total,
             held = progress.held,
             "loading"
         );

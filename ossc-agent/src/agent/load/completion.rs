@@ -64,7 +64,7 @@ impl Load<'_> {
         self.reporter.finish();
         tracing::info!(
             event = "load_completed",
-            files = progress.files,
+            files = progress.files.total,
             bytes = %ByteSize(progress.total),
             fetched = %ByteSize(progress.fetched),
             ms = millis(self.parts.started.elapsed()),

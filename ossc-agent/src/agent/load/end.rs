@@ -66,7 +66,7 @@ impl Load<'_> {
                 "task that drains the fetch threads failed; blocks in flight are fetched again"
             );
         }
-        let incomplete = self.progress().files_incomplete();
+        let incomplete = self.progress().files.incomplete();
         let protection = self.parts.protection.take();
         if !is_handed_over {
             self.release_readers(protection)?;

@@ -56,7 +56,7 @@ impl Load<'_> {
         if let Some(bottleneck) = self.disk.check(&progress) {
             self.view.set_disk_bottleneck(bottleneck);
         }
-        let all_complete = progress.files_complete == progress.files;
+        let all_complete = progress.files.complete == progress.files.total;
         self.parts.protection.iter_mut().for_each(|protection| protection.maintain(all_complete));
         let (touched, all) = self.parts.learner.touched_blocks();
         if self.is_complete() && self.probes.is_finished(touched, all, Instant::now()) {
@@ -136,7 +136,7 @@ impl Load<'_> {
     /// Ends the trace span of the load, which is complete or stopped.
     pub(super) fn end_spans(&self, progress: &LoadProgress) {
         let Some(spans) = &self.parts.spans else { return };
-        spans.end_load(progress.files, self.parts.incomplete.len(), progress.fetched);
+        spans.end_load(progress.files.total, self.parts.incomplete.len(), progress.fetched);
     }
 
     /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
