@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::guard::ReaderProtection;
+use super::protection::ReaderProtection;
 use ossc_base::{ByteSize, FileId, error_chain, lock};
 use ossc_fetch::{Event, Fetcher};
 use ossc_gate::GateMetrics;

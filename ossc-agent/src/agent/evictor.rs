@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::Error;
-use super::guard::ReaderProtection;
+use super::protection::ReaderProtection;
 use ossc_base::{ByteSize, FileId, error_chain};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;

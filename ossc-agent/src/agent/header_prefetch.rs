@@ -4,8 +4,8 @@
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::guard::ReaderProtection;
 use super::load_parts::LoadParts;
+use super::protection::ReaderProtection;
 use ossc_base::{ByteRange, FileId};
 use ossc_fetch::Fetcher;
 use ossc_gate::Mode;

@@ -1,4 +1,4 @@
-//! The parts of a running load. `startup` creates them, `load` uses them, and `view` shows their state.
+//! The parts of a running load. `startup` creates them, `load` uses them, and `status_server` shows their state.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -9,8 +9,8 @@ use std::time::{Instant, SystemTime};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::comparison::Comparison;
-use super::guard::ReaderProtection;
 use super::learn::AccessLearner;
+use super::protection::ReaderProtection;
 use ossc_base::FileId;
 use ossc_fetch::Fetcher;
 use ossc_peer::Peers;

@@ -1,6 +1,6 @@
 //! Integrates the agent with a service manager such as systemd. The agent reports its progress to the manager. The
 //! manager also stores copies of the descriptors that hold readers (`FDSTORE=1`), for a limited time after both agent
-//! and keeper have died. Driven by `load` and `guard`; `systemd` implements the protocol.
+//! and keeper have died. Driven by `load` and `protection`; `systemd` implements the protocol.
 //!
 //! Names of the descriptors: `ossc-group-DEV-INO` with the numbers of the model directory, `ossc-record`, and
 //! `ossc-file-DEV-INO` for each incomplete file. Group and record are enough to keep readers held. The manager stores

@@ -16,12 +16,12 @@ use tokio::sync::oneshot;
 
 use super::Error;
 use super::comparison::Comparison;
-use super::guard::{ReaderProtection, is_gate_disabled};
 use super::hub_files::{self, HubFiles};
 use super::learn::AccessLearner;
 use super::listing::{self, Listing, NetworkWait};
 use super::load_parts::LoadParts;
 use super::model_dirs;
+use super::protection::{ReaderProtection, is_gate_disabled};
 use super::{header_prefetch, hub_cache, peer_bridge, service, shared_order};
 use ossc_base::{BlockSize, ByteSize, Object, millis};
 use ossc_config::Config;
@@ -43,7 +43,7 @@ pub(super) async fn prepare(
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
     let mut wait = NetworkWait::default();
     let status_listener = loop {
-        match super::view::listen(config) {
+        match super::status_server::listen(config) {
             Err(Error::Http { source, .. })
                 if source.kind() == ErrorKind::AddrNotAvailable && service::is_service(config) =>
             {

@@ -18,9 +18,9 @@ use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
-use super::place::Directories;
 use super::ready_file::{Completion, Identity, ReadyRecord};
 use super::recover::{Validity, VersionRecords, is_same_version, validate};
+use super::rename::Directories;
 use ossc_base::{BlockIndex, BlockSize, ByteSize, ETag, Layout, Object, Polynomial, SourceId};
 use ossc_sys::file::FileStat;
 

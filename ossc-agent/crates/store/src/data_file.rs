@@ -35,9 +35,9 @@ use self::write::WriteClock;
 use super::crc_combine;
 use super::error::Error;
 use super::object_path::ObjectPath;
-use super::place::{Directories, VisibleFile};
 use super::ready_file::Completion;
 use super::ready_map::ReadyMap;
+use super::rename::{Directories, VisibleFile};
 use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
 use ossc_sys::file::FileStat;
 

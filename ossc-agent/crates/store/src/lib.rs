@@ -35,14 +35,14 @@ pub mod model_link;
 mod object_path;
 mod open;
 mod own_files;
-mod place;
+mod publish;
 mod ready_file;
 mod ready_map;
 mod reclaim;
 mod recover;
+mod rename;
 mod report;
 mod rollback;
-mod show;
 mod space;
 mod start_plan;
 mod state_dir;
@@ -73,8 +73,8 @@ pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
 pub use start_plan::objects_needing_checksum;
 
-use place::Directories;
-use show::PendingStart;
+use publish::PendingStart;
+use rename::Directories;
 
 use ossc_base::{ByteSize, FileId, Object, natural_order};
 

@@ -7,9 +7,9 @@ use std::collections::HashSet;
 
 use super::error::Error;
 use super::object_path::ObjectPath;
-use super::place::{Directories, VisibleFile};
 use super::ready_file::Identity;
 use super::recover::{FileLocation, FilePlan};
+use super::rename::{Directories, VisibleFile};
 use super::space::SpaceNeeded;
 use super::start_plan::StartPlan;
 use super::state_dir::{self, earlier_name};

@@ -11,8 +11,8 @@ use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
-use super::place::{Directories, VisibleFile};
 use super::ready_file::{Identity, ReadyRecord};
+use super::rename::{Directories, VisibleFile};
 use ossc_base::{BlockSize, Object};
 use ossc_sys::file::{self, FileStat};
 

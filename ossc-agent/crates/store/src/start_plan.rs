@@ -10,12 +10,12 @@ use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
-use super::place::{Directories, VisibleFile};
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{
     self, ExpectedFile, FileLocation, FilePlan, PlanOutcome, Validity, VersionRecords, is_same_version,
     validate,
 };
+use super::rename::{Directories, VisibleFile};
 use super::state_dir::{self, Records};
 use ossc_base::{BlockSize, Object};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{DRAIN_TIMEOUT, Load, ShutdownMode};
-use crate::agent::guard::ReaderProtection;
+use crate::agent::protection::ReaderProtection;
 use crate::agent::{Error, hub_cache};
 use ossc_config::Config;
 use ossc_peer::Peers;

@@ -8,8 +8,8 @@ use tokio::task::JoinHandle;
 
 use super::{Exit, Load, ShutdownMode};
 use crate::agent::Outcome;
-use crate::agent::guard::ReaderProtection;
 use crate::agent::load_parts::LoadParts;
+use crate::agent::protection::ReaderProtection;
 use crate::agent::reexec;
 use ossc_base::{ByteSize, FileId, error_chain};
 use ossc_config::OnChange;
