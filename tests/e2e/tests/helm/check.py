@@ -71,6 +71,8 @@ MISTAKES = [
     (values(model("qwen3"), model("qwen3")), 'the name "qwen3" is taken'),
     (values(model("qwen3", endpoint="")), "model qwen3 has no endpoint"),
     (values(model("qwen3", copy=True)), "only a model in memory has a copy"),
+    (values(model("qwen3", config={"exlude": ["*.bin"]})), "exlude"),
+    (values(model("qwen3", config={"peers": {"gpbs": 100}})), "gpbs"),
     (values(model("qwen3", config={"modelDir": "/m"})), "config.modelDir has no effect"),
     (values(model("qwen3", config={"originProxy": "http://u:p@h:1"})), "originProxy has a password"),
     (values(model("qwen3"), credentials={"accessKeyId": "id"}), "belong together"),

@@ -1,6 +1,6 @@
 //! Checks that the documented settings are exactly those that the agent reads. Every key of the JSON file and every
 //! environment variable must be listed in docs/configuration.md or docs/peers.md, and every key and variable in their
-//! tables must be read.
+//! tables must be read. The schema of the Helm chart accepts the same keys.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,6 +14,7 @@ use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 
 const CONFIGURATION: &str = include_str!("../../../../../docs/configuration.md");
 const PEERS: &str = include_str!("../../../../../docs/peers.md");
+const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
 const READERS: [&str; 6] = [
     include_str!("../aws_credentials.rs"),
@@ -109,6 +110,23 @@ fn documented_json_keys_match_the_config_file() {
         let file = config_file::parse(&object(&format!("{{\"{below}\": null}}"))).unwrap();
         let merged = merge::merge(&Flags::default(), &Environment::default(), file, Path::new("")).unwrap();
         assert!(merged.unknown.is_empty() || key == "fastList", "{key}");
+    }
+}
+
+#[test]
+fn the_chart_accepts_the_keys_of_the_config_file() {
+    let keys = keys();
+    let names = |section: Option<&str>| -> BTreeSet<&str> {
+        let parts = keys.iter().map(|key| key.split_once('.').unwrap_or((key, "")));
+        parts
+            .filter_map(|(first, below)| section.map_or(Some(first), |name| (name == first).then_some(below)))
+            .collect()
+    };
+    let schema: String = CHART_SCHEMA.split_whitespace().collect();
+    for section in [None, Some("peers"), Some("prefetch")] {
+        let expected =
+            format!(r#""propertyNames":{{"enum":{:?}}}"#, Vec::from_iter(names(section))).replace(' ', "");
+        assert!(schema.contains(&expected), "values.schema.json needs {expected}");
     }
 }
 
