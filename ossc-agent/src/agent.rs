@@ -78,7 +78,7 @@ pub enum Outcome {
 }
 
 /// Runs the load until a signal arrives, the COMMAND exits, or, if the config says so, all files are complete. If an
-/// object changed in OSS and the config asks for a restart, executes the program again and does not return.
+/// object changed in the object store and the config asks for a restart, executes the program again and does not return.
 /// `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
 /// `log` is the log file, which is reopened on SIGHUP.
 pub fn run(mut config: Config, listen_fds: ListenFds, log: Option<Arc<LogFile>>) -> Result<Outcome, Error> {
@@ -139,7 +139,8 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
     // Before anything else opens descriptors: the numbers of the held readers' descriptors must be free.
     let inherited = ossc_keeper::take_over(model_dir, listen_fds.for_model_dir(model_dir))?;
     if inherited.is_none() {
-        // No process holds readers of visible incomplete files, so they are hidden, whether OSS answers or not.
+        // No process holds readers of visible incomplete files, so they are hidden, whether the object store answers or
+        // not.
         ossc_store::hide_incomplete(model_dir, ossc_store::LOCK_TIMEOUT)?;
     }
     Ok(inherited)

@@ -47,14 +47,14 @@ groups:
         expr: sum by (instance, status, code) (increase(ossc_requests_total{status=~"4.."}[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: OSS refuses requests of {{ $labels.instance }} with {{ $labels.status }} {{ $labels.code }}
+          summary: The object store refuses requests of {{ $labels.instance }} with {{ $labels.status }} {{ $labels.code }}
           description: "403: credentials or permission. 404, 412: the object was removed or replaced during the load."
       - alert: OsscThrottled
         expr: rate(ossc_slow_downs_total[5m]) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: OSS limits the rate of {{ $labels.instance }}
+          summary: The object store limits the rate of {{ $labels.instance }}
           description: The bucket or the account has reached its limit on bandwidth or requests. Raise the limit, use --bandwidth-limit, or share blocks among nodes.
       - alert: OsscBlocksLost
         expr: increase(ossc_blocks_lost_total[10m]) > 0

@@ -18,7 +18,7 @@ METADATA = """\
 Metadata-Version: 2.4
 Name: ossc-agent
 Version: {version}
-Summary: Downloads model files from OSS and S3, and loads them just ahead of the program that reads them
+Summary: Downloads model files from OSS, S3 and model hubs, and loads them just ahead of the program that reads them
 License-Expression: MIT OR Apache-2.0
 {licences}Project-URL: Source, https://github.com/ossc/ossc
 Requires-Python: >=3.8

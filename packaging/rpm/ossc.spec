@@ -2,14 +2,14 @@
 Name: ossc
 Version: %{version}
 Release: 1
-Summary: Loads models from Alibaba Cloud OSS while programs read them
+Summary: Loads models from OSS, S3 and model hubs while programs read them
 # Licences of ossc, and of btf-rs and the GNU C Library in the program. /usr/share/doc/ossc/THIRD-PARTY lists all of them.
 License: (MIT OR Apache-2.0) AND LGPL-2.1-or-later
 URL: https://github.com/ossc/ossc
 Recommends: ca-certificates
 
 %description
-ossc-agent brings a model from Alibaba Cloud OSS into local files and the page
+ossc-agent brings a model from a bucket or a hub into local files and the page
 cache while an unmodified program already reads them. A reader waits for the
 bytes it asks for and never gets zeros instead. No LD_PRELOAD, no FUSE mount.
 

@@ -92,7 +92,7 @@ impl Comparison {
                     tracing::warn!(
                         event = "file_differs",
                         file = name,
-                        "an existing file is not the object in OSS; its readers get an error, and the agent restarts when \
+                        "an existing file is not the listed object; its readers get an error, and the agent restarts when \
                          all files are compared"
                     );
                     lock(&self.failed).push((id, None));

@@ -1,5 +1,5 @@
-//! Keeps a disk copy of a model that is loaded into memory. The next start fills memory from the copy and from OSS at
-//! the same time.
+//! Keeps a disk copy of a model that is loaded into memory. The next start fills memory from the copy and from the
+//! object store at the same time.
 //!
 //! The copy is a model directory like any other. It is written when the load is complete, at the speed of the disk and
 //! without filling the page cache, so that it never slows down a load or a reader. Errors of the copy are only logged,
@@ -125,7 +125,7 @@ fn run_copy(state: &CopyState, directory: &Path, store: &Store, fetcher: &Fetche
             event = "disk_copy_found",
             copy_dir = %directory.display(),
             bytes = %ByteSize(copied),
-            "filling memory from the disk copy as well as from OSS"
+            "filling memory from the disk copy as well as from the object store"
         );
         fetcher.fill_from(&copy)?;
     }

@@ -54,7 +54,7 @@ pub struct Download {
 /// is kept, and the next download or agent goes on with it.
 ///
 /// # Errors
-/// If OSS refuses a request or cannot be reached, or the directory cannot store the files.
+/// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
 pub fn download(mut config: Config, options: DownloadOptions) -> Result<Download, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -50,7 +50,7 @@ pub(super) enum LoadEnd {
         /// Neither another agent nor later readers need the model.
         is_model_unneeded: bool,
     },
-    /// An object changed in OSS, and the agent must restart. Files and readers are as they were.
+    /// An object changed in the object store, and the agent must restart. Files and readers are as they were.
     ObjectChanged {
         /// Process id of the COMMAND, if there is one.
         command: Option<u32>,
@@ -71,7 +71,7 @@ enum Exit {
     /// The load is over.
     Ended(Outcome),
     Failed(Error),
-    /// The agent must restart, because an object changed in OSS.
+    /// The agent must restart, because an object changed in the object store.
     Restart,
 }
 
@@ -100,7 +100,7 @@ struct Load<'a> {
     persist: Interval,
     /// When the last file became complete.
     complete_at: Option<Instant>,
-    /// When to restart the agent, because an object changed in OSS.
+    /// When to restart the agent, because an object changed in the object store.
     restart_at: Option<Instant>,
     /// When to try again to start a keeper.
     next_keeper_at: Option<Instant>,

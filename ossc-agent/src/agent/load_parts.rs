@@ -33,7 +33,7 @@ pub(super) struct LoadParts {
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,
     pub(super) events: UnboundedReceiver<ossc_fetch::Event>,
-    /// Metrics of the requests to OSS.
+    /// Metrics of the requests to the object store.
     pub(super) requests: metrics::RequestMetrics,
     /// The bound port of the status server.
     pub(super) status_listener: Option<TcpListener>,

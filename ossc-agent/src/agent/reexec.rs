@@ -1,8 +1,9 @@
-//! Restarts the agent in the same process when a file has to be replaced. That is the case after an object changed in OSS,
-//! or if an existing file is not its object. The agent executes its program again, which its keeper treats like a crash
-//! and a takeover. Readers of all other files therefore stay held, and no committed block is fetched again. Readers of the
-//! replaced version get an error, and the new version is a new file. A COMMAND keeps running, and the restarted agent
-//! waits for it by its process id. Called by `agent::run` when the loop of `load` has ended for this reason.
+//! Restarts the agent in the same process when a file has to be replaced. That is the case after an object changed in
+//! the object store, or if an existing file is not its object. The agent executes its program again, which its keeper
+//! treats like a crash and a takeover. Readers of all other files therefore stay held, and no committed block is
+//! fetched again. Readers of the replaced version get an error, and the new version is a new file. A COMMAND keeps
+//! running, and the restarted agent waits for it by its process id. Called by `agent::run` when the loop of `load` has
+//! ended for this reason.
 
 use std::time::Duration;
 

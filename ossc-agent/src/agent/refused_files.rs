@@ -1,6 +1,6 @@
-//! Files that OSS refuses or that failed for good, with the reasons. With `--exit-when-complete`, the load fails when
-//! only such files are incomplete. Otherwise it continues, and the refused ones are requested again from time to time.
-//! Driven by `load`.
+//! Files that the object store refuses or that failed for good, with the reasons. With `--exit-when-complete`, the load
+//! fails when only such files are incomplete. Otherwise it continues, and the refused ones are requested again from
+//! time to time. Driven by `load`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ const MAX_IN_STATUS: usize = 1000;
 pub(super) struct RefusedFiles(BTreeMap<FileId, String>);
 
 impl RefusedFiles {
-    /// Adds a file that OSS refuses or that failed.
+    /// Adds a file that the object store refuses or that failed.
     pub(super) fn insert(&mut self, file: FileId, why: String) {
         self.0.insert(file, why);
     }

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: ossc
-description: Loads models from Alibaba Cloud OSS onto the nodes while inference servers already read them
+description: Loads models from OSS, S3 and model hubs onto the nodes while inference servers already read them
 type: application
 # Both are the version of ossc. The second is the default tag of the image.
 version: 0.1.0

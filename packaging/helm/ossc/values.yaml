@@ -33,8 +33,8 @@ credentials:
   accessKeySecret: ""
   token: "" # of Hugging Face or ModelScope, for private and gated models
 
-# The nodes of a model share its blocks, so that OSS is read about once. They know each other by a key. The chart makes
-# one, unless you name a secret with the key `psk`. Tools that only render the chart, such as Argo CD, need that.
+# The nodes of a model share its blocks, so that its store is read about once. They know each other by a key. The chart
+# makes one, unless you name a secret with the key `psk`. Tools that only render the chart, such as Argo CD, need that.
 peers:
   enabled: true
   existingSecret: ""

@@ -3,7 +3,8 @@
 //!
 //! A few threads take blocks from the same queue as the connections. When the queue is empty, they also read blocks
 //! that connections are still fetching (hedging), because the disk may deliver them sooner. The copy is a store of its
-//! own. Its recorded checksums show whether a block is still what was written; a damaged block comes from OSS.
+//! own. Its recorded checksums show whether a block is still what was written; a damaged block comes from the object
+//! store.
 
 use std::collections::HashSet;
 use std::fs;
@@ -78,7 +79,7 @@ impl ModelCopy {
 }
 
 impl Drop for ModelCopy {
-    /// When no thread uses the copy any more, OSS may replace damaged blocks.
+    /// When no thread uses the copy any more, the object store may replace damaged blocks.
     fn drop(&mut self) {
         self.shared.concurrency.resume();
     }
@@ -156,7 +157,7 @@ fn copy_block(
                 tracing::warn!(
                     event = "copied_block_failed",
                     %error,
-                    "cannot write a block from the copy on the disk; the rest of the model comes from OSS"
+                    "cannot write a block from the copy on the disk; the rest of the model comes from the object store"
                 );
                 shared.queue.give_back(extent);
                 return ControlFlow::Break;
@@ -207,7 +208,7 @@ fn discard_copy(copy: &FileCopy, damage: &CopyError) {
         event = "disk_copy_damaged",
         name,
         %damage,
-        "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from OSS"
+        "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from the object store"
     );
     copy.file.invalidate();
 }

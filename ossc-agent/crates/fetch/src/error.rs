@@ -20,7 +20,7 @@ pub struct FetchError(Arc<Cause>);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Cause {
     #[error(
-        "object '{key}' was replaced or deleted in OSS since it was listed with ETag {etag}; start the agent again to \
+        "object '{key}' was replaced or deleted in the object store since it was listed with ETag {etag}; start the agent again to \
          load the current version"
     )]
     Changed { key: String, etag: ETag, source: BoxError },
@@ -38,7 +38,7 @@ pub(super) enum Cause {
     Write { key: String, range: ByteRange, source: BoxError },
     #[error(
         "the file of object '{key}' has CRC-64 {found} instead of {expected}, also after fetching it again; check the \
-         network path to OSS for a proxy that changes bytes, then start the agent again"
+         network path to the object store for a proxy that changes bytes, then start the agent again"
     )]
     Checksum { key: String, expected: u64, found: u64 },
     #[error(

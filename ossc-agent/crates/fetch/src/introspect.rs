@@ -12,7 +12,7 @@ pub enum BlockState {
     Fetching,
     /// Ready since the start of the agent.
     AtStart,
-    /// Fetched from OSS.
+    /// Fetched from the object store.
     Origin,
     /// Fetched from a peer.
     Peer,
@@ -89,7 +89,7 @@ fn bit_of(block: BlockIndex) -> u64 {
     1 << (block.0 % u64::BITS)
 }
 
-/// Connections to OSS.
+/// Connections to the object store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConnectionStats {
     /// Current limit for active connections.

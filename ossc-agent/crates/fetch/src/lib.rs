@@ -1,6 +1,7 @@
-//! Fetches blocks from OSS and peers into the model files, by priority. The gate requests ranges for held readers, and
-//! the agent plans the order and starts the background. Worker threads take extents from one queue and write them from
-//! the connections directly into the files. Each block is fetched once, however many readers wait for it.
+//! Fetches blocks from object stores and peers into the model files, by priority. The gate requests ranges for held
+//! readers, and the agent plans the order and starts the background. Worker threads take extents from one queue and
+//! write them from the connections directly into the files. Each block is fetched once, however many readers wait for
+//! it.
 //!
 //! Failures are retried while readers wait, up to the reader timeout. A permanent failure reaches exactly the readers
 //! that wait for the block, as an errno, and the log once with its cause. The gate decides which readers are held, the
@@ -74,7 +75,7 @@ const TRIES: u32 = 8;
 /// minutes, so that those decide whether a start has failed.
 const READER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Default pause before planned and background work retry a file that could not be fetched: long enough not to
-/// overload OSS, short enough that a load continues by itself after an outage.
+/// overload the object store, short enough that a load continues by itself after an outage.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Settings of the fetcher.
@@ -96,10 +97,10 @@ pub struct Config {
     pub reader_timeout: Option<Duration>,
     /// Maximum of bytes per second, for all connections together.
     pub bandwidth_limit: Option<NonZeroU64>,
-    /// Maximum of bytes per second from OSS, for this node and all its peers together.
+    /// Maximum of bytes per second from the object store, for this node and all its peers together.
     pub origin_max_rate: Option<NonZeroU64>,
-    /// Fetch nothing from OSS until [`Fetcher::resume`], or until a copy of the model has no more blocks to give
-    /// ([`Fetcher::fill_from`]). For a start from such a copy without OSS, and without peers.
+    /// Fetch nothing from the object store until [`Fetcher::resume`], or until a copy of the model has no more blocks
+    /// to give ([`Fetcher::fill_from`]). For a start from such a copy without the object store, and without peers.
     pub is_paused: bool,
 }
 
@@ -139,10 +140,11 @@ pub type FetchCallback = Box<dyn FnOnce(Result<(), FetchError>) + Send>;
 /// Event of a file, for the agent's event loop.
 #[derive(Debug)]
 pub enum Event {
-    /// Every block is ready and the checksum matches (or OSS has none). Not sent for files that were complete at start.
+    /// Every block is ready and the checksum matches (or the object store has none). Not sent for files that were
+    /// complete at start.
     Complete(FileId),
-    /// OSS refuses bytes of the file, for this reason, and an immediate retry cannot help. The next demand of a reader
-    /// retries, and so does planned and background work after `retry_pause`.
+    /// The object store refuses bytes of the file, for this reason, and an immediate retry cannot help. The next demand
+    /// of a reader retries, and so does planned and background work after `retry_pause`.
     Refused(FileId, String),
     /// The file cannot be completed: its object was replaced, or its bytes are wrong. Sent once per file. Its ready
     /// blocks stay ready, except after wrong bytes.
@@ -331,7 +333,7 @@ impl Fetcher {
         FileCounts::of(&self.file_states())
     }
 
-    /// Connections to OSS, in total and for each NIC.
+    /// Connections to the object store, in total and for each NIC.
     #[must_use]
     pub fn connection_stats(&self) -> ConnectionStats {
         let (active, max) = self.shared.concurrency.current_and_max();

@@ -371,7 +371,7 @@ impl Queue {
         flow
     }
 
-    /// Counts a request that is sent again, `is_throttled` if OSS asked for fewer requests.
+    /// Counts a request that is sent again, `is_throttled` if the object store asked for fewer requests.
     pub(super) fn count_retry(&self, is_throttled: bool) {
         self.state.with(|state| {
             state.counts.requests += 1;

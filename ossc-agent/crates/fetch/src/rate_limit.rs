@@ -1,5 +1,6 @@
 //! Rate limiters for the bytes received per second. One limit applies to all connections together, for machines that
-//! share their link. The other applies to what a whole cluster reads from OSS, and each node keeps to its part of it.
+//! share their link. The other applies to what a whole cluster reads from the object store, and each node keeps to its
+//! part of it.
 //!
 //! Each connection reserves a time slot for one chunk at a time, in the order of the requests. A chunk that a reader
 //! waits for is received before its slot, which then stays unused. This keeps the mean rate, but up to twice as much
@@ -81,8 +82,8 @@ fn shared_transfer_time(bytes: u64, rate: NonZeroU64, share: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).map_or(MAX_DELAY, |time| time.min(MAX_DELAY))
 }
 
-/// Limit for the bytes that all nodes together read from OSS. Each node uses the share that `peer` calculates from the
-/// nodes that are present. A node without peers uses all of it.
+/// Limit for the bytes that all nodes together read from the object store. Each node uses the share that `peer`
+/// calculates from the nodes that are present. A node without peers uses all of it.
 #[derive(Debug)]
 pub(super) struct ClusterRateLimiter {
     limiter: RateLimiter,
@@ -94,7 +95,7 @@ impl ClusterRateLimiter {
         Self { limiter: RateLimiter::new(bytes_per_second, now), peers }
     }
 
-    /// Waits until `bytes` may be received from OSS, as [`RateLimiter::acquire`] does.
+    /// Waits until `bytes` may be received from the object store, as [`RateLimiter::acquire`] does.
     pub(super) async fn acquire(&self, bytes: u64, is_awaited: impl Fn() -> bool) {
         let share = || self.peers.as_ref().map_or(1.0, Peers::origin_share);
         self.limiter.acquire_share(bytes, share, is_awaited).await;

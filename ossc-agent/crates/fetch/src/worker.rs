@@ -2,8 +2,8 @@
 //! thread, and shares only the queue with other connections. `worker_threads` runs these tasks.
 //!
 //! A failed request is retried on a new connection as `retry` allows. After all tries, the blocks go back to the queue,
-//! and their readers go on waiting (`reader_timeout`). If OSS refuses a block, its waiters get an error at once, and those
-//! of the whole file if its object was replaced. The next free connection finalizes a full file.
+//! and their readers go on waiting (`reader_timeout`). If the object store refuses a block, its waiters get an error at
+//! once, and those of the whole file if its object was replaced. The next free connection finalizes a full file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -111,7 +111,7 @@ impl<S: Source> Worker<S> {
                 if is_inactive {
                     self.shared.nics.reattach(self.nic);
                 }
-                // May ask OSS for a checksum, also through another NIC.
+                // May ask the object store for a checksum, also through another NIC.
                 if let Some(file) = full_file {
                     self.finalize(file).await;
                 }
@@ -335,7 +335,7 @@ impl<S: Source> Worker<S> {
                     event = "checksum_unavailable",
                     object = file.object().key,
                     cause,
-                    "cannot get the checksum of the object from OSS; the file stays incomplete, retrying later"
+                    "cannot get the checksum of the object from the object store; the file stays incomplete, retrying later"
                 );
                 let (shared, id) = (Arc::clone(&self.shared), file.id());
                 tokio::task::spawn_local(async move {
@@ -377,7 +377,7 @@ async fn verify_and_finalize(shared: &Arc<FetchContext>, file: Arc<File>) {
                 event = "file_finalized",
                 object = key,
                 verified = outcome == FinalizeOutcome::Verified,
-                "all blocks of the file are ready, and its checksum matches if OSS has one"
+                "all blocks of the file are ready, and its checksum matches if the object store has one"
             );
             shared.send_event(Event::Complete(id));
             shared.notify_completion(id);
@@ -396,7 +396,7 @@ async fn verify_and_finalize(shared: &Arc<FetchContext>, file: Arc<File>) {
                     expected,
                     found,
                     blocks = suspects.len(),
-                    "CRC-64 is wrong; fetching the suspect blocks, which peers sent, again from OSS"
+                    "CRC-64 is wrong; fetching the suspect blocks, which peers sent, again from the object store"
                 );
                 return shared.queue.invalidate(&file, Some(&suspects));
             }

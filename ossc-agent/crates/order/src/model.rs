@@ -47,7 +47,7 @@ impl fmt::Display for ModelId {
 /// The model of one load.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Model {
-    /// OSS path that it was loaded from, for display.
+    /// URL that it was loaded from, for display.
     pub source: String,
     /// Keys and sizes in bytes of its objects, in byte order of their names.
     pub files: Vec<(String, u64)>,

@@ -51,7 +51,7 @@ pub enum PlanFileError {
 /// The recorded runs of one model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedRuns {
-    /// OSS path that the model was last loaded from, for display.
+    /// URL that the model was last loaded from, for display.
     pub source: String,
     /// Keys and sizes in bytes of its objects, in byte order of their names.
     pub files: Vec<(String, u64)>,

@@ -104,7 +104,7 @@ impl Load<'_> {
         }
     }
 
-    /// Handles a file that OSS refuses or that failed.
+    /// Handles a file that the object store refuses or that failed.
     fn on_refused(&mut self, id: FileId, why: String) {
         self.refused.insert(id, why);
         self.view.set_refused_files(self.refused.for_status(&self.parts.store));
@@ -178,13 +178,13 @@ impl Load<'_> {
         tokio::task::spawn_blocking(move || learner.save())
     }
 
-    /// Schedules a restart of the agent, because the object of this file changed in OSS.
+    /// Schedules a restart of the agent, because the object of this file changed in the object store.
     fn schedule_restart(&mut self, id: FileId) {
         let file = self.parts.store.file(id).map(|file| file.object().name.clone()).unwrap_or_default();
         tracing::warn!(
             event = "object_changed",
             file,
-            "object changed in OSS; the agent restarts and loads the new version"
+            "object changed in the object store; the agent restarts and loads the new version"
         );
         self.restart_soon();
     }
