@@ -16,6 +16,8 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{SysconfVar, sysconf};
 use tempfile::TempDir;
 
+use crate::eventually::eventually;
+
 /// Beginning of the names of temporary directories. The process id follows.
 const PREFIX: &str = "ossc-e2e-";
 
@@ -134,7 +136,7 @@ impl Scratch {
     /// Unmounts the file system, and mounts it again from the same device. [`Self::device`] must be open.
     pub fn mount_again(&self) -> anyhow::Result<()> {
         let source = self.mount_source()?;
-        run(Command::new("umount").arg(self.path()))?;
+        unmount(self.path())?;
         run(Command::new("mount").arg(source).arg(self.path()))
     }
 
@@ -201,6 +203,12 @@ fn remove_abandoned() {
             std::fs::remove_dir_all(entry.path()).ok();
         }
     }
+}
+
+/// Unmounts a file system as soon as it is free. A process that ends closes its files last, and one that another test starts
+/// has the descriptors of all tests until it executes its program.
+pub fn unmount(point: &Path) -> anyhow::Result<()> {
+    eventually(|| run(Command::new("umount").arg(point)))
 }
 
 /// Runs a program. Fails unless its exit status is 0.

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{bail, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::eventually::eventually;
 use e2e::origin::shards;
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, run, unshare_mount_namespace};
@@ -126,5 +127,5 @@ fn a_model_in_memory_is_mounted_by_one_container_and_read_by_another() -> anyhow
     let again =
         Command::new("sh").args(["-c", &format!("cd {models}/model && exec sha256sum *.bin")]).output()?;
     ensure!(read.stdout == again.stdout && !read.stdout.is_empty(), "other bytes during the load");
-    run(Command::new("umount").args(["-R", &models]))
+    eventually(|| run(Command::new("umount").args(["-R", &models])))
 }

@@ -13,7 +13,7 @@ use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, shards};
 use e2e::process::Process;
 use e2e::python;
-use e2e::scratch::{FileSystem, run, unshare_mount_namespace};
+use e2e::scratch::{FileSystem, run, unmount, unshare_mount_namespace};
 use e2e::syscall_breakpoint::SyscallDelay;
 use e2e::test_node::TestNode;
 use nix::sys::signal::Signal;
@@ -190,7 +190,7 @@ pub(crate) fn disk_copy_refills_memory_after_a_reboot() -> anyhow::Result<()> {
     }
     let reboot = || {
         wait_keeper_exit(&site)?;
-        run(Command::new("umount").arg(site.model_dir()))
+        unmount(&site.model_dir())
     };
     reboot()?;
 
@@ -234,7 +234,7 @@ fn disk_copy_is_enough_to_start_from() -> anyhow::Result<()> {
     start().run()?.expect_status(exit::OK)?;
     let reboot = || {
         wait_keeper_exit(&site)?;
-        run(Command::new("umount").arg(site.model_dir()))
+        unmount(&site.model_dir())
     };
     site.origin().server().log().clear();
     let without_oss = start().env("OSS_ENDPOINT", "http://127.0.0.9:9");

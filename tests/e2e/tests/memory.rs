@@ -3,12 +3,10 @@
 //! The first test compares the peak of a whole load (VmHWM in /proc/PID/status) with the promised limit. The page cache,
 //! which the model fills, does not count.
 
-use std::process::Command;
-
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, exit};
 use e2e::origin::{PREFIX, shards};
-use e2e::scratch::{FileSystem, Scratch, run};
+use e2e::scratch::{FileSystem, Scratch, unmount};
 use e2e::status_client::{http_address, metrics, run_subcommand, status};
 use e2e::test_node::TestNode;
 use e2e::test_slots;
@@ -45,7 +43,7 @@ fn bytes_from_the_copy_on_a_disk_are_counted() -> anyhow::Result<()> {
     let start = || site.agent().arg("--in-memory").option("--copy-dir", site.scratch_dir().join("copy"));
     start().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     wait_keeper_exit(&site)?;
-    run(Command::new("umount").arg(site.model_dir()))?;
+    unmount(&site.model_dir())?;
     // The server answers only the listing.
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
     let _held = site.origin().server().faults().add(stall);

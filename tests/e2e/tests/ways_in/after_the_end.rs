@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use e2e::agent::{ALL_COMPLETE, exit};
-use e2e::scratch::{FileSystem, run};
+use e2e::scratch::{FileSystem, run, unmount};
 use nix::sys::signal::Signal;
 
 use super::{StalledLoad, TIMEOUT};
@@ -62,7 +62,7 @@ fn bind_mounts_show_no_bytes_after_the_agent_exits() -> anyhow::Result<()> {
                 File::create(other)?;
                 run(Command::new("mount").arg("--bind").args([file, other]))
             },
-            |other| run(Command::new("umount").arg(other)),
+            unmount,
         )
     })
 }

@@ -8,7 +8,7 @@ use e2e::origin::ModelFile;
 use e2e::python;
 use e2e::reader::SAFETENSORS;
 use e2e::safetensors::write_safetensors;
-use e2e::scratch::{FileSystem, Scratch, run};
+use e2e::scratch::{FileSystem, Scratch, run, unmount};
 
 use super::{STALLED_RATE, StalledLoad, TIMEOUT, Target};
 
@@ -37,7 +37,7 @@ fn check_read_through_overlay(kind: &str) -> anyhow::Result<()> {
         let scene = StalledLoad::on(file_system)?;
         let merged = mount_overlay(&scene)?;
         scene.check_read(&below(&merged, &scene.file()?)?, kind)?;
-        run(Command::new("umount").arg(&merged))?;
+        unmount(&merged)?;
         scene.complete()?;
     }
     Ok(())
@@ -61,7 +61,7 @@ fn readers_beside_an_overlayfs_get_their_range_at_once() -> anyhow::Result<()> {
     scene.reading("pread").tail(4096).ops(1).spawn([&scene.file()?])?.expect_correct(TIMEOUT)?;
     let sent = scene.site.origin().bytes_sent();
     ensure!(sent < scene.site.origin().size(), "the reader waited for the whole file");
-    run(Command::new("umount").arg(&merged))?;
+    unmount(&merged)?;
     scene.complete()
 }
 
@@ -77,7 +77,7 @@ fn safetensors_reads_correct_bytes_through_overlayfs() -> anyhow::Result<()> {
     let mut reader = scene.reading(SAFETENSORS).ops(3).spawn([&target])?;
     scene.resume_when_held(reader.process())?;
     reader.expect_correct(TIMEOUT)?;
-    run(Command::new("umount").arg(&merged))?;
+    unmount(&merged)?;
     scene.complete()
 }
 
@@ -105,7 +105,7 @@ fn llama_cpp_answers_from_a_model_on_overlayfs() -> anyhow::Result<()> {
     let text =
         scene.run_until(&mut llama, |held| held.field("range").is_some_and(|range| range == &whole))?;
     ensure!(text.contains("The capital of France is Paris"), "{text}");
-    run(Command::new("umount").arg(&merged))?;
+    unmount(&merged)?;
     scene.complete()
 }
 
