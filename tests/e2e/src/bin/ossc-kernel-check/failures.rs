@@ -21,8 +21,6 @@ use crate::report::{Denied, TakenOver};
 
 /// Size of each file.
 const SHARD: u64 = 4 << 20;
-/// Rate limit of the server in bytes per second. The agent is killed before it has loaded the second file.
-const RATE: u64 = 2_000_000;
 /// Events of agent and keeper if they cannot drop capabilities.
 const PRIVILEGES_KEPT: [&str; 2] = ["capabilities_not_dropped", "no_new_privs_failed"];
 
@@ -53,7 +51,11 @@ pub(crate) fn check_denied_object(reader: &Path, file_system: FileSystem) -> any
 
 /// Kills the agent while a reader waits, and starts another one.
 pub(crate) fn check_takeover(reader: &Path, file_system: FileSystem) -> anyhow::Result<TakenOver> {
-    let site = TestNode::new(file_system, Config { rate: RATE, ..Config::default() }, shards(2, SHARD))?;
+    let site = TestNode::new(file_system, Config::default(), shards(2, SHARD))?;
+    // The first agent cannot load the second file.
+    let stall =
+        Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get).key("*-00002-of-*");
+    let stall = site.origin().server().faults().add(stall);
     let mut first = site.agent().spawn()?;
     first.wait_for(FILES_VISIBLE)?;
     let targets = site.targets();
@@ -64,6 +66,7 @@ pub(crate) fn check_takeover(reader: &Path, file_system: FileSystem) -> anyhow::
     first.process().wait(TIMEOUT)?;
     first.wait_for(AGENT_DIED)?;
     ensure!(waits.process().is_running()?, "the held reader continued without an agent");
+    stall.remove();
     let second = site.agent().spawn()?;
     waits.expect_correct(TIMEOUT)?;
     second.wait_for(ALL_COMPLETE)?;
