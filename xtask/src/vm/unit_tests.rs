@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -38,6 +39,7 @@ pub(super) fn run(kernels: &[KernelChoice]) -> Result<()> {
         let root = programs::prepare(source.arch)?;
         let tests = build(source.arch)?;
         let tests = programs::install(&root, &tests)?;
+        install_corpus(&root)?;
         let output = folder.join(format!("{}-tests.log", choice.name()));
         println!(
             "vm: {}: running {} test programs, with output to {}",
@@ -63,6 +65,20 @@ pub(super) fn run(kernels: &[KernelChoice]) -> Result<()> {
     }
     ensure!(failures.is_empty(), "unit tests failed:\n  {}", failures.join("\n  "));
     Ok(())
+}
+
+/// Copies the inputs of the fuzzers to where the tests look for them, which is relative to the folder of their package.
+fn install_corpus(root: &Path) -> Result<()> {
+    if programs::is_shared(root) {
+        return Ok(());
+    }
+    let sources = root.join(cmd::root().strip_prefix("/")?);
+    let packages = PACKAGES.map(|name| name.replace("ossc-", "ossc-agent/crates/"));
+    for folder in packages.iter().map(String::as_str).chain(["tests/fuzz"]) {
+        fs::create_dir_all(sources.join(folder))?;
+    }
+    let corpus = cmd::root().join("tests/fuzz/corpus");
+    cmd::run_quietly(Command::new("cp").arg("-r").arg(corpus).arg(sources.join("tests/fuzz")))
 }
 
 /// Builds the test programs.

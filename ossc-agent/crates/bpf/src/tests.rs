@@ -194,7 +194,9 @@ os.read(f, 1)
         (kind, ByteRange::new(range.start() / page * page, range.end().div_ceil(page) * page))
     };
     let all = [&by_call[..], &[read(32768, 8192), last]].concat();
-    let all: Vec<_> = all.into_iter().map(pages).collect();
+    let mut all: Vec<_> = all.into_iter().map(pages).collect();
+    // With large pages, the first two reads are the same access.
+    all.dedup();
     assert_eq!(reads(Path::new(DISK)), all, "at the page cache");
 }
 

@@ -11,9 +11,10 @@ fn readers(file: &Path) -> [Reader; 2] {
         r#"exec python3 -c '
 import os, sys
 f = os.open(sys.argv[1], os.O_RDONLY)
-for n in range({}): os.pread(f, 4096, n % 64 * 4096)
+for n in range({}): os.pread(f, 4096, n * {} % {SIZE})
 ' "$FILE""#,
-        READS / 2
+        READS / 2,
+        page_size()
     );
     [(); 2].map(|()| Reader::spawn_paused(&script, file))
 }
