@@ -96,6 +96,7 @@ fn build(arch: Arch) -> Result<Vec<PathBuf>> {
 fn script(tests: &[PathBuf], output: &str) -> String {
     let mut script = format!(
         "exec >{output} 2>&1
+ulimit -n 20000
 truncate -s 1G /run/disk
 mkfs.ext4 -q /run/disk
 mount -o loop /run/disk /var/tmp

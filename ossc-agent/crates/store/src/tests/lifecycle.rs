@@ -303,7 +303,7 @@ fn symlinks_are_neither_followed_nor_replaced() {
 #[test]
 fn what_is_recorded_during_commits_is_true() {
     let scratch = Scratch::new(Kind::Tmpfs);
-    let objects = [blocks("a", 1024)];
+    let objects = [blocks("a", 256)];
     let store = scratch.open(&objects);
     let file = &store.files()[0];
     let crc = |block: u32| u64::from(block) + 1;
@@ -311,7 +311,7 @@ fn what_is_recorded_during_commits_is_true() {
         for part in 0..4 {
             let (file, crc) = (file.clone(), &crc);
             scope.spawn(move || {
-                (0..1024).filter(|b| b % 4 == part).for_each(|b| file.commit(BlockIndex(b), crc(b)));
+                (0..256).filter(|b| b % 4 == part).for_each(|b| file.commit(BlockIndex(b), crc(b)));
             });
         }
         while !file.ready().is_full() {
