@@ -354,7 +354,7 @@ impl<S: Source> Worker<S> {
     }
 
     /// Verifies a full file. Readers could already read each block, because it arrived over a checked request. So a
-    /// mismatch is a error of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
+    /// mismatch is a fault of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
     /// fetched once more, and fails permanently after a second mismatch.
     async fn finalize(&mut self, id: FileId) {
         let Some(file) = self.shared.store.file(id).cloned() else { return };

@@ -1,4 +1,4 @@
-//! Timeout for I/O futures, which names its limit in the error. This part waits only for the network, which may never
+//! Timeout for I/O futures, which names its limit in the error. This part and `peer` wait for the network, which may never
 //! answer. Waits that end in a plain I/O error use this function, with a limit from the caller. (`body` has its own
 //! timeouts, which also check the transfer rate.)
 
