@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::dialect::Dialect;
+use crate::distance::Distance;
 use crate::hub::HubConfig;
 
 /// Access key id of the default configuration.
@@ -43,6 +44,8 @@ pub struct Config {
     pub rate: u64,
     /// Rate limit for each connection, in bytes per second. 0 is no limit.
     pub connection_rate: u64,
+    /// Delays of responses and of new connections.
+    pub distance: Distance,
     /// Maximum number of entries in a page of a listing, even if the client requests more.
     pub page_limit: Option<usize>,
     /// Custom domains (CNAME) of the bucket.
@@ -77,6 +80,7 @@ impl Default for Config {
             requester_pays: false,
             rate: 0,
             connection_rate: 0,
+            distance: Distance::default(),
             page_limit: None,
             custom_domains: Vec::new(),
             tls: false,

@@ -6,6 +6,7 @@
 use std::io::{ErrorKind, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
+use std::time::Instant;
 
 use rustls::ServerConfig;
 
@@ -14,6 +15,7 @@ use crate::request::RequestReader;
 use crate::send::Sender;
 use crate::service::{ClientInfo, Service};
 use crate::stream::Stream;
+use crate::sync::lock;
 
 /// Answer to what is not HTTP, such as a TLS handshake.
 const BAD_REQUEST: &[u8] = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
@@ -26,6 +28,8 @@ pub(crate) fn serve(
 ) -> std::io::Result<()> {
     let client = ClientInfo { peer: socket.peer_addr()?, connection: service.log.add_connection() };
     let mut stream = Stream::new(socket, tls)?;
+    let distance = || *lock(&service.distance);
+    stream.wait_until(Instant::now() + distance().connection_delay());
     let mut reader = RequestReader::default();
     let mut sender = Sender::new(&service.limiter, &service.log);
     loop {
@@ -39,7 +43,9 @@ pub(crate) fn serve(
                 return Err(error);
             }
         };
+        let arrived = Instant::now();
         let Some(reply) = service.answer(&request, client) else { break };
+        stream.wait_until(arrived + distance().response_delay(reply.id));
         let end = sender.send(&mut stream, &reply);
         service.log.finish(reply.id, end);
         match end {

@@ -107,7 +107,8 @@ fn set_checksum(
                 response.set_header(name, crc64.to_string());
             }
         }
-        Checksum::Nvme if asked && request.method == "HEAD" => {
+        // A range has no checksum.
+        Checksum::Nvme if asked && (request.method == "HEAD" || request.header("range").is_none()) => {
             if let Some(crc64) = crc64()? {
                 response.set_header("x-amz-checksum-crc64nvme", BASE64_STANDARD.encode(crc64.to_be_bytes()));
                 response.set_header("x-amz-checksum-type", "FULL_OBJECT");

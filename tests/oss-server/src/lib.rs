@@ -20,7 +20,7 @@
 //!
 //! `server` accepts connections, and `connection` handles the requests of one connection. `request` parses a request,
 //! `service` creates the response with `address`, `faults`, `auth`, `list`, `get` and `metadata`, and `send` sends it
-//! within the limits of `rate`.
+//! after the delay of `distance` and within the limits of `rate`.
 
 mod address;
 mod auth;
@@ -29,6 +29,7 @@ mod config;
 mod connection;
 mod content;
 mod dialect;
+mod distance;
 mod error;
 mod faults;
 mod get;
@@ -54,6 +55,7 @@ mod xml;
 pub use auth::{Authorization, Keys};
 pub use config::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, AccessKey, Config, MetadataConfig};
 pub use dialect::Dialect;
+pub use distance::Distance;
 pub use faults::{Fault, Faults, Rule, RuleHandle};
 pub use hub::HubConfig;
 pub use log::{Entry, Log, Operation, ReplyState};

@@ -4,11 +4,13 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
-use oss_server::{AccessKey, Config, Dialect, Object, Rule, Server, synthetic};
+use oss_server::{AccessKey, Config, Dialect, Distance, Object, Rule, Server, synthetic};
 
 /// Stand-alone OSS and S3 test server.
 #[derive(Debug, Parser)]
@@ -48,6 +50,18 @@ struct Arguments {
     /// Rate limit for each connection, in bytes per second; 0 = no limit
     #[arg(long, default_value = "0", value_parser = size_argument)]
     connection_rate: u64,
+    /// Least time before each response, in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    latency: u32,
+    /// Each response waits up to this many milliseconds longer
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    jitter: u32,
+    /// Slow tail: this percentage of the responses waits this many milliseconds longer, such as 1:500
+    #[arg(long, value_name = "PERCENT:MS", default_value = "0:0", value_parser = tail_argument)]
+    tail: (f64, u32),
+    /// Number of latencies that a new connection costs
+    #[arg(long, value_name = "N", default_value_t = Distance::default().handshakes)]
+    handshakes: u32,
     /// Maximum number of entries in a page of a listing
     #[arg(long)]
     page_limit: Option<usize>,
@@ -78,6 +92,9 @@ fn main() -> Result<()> {
     signals.add(Signal::SIGTERM);
     signals.add(Signal::SIGINT);
     signals.thread_block().context("cannot block signals")?;
+    // The usual soft limit of 1,024 descriptors is too low for 1,000 connections.
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit of open files")?;
+    setrlimit(Resource::RLIMIT_NOFILE, most, most).context("cannot raise the limit of open files")?;
 
     let server = Server::start(config(&arguments)?)?;
     if let Some(dir) = &arguments.dir {
@@ -113,6 +130,7 @@ fn config(arguments: &Arguments) -> Result<Config> {
             Ok(AccessKey { id: id.to_owned(), secret: secret.to_owned(), token: arguments.sts.clone() })
         })
         .collect::<Result<_>>()?;
+    let milliseconds = |count: u32| Duration::from_millis(count.into());
     Ok(Config {
         listen: arguments.listen,
         dialect: arguments.dialect,
@@ -122,6 +140,13 @@ fn config(arguments: &Arguments) -> Result<Config> {
         public: arguments.public,
         rate: arguments.rate,
         connection_rate: arguments.connection_rate,
+        distance: Distance {
+            latency: milliseconds(arguments.latency),
+            jitter: milliseconds(arguments.jitter),
+            tail: milliseconds(arguments.tail.1),
+            tail_share: arguments.tail.0 / 100.0,
+            handshakes: arguments.handshakes,
+        },
         page_limit: arguments.page_limit,
         tls: arguments.tls,
         tls_names: arguments.tls_name.clone(),
@@ -178,6 +203,13 @@ fn expand_keys(key: &str) -> Vec<String> {
 /// As [`size`], with all causes of an error in one line.
 fn size_argument(text: &str) -> Result<u64, String> {
     size(text).map_err(|error| format!("{error:#}"))
+}
+
+/// Parses the percentage and the milliseconds of a slow tail.
+fn tail_argument(text: &str) -> Result<(f64, u32), String> {
+    let parsed = text.split_once(':').and_then(|(percent, time)| percent.parse().ok().zip(time.parse().ok()));
+    let valid = parsed.filter(|(percent, _)| (0.0..=100.0).contains(percent));
+    valid.ok_or_else(|| "expected PERCENT:MS, with a percentage from 0 to 100".to_owned())
 }
 
 /// Parses a fault rule. An error has all its causes in one line.

@@ -2,9 +2,9 @@
 //! for a single response.
 //!
 //! A sender reserves a time slot for one small chunk at a time. Slots are assigned in the order of the requests, so
-//! connections share a limit evenly. A chunk contains the data of about 5 ms, so the flow is smooth. [`TokenBucket`]
-//! calculates the slots without a clock. [`RateLimiter`] makes senders wait. A new limit takes effect at once, also for
-//! senders that are waiting already.
+//! connections share a limit evenly. A chunk contains the data of about 5 ms, so the flow is smooth, and of up to
+//! 100 ms among hundreds of responses. [`TokenBucket`] calculates the slots without a clock. [`RateLimiter`] makes senders
+//! wait. A new limit takes effect at once, also for senders that are waiting already.
 
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
@@ -16,6 +16,13 @@ const MAX_CHUNK: u64 = 1 << 20;
 
 /// Number of chunks per second at the full rate.
 const CHUNKS_PER_SECOND: u64 = 200;
+
+/// Number of chunks per second of all responses together, from which chunks grow. Each chunk wakes a thread of the server
+/// and one of the client, and both share the processors.
+const ALL_CHUNKS_PER_SECOND: u64 = 5000;
+
+/// Least number of chunks per second of one response among many.
+const MIN_CHUNKS_PER_SECOND: u64 = 10;
 
 /// How long unused time can still be used during a response. This makes up for late wake-ups on a busy machine, so that
 /// the mean rate is exact. Time between responses expires at once.
@@ -66,6 +73,20 @@ struct State {
     /// Number of changes. A waiting sender compares it to detect that its slot is invalid.
     generation: u64,
     closed: bool,
+}
+
+impl State {
+    /// Size of the chunks of a response with this limit of its own. `None` if no limit applies.
+    fn chunk(&self, reply_rate: u64) -> Option<u64> {
+        let per_second = ALL_CHUNKS_PER_SECOND / self.replies.max(1);
+        let (sharers, per_second) = match per_second {
+            CHUNKS_PER_SECOND.. => (1, CHUNKS_PER_SECOND),
+            fewer => (self.replies, fewer.max(MIN_CHUNKS_PER_SECOND)),
+        };
+        let rates = [self.shared_rate.div_ceil(sharers), self.connection_rate, reply_rate];
+        let slowest = rates.into_iter().filter(|&rate| rate > 0).min()?;
+        Some((slowest / per_second).clamp(1, MAX_CHUNK))
+    }
 }
 
 /// The rate limiter of a server.
@@ -122,18 +143,16 @@ impl RateLimiter {
     pub(crate) fn acquire(&self, own: &mut ConnectionLimits, wanted: u64) -> u64 {
         let mut state = lock(&self.state);
         loop {
-            let rates = [state.shared_rate, state.connection_rate, own.reply_rate];
-            let slowest = rates.into_iter().filter(|&rate| rate > 0).min();
-            let chunk =
-                slowest.map_or(MAX_CHUNK, |rate| (rate / CHUNKS_PER_SECOND).clamp(1, MAX_CHUNK)).min(wanted);
-            if state.closed || slowest.is_none() {
+            let limited = state.chunk(own.reply_rate);
+            let chunk = limited.unwrap_or(MAX_CHUNK).min(wanted);
+            if state.closed || limited.is_none() {
                 return chunk;
             }
-            let now = Instant::now();
+            let (now, shared_rate) = (Instant::now(), state.shared_rate);
             let slots = [
-                own.connection.reserve(rates[1], chunk, now),
-                own.reply.reserve(rates[2], chunk, now),
-                state.shared.reserve(rates[0], chunk, now),
+                own.connection.reserve(state.connection_rate, chunk, now),
+                own.reply.reserve(own.reply_rate, chunk, now),
+                state.shared.reserve(shared_rate, chunk, now),
             ];
             let start = slots.into_iter().max().unwrap_or(now);
             let generation = state.generation;
@@ -173,6 +192,19 @@ mod tests {
         let late = start + Duration::from_millis(1300);
         assert_eq!(bucket.reserve(1000, 100, late), late - MAX_BURST);
         assert_eq!(bucket.reserve(0, 1 << 40, late), late);
+    }
+
+    #[test]
+    fn many_responses_get_regular_chunks_with_few_wakeups() {
+        for (shared_rate, connection_rate, replies, chunk) in [
+            (600_000_000, 60_000_000, 8, 300_000),
+            (600_000_000, 60_000_000, 100, 120_000),
+            (600_000_000, 60_000_000, 1000, 60_000),
+            (0, 500_000, 1000, 50_000),
+        ] {
+            let state = State { shared_rate, connection_rate, replies, ..State::default() };
+            assert_eq!(state.chunk(0), Some(chunk), "{state:?}");
+        }
     }
 
     #[test]

@@ -14,16 +14,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::{Backlog, listen};
 use rustls::ServerConfig;
 
 use crate::auth::Keys;
 use crate::config::Config;
 use crate::connection;
+use crate::distance::Distance;
 use crate::faults::Faults;
 use crate::log::Log;
 use crate::metadata::Metadata;
 use crate::objects::Object;
 use crate::service::Service;
+use crate::sync::lock;
 use crate::tls;
 
 /// Stack size of a connection's thread. It can be small, because buffers are on the heap.
@@ -49,10 +52,8 @@ pub struct Server {
 impl Server {
     /// Starts a server. It accepts connections when this function returns.
     pub fn start(config: Config) -> Result<Self> {
-        let listener = TcpListener::bind(config.listen)
-            .with_context(|| format!("cannot listen on {}", config.listen))?;
+        let listener = bind(config.listen).with_context(|| format!("cannot listen on {}", config.listen))?;
         let address = listener.local_addr().context("the listening socket has no address")?;
-        listener.set_nonblocking(true).context("cannot make the listening socket non-blocking")?;
         let identity =
             if config.tls { Some(tls::identity(&config.bucket, &config.tls_names)?) } else { None };
         let (tls, ca_pem) = identity.map_or((None, None), |own| (Some(own.config), Some(own.ca_pem)));
@@ -145,6 +146,11 @@ impl Server {
         self.service.limiter.set_connection(bytes_per_second);
     }
 
+    /// Sets the delays of later requests and connections.
+    pub fn set_distance(&self, distance: Distance) {
+        *lock(&self.service.distance) = distance;
+    }
+
     /// With true, closes all connections and refuses new ones, like a machine whose server has crashed. With false,
     /// accepts connections again at the same address. The change is complete when this function returns. The test
     /// should use an address that no other test uses, such as `127.1.2.3`, so that it is still free later.
@@ -233,9 +239,7 @@ impl Acceptor {
             *listener = None;
             self.shut_down_connections();
         } else if listener.is_none() {
-            let again = bind_again(self.address)?;
-            again.set_nonblocking(true)?;
-            *listener = Some(again);
+            *listener = Some(bind_again(self.address)?);
         }
         Ok(())
     }
@@ -296,11 +300,20 @@ fn wait(listener: Option<&TcpListener>, stopped: &UnixStream) -> WakeReason {
     }
 }
 
+/// Creates a non-blocking listener with the longest backlog. With the 128 of the standard library, the kernel drops some
+/// of 1,000 connections that arrive at once, and they take a second longer.
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address)?;
+    listen(&listener, Backlog::MAXALLOWABLE)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
 /// Binds to the address again. Retries if a socket of a closing client still uses the port.
 fn bind_again(address: SocketAddr) -> io::Result<TcpListener> {
     let until = Instant::now() + BIND_TIMEOUT;
     loop {
-        match TcpListener::bind(address) {
+        match bind(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < until => {
                 thread::sleep(BIND_POLL);
             }

@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
@@ -14,6 +15,7 @@ use crate::auth::{Authorization, Keys, SignatureVerifier};
 use crate::clock::{self, Clock};
 use crate::config::Config;
 use crate::dialect::Dialect;
+use crate::distance::Distance;
 use crate::error::OssError;
 use crate::faults::{BucketChange, FaultPlan, Faults, RequestFacts};
 use crate::get;
@@ -44,6 +46,7 @@ pub(crate) struct Service {
     pub(crate) faults: Faults,
     pub(crate) clock: Clock,
     pub(crate) limiter: RateLimiter,
+    pub(crate) distance: Mutex<Distance>,
     pub(crate) log: Log,
     pub(crate) metadata: Option<Metadata>,
     page_limit: AtomicUsize,
@@ -75,6 +78,7 @@ impl Service {
             faults: Faults::default(),
             clock: Clock::default(),
             limiter: RateLimiter::new(config.rate, config.connection_rate),
+            distance: Mutex::new(config.distance),
             log: Log::new(config.log_file.as_deref(), config.keep_log)?,
             metadata: config.metadata.clone().map(|metadata| Metadata::new(metadata, config.dialect)),
             page_limit: AtomicUsize::new(config.page_limit.unwrap_or(NO_PAGE_LIMIT)),

@@ -9,9 +9,10 @@ use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll, ppoll};
 use nix::sys::sendfile::sendfile64;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -115,6 +116,15 @@ impl Stream {
         let mut fds = [PollFd::new(self.socket.as_fd(), hangup)];
         // Only hang-ups and errors are polled. nix does not know POLLRDHUP, and returns `None` for it.
         poll(&mut fds, PollTimeout::ZERO).is_err() || fds[0].any() != Some(false)
+    }
+
+    /// Waits until `deadline`, or until the connection is reset or the server shuts it down.
+    pub(crate) fn wait_until(&self, deadline: Instant) {
+        // Hang-ups and errors are reported without being requested (poll(2)).
+        let mut fds = [PollFd::new(self.socket.as_fd(), PollFlags::empty())];
+        while let Some(left) = deadline.checked_duration_since(Instant::now())
+            && ppoll(&mut fds, Some(left.into()), None) == Err(Errno::EINTR)
+        {}
     }
 
     /// Closes the connection properly, with a TLS close alert if it uses TLS.

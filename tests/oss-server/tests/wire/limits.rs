@@ -1,8 +1,8 @@
-//! Tests of the rate limits. They check only the minimum time, because a busy machine may be slower.
+//! Tests of the rate limits and delays. They check only the minimum time, because a busy machine may be slower.
 
 use std::time::{Duration, Instant};
 
-use oss_server::{Config, Fault, Object, Rule, Server};
+use oss_server::{Config, Dialect, Distance, Fault, Object, Rule, Server};
 
 use crate::client::{Client, TIMEOUT, public_server};
 
@@ -41,6 +41,41 @@ fn rate_limits_hold_for_server_connection_and_request() {
         // The first chunk is sent at once, and late wake-ups are made up for.
         assert!(seconds > least - 0.03, "{seconds} s for {rate} {connection_rate} {headers:?}");
     }
+}
+
+#[test]
+fn each_response_and_each_new_connection_waits_in_all_dialects() {
+    let latency = Duration::from_millis(30);
+    for (dialect, target, status) in [
+        (Dialect::Oss, TARGET, 200),
+        (Dialect::S3, TARGET, 200),
+        (Dialect::HuggingFace, "/test-bucket/resolve/main/k", 302),
+        (Dialect::ModelScope, "/api/v1/models/test-bucket/repo?FilePath=k", 302),
+    ] {
+        let config = Config { public: true, dialect, distance: Distance::of(latency), ..Config::default() };
+        let server = Server::start(config).unwrap();
+        server.put("k", Object::synthetic(1, 1 << 20));
+        let begin = Instant::now();
+        let mut client = Client::connect(&server);
+        for _ in 0..2 {
+            assert_eq!(client.get(target).status(), status, "{dialect:?}");
+        }
+        assert!(begin.elapsed() >= 4 * latency, "{dialect:?}");
+        assert!(server.log().entries()[0].started >= begin + 2 * latency, "{dialect:?}");
+    }
+}
+
+#[test]
+fn delayed_responses_do_not_wait_for_each_other_or_delay_the_end() {
+    let server = public_server();
+    server.set_distance(Distance { handshakes: 0, ..Distance::of(Duration::from_secs(86_400)) });
+    let mut clients: Vec<_> = (0..300).map(|_| Client::connect(&server)).collect();
+    for client in &mut clients {
+        client.send("GET", TARGET, &[], "");
+    }
+    assert!(server.log().wait(TIMEOUT, |entries| entries.len() == clients.len()));
+    drop(server);
+    assert!(clients.iter_mut().all(|client| client.read_head().is_err()));
 }
 
 #[test]

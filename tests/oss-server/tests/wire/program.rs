@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -97,11 +98,21 @@ fn program_writes_its_ca_certificate() {
 }
 
 #[test]
+fn program_delays_connections_and_responses() {
+    let (_program, line) = Program::start(&["--public", "--latency=40", "--handshakes=3", "--tail=100:60"]);
+    let begin = Instant::now();
+    let mut client = Client::connect_to(line.strip_prefix("listening on http://").unwrap().parse().unwrap());
+    assert_eq!(client.get("/test-bucket/missing").status(), 404);
+    assert!(begin.elapsed() >= Duration::from_millis(3 * 40 + 40 + 60));
+}
+
+#[test]
 fn wrong_options_are_refused_with_their_reason() {
     for (argument, reason) in [
         ("--fault=short=x", "not a whole number"),
         ("--fault=close,op=x", "there is no such operation"),
         ("--rate=fast", "is not a size"),
+        ("--tail=101:5", "expected PERCENT:MS"),
         ("--synthetic=a", "expected KEY=SIZE"),
         ("--access-key=a", "--access-key is not ID:SECRET"),
     ] {

@@ -32,6 +32,9 @@ fn each_store_has_its_own_headers_and_checksum() {
         assert!(reply.head.header(id).is_some(), "{dialect:?}");
         let of_oss = |(name, _): &&(String, String)| name.starts_with("x-oss-");
         assert_eq!(reply.head.headers.iter().any(|header| of_oss(&header)), dialect == Dialect::Oss);
+        assert_eq!(client.request("GET", TARGET, &MODE).head.header(checksum), value, "{dialect:?}");
+        let of_range = client.request("GET", TARGET, &[MODE[0], ("Range", "bytes=0-8")]);
+        assert_eq!(of_range.head.header(checksum), value.filter(|_| value == xz), "{dialect:?}");
     }
     let server = server(Dialect::B2);
     let mut client = Client::connect(&server);
