@@ -12,6 +12,7 @@ mod hub;
 mod kernel;
 mod memory;
 mod origin;
+mod other_users;
 mod peers;
 mod report;
 mod route;
@@ -53,7 +54,10 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
     };
     let model_dir = config.map(|config| nearest_existing_dir(&config.store.model_dir));
     report.add("kernel", kernel::checks(model_dir.as_deref()));
-    report.add("other programs", vec![fanotify_groups::check()]);
+    report.add(
+        "other programs",
+        [Some(fanotify_groups::check()), other_users::check()].into_iter().flatten().collect(),
+    );
     let OriginReport { objects, checks: network, speed } = match config {
         Some(config) => check_origin(config, options).await,
         None => OriginReport::default(),

@@ -24,6 +24,25 @@ fn doctor_detects_each_problem() -> anyhow::Result<()> {
 }
 
 #[test]
+fn doctor_inspects_a_process_of_another_user() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB))?;
+    let doctor = doctor::command(&site, &["--json", "--measure=0"])?;
+    let _other = e2e::process::Process::spawn(e2e::user::command("sleep").arg("1000"))?;
+    for (without, verdict, words) in [
+        ("-mknod", "ok", "user 65534"),
+        // As in the packaged unit and in a pod, where the doctor cannot start such a process itself.
+        ("-setuid,-setgid", "ok", "sees the system calls"),
+        ("-dac_read_search,-dac_override", "warn", "waits for the whole file"),
+    ] {
+        let mut less = Command::new("setpriv");
+        less.args(["--bounding-set", without]).arg(doctor.get_program()).args(doctor.get_args()).env_clear();
+        less.envs(doctor.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        DoctorReport::from_command(&mut less)?.expect_finding(("other users", verdict, words))?;
+    }
+    Ok(())
+}
+
+#[test]
 fn doctor_checks_that_peers_accept_this_node() -> anyhow::Result<()> {
     let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, 4 * MIB))?;
     let cluster = Cluster::new(1, Config::default(), shards(1, 4 * MIB))?;

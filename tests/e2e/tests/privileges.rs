@@ -7,12 +7,17 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
-use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, exit};
+use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
 use e2e::eventually::eventually;
+use e2e::origin::shards;
+use e2e::scratch::FileSystem;
+use e2e::test_node::TestNode;
 use e2e::test_slots;
 use nix::unistd::Pid;
+use oss_server::{Config, Fault, Operation, Rule};
 
 use crate::keeper::{keepers, site, wait_keeper_exit};
+use crate::{MIB, reader_command};
 
 /// Bits of capabilities(7), from include/uapi/linux/capability.h.
 const CHOWN: u64 = 1 << 0;
@@ -26,8 +31,16 @@ const SYS_ADMIN: u64 = 1 << 21;
 const SYS_RESOURCE: u64 = 1 << 24;
 const BPF: u64 = 1 << 39;
 /// The capabilities that docs/security.md lists.
-const AGENT_CAPABILITIES: u64 =
-    SYS_ADMIN | CHOWN | DAC_OVERRIDE | FOWNER | LEASE | KILL | BPF | SYS_PTRACE | SYS_RESOURCE;
+const AGENT_CAPABILITIES: u64 = SYS_ADMIN
+    | CHOWN
+    | DAC_OVERRIDE
+    | DAC_READ_SEARCH
+    | FOWNER
+    | LEASE
+    | KILL
+    | BPF
+    | SYS_PTRACE
+    | SYS_RESOURCE;
 const KEEPER_CAPABILITIES: u64 = SYS_ADMIN | DAC_OVERRIDE | FOWNER | LEASE;
 
 /// The value of a line in a status file of /proc.
@@ -55,7 +68,7 @@ fn check_thread_capabilities(pid: Pid) -> anyhow::Result<()> {
     for (name, permitted) in threads(pid)? {
         let most = match name.as_str() {
             name if name.starts_with("ossc-fetch") => DAC_READ_SEARCH,
-            "ossc-gate" => SYS_PTRACE,
+            "ossc-gate" => SYS_PTRACE | DAC_READ_SEARCH,
             "ossc-keeper" | "ossc-status" => 0,
             "ossc-bpf" => BPF,
             _ => AGENT_CAPABILITIES,
@@ -97,6 +110,46 @@ fn missing_capabilities_are_reported() -> anyhow::Result<()> {
         ensure!(ended.log_text().contains("CAP_SYS_ADMIN"), "{}", ended.log_text());
     }
     Ok(())
+}
+
+/// A load whose only file lacks its first bytes as long as the stall lasts.
+fn stalled_site() -> anyhow::Result<(TestNode, Rule)> {
+    let stall = Rule::new(Fault::Stall { after: Some(0), time: None }).operation(Operation::Get).at(0);
+    Ok((TestNode::new(FileSystem::Ext4, Config::default(), shards(1, 32 * MIB))?, stall))
+}
+
+/// A container of Docker has `CAP_DAC_OVERRIDE`, but not `CAP_DAC_READ_SEARCH`.
+#[test]
+fn reads_of_any_user_wait_for_their_own_bytes() -> anyhow::Result<()> {
+    for without in ["-mknod", "-dac_read_search", "-dac_override"] {
+        let (site, stall) = stalled_site()?;
+        let _stall = site.origin().server().faults().add(stall);
+        let agent = site.agent().wrapped_by(["setpriv", "--bounding-set", without]).spawn()?;
+        agent.wait_for(FILES_VISIBLE)?;
+        let reading = reader_command("pread", &site.scratch_dir()).tail(4096).ops(1);
+        for reading in [reading.clone().root(), reading] {
+            reading.spawn(&site.targets())?.expect_correct(TIMEOUT).context(without)?;
+        }
+        agent.interrupt()?.expect_status(exit::OK)?;
+        wait_keeper_exit(&site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn log_names_the_capability_that_hides_other_users() -> anyhow::Result<()> {
+    let (site, stall) = stalled_site()?;
+    let stall = site.origin().server().faults().add(stall);
+    let without = ["setpriv", "--bounding-set=-dac_read_search,-dac_override"];
+    let agent = site.agent().wrapped_by(without).spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    let reader = reader_command("pread", &site.scratch_dir()).tail(4096).ops(1).spawn(&site.targets())?;
+    agent.wait_for(READER_HELD)?;
+    let warning = agent.wait_for("reader_hidden")?;
+    ensure!(warning.line().contains("CAP_DAC_READ_SEARCH"), "{}", warning.line());
+    drop((reader, stall));
+    agent.interrupt()?.expect_status(exit::OK)?;
+    wait_keeper_exit(&site)
 }
 
 /// Calls `check` for everything below a directory.
@@ -187,12 +240,6 @@ fn reader_of_another_user_cannot_tamper() -> anyhow::Result<()> {
 fn check_tampering_fails(wrapper: &[&str]) -> anyhow::Result<()> {
     let _turn = test_slots::acquire();
     let site = site()?;
-    // As in production, other users can reach the model directory.
-    for path in site.model_dir().ancestors().take_while(|path| path.starts_with(std::env::temp_dir())) {
-        if path != std::env::temp_dir() {
-            fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
-        }
-    }
     let mut agent = site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     let [keeper] = keepers(&site.model_dir())?[..] else { bail!("not one keeper") };

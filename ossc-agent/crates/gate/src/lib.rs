@@ -106,7 +106,7 @@ impl Gate {
         let observer_thread =
             privileges::spawn("ossc-observer", privileges::NONE, observe).map_err(Error::Start)?;
         let gate_thread = GateThread::new(Arc::clone(&shared), mode, capacity, fetcher, accesses, messages);
-        let thread = privileges::spawn("ossc-gate", privileges::CALLER_INSPECTION, || gate_thread.run())
+        let thread = privileges::spawn("ossc-gate", privileges::caller_inspection(), || gate_thread.run())
             .map_err(Error::Start)?;
         Ok(Self { mode, shared, threads: vec![thread, observer_thread] })
     }

@@ -84,9 +84,7 @@ impl OpenPolicy {
             Err(error) => {
                 // A process that has just ended gives other errors.
                 if error.kind() == io::ErrorKind::PermissionDenied {
-                    let advice =
-                        "a security module (AppArmor, SELinux) must allow the agent to inspect this program";
-                    self.warn(advice, Some(error));
+                    self.warn(HiddenReaders::advice_when_denied(), Some(error));
                 }
                 return Some(WholeFileReason::Hidden);
             }

@@ -35,6 +35,16 @@ impl HiddenReaders {
         }
     }
 
+    /// What to do if this thread may not inspect a process, although [`Self::find`] finds nothing.
+    #[must_use]
+    pub fn advice_when_denied() -> &'static str {
+        if privileges::caller_inspection().iter().copied().all(privileges::has) {
+            "a security module (AppArmor, SELinux) must allow the agent to inspect this program"
+        } else {
+            "grant CAP_DAC_READ_SEARCH, so that single reads of other users wait instead"
+        }
+    }
+
     /// What to do about it.
     #[must_use]
     pub fn advice(self) -> &'static str {

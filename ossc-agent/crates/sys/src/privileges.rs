@@ -23,10 +23,12 @@ use super::process::disable_core_files;
 /// of a hub's client (`CHOWN`), and so may files whose use it checks (`LEASE`,
 /// fcntl(2)) and a COMMAND that gets signals (`KILL`),
 /// maps of the probes need a capability before Linux 5.19 (`BPF`), and a restarted keeper asks the OOM killer to spare
-/// it (`SYS_RESOURCE`). An eviction starts the gate after that (`SYS_PTRACE`).
+/// it (`SYS_RESOURCE`). Threads that start after that inherit theirs from it: the gate after an eviction
+/// (`SYS_PTRACE`, `DAC_READ_SEARCH`), and further threads that fetch (`DAC_READ_SEARCH`).
 pub const AGENT: &[Capability] = &[
     Capability::CAP_SYS_ADMIN,
     Capability::CAP_DAC_OVERRIDE,
+    Capability::CAP_DAC_READ_SEARCH,
     Capability::CAP_FOWNER,
     Capability::CAP_CHOWN,
     Capability::CAP_LEASE,
@@ -40,14 +42,24 @@ pub const KEEPER: &[Capability] =
     &[Capability::CAP_SYS_ADMIN, Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER, Capability::CAP_LEASE];
 /// A thread that reads files of any user ahead. The kernel tells others not what is in memory (mincore(2)).
 pub const WARMUP: &[Capability] = &[Capability::CAP_FOWNER];
-/// The gate, if it must tell a mapping from a read (proc_pid_syscall(5)).
-pub const CALLER_INSPECTION: &[Capability] = &[Capability::CAP_SYS_PTRACE];
 /// A thread that uses the network: credentials files may belong to another user.
 pub const FETCH: &[Capability] = &[Capability::CAP_DAC_READ_SEARCH];
 /// The thread that reads the probes' records.
 pub const PROBES: &[Capability] = &[Capability::CAP_BPF];
 /// A thread that only uses descriptors that are already open.
 pub const NONE: &[Capability] = &[];
+
+/// The gate, which tells a mapping from a read by /proc/PID/syscall. That file needs the right to trace the reader
+/// (proc_pid_syscall(5)), and has mode 0400 and the reader as its owner (fs/proc/base.c). `DAC_OVERRIDE`, which container
+/// runtimes grant by default, is kept only in place of the smaller `DAC_READ_SEARCH`.
+#[must_use]
+pub fn caller_inspection() -> &'static [Capability] {
+    if has(Capability::CAP_DAC_READ_SEARCH) {
+        &[Capability::CAP_SYS_PTRACE, Capability::CAP_DAC_READ_SEARCH]
+    } else {
+        &[Capability::CAP_SYS_PTRACE, Capability::CAP_DAC_OVERRIDE]
+    }
+}
 
 /// Whether this thread has a capability.
 #[must_use]

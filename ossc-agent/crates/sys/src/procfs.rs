@@ -14,6 +14,7 @@ mod syscall;
 use std::fmt::Display;
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 pub use cgroup::{CgroupMembership, cgroup_v2_path, own_cgroups, parse_cgroup};
@@ -70,6 +71,11 @@ pub fn is_initial_pid_namespace() -> bool {
 #[must_use]
 pub fn ptrace_scope() -> Option<u32> {
     fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").ok()?.trim().parse().ok()
+}
+
+/// The effective user of a process, who owns its directory (proc_pid(5)).
+pub fn user_of(pid: u32) -> io::Result<u32> {
+    Ok(fs::metadata(format!("/proc/{pid}"))?.uid())
 }
 
 /// Name of a process or thread, at most 15 bytes (proc_pid_comm(5)).

@@ -35,7 +35,7 @@ enum Start {
 }
 
 /// The state of a thread. An error if the thread has ended, or if this thread may not inspect it: that takes
-/// `CAP_SYS_PTRACE`, and no capability is enough under `kernel.yama.ptrace_scope=3`.
+/// `privileges::caller_inspection`, and no capability is enough under `kernel.yama.ptrace_scope=3`.
 pub fn thread_state(tid: u32) -> io::Result<ThreadState> {
     let text = super::read(tid, "syscall")?;
     parse(&text).ok_or_else(|| io::Error::other(format!("/proc/{tid}/syscall shows {text:?}")))
