@@ -19,7 +19,7 @@ use nix::sys::signal::Signal;
 use crate::events::{Event, EventLog, named, text};
 use crate::fake_systemd::FakeSystemd;
 use crate::process::Process;
-use crate::sys;
+use crate::{python, sys, user};
 
 /// How long a test waits for the agent. It is many times longer than any step takes on a loaded machine, so only a
 /// hanging agent reaches it.
@@ -117,6 +117,8 @@ pub struct AgentCommand {
     arguments: Vec<OsString>,
     environment: BTreeMap<OsString, OsString>,
     command: Vec<OsString>,
+    /// Whether the COMMAND is a Python program of the ordinary user.
+    has_engine: bool,
     state: PathBuf,
     /// Program and arguments in front of the agent's program, which they execute.
     wrapper: Vec<OsString>,
@@ -135,6 +137,7 @@ impl AgentCommand {
             arguments: Vec::new(),
             environment: BTreeMap::new(),
             command: Vec::new(),
+            has_engine: false,
             state: state.to_owned(),
             wrapper: Vec::new(),
             subcommand: None,
@@ -189,6 +192,13 @@ impl AgentCommand {
         self
     }
 
+    /// Adds a COMMAND that runs Python with these arguments as the ordinary user.
+    pub fn engine<T: AsRef<OsStr>>(mut self, arguments: impl IntoIterator<Item = T>) -> anyhow::Result<Self> {
+        self.has_engine = true;
+        let program = user::SETPRIV.map(OsString::from).into_iter().chain([python::interpreter()?]);
+        Ok(self.command(program.chain(arguments.into_iter().map(|word| word.as_ref().to_owned()))))
+    }
+
     /// Starts the agent through another program, which changes its own limits or privileges and then executes the
     /// agent.
     #[must_use]
@@ -214,6 +224,7 @@ impl AgentCommand {
     /// Starts the agent.
     pub fn spawn(&self) -> anyhow::Result<Agent> {
         let binary = self.build.binary()?;
+        let own_directory = binary.parent().map(Path::to_owned);
         let mut command = if let Some((program, words)) = self.wrapper.split_first() {
             let mut command = Command::new(program);
             command.args(words).arg(binary);
@@ -227,6 +238,9 @@ impl AgentCommand {
             command
         };
         command.env_clear();
+        if self.has_engine {
+            user::expose(&mut command, &[python::directories(), Vec::from_iter(own_directory)].concat())?;
+        }
         if !self.inherited_fds.is_empty() {
             let names: Vec<_> = self.inherited_fds.iter().map(|(name, _)| name.as_str()).collect();
             command.env("LISTEN_FDS", names.len().to_string()).env("LISTEN_FDNAMES", names.join(":"));

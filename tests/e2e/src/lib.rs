@@ -30,3 +30,4 @@ pub mod sys;
 pub mod syscall_breakpoint;
 pub mod test_node;
 pub mod test_slots;
+pub mod user;

@@ -4,8 +4,12 @@
 //! message that says how to install them. No test is skipped.
 
 use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Context;
+
+use crate::user;
 
 /// Environment variable with the path of the interpreter.
 pub const VARIABLE: &str = "OSSC_TEST_PYTHON";
@@ -15,6 +19,24 @@ const MODEL_VARIABLE: &str = "OSSC_TEST_MODEL";
 /// The interpreter, from [`VARIABLE`].
 pub fn interpreter() -> anyhow::Result<OsString> {
     path(VARIABLE, "a Python with safetensors and numpy")
+}
+
+/// The interpreter as a command of the ordinary user, for programs that read a model.
+pub fn reader() -> anyhow::Result<Command> {
+    user::command_with(interpreter()?, &directories())
+}
+
+/// What Python programs of the tests need: the virtual environment, the installation on which it is based, and the scripts in
+/// this repository.
+#[must_use]
+pub fn directories() -> Vec<PathBuf> {
+    let interpreter = std::env::var_os(VARIABLE).map(PathBuf::from);
+    let installed = interpreter.as_ref().and_then(|path| path.canonicalize().ok());
+    // The interpreter is PREFIX/bin/python3.
+    let prefixes =
+        [interpreter, installed].into_iter().filter_map(|path| Some(path?.parent()?.parent()?.to_owned()));
+    let scripts = ["tests", "../../xtask/demo"].map(|path| Path::new(env!("CARGO_MANIFEST_DIR")).join(path));
+    prefixes.chain(scripts).collect()
 }
 
 /// GGUF file that llama.cpp can run.

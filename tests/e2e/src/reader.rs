@@ -1,7 +1,8 @@
 //! Starts the reader binary and returns its outcome.
 //!
 //! The tests use it: a [`ReaderCommand`] describes what to read and how, a [`Reader`] is a running process, and an
-//! [`Outcome`] is its result. Several readers can run at the same time. Dropping a reader kills it.
+//! [`Outcome`] is its result. Several readers can run at the same time. Dropping a reader kills it. A
+//! reader is an ordinary user (`user`), unless the test asks for root.
 
 use std::io::Read;
 use std::os::unix::process::CommandExt;
@@ -13,6 +14,7 @@ use anyhow::{Context, ensure};
 
 use crate::content::Target;
 use crate::process::Process;
+use crate::{python, user};
 
 /// All kinds of reads that work on any file, by their names on the reader's command line.
 pub const KINDS: [&str; 19] = [
@@ -68,13 +70,30 @@ pub struct ReaderCommand {
     program: PathBuf,
     title: Option<String>,
     arguments: Vec<String>,
+    starts_python: bool,
+    is_root: bool,
+    scratch: Option<PathBuf>,
 }
 
 impl ReaderCommand {
     /// A reader of this kind, with the reader binary at `program`.
     #[must_use]
     pub fn new(program: &Path, kind: &str) -> Self {
-        Self { program: program.to_owned(), title: None, arguments: vec![format!("--kind={kind}")] }
+        Self {
+            program: program.to_owned(),
+            title: None,
+            arguments: vec![format!("--kind={kind}")],
+            starts_python: ["python-mmap", SAFETENSORS].contains(&kind),
+            is_root: false,
+            scratch: None,
+        }
+    }
+
+    /// Reads as root.
+    #[must_use]
+    pub fn root(mut self) -> Self {
+        self.is_root = true;
+        self
     }
 
     /// Shows this instead of the program's path as the first word of its command line, as setproctitle(3) does.
@@ -120,9 +139,10 @@ impl ReaderCommand {
         self.option("expect-errno", "any")
     }
 
-    /// Sets the directory for copies.
+    /// Sets the directory for copies, which becomes writable for all users.
     #[must_use]
-    pub fn scratch(self, directory: &Path) -> Self {
+    pub fn scratch(mut self, directory: &Path) -> Self {
+        self.scratch = Some(directory.to_owned());
         self.option("scratch", directory.display())
     }
 
@@ -133,7 +153,15 @@ impl ReaderCommand {
 
     /// Starts the reader on these files.
     pub fn spawn<'a>(&self, targets: impl IntoIterator<Item = &'a Target>) -> anyhow::Result<Reader> {
-        let mut command = Command::new(&self.program);
+        self.scratch.as_deref().map(user::allow_writes).transpose()?;
+        let mut command = if self.is_root {
+            Command::new(&self.program)
+        } else if self.starts_python {
+            let own = self.program.parent().map(Path::to_owned);
+            user::command_with(&self.program, &[python::directories(), Vec::from_iter(own)].concat())?
+        } else {
+            user::command(&self.program)
+        };
         if let Some(title) = &self.title {
             command.arg0(title);
         }

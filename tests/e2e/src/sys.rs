@@ -5,6 +5,7 @@
 //! held reader ends with. Nothing here retries or verifies; the reader does.
 #![expect(unsafe_code, reason = "system calls without a safe wrapper are gathered in this file")]
 
+use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io::IoSliceMut;
 use std::num::NonZeroUsize;
@@ -15,14 +16,17 @@ use std::ptr::NonNull;
 
 use io_uring::{IoUring, opcode, types};
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
+use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::mman::{
     MRemapFlags, MapFlags, MmapAdvise, ProtFlags, madvise, mmap, mmap_anonymous, mremap, munmap,
 };
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
+use nix::sys::stat::{Mode, umask};
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::Pid;
+use nix::unistd::{Gid, Pid, Uid, chdir, fchdir, mkdir, setgid, setgroups, setuid};
 
 /// A read-only file mapping. Its bytes are only copied out and never borrowed, because another process may write to the
 /// file while it is mapped.
@@ -117,6 +121,63 @@ pub fn preadv2(file: &File, buffers: &mut [IoSliceMut<'_>], offset: i64, flags: 
 pub fn die_with_parent(command: &mut Command) -> &mut Command {
     // SAFETY: between fork and exec the closure makes one system call, prctl(2), and allocates nothing.
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) }
+}
+
+/// Runs the command as this user and group. Its process keeps root's capabilities until execve(2), which drops them
+/// (capabilities(7), `SECBIT_NO_SETUID_FIXUP`). Call it before [`die_with_parent`], whose effect a change of the user ends.
+pub fn change_user(command: &mut Command, id: u32) -> &mut Command {
+    let set_securebits = |bits: libc::c_int| {
+        // SAFETY: the call takes two integers and touches no memory of this process.
+        Errno::result(unsafe { libc::prctl(libc::PR_SET_SECUREBITS, libc::c_long::from(bits)) })
+    };
+    let change = move || {
+        set_securebits(libc::SECBIT_NO_SETUID_FIXUP)?;
+        setgroups(&[])?;
+        setgid(Gid::from_raw(id))?;
+        setuid(Uid::from_raw(id))?;
+        set_securebits(0)?;
+        Ok(())
+    };
+    // SAFETY: between fork and exec the closure makes system calls only, and allocates nothing.
+    unsafe { command.pre_exec(change) }
+}
+
+/// A tmpfs that covers a closed directory, and shows some of the directories below it.
+#[derive(Debug)]
+pub struct OpenView {
+    /// The closed directory.
+    pub closed: CString,
+    /// Directories to create in the tmpfs, parents first.
+    pub directories: Vec<CString>,
+    /// Bind mounts: the source, relative to the closed directory, and the mount point.
+    pub binds: Vec<(CString, CString)>,
+}
+
+/// Runs the command in a new mount namespace with this view.
+pub fn mount_view(command: &mut Command, view: OpenView) -> &mut Command {
+    const NONE: Option<&CStr> = None;
+    let set_up = move || {
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        mount(NONE, c"/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
+        let working_dir = open(c".", OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+        // Relative paths go on to name what the tmpfs covers.
+        chdir(&*view.closed)?;
+        mount(Some(c"tmpfs"), &*view.closed, Some(c"tmpfs"), MsFlags::empty(), Some(c"mode=755"))?;
+        let mask = umask(Mode::empty());
+        for directory in &view.directories {
+            match mkdir(&**directory, Mode::from_bits_truncate(0o755)) {
+                Ok(()) | Err(Errno::EEXIST) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        umask(mask);
+        for (source, point) in &view.binds {
+            mount(Some(&**source), &**point, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+        }
+        Ok(fchdir(working_dir)?)
+    };
+    // SAFETY: between fork and exec the closure makes system calls only, and allocates nothing.
+    unsafe { command.pre_exec(set_up) }
 }
 
 /// Lowest number of the temporary duplicates in [`pass_fds`], above the numbers that a test uses otherwise.

@@ -14,6 +14,7 @@ use crate::agent::AgentCommand;
 use crate::content::Target;
 use crate::origin::{ModelFile, Origin};
 use crate::scratch::{FileSystem, Scratch};
+use crate::user;
 
 /// Size of the file system: 1.5 GiB, enough for the models of the tests and some copies. The image is sparse.
 const FILE_SYSTEM_BYTES: u64 = 3 << 29;
@@ -39,6 +40,7 @@ impl TestNode {
         for directory in [site.model_dir(), site.scratch_dir()] {
             std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
         }
+        user::allow_writes(&site.scratch_dir())?;
         Ok(site)
     }
 
@@ -65,7 +67,7 @@ impl TestNode {
         self.disk.path().join("model")
     }
 
-    /// A directory for copies on the same file system.
+    /// A directory for copies on the same file system, writable for all users.
     #[must_use]
     pub fn scratch_dir(&self) -> PathBuf {
         self.disk.path().join("copies")

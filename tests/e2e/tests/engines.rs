@@ -12,7 +12,6 @@ use anyhow::{Context, bail, ensure};
 use e2e::agent::{Agent, FILE_COMPLETE, READER_HELD, TIMEOUT, exit};
 use e2e::events::{Event, named};
 use e2e::origin::{ModelFile, shards};
-use e2e::python;
 use e2e::scratch::{FileSystem, Scratch, unshare_mount_namespace};
 use e2e::status_client;
 use e2e::test_node::TestNode;
@@ -143,8 +142,7 @@ for file in reversed([open(path, "rb", buffering=0) for path in reversed(files)]
 fn start(site: &TestNode, engine: &str, flags: &[&str]) -> anyhow::Result<Agent> {
     let agent = flags.iter().fold(site.agent(), |agent, flag| agent.arg(flag));
     let script = format!("{COMMON}{engine}");
-    let command = [python::interpreter()?, "-c".into(), script.into(), site.model_dir().into_os_string()];
-    agent.command(command).spawn()
+    agent.engine(["-c".into(), script.into(), site.model_dir().into_os_string()])?.spawn()
 }
 
 /// The share of the model in percent that the server had sent when the engine printed this line.

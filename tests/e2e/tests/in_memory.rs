@@ -38,7 +38,12 @@ fn model_in_memory_is_freed_when_the_command_ends() -> anyhow::Result<()> {
     let site = site()?;
     let mut command = vec![READER.to_owned(), "--kind=mmap-private".to_owned(), "--ops=9".to_owned()];
     command.extend(site.targets().iter().map(ToString::to_string));
-    let script = format!("{} && stat -f -c %T {}", command.join(" "), site.model_dir().display());
+    let script = format!(
+        "{} {} && stat -f -c %T {}",
+        e2e::user::SETPRIV.join(" "),
+        command.join(" "),
+        site.model_dir().display()
+    );
     let ended = site.agent().env("OSSC_IN_MEMORY", "true").command(["sh", "-c", &script]).run()?;
     ended.expect_status(exit::OK)?;
     ensure!(ended.output.contains("tmpfs"), "{}", ended.output);

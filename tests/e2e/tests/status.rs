@@ -75,7 +75,7 @@ fn stall_replies(site: &TestNode) -> RuleHandle<'_> {
 /// Starts a process that reads a file from the start, and waits until it is held.
 fn spawn_held_reader(site: &TestNode, agent: &Agent, shard: usize) -> anyhow::Result<Process> {
     let targets = site.targets();
-    let mut command = Command::new("cat");
+    let mut command = e2e::user::command("cat");
     command.arg(targets[shard].path()).stdin(Stdio::null()).stdout(Stdio::null());
     let reader = Process::spawn(&mut command)?;
     agent.wait_for(READER_HELD)?;

@@ -10,7 +10,6 @@ mod handles;
 mod mounts;
 mod programs;
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -24,6 +23,7 @@ use e2e::process::Process;
 use e2e::reader::{Outcome, ReaderCommand};
 use e2e::scratch::{FileSystem, Scratch, unshare_mount_namespace};
 use e2e::test_node::TestNode;
+use e2e::user;
 use oss_server::Config;
 
 use crate::MIB;
@@ -59,9 +59,6 @@ impl StalledLoad {
     fn at(site: TestNode) -> anyhow::Result<Self> {
         // The mounts of a test are only visible for the programs that it starts.
         unshare_mount_namespace()?;
-        for above in [site.model_dir(), site.scratch_dir()].iter().flat_map(|path| path.ancestors().take(2)) {
-            std::fs::set_permissions(above, std::fs::Permissions::from_mode(0o755))?;
-        }
         let agent = site.agent().spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
         Ok(Self { site, agent })
@@ -95,9 +92,13 @@ impl StalledLoad {
         Ok(())
     }
 
-    /// Runs a shell command with the file as `$1` and a directory for copies as `$2`.
+    /// Runs a shell command of the ordinary user with the file as `$1` and a directory for copies as `$2`.
     fn shell(&self, line: &str) -> anyhow::Result<()> {
-        let mut command = Command::new("sh");
+        self.run_in_shell(user::command("sh"), line)
+    }
+
+    /// The same with a shell of any user.
+    fn run_in_shell(&self, mut command: Command, line: &str) -> anyhow::Result<()> {
         command.args(["-ec", line, "sh"]).arg(self.file()?.path()).arg(self.site.scratch_dir());
         self.run(&mut command).map(drop)
     }

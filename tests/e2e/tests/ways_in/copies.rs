@@ -1,9 +1,10 @@
 //! Tests of programs that copy or archive a file, and search it for holes.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::ensure;
 use e2e::process::Process;
+use e2e::python;
 use e2e::scratch::FileSystem;
 use nix::sys::signal::Signal;
 
@@ -66,7 +67,7 @@ fn seek_hole_sees_holes_and_is_logged() -> anyhow::Result<()> {
     scene.agent.wait_for(PROBES_ATTACHED)?;
     let path = scene.file()?.path().to_owned();
     let seek = "import os,sys; print(os.lseek(os.open(sys.argv[1],0),0,os.SEEK_HOLE)); os.system('read x')";
-    let mut program = Command::new("python3");
+    let mut program = python::reader()?;
     let mut program = Process::spawn(program.args(["-c", seek]).arg(&path).stdin(Stdio::piped()))?;
     let event = scene.agent.wait_for("hole_search_detected")?;
     ensure!(event.str_field("program") == "python3", "{}", event.line());

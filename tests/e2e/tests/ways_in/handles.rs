@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::ensure;
 use e2e::origin::shards;
+use e2e::python;
 use e2e::scratch::FileSystem;
 
 use super::{FILE, STALLED_RATE, StalledLoad};
@@ -31,13 +32,13 @@ source = checked(libc.open_by_handle_at(directory, ctypes.byref(handle), os.O_RD
 /// Python code that opens it through an `O_PATH` descriptor.
 const BY_PATH_DESCRIPTOR: &str = "source = f'/proc/self/fd/{os.open(sys.argv[1], os.O_PATH)}'";
 
-fn check_copy_opened_by(open: &str) -> anyhow::Result<()> {
+fn check_copy_opened_by(python: fn() -> anyhow::Result<Command>, open: &str) -> anyhow::Result<()> {
     let copy =
         "with open(source, 'rb') as source, open(sys.argv[2], 'wb') as out: shutil.copyfileobj(source, out)";
     let script = format!("import ctypes, os, shutil, sys\n{open}\n{copy}");
     for file_system in [FileSystem::Ext4, FileSystem::Tmpfs] {
         let scene = StalledLoad::on(file_system)?;
-        let mut program = Command::new("python3");
+        let mut program = python()?;
         program.args(["-c", &script]).arg(scene.file()?.path()).arg(scene.site.scratch_dir().join("out"));
         scene.run(&mut program)?;
         scene.check_copy("out")?;
@@ -48,12 +49,13 @@ fn check_copy_opened_by(open: &str) -> anyhow::Result<()> {
 
 #[test]
 fn file_handles_read_correct_bytes() -> anyhow::Result<()> {
-    check_copy_opened_by(BY_HANDLE)
+    // open_by_handle_at(2) needs root.
+    check_copy_opened_by(|| Ok(Command::new(python::interpreter()?)), BY_HANDLE)
 }
 
 #[test]
 fn o_path_descriptors_read_correct_bytes() -> anyhow::Result<()> {
-    check_copy_opened_by(BY_PATH_DESCRIPTOR)
+    check_copy_opened_by(python::reader, BY_PATH_DESCRIPTOR)
 }
 
 /// A limit that docs/semantics.md documents: the keeper cannot detect such descriptors, and exits while they exist.

@@ -83,7 +83,7 @@ fn safetensors_reads_correct_bytes_through_overlayfs() -> anyhow::Result<()> {
 
 #[test]
 fn llama_cpp_answers_from_a_model_on_overlayfs() -> anyhow::Result<()> {
-    let xtask = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../xtask/demo");
+    let xtask = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../xtask/demo").canonicalize()?;
     let python = python::interpreter()?;
     let references = Scratch::directory()?;
     let split = Command::new(&python)
@@ -98,7 +98,7 @@ fn llama_cpp_answers_from_a_model_on_overlayfs() -> anyhow::Result<()> {
         SLOW,
     )?;
     let merged = mount_overlay(&scene)?;
-    let mut llama = Command::new(&python);
+    let mut llama = python::reader()?;
     llama.arg(xtask.join("run_llama.py")).arg(below(&merged, &scene.file()?)?).arg("4");
     // llama.cpp reads the header first, and may be held for that range. The test waits for its mapping.
     let whole = format!("0..{}", scene.site.origin().size());
@@ -120,7 +120,8 @@ fn loop_mounted_image_has_correct_bytes() -> anyhow::Result<()> {
         run(Command::new("mkfs.ext4").args(["-q", "-d"]).args([&content, &image]).arg("16M"))?;
         let scene =
             StalledLoad::of(file_system, vec![ModelFile::from_file("disk.img", image)?], STALLED_RATE)?;
-        scene.shell(
+        scene.run_in_shell(
+            Command::new("sh"),
             r#"mkdir "$2/mnt"; mount -o loop,ro "$1" "$2/mnt"; cp "$2/mnt/words" "$2/out"; umount "$2/mnt""#,
         )?;
         let same =

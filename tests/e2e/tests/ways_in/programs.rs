@@ -14,6 +14,7 @@ use e2e::reader_load::ReaderLoad;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
 use e2e::test_slots;
+use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::Config;
 
@@ -77,7 +78,7 @@ fn program_under_su_reads_correct_bytes() -> anyhow::Result<()> {
 fn a_signal_reaches_a_python_program_that_waits() -> anyhow::Result<()> {
     for file_system in FILE_SYSTEMS {
         let scene = StalledLoad::on(file_system)?;
-        let mut reader = Command::new("python3");
+        let mut reader = python::reader()?;
         let mut reader = Process::spawn(reader.args(["-c", ENDS_BY_A_HANDLER]).arg(scene.file()?.path()))?;
         scene.agent.wait_for(READER_HELD)?;
         reader.signal(Signal::SIGTERM)?;
@@ -116,7 +117,8 @@ fn check_load_under_scanner(how: &str) -> anyhow::Result<()> {
     for file_system in FILE_SYSTEMS {
         let scene = load_on_own_disk(file_system)?;
         let target = scene.file()?.to_string();
-        let mut reader = Command::new(READER);
+        let mut reader = Command::new(user::SETPRIV[0]);
+        reader.args(&user::SETPRIV[1..]).arg(READER);
         reader.args(["--kind=read", "--ops=1", &format!("--range=0+{FILE}"), &target]);
         scene.run(&mut run_under_scanner(&scene, how, &reader)?)?;
         scene.complete()?;
