@@ -38,7 +38,11 @@ pub(crate) fn root() -> PathBuf {
 /// removed. Otherwise the build scripts that read them (that of ring) and all their dependents would be compiled again
 /// whenever a developer switches between xtask and plain cargo.
 pub(crate) fn cargo(arguments: &[&str]) -> Command {
-    let program = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    like_cargo(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()), arguments)
+}
+
+/// A program that runs cargo, with the directory and the environment of [`cargo`].
+pub(crate) fn like_cargo(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(root());
     for (name, _) in env::vars_os() {

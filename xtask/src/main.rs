@@ -41,13 +41,13 @@ enum Command {
     Ebpf,
     /// Load a real model with llama.cpp through the agent from a local test server (root; no cloud account)
     Demo(demo::Args),
-    /// Set up, build, lint and run all tests (root; continuous integration runs this with --all)
+    /// Set up, build, lint and run the tests (root; continuous integration runs this with --ci)
     Test(test::Args),
     /// Build packages of the release agent in target/dist: .deb, .rpm and .tar.gz
     Dist(dist::Args),
     /// Check licences and sources of all dependencies against .deny.toml
     Deny,
-    /// Check formatting, clippy lints and the project's own rules for the source tree
+    /// Check formatting, clippy lints, Python files and the project's own rules for the source tree
     Lint,
     /// Run the fuzzers of tests/fuzz on all parsers of external input (nightly Rust)
     Fuzz(fuzz::Args),

@@ -1,162 +1,147 @@
 //! `cargo xtask test`: sets up, lints, builds and tests. It stops at the first step that fails, except that the
-//! end-to-end tests also run after failed unit tests.
+//! end-to-end tests also run after failed unit tests, so that one run shows all failures.
 //!
-//! Continuous integration uses `--all`, which adds the S3 servers of `stores` and the kernels of `vm`. `--quick` and
-//! names of end-to-end tests are for quick checks during development, and build only a debug agent.
+//! cargo-nextest runs each test in a process of its own. Its profiles in `.config/nextest.toml` select the tests, and
+//! limit their time and how many run at once.
 //!
-//! Otherwise the end-to-end tests run the release agent, as users do. Some tests need a switch that release builds do
-//! not have, for example one that turns the gate off to prove that a test can fail. These tests run a debug agent. The
-//! paths of both agents, and of the Python with the official SDKs, are in `OSSC_*` variables.
+//! The end-to-end tests run the release agent, as users do, except with `--quick` or names. Some tests need a switch
+//! that release builds do not have, for example one that turns the gate off to prove that a test can fail. These tests
+//! run a debug agent. The paths of both agents, and of the Python with the official SDKs, are in `OSSC_*` variables.
+
+mod slowest;
 
 use std::num::NonZero;
-use std::process::Command;
-use std::thread;
+use std::{fs, thread};
 
 use anyhow::{Context, Result};
-use serde_json::Value;
 
 use crate::steps::Steps;
+use crate::vm::KernelChoice;
 use crate::{build, cmd, ebpf, lint, setup, stores, toolchain, vm};
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Also test other S3 servers, as `stores` does, and other kernels, as `vm` does; takes some more minutes
-    #[arg(long)]
-    all: bool,
-    /// Run only unit tests and a few end-to-end tests, with a debug agent
-    #[arg(long, conflicts_with = "all")]
+    /// Run all tests that are not marked as slow, with a debug agent
+    #[arg(long, group = "scope")]
     quick: bool,
+    /// Also test an emulated kernel, as continuous integration does
+    #[arg(long, group = "scope")]
+    ci: bool,
+    /// Also run the tests that are marked as long, other S3 servers as `stores` does, and other kernels as `vm` does
+    #[arg(long, group = "scope")]
+    all: bool,
     /// Run only the end-to-end tests whose names contain one of these, with a debug agent
-    #[arg(conflicts_with_all = ["all", "quick"])]
+    #[arg(group = "scope")]
     names: Vec<String>,
+    /// Run the named tests this many times, to find a race
+    #[arg(long, value_name = "TIMES", requires = "names")]
+    repeat: Option<NonZero<u32>>,
 }
+
+/// Kernel of `--ci`. Unlike the running kernel, Linux 6.12 holds readers in open(2). It accepts the kernel lock.
+const CI_KERNEL: KernelChoice = KernelChoice::V6_12;
+/// Parallel end-to-end tests per processor. Most of the time they wait for limited links, or for timeouts of the agent.
+const THREADS: usize = 3;
 
 pub(crate) fn test(args: &Args) -> Result<()> {
     cmd::require_root("test")?;
-    let mut steps = Steps::new(match args {
-        Args { all: true, .. } => 8,
-        Args { quick: true, .. } => 4,
-        Args { names, .. } if !names.is_empty() => 3,
-        Args { .. } => 6,
-    });
-    let outcome = if args.quick {
-        quick(&mut steps)
-    } else if args.names.is_empty() {
-        full(&mut steps, args.all)
-    } else {
-        named(&mut steps, &args.names)
+    let is_named = !args.names.is_empty();
+    let (count, profile, agent) = match args {
+        _ if is_named => (3, "all", "debug"),
+        Args { quick: true, .. } => (4, "quick", "debug"),
+        Args { all: true, .. } => (8, "all", "release"),
+        Args { .. } => (6, "default", "release"),
     };
+    let (mut steps, mut runner) = (Steps::new(count), Runner { profile, agent, reports: String::new() });
+    let outcome = match args {
+        _ if is_named => named(&mut steps, &mut runner, args),
+        Args { quick: true, .. } => quick(&mut steps, &mut runner),
+        Args { .. } => full(&mut steps, &mut runner, args),
+    };
+    eprint!("{}", slowest::table(&runner.reports));
     steps.print();
     outcome
 }
 
-fn full(steps: &mut Steps, kernels: bool) -> Result<()> {
-    steps.run("set-up and release build", || setup::alongside(setup::setup, build::build))?;
+fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
+    let install =
+        || setup::setup().and_then(|()| if args.ci || args.all { setup::machines() } else { Ok(()) });
+    steps.run("set-up and release build", || setup::alongside(install, build::build))?;
     // The second build has something to do only if this machine's compiler gives other eBPF programs.
     steps.run("eBPF programs", || ebpf::check().and_then(|()| build::build()))?;
     steps.run("lint", lint::lint)?;
     steps.run("debug build", build::tests)?;
-    // The end-to-end tests also run if unit tests fail, so that one run shows all failures.
-    let unit = steps.run("unit tests", unit_tests);
-    steps.run("end-to-end tests", || end_to_end("release", &[])).and(unit)?;
-    if !kernels {
-        return Ok(());
+    let unit = if args.ci {
+        // An emulated machine uses only one processor.
+        steps.run("unit tests and emulated kernel", || {
+            setup::alongside(|| kernels(&[CI_KERNEL]), || runner.unit())
+        })
+    } else {
+        steps.run("unit tests", || runner.unit())
+    };
+    steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)?;
+    if args.all {
+        steps.run("S3 servers", stores::stores)?;
+        steps.run("kernels", || kernels(&KernelChoice::INTEGRATION))?;
     }
-    steps.run("S3 servers", stores::stores)?;
-    steps.run("kernels", other_kernels)
+    Ok(())
 }
 
-fn quick(steps: &mut Steps) -> Result<()> {
+fn quick(steps: &mut Steps, runner: &mut Runner) -> Result<()> {
     steps.run("set-up", setup::tests)?;
     steps.run("debug build", build::tests)?;
-    let unit = steps.run("unit tests", || {
-        let skipped = SLOW.iter().flat_map(|name| ["--skip", name]);
-        cmd::run(tests(&["--lib", "--bins", "--"])?.args(skipped))
-    });
-    steps.run("end-to-end tests", || end_to_end("debug", &QUICK)).and(unit)
+    let unit = steps.run("unit tests", || runner.unit());
+    steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)
 }
 
-fn named(steps: &mut Steps, names: &[String]) -> Result<()> {
-    let names: Vec<_> = names.iter().map(String::as_str).collect();
+fn named(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     steps.run("set-up", setup::tests)?;
     steps.run("debug build", || build::debug(&["ossc-agent"]))?;
-    steps.run("end-to-end tests", || end_to_end("debug", &names))
+    let repeat = args.repeat.map(|times| format!("--stress-count={times}"));
+    let selection: Vec<_> = repeat.iter().chain(&args.names).map(String::as_str).collect();
+    steps.run("end-to-end tests", || runner.end_to_end(&selection))
 }
 
-/// End-to-end tests of `--quick`, which cover the most important guarantees.
-const QUICK: [&str; 6] = [
-    "readers::readers_of_every_kind_see_correct_bytes_on_ext4",
-    "readers::readers_of_every_kind_see_correct_bytes_on_tmpfs",
-    "command::command_reads_the_model_files",
-    "restart::restart_fails_no_reader_and_refetches_nothing",
-    "resume::after_a_stop_only_what_is_missing_is_fetched",
-    "once::each_byte_is_fetched_by_one_request",
-];
-
-/// Parts of the names of unit tests that `--quick` leaves out. Each explores many random cases, and takes longer than all
-/// others of its crate together.
-const SLOW: [&str; 5] = [
-    "tests::interleaving::",
-    "tests::simulated_cluster::",
-    "tests::model::agrees_with_the_model",
-    "mutated_inputs_find_no_fault",
-    "ten_thousand_files_are_resumed",
-];
-/// Parallel end-to-end tests per processor. Most of the time they wait for limited links, for timeouts of the agent, or
-/// for a free slot (`tests/e2e/src/test_slots.rs`).
-const THREADS: usize = 4;
-
-/// Cargo target with the end-to-end tests.
-const END_TO_END: &str = "main";
-
-/// Runs the tests of all other targets, which are listed by cargo.
-fn unit_tests() -> Result<()> {
-    let metadata = cmd::output(&mut cmd::cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
-    let metadata: Value =
-        serde_json::from_str(&metadata).context("cannot parse the output of cargo metadata")?;
-    let packages = metadata["packages"].as_array().into_iter().flatten();
-    let targets = packages.flat_map(|package| package["targets"].as_array().into_iter().flatten());
-    let targets = targets.filter(|target| target["kind"][0] == "test" && target["name"] != END_TO_END);
-    let names = targets.filter_map(|target| Some(format!("--test={}", target["name"].as_str()?)));
-    cmd::run(tests(&["--lib", "--bins"])?.args(names))
+fn kernels(kernels: &[KernelChoice]) -> Result<()> {
+    vm::run(kernels, &cmd::root().join("target/release/ossc-agent")).map(drop)
 }
 
-/// Runs the end-to-end tests whose names contain one of `names`, or all of them, with the agent of the given build.
-fn end_to_end(build: &str, names: &[&str]) -> Result<()> {
-    let processors = thread::available_parallelism().map_or(1, NonZero::get);
-    let agent = |build| cmd::root().join("target").join(build).join("ossc-agent");
-    let mut command = tests(&["--test", END_TO_END, "--"])?;
-    command.args(names).env("RUST_TEST_THREADS", (THREADS * processors).to_string());
-    cmd::run(command.env("OSSC_AGENT", agent(build)).env("OSSC_AGENT_DEBUG", agent("debug")))
+/// Runs tests with cargo-nextest.
+struct Runner {
+    /// Profile in `.config/nextest.toml`.
+    profile: &'static str,
+    /// Build of the agent under test.
+    agent: &'static str,
+    /// The JUnit reports of all runs so far.
+    reports: String,
 }
 
-/// Command that runs the tests of these targets in all packages.
-fn tests(targets: &[&str]) -> Result<Command> {
-    let mut command = cmd::cargo(&["test", "--no-fail-fast"]);
-    command.args(build::WORKSPACE_PACKAGES).args(targets);
-    command
-        .env("OSSC_TEST_PYTHON", toolchain::venv_python()?)
-        .env("OSSC_TEST_MODEL", toolchain::test_model());
-    Ok(command)
-}
+impl Runner {
+    /// Runs all but the end-to-end tests.
+    fn unit(&mut self) -> Result<()> {
+        self.run(1, &["--tests", "--filterset=not binary_id(e2e::main)"])
+    }
 
-fn other_kernels() -> Result<()> {
-    vm::run(&vm::KernelChoice::INTEGRATION, &cmd::root().join("target/release/ossc-agent")).map(drop)
-}
+    fn end_to_end(&mut self, selection: &[&str]) -> Result<()> {
+        self.run(THREADS, &[&["--test=main"], selection].concat())
+    }
 
-#[cfg(test)]
-mod unit {
-    use super::*;
-
-    #[test]
-    fn the_quick_tests_are_there() {
-        for name in QUICK {
-            let (module, function) = name.split_once("::").unwrap();
-            let path = cmd::root().join(format!("tests/e2e/tests/{module}.rs"));
-            let text = std::fs::read_to_string(path).unwrap();
-            let is_test = |visibility| text.contains(&format!("#[test]\n{visibility}fn {function}()"));
-            assert!(["", "pub(crate) "].iter().any(is_test), "{name}");
-        }
+    fn run(&mut self, threads_per_processor: usize, selection: &[&str]) -> Result<()> {
+        let target = cmd::root().join("target");
+        let threads = threads_per_processor * thread::available_parallelism().map_or(1, NonZero::get);
+        let mut command = cmd::like_cargo(setup::nextest()?, &["nextest", "run", "--profile", self.profile]);
+        command.arg(format!("--test-threads={threads}")).args(build::WORKSPACE_PACKAGES).args(selection);
+        command
+            .env("OSSC_AGENT", target.join(self.agent).join("ossc-agent"))
+            .env("OSSC_AGENT_DEBUG", target.join("debug/ossc-agent"))
+            .env("OSSC_TEST_PYTHON", toolchain::venv_python()?)
+            .env("OSSC_TEST_MODEL", toolchain::test_model());
+        // A run that fails before its first test writes no report, and must not show that of an earlier run.
+        let path = target.join("nextest").join(self.profile).join("junit.xml");
+        fs::remove_file(&path).ok();
+        let outcome = cmd::run(&mut command);
+        let report = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()));
+        outcome.and(report.map(|report| self.reports += &report))
     }
 }

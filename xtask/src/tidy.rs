@@ -1,5 +1,6 @@
 //! Custom lint rules for the project's source tree. They check file headers and sizes, where `unsafe` is allowed,
-//! comments on dependencies, links in the documentation, and the list of supported kernels. `cargo xtask lint` runs them.
+//! comments on dependencies, links in the documentation, the list of supported kernels, and the lists of tests.
+//! `cargo xtask lint` runs them.
 //!
 //! Every check reads a [`Tree`] in memory and returns [`Finding`]s, so that each rule can be tested on trees of a few
 //! lines. All checks run, and their findings are printed in one list.
@@ -8,6 +9,7 @@ mod files;
 mod kernels;
 mod links;
 mod manifest;
+mod test_lists;
 mod tree;
 
 use std::fmt;
@@ -56,6 +58,7 @@ fn check(tree: &Tree) -> Vec<Finding> {
     findings.extend(manifest::check(tree));
     findings.extend(links::check(tree));
     findings.extend(kernels::check(tree));
+    findings.extend(test_lists::check(tree));
     findings.sort();
     findings
 }

@@ -1,12 +1,11 @@
 //! Test cluster of several nodes on one machine. The nodes load the same model from one bucket and share its blocks.
 //! Each has its own model directory, state directory and address.
 //!
-//! The tests start an agent for each node. The addresses are in the loopback network and unique to the test process, so
-//! that tests need no free port and do not interfere with each other.
+//! The tests start an agent for each node. Each cluster reserves a part of the loopback network, so that tests need no
+//! free port and do not interfere with each other.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU8, Ordering};
 
 use anyhow::Context;
 use oss_server::Config;
@@ -19,9 +18,8 @@ use crate::scratch::{FileSystem, Scratch};
 const FILE_SYSTEM_BYTES: u64 = 4 << 30;
 /// Port on which agents serve their peers.
 const PORT: u16 = 7600;
-
-/// Gives each cluster of the test process its own network.
-static NEXT_CLUSTER: AtomicU8 = AtomicU8::new(1);
+/// Last byte of the address at which a cluster listens to reserve its network, against all processes.
+const RESERVATION_HOST: u8 = 254;
 
 /// Directories and bucket of one test.
 #[derive(Debug)]
@@ -30,6 +28,7 @@ pub struct Cluster {
     state_dirs: Vec<Scratch>,
     origin: Origin,
     network: [u8; 2],
+    _reservation: TcpListener,
 }
 
 impl Cluster {
@@ -38,11 +37,8 @@ impl Cluster {
         let disk = Scratch::mounted(FileSystem::Ext4, FILE_SYSTEM_BYTES)?;
         let origin = Origin::start(config, files)?;
         let states = (0..nodes).map(|_| Scratch::directory()).collect::<anyhow::Result<_>>()?;
-        let process = std::process::id().to_le_bytes();
-        let number = NEXT_CLUSTER.fetch_add(1, Ordering::Relaxed);
-        // Other programs use 127.0. The process id and the number of the cluster determine the network.
-        let network = [process[0] | 1, process[1].rotate_left(4) ^ number];
-        let cluster = Self { disk, state_dirs: states, origin, network };
+        let (network, _reservation) = reserve_network()?;
+        let cluster = Self { disk, state_dirs: states, origin, network, _reservation };
         for node in 0..nodes {
             let directory = cluster.model_dir(node);
             std::fs::create_dir(&directory).with_context(|| format!("make {}", directory.display()))?;
@@ -103,4 +99,14 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// The second and third byte of a loopback network that no other cluster uses while the socket is open.
+fn reserve_network() -> anyhow::Result<([u8; 2], TcpListener)> {
+    // Other programs use 127.0, and the servers of other tests 127.1 and those from 127.100 on. The choice is random,
+    // because processes of the last cluster may still be ending.
+    let candidates = (0..100).map(|_| [fastrand::u8(2..100), fastrand::u8(..)]);
+    let reserve = |[a, b]: [u8; 2]| TcpListener::bind((Ipv4Addr::new(127, a, b, RESERVATION_HOST), PORT));
+    let mut reserved = candidates.filter_map(|network| Some((network, reserve(network).ok()?)));
+    reserved.next().with_context(|| format!("port {PORT} is in use on all loopback addresses"))
 }

@@ -119,3 +119,11 @@ fn a_link_leads_to_a_file() {
         assert_eq!(found.is_empty(), kept, "{text}: {found:?}");
     }
 }
+
+#[test]
+fn the_lists_of_tests_name_tests_that_exist() {
+    let config = "test(#a::loads) | test(#a::lo*) | test(#a::*)\ntest(#a::gone)\ntest(#b::*)\n";
+    let found =
+        places([(".config/nextest.toml", config), ("tests/e2e/tests/a.rs", "//! A.\nfn loads() {}\n")]);
+    assert_eq!(found, [".config/nextest.toml:2: test-lists", ".config/nextest.toml:3: test-lists"]);
+}
