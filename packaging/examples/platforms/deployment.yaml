@@ -16,7 +16,7 @@ spec:
         # Optional: waits until the model is complete, because it reads every byte.
         - name: complete
           image: busybox
-          command: [sh, -c, "find /model -name .ossc -prune -o -type f -exec cat {} + >/dev/null"]
+          command: [sh, -c, "ls /model/* && find /model -name .ossc -prune -o -type f -exec cat {} + >/dev/null"]
           securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts: &model [{name: model, mountPath: /model, readOnly: true, mountPropagation: HostToContainer}]
       containers:

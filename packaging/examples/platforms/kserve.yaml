@@ -25,7 +25,7 @@ spec:
     name: storage-initializer
     image: busybox
     # KServe adds the arguments: the URI and /mnt/models.
-    command: [sh, -c, 'find "$1" -name .ossc -prune -o -type f -exec cat {} + >/dev/null']
+    command: [sh, -c, 'ls "$1"/* && find "$1" -name .ossc -prune -o -type f -exec cat {} + >/dev/null']
     securityContext:
       runAsNonRoot: true
       runAsUser: 1000
