@@ -52,6 +52,7 @@ pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -59,10 +60,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::in_memory::TmpfsModelDir;
 use self::rotation::LogRotation;
 use ossc_config::Config;
-use ossc_keeper::Inherited;
+use ossc_keeper::{Inherited, Takeover};
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, privileges, signals};
 use ossc_telemetry::spans::TraceExporter;
+
+/// How long, and at which interval, an agent asks a keeper that refuses it although no agent has the model directory.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
+const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
 
 /// Result of a run that did not fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,13 +142,23 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
     // An agent that was killed may have left a lock, which refuses its incomplete files to all others.
     kernel_lock::exempt(model_dir);
     // Before anything else opens descriptors: the numbers of the held readers' descriptors must be free.
-    let inherited = ossc_keeper::take_over(model_dir, listen_fds.for_model_dir(model_dir))?;
-    if inherited.is_none() {
-        // No process holds readers of visible incomplete files, so they are hidden, whether the object store answers or
-        // not.
-        ossc_store::hide_incomplete(model_dir, ossc_store::LOCK_TIMEOUT)?;
+    let mut restored = listen_fds.for_model_dir(model_dir);
+    let deadline = Instant::now() + TAKEOVER_TIMEOUT;
+    loop {
+        match ossc_keeper::take_over(model_dir, &mut restored)? {
+            Takeover::Inherited(inherited) => return Ok(Some(inherited)),
+            Takeover::NoKeeper => break,
+            Takeover::Refused if Instant::now() >= deadline => {
+                return Err(ossc_keeper::Error::Refused { model_dir: model_dir.to_owned() }.into());
+            }
+            // Fails if the keeper's agent lives. Otherwise that agent is exiting, or another process is asking the keeper.
+            Takeover::Refused => ossc_store::check_unlocked(model_dir, ossc_store::LOCK_TIMEOUT)?,
+        }
+        std::thread::sleep(TAKEOVER_RETRY);
     }
-    Ok(inherited)
+    // No process holds readers of visible incomplete files, so they are hidden, whether the object store answers or not.
+    ossc_store::hide_incomplete(model_dir, ossc_store::LOCK_TIMEOUT)?;
+    Ok(None)
 }
 
 /// Runs the load from the takeover to its end. Also returns whether the model is no longer needed. Sets `is_visible`

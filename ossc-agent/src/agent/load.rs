@@ -32,7 +32,6 @@ use ossc_config::{Config, OnChange};
 use ossc_gate::Mode;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
-use ossc_sys::signals::Signals;
 
 /// Interval of progress updates; a progress bar looks live at this rate.
 const TICK: Duration = Duration::from_millis(250);
@@ -80,7 +79,6 @@ struct Load<'a> {
     config: &'a Config,
     parts: LoadParts,
     command: LoadCommand<'a>,
-    signals: Signals,
     /// Requests of operators to end the load, and to evict files.
     cancelled: UnboundedReceiver<()>,
     evictions: UnboundedReceiver<EvictRequest>,
@@ -112,7 +110,7 @@ struct Load<'a> {
 
 /// Runs the load until an event ends it, and shuts it down.
 pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Error> {
-    let (mut load, _server) = Load::start(config, parts)?;
+    let (mut load, _server) = Load::start(config, parts);
     let exit = loop {
         if let Some(exit) = load.advance() {
             break exit;
@@ -150,7 +148,7 @@ async fn wait_until(moment: Option<Instant>) {
     }
 }
 
-/// Waits until the keeper has exited and a new one may be started, or forever if there is none.
+/// Waits until the keeper has exited or resigned and a new one may be started, or forever if there is none.
 async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Option<Instant>) {
     let Some(protection) = protection else { return std::future::pending().await };
     protection.keeper_ended().await;
@@ -161,13 +159,12 @@ async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Opt
 
 impl<'a> Load<'a> {
     /// Starts everything that needs visible files. The load goes on until the status server is dropped.
-    fn start(config: &'a Config, mut parts: LoadParts) -> Result<(Self, Option<Server>), Error> {
+    fn start(config: &'a Config, mut parts: LoadParts) -> (Self, Option<Server>) {
         let (cancel, cancelled) = unbounded_channel();
         let (evict, evictions) = unbounded_channel();
         let evictor = Evictor::start(config, &parts.store);
         let commands = OperatorCommands { cancel, evict };
         let (view, server) = super::status_server::serve(config, &mut parts, &evictor, commands);
-        let signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         let headers = HeaderPrefetch::start(&parts);
         parts.fetcher.start_background();
         tracing::info!(
@@ -205,7 +202,6 @@ impl<'a> Load<'a> {
             is_model_unneeded: true,
             config,
             parts,
-            signals,
             cancelled,
             evictions,
             evictor,
@@ -213,7 +209,7 @@ impl<'a> Load<'a> {
             view,
         };
         load.check_completion();
-        Ok((load, server))
+        (load, server)
     }
 
     /// Does what is due before the next event. Returns why the load ends, if it does.
@@ -268,13 +264,13 @@ impl<'a> Load<'a> {
         let restart_at = self.restart_at.filter(|_| may_restart);
         tokio::select! {
             biased;
-            caught = self.signals.next() => return self.on_signal(caught),
+            caught = self.parts.signals.next() => return self.on_signal(caught),
             status = self.command.exited() => self.command.on_exit(status),
             () = self.probes.attached() => {}
             Some(event) = self.parts.events.recv() => self.on_fetch(event),
             ready = self.headers.next() => self.headers.on_ready(&self.parts.store, &self.parts.fetcher, ready),
             () = keeper_ended(self.parts.protection.as_ref(), self.next_keeper_at) => self.replace_keeper(),
-            () = wait_until(restart_at) => return Some(Exit::Restart),
+            () = wait_until(restart_at) => return self.on_restart_due(),
             Some(()) = self.cancelled.recv() => {
                 tracing::info!(event = "load_cancelled", "load cancelled by an operator");
                 // The same as Ctrl-C.

@@ -15,6 +15,7 @@ use ossc_base::FileId;
 use ossc_fetch::Fetcher;
 use ossc_peer::Peers;
 use ossc_store::Store;
+use ossc_sys::signals::Signals;
 use ossc_telemetry::metrics;
 use ossc_telemetry::spans::TraceExporter;
 
@@ -33,6 +34,8 @@ pub(super) struct LoadParts {
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,
     pub(super) events: UnboundedReceiver<ossc_fetch::Event>,
+    /// Received since before the first file was visible.
+    pub(super) signals: Signals,
     /// Metrics of the requests to the object store.
     pub(super) requests: metrics::RequestMetrics,
     /// The bound port of the status server.

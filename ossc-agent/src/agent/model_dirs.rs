@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Error, hub_cache};
 use ossc_base::Object;
+use ossc_keeper::Takeover;
 use ossc_store::{Completeness, InspectedFile, STATE_DIR, model_link};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::kernel_lock;
@@ -38,7 +39,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     }
     kernel_lock::exempt(model_dir);
     // A keeper whose agent has ended passes its descriptors on. It remains responsible if they are only closed.
-    if ossc_keeper::take_over(model_dir, None)?.is_some() {
+    if !matches!(ossc_keeper::take_over(model_dir, &mut None)?, Takeover::NoKeeper) {
         return Ok(HideOutcome::Guarded);
     }
     match ossc_store::hide_incomplete(model_dir, ossc_store::LOCK_TIMEOUT) {

@@ -1,9 +1,10 @@
-//! Starts and owns the gate and the keeper of a load. Both are started together before the first file is visible, or
-//! taken over together from an agent that died.
+//! Starts and owns the holders of a load's readers: gate, keeper, kernel lock, descriptor store. They are started
+//! together before the first file is visible, or taken over together from an agent that died.
 //!
 //! The keeper has its copies of the descriptors before the gate marks any file, so this process is never the only one
-//! that holds the readers of a visible file.
+//! that holds the readers of a visible file. Before it exits, the agent asks [`ReaderProtection::is_last_holder`].
 
+mod holders;
 mod lock;
 mod read_only;
 
@@ -14,31 +15,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::sync::watch;
 
+use self::holders::{Holder, LockedGate};
 use self::lock::FileLock;
 use self::read_only::ReadOnlyPrograms;
 use super::learn::AccessLearner;
 use super::{Error, service};
+use ossc_base::error_chain;
 use ossc_config::{Config, LogFormat, LogLevel};
 use ossc_fetch::Fetcher;
 use ossc_gate::{Capacity, Gate, Mode};
-use ossc_keeper::{Inherited, Keeper, PendingEvents};
+use ossc_keeper::{Inherited, Keeper, PendingEvents, Shutdown};
 use ossc_status::StatusCollector;
 use ossc_store::{File, Inode, Store};
 use ossc_sys::fanotify::Silencer;
-use ossc_sys::privileges;
+use ossc_sys::{privileges, unix_socket};
 
-/// Gate and keeper of a load, which hold the readers of incomplete files.
+/// The holders of the readers of incomplete files.
 pub(super) struct ReaderProtection {
-    gate: Gate,
-    lock: Arc<FileLock>,
+    gate: LockedGate,
     keeper: Keeper,
     /// Copies of the descriptors that the service manager keeps.
     fd_store: service::FdStore,
-    /// Closed when the keeper exits.
+    /// Closed when the keeper exits or resigns.
     keeper_exit: watch::Receiver<()>,
 }
 
@@ -97,7 +97,7 @@ impl ReaderProtection {
             None => Keeper::start(settings, gate_fds, &files, stale)?,
         };
         tracing::info!(event = "gate_chosen", %mode, "gate chosen");
-        let mut fd_store = service::store_fds(&config.store.model_dir, group.as_fd(), record.as_fd(), store);
+        let fd_store = service::store_fds(&config.store.model_dir, group.as_fd(), record.as_fd(), store);
         let learner = Arc::clone(learner);
         let observer = move |access| learner.on_gate_access(access);
         let lock_group = group.as_fd().try_clone_to_owned();
@@ -120,17 +120,19 @@ impl ReaderProtection {
             Ok((gate, watch_keeper(&keeper)?))
         };
         match start_gate() {
-            Ok((gate, keeper_exit)) => Ok(Self { gate, lock, keeper, fd_store, keeper_exit }),
+            Ok((gate, keeper_exit)) => {
+                Ok(Self { gate: LockedGate { gate, lock }, keeper, fd_store, keeper_exit })
+            }
             Err(error) => {
                 // No incomplete file is visible, so a new keeper has no readers. It would wait for another agent.
                 if !is_takeover {
                     lock.remove();
+                    let holders: [&dyn Holder; 2] = [&keeper, &fd_store];
                     for file in store.files() {
-                        keeper.release(file.inode());
-                        fd_store.release(file.inode());
+                        holders.iter().for_each(|holder| holder.release(file));
                     }
                     fd_store.release_group();
-                    keeper.shutdown(true);
+                    keeper.shutdown(&[]);
                 }
                 Err(error)
             }
@@ -138,75 +140,110 @@ impl ReaderProtection {
     }
 
     pub(super) fn gate(&self) -> &Gate {
-        &self.gate
+        &self.gate.gate
+    }
+
+    /// All holders. The lock must release a file before the gate lets its readers go on, and the keeper only after the
+    /// gate has removed its mark.
+    fn holders(&self) -> [&dyn Holder; 4] {
+        [&*self.gate.lock, &self.gate, &self.keeper, &self.fd_store]
     }
 
     /// Has the status show the gate and the lock in the kernel.
     pub(super) fn show(&self, view: &StatusCollector) {
-        view.set_gate(self.gate.mode().to_string(), self.gate.metrics(), self.lock.status());
+        view.set_gate(self.gate().mode().to_string(), self.gate().metrics(), self.gate.lock.status());
     }
 
     /// Holds the readers of a complete file that is about to be evicted, even if this process dies.
-    pub(super) fn hold(&mut self, file: &Arc<File>) -> Result<(), Error> {
-        self.fd_store.hold(file);
-        self.lock.add_complete(file);
-        let result = self.keeper.hold(file.fd()).map_err(Error::from);
-        let result = result.and_then(|()| Ok(self.gate.gate_file(self.lock.wrap(file))?));
+    pub(super) fn hold(&self, file: &Arc<File>) -> Result<(), Error> {
+        let result = self.holders().iter().try_for_each(|holder| holder.hold(file));
         // The file is still complete, so its readers need not wait.
         result.inspect_err(|_| self.release(file))
     }
 
     /// Releases the readers of a complete file.
     pub(super) fn release(&self, file: &File) {
-        // First, because the gate lets its readers go on.
-        self.lock.release(file);
-        self.gate.release(file);
-        self.keeper.release(file.inode());
-        self.fd_store.release(file.inode());
+        self.holders().iter().for_each(|holder| holder.release(file));
     }
 
-    /// Waits until the keeper exits. Cancel safe. Returns at once until the keeper is replaced.
+    /// Releases all complete files. The loop may not have seen the last ones become complete.
+    fn release_complete(&self, store: &Store) {
+        store.files().iter().filter(|file| file.is_complete()).for_each(|file| self.release(file));
+    }
+
+    /// Waits until the keeper exits or resigns. Cancel safe. Returns at once until the keeper is replaced.
     pub(super) async fn keeper_ended(&self) {
         while self.keeper_exit.clone().changed().await.is_ok() {}
     }
 
-    /// Starts a new keeper after the old one has exited.
-    pub(super) fn replace_keeper(&mut self, store: &Store) -> Result<(), Error> {
-        self.keeper.replace(&incomplete_fds(store))?;
-        self.keeper_exit = watch_keeper(&self.keeper)?;
-        Ok(())
+    /// Starts a new keeper in place of the present one. Returns whether it has acknowledged the readers.
+    pub(super) fn replace_keeper(&mut self, store: &Store) -> bool {
+        if self.keeper.has_exited() {
+            tracing::error!(
+                event = "keeper_missing",
+                "no keeper runs; readers are unprotected against a crash of the agent until a new one runs"
+            );
+        }
+        let replaced = self.keeper.replace(&incomplete_fds(store)).map_err(Error::from);
+        match replaced.and_then(|()| watch_keeper(&self.keeper)) {
+            Ok(keeper_exit) => {
+                tracing::info!(event = "keeper_restarted", "keeper restarted");
+                self.keeper_exit = keeper_exit;
+                true
+            }
+            Err(error) => {
+                let error = error_chain(&error);
+                tracing::error!(event = "keeper_restart_failed", error, "cannot start a new keeper");
+                false
+            }
+        }
+    }
+
+    /// Whether no process holds the readers after this shutdown of the agent. If one does, it has just acknowledged
+    /// them: the keeper, or a new one in place of a keeper that has died or resigned. Otherwise the agent must hide the
+    /// incomplete files and fail their readers before it exits.
+    pub(super) fn is_last_holder(&mut self, store: &Store, shutdown: Shutdown) -> bool {
+        !(self.confirm_keeper(store, shutdown) && self.keeper.outlives(shutdown))
+    }
+
+    fn confirm_keeper(&mut self, store: &Store, shutdown: Shutdown) -> bool {
+        self.keeper.confirm(shutdown) || self.replace_keeper(store)
     }
 
     /// Releases resources that are no longer needed. To be called every few seconds. `is_complete`: all files are
     /// complete.
     pub(super) fn maintain(&mut self, is_complete: bool) {
-        self.lock.check_mappings();
-        self.keeper.release_unused_stale_files();
+        self.gate.lock.check_mappings();
+        self.keeper.release_unused_files();
         if is_complete && !self.keeper.has_stale_files() {
             self.fd_store.release_group();
         }
     }
 
     /// Hands the held readers and all later ones over to the keeper, which holds them for the next agent for up to
-    /// `deadline`. Files that the fetcher completed while it drained are released first.
+    /// `deadline`. The agent must not be the last holder.
     pub(super) fn hand_over(self, store: &Store, deadline: Duration) {
-        store.files().iter().filter(|file| file.is_complete()).for_each(|file| self.release(file));
-        self.gate.detach();
+        self.release_complete(store);
+        self.gate().detach();
         self.keeper.detach(deadline);
     }
 
-    /// Fails the waiting readers and tells the keeper that the agent exits. Incomplete files must be hidden already.
-    pub(super) fn shut_down(self, store: &Store) {
-        let complete = !store.files().iter().any(|file| file.lacks_bytes());
+    /// Fails the waiting readers, and has the keeper fail later ones. Incomplete files must be hidden already.
+    pub(super) fn shut_down(mut self, store: &Store) {
+        self.release_complete(store);
+        let files = incomplete_fds(store);
+        if !files.is_empty() || self.keeper.has_stale_files() {
+            self.confirm_keeper(store, Shutdown::detect());
+        }
         drop(self.gate);
-        self.keeper.shutdown(complete);
+        self.keeper.shutdown(&files);
     }
 
     /// Ends the gate and a new keeper after a failed start, and removes the keeper's socket.
     pub(super) fn abort(self) {
-        self.lock.remove();
+        self.gate.lock.remove();
         drop(self.gate);
-        self.keeper.shutdown(true);
+        self.keeper.shutdown(&[]);
     }
 }
 
@@ -259,15 +296,14 @@ fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// A channel that is closed when the keeper exits. A thread waits for that, because tokio has no safe way to poll such
-/// a socket.
+/// A channel that is closed when the keeper exits or resigns. A thread waits for that, because tokio registers a
+/// blocking socket only in `unsafe` code.
 fn watch_keeper(keeper: &Keeper) -> Result<watch::Receiver<()>, Error> {
     let watch = || -> io::Result<_> {
         let socket = keeper.socket().try_clone_to_owned()?;
         let (running, exit) = watch::channel(());
         privileges::spawn("ossc-keeper", privileges::NONE, move || {
-            let mut fds = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
-            while let Err(Errno::EINTR | Errno::EAGAIN) = poll(&mut fds, PollTimeout::NONE) {}
+            unix_socket::wait_for_end_of_file(socket.as_fd());
             drop(running);
         })?;
         Ok(exit)

@@ -6,6 +6,7 @@
 //! `ossc-file-DEV-INO` for each incomplete file. Group and record are enough to keep readers held. The manager stores
 //! only a limited number of descriptors; the agent opens the other files again.
 
+use std::cell::Cell;
 use std::fs;
 use std::future::Future;
 use std::io;
@@ -108,7 +109,7 @@ pub(super) struct FdStore {
     /// Name of the group's descriptor, and duplicates of group and record; `None` if they cannot be stored.
     group: Option<(String, OwnedFd, OwnedFd)>,
     /// Whether the manager has group and record.
-    is_group_held: bool,
+    is_group_held: Cell<bool>,
 }
 
 /// Stores the descriptors that hold readers in the manager. To be called before any file is marked.
@@ -127,25 +128,25 @@ pub(super) fn store_fds(
             "cannot store descriptors in the service manager; readers are unprotected if agent and keeper both die"
         );
     };
-    let mut fd_store = FdStore { group: duplicate().inspect_err(failed).ok(), is_group_held: false };
+    let fd_store = FdStore { group: duplicate().inspect_err(failed).ok(), is_group_held: Cell::new(false) };
     fd_store.hold_group();
     store.files().iter().filter(|file| file.lacks_bytes()).for_each(|file| fd_store.hold(file));
     fd_store
 }
 
 impl FdStore {
-    fn hold_group(&mut self) {
-        if let (Some((name, group, record)), false) = (&self.group, self.is_group_held) {
+    fn hold_group(&self) {
+        if let (Some((name, group, record)), false) = (&self.group, self.is_group_held.get()) {
             systemd::store_fd(name, group.as_fd());
             systemd::store_fd(RECORD, record.as_fd());
-            self.is_group_held = true;
+            self.is_group_held.set(true);
         }
     }
 
     /// Stores the descriptor of a file that is incomplete or about to be evicted.
-    pub(super) fn hold(&mut self, file: &File) {
+    pub(super) fn hold(&self, file: &File) {
         self.hold_group();
-        if self.is_group_held {
+        if self.is_group_held.get() {
             systemd::store_fd(&file_name(file.inode()), file.fd());
         }
     }
@@ -156,11 +157,11 @@ impl FdStore {
     }
 
     /// Removes group and record when there are no files left whose readers must be held.
-    pub(super) fn release_group(&mut self) {
-        if let (Some((name, ..)), true) = (&self.group, self.is_group_held) {
+    pub(super) fn release_group(&self) {
+        if let (Some((name, ..)), true) = (&self.group, self.is_group_held.get()) {
             systemd::remove_fd(name);
             systemd::remove_fd(RECORD);
-            self.is_group_held = false;
+            self.is_group_held.set(false);
         }
     }
 }

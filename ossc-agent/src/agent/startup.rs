@@ -27,7 +27,8 @@ use ossc_base::{BlockSize, ByteSize, Object, millis};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_store::{Inode, Store, model_link};
+use ossc_store::{Inode, Store};
+use ossc_sys::signals::Signals;
 use ossc_telemetry::spans::TraceExporter;
 
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
@@ -61,6 +62,8 @@ pub(super) async fn prepare(
     let store = Arc::new(store);
     let opened_store = Arc::clone(&store);
     let start_parts = move || -> Result<LoadParts, Error> {
+        // From here on, a signal must not end the process before it has dealt with its readers.
+        let signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         // Collected before the fetcher starts, which finalizes full files of an earlier run at once.
         let incomplete =
             store.files().iter().filter(|file| !file.is_complete()).map(|file| file.id()).collect();
@@ -80,7 +83,7 @@ pub(super) async fn prepare(
         peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, opens_wait));
         let visible_since = SystemTime::now();
         let comparison = Comparison::start(&store, &fetcher, protection.as_ref(), sender)?;
-        model_link::create(&config.store.model_dir);
+        store.create_link();
         spans.iter().for_each(|spans| spans.record_step("show", publish_started, []));
         Ok(LoadParts {
             store,
@@ -92,6 +95,7 @@ pub(super) async fn prepare(
             downloaded: hub.iter().flat_map(|hub| hub.open_downloaded(config)).collect(),
             comparison,
             events,
+            signals,
             requests,
             status_listener,
             initial_bytes_ready,

@@ -1,5 +1,5 @@
-# Holds the readers of a node while the pod of its agent is replaced. It finds each agent by the socket in /run/ossc, needs no
-# setting, and hardly ever changes: keep its image when you update the agents.
+# Holds the readers of a node while the pod of its agent is replaced. It finds each agent by the socket in /run/ossc, and needs
+# no setting.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -14,7 +14,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      # The new pod takes over the agents of the old one.
+      # The new pod takes over the agents and the readers of the old one.
       maxSurge: 1
       maxUnavailable: 0
   template:

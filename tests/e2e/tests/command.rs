@@ -8,10 +8,10 @@ use anyhow::ensure;
 use e2e::agent::{ALL_COMPLETE, PROBES_ATTACHED, READER_HELD, TIMEOUT, exit};
 use e2e::events::{named, text};
 use e2e::origin::shards;
-use e2e::python;
 use e2e::scratch::FileSystem;
 use e2e::syscall_breakpoint::SyscallDelay;
 use e2e::test_node::TestNode;
+use e2e::{python, user};
 use nix::sys::signal::Signal;
 use oss_server::{Config, Fault, Operation, Rule, RuleHandle};
 
@@ -34,11 +34,16 @@ fn site() -> anyhow::Result<TestNode> {
     TestNode::new(FileSystem::Ext4, Config::default(), shards(2, 8 * MIB))
 }
 
+/// The command line of a reader of this kind, as an ordinary user.
+fn reader_words(site: &TestNode, kind: &str) -> Vec<String> {
+    let words = user::SETPRIV.into_iter().chain([READER, kind, "--ops=4"]).map(str::to_owned);
+    words.chain(site.targets().iter().map(ToString::to_string)).collect()
+}
+
 #[test]
 fn command_reads_the_model_files() -> anyhow::Result<()> {
     let site = site()?;
-    let mut command = vec![READER.to_owned(), "--kind=sha256sum".to_owned(), "--ops=4".to_owned()];
-    command.extend(site.targets().iter().map(ToString::to_string));
+    let command = reader_words(&site, "--kind=sha256sum");
     let ended = site.agent().command(command).run()?;
     ended.expect_status(exit::OK)?;
     ensure!(ended.output.contains("kind=sha256sum reads=4"), "output of the command: {:?}", ended.output);
@@ -81,9 +86,8 @@ fn a_server_that_the_command_leaves_behind_keeps_its_model() -> anyhow::Result<(
     let held = stall_replies(&site);
     // The server reads its first byte after the script has ended.
     let script = "(tail --pid=$$ -f /dev/null; exec \"$@\") & exit 3";
-    let mut command =
-        ["sh", "-c", script, "sh", READER, "--kind=pread", "--ops=4"].map(str::to_owned).to_vec();
-    command.extend(site.targets().iter().map(ToString::to_string));
+    let command =
+        ["sh", "-c", script, "sh"].map(str::to_owned).into_iter().chain(reader_words(&site, "--kind=pread"));
     let agent = site.agent().command(command).spawn()?;
     agent.wait_for(PROGRAMS_REMAIN)?;
     agent.wait_for(READER_HELD)?;
@@ -121,8 +125,7 @@ fn a_signal_ends_the_wait_for_programs_that_remain() -> anyhow::Result<()> {
 fn load_and_command_do_not_wait_for_a_kernel_that_attaches_probes_slowly() -> anyhow::Result<()> {
     // On tmpfs, open(2) waits until the agent has handled the end of the file's load.
     let site = TestNode::new(FileSystem::Tmpfs, Config::default(), shards(2, 8 * MIB))?;
-    let mut command = vec![READER.to_owned(), "--kind=pread".to_owned(), "--ops=4".to_owned()];
-    command.extend(site.targets().iter().map(ToString::to_string));
+    let command = reader_words(&site, "--kind=pread");
     // The agent attaches the probes after the listing.
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::List);
     let listing = site.origin().server().faults().add(stall);

@@ -125,6 +125,48 @@ fn open_continues_while_the_keeper_is_replaced() -> anyhow::Result<()> {
     wait_keeper_exit(&site)
 }
 
+/// The load becomes complete while the agent's loop waits for a new keeper, and the loop sees the signal first.
+#[test]
+fn a_file_that_completes_at_the_stop_stays_readable() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB))?;
+    let stall = Rule::new(Fault::Stall { after: Some(0), time: None }).operation(Operation::Get);
+    let stall = site.origin().server().faults().add(stall);
+    let mut agent = site.agent().spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    let breakpoint = SyscallBreakpoint::set(agent.process().pid()?, "setsid", 1)?;
+    keepers(&site.model_dir())?.into_iter().try_for_each(|keeper| kill(keeper, Signal::SIGKILL))?;
+    let keeper = breakpoint.wait_hit(|| false)?.context("a new keeper")?;
+    stall.remove();
+    let open = site.verify_files().and_then(|()| Ok(std::fs::File::open(site.targets()[0].path())?));
+    agent.process().signal(Signal::SIGINT)?;
+    kill(keeper, Signal::SIGCONT)?;
+    let _open = open?;
+    agent.process().wait(TIMEOUT)?;
+    site.verify_files()?;
+    wait_keeper_exit(&site)
+}
+
+/// The agent learns of its keeper's death only after SIGTERM.
+#[test]
+fn an_agent_that_stops_replaces_a_dead_keeper_first() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, FILE))?;
+    let stall = Rule::new(Fault::Stall { after: Some(0), time: None }).operation(Operation::Get);
+    let stall = site.origin().server().faults().add(stall);
+    let mut first = site.agent().spawn()?;
+    first.wait_for(FILES_VISIBLE)?;
+    let reader = held_reader(&site, &first)?;
+    // The agent waits for its stalled requests after the signal.
+    first.process().signal(Signal::SIGTERM)?;
+    keepers(&site.model_dir())?.into_iter().try_for_each(|keeper| kill(keeper, Signal::SIGKILL))?;
+    first.process().wait(TIMEOUT)?;
+    stall.remove();
+    let second = site.agent().spawn()?;
+    reader.expect_correct(TIMEOUT)?;
+    second.wait_for(ALL_COMPLETE)?;
+    second.terminate()?.expect_status(exit::OK)?;
+    wait_keeper_exit(&site)
+}
+
 /// Standard error of agent and keeper is a log on a full disk.
 #[test]
 fn a_log_that_cannot_be_written_ends_neither_agent_nor_keeper() -> anyhow::Result<()> {

@@ -1,6 +1,8 @@
 //! Tests of `ossc-agent keeper`, which holds readers while the container of an agent is replaced. Each container has its
 //! own mounts and processes, and sees the model under another path than the keeper.
 
+mod stops;
+
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
@@ -11,6 +13,7 @@ use e2e::events::EventLog;
 use e2e::eventually::eventually;
 use e2e::process::Process;
 use e2e::reader::Outcome;
+use e2e::scratch::{FileSystem, Scratch};
 use e2e::syscall_breakpoint::SyscallBreakpoint;
 use e2e::test_node::TestNode;
 use e2e::test_slots;
@@ -20,34 +23,50 @@ use nix::sys::socket::{
 };
 use nix::unistd::Pid;
 
+use crate::MIB;
 use crate::container::child;
 use crate::keeper::{RATE, held_reader, site};
 
 /// Creates namespaces for a container.
 const UNSHARE: [&str; 6] = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
-/// Script that mounts `$1` as /run and `$2` as /mnt, and executes the rest.
-const MOUNT: &str = r#"mount --bind "$1" /run && mount --bind "$2" /mnt && shift 2 && exec "$@""#;
+/// The same with the process ids of the host.
+const UNSHARE_MOUNTS: [&str; 2] = ["unshare", "--mount"];
+/// Script that mounts `$1` as /run and `$2` as /mnt, leaves no place for the kernel lock, and executes the rest.
+const MOUNT: &str = r#"mount --bind "$1" /run && mount --bind "$2" /mnt && mount -t tmpfs none /sys/fs/bpf &&
+    shift 2 && exec "$@""#;
 
-/// A node with a /run of its own.
-struct Node(TestNode);
+/// A node, and its /run.
+struct Node(TestNode, Scratch);
 
 impl Node {
     fn new() -> anyhow::Result<Self> {
-        let site = site()?;
-        std::fs::create_dir_all(site.scratch_dir().join("run"))?;
-        Ok(Self(site))
+        Self::on(site()?)
     }
 
-    fn container(&self) -> anyhow::Result<Vec<String>> {
-        let run = self.0.scratch_dir().join("run");
+    fn on(site: TestNode) -> anyhow::Result<Self> {
+        Ok(Self(site, Scratch::mounted(FileSystem::Tmpfs, 16 * MIB)?))
+    }
+
+    fn container(&self, unshare: &[&str]) -> anyhow::Result<Vec<String>> {
         let models = self.0.model_dir().parent().context("a parent")?.to_owned();
-        let paths = [run, models].map(|path| path.display().to_string());
-        Ok(UNSHARE.into_iter().chain(["sh", "-c", MOUNT, "-"]).map(String::from).chain(paths).collect())
+        let paths = [self.1.path(), &models].map(|path| path.display().to_string());
+        Ok(unshare.iter().chain(&["sh", "-c", MOUNT, "-"]).map(ToString::to_string).chain(paths).collect())
+    }
+
+    /// Whether /run/ossc has a link to the model.
+    fn has_link(&self) -> bool {
+        self.1.path().join("ossc/mnt/model").is_symlink()
+    }
+
+    /// Starts an agent in a container with the process ids of the host, as the chart does.
+    fn agent_with_host_pids(&self) -> anyhow::Result<Agent> {
+        let agent = self.0.agent().wrapped_by(self.container(&UNSHARE_MOUNTS)?).subcommand("supervise");
+        agent.env("MODEL_DIR", "/mnt/model").option("--takeover-deadline", "120").arg("--no-observe").spawn()
     }
 
     /// Starts an agent in a container.
     fn agent(&self, takeover_deadline: &str) -> anyhow::Result<Agent> {
-        let agent = self.0.agent().wrapped_by(self.container()?).subcommand("supervise");
+        let agent = self.0.agent().wrapped_by(self.container(&UNSHARE)?).subcommand("supervise");
         let agent = agent.env("MODEL_DIR", "/mnt/model").option("--takeover-deadline", takeover_deadline);
         let agent = agent.spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
@@ -56,14 +75,14 @@ impl Node {
 
     /// Starts the service in a container, where the models have another path.
     fn keeper(&self) -> anyhow::Result<Service> {
-        let container = self.container()?;
+        let container = self.container(&UNSHARE)?;
         let (program, words) = container.split_first().context("a program")?;
         let mut command = Command::new(program);
         command.args(words).arg(Build::UnderTest.binary()?).args(["keeper", "--log-format", "json"]);
         let mut process = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
         let log = EventLog::read_from(process.child().stderr.take().context("standard error")?);
         log.wait_for("the service", TIMEOUT, |event| event.name() == "keeper_service_started")?;
-        let socket = self.0.scratch_dir().join("run/ossc/keeper.sock");
+        let socket = self.1.path().join("ossc/keeper.sock");
         let mode = std::fs::metadata(socket)?.permissions().mode() & 0o777;
         ensure!(mode == 0o600, "others than root can connect: {mode:o}");
         Ok(Service { process, log })
@@ -83,8 +102,12 @@ impl Service {
 
     /// Ends the container, and expects it to end by itself.
     fn stop(mut self) -> anyhow::Result<()> {
-        kill(child(self.process.pid()?, "ossc-keepers")?, Signal::SIGTERM)?;
+        self.terminate()?;
         self.process.wait(TIMEOUT).map(drop)
+    }
+
+    fn terminate(&self) -> anyhow::Result<()> {
+        Ok(kill(child(self.process.pid()?, "ossc-keepers")?, Signal::SIGTERM)?)
     }
 
     /// Waits until no keeper is left.
@@ -138,6 +161,7 @@ fn readers_fail_if_no_container_follows() -> anyhow::Result<()> {
     let service = node.keeper()?;
     let mut agent = node.agent("1")?;
     let reader = held_reader(&node.0, &agent)?;
+    ensure!(node.has_link(), "the model has no link");
     kill(supervisor(&mut agent)?, Signal::SIGKILL)?;
     service.wait_for("takeover_timed_out")?;
     let outcome = reader.wait(TIMEOUT)?;
@@ -145,7 +169,33 @@ fn readers_fail_if_no_container_follows() -> anyhow::Result<()> {
     for target in node.0.targets() {
         ensure!(!target.path().exists(), "{} is still visible", target.path().display());
     }
+    ensure!(!node.has_link(), "the link has outlived the files");
     service.wait_until_unused()
+}
+
+/// Each service stops after the next one has started, and no agent runs meanwhile.
+#[test]
+fn a_keeper_without_an_agent_hands_over_to_its_successor() -> anyhow::Result<()> {
+    let node = Node::new()?;
+    node.0.origin().server().set_rate(100_000);
+    let mut service = node.keeper()?;
+    let mut agent = node.agent("120")?;
+    let mut reader = held_reader(&node.0, &agent)?;
+    kill(supervisor(&mut agent)?, Signal::SIGKILL)?;
+    service.wait_for("agent_died")?;
+    for _ in 0..2 {
+        std::mem::replace(&mut service, node.keeper()?).stop()?;
+        ensure!(reader.process().is_running()?, "the reader did not wait");
+        let held = service.log.wait_for("the readers", TIMEOUT, |event| event.name() == "agent_detached")?;
+        let deadline = held.field("deadline_s").and_then(serde_json::Value::as_u64);
+        ensure!(matches!(deadline, Some(1..=120)) && node.has_link(), "{}", held.line());
+    }
+    // The last one has no successor.
+    service.stop()?;
+    let outcome = reader.wait(TIMEOUT)?;
+    ensure!(matches!(outcome, Outcome::Errno(_)), "{outcome:?}");
+    ensure!(!node.has_link(), "the link has outlived the files");
+    Ok(())
 }
 
 #[test]
@@ -180,13 +230,16 @@ fn a_service_that_starts_together_with_the_keeper_of_the_agent_is_found() -> any
     let node = Node::new()?;
     // The load cannot end meanwhile.
     node.0.origin().server().set_rate(100_000);
-    let service = node.keeper()?;
+    let mut former = node.keeper()?;
     let mut agent = node.agent("120")?;
     let breakpoint = SyscallBreakpoint::set(child(supervisor(&mut agent)?, "ossc-agent")?, "setsid", 1)?;
-    service.stop()?;
+    former.terminate()?;
     let own_keeper = breakpoint.wait_hit(|| false)?.context("a keeper of the agent")?;
     let service = node.keeper()?;
+    let has_stayed = former.process.is_running()?;
     kill(own_keeper, Signal::SIGCONT)?;
+    ensure!(has_stayed, "the keeper exited before the agent had another one");
+    former.process.wait(TIMEOUT)?;
     agent.wait_for("keeper_service_found")?;
     node.0.origin().server().set_rate(RATE);
     finish_load(&node, agent)?;
@@ -198,7 +251,7 @@ fn a_service_that_starts_together_with_the_keeper_of_the_agent_is_found() -> any
 fn an_agent_keeps_its_own_keeper_beside_a_service_of_another_version() -> anyhow::Result<()> {
     let _turn = test_slots::acquire();
     let node = Node::new()?;
-    let folder = node.0.scratch_dir().join("run/ossc");
+    let folder = node.1.path().join("ossc");
     std::fs::create_dir_all(&folder)?;
     let listener = socket(AddressFamily::Unix, SockType::SeqPacket, SockFlag::SOCK_CLOEXEC, None)?;
     bind(listener.as_raw_fd(), &UnixAddr::new(&folder.join("keeper.sock"))?)?;

@@ -21,6 +21,13 @@ pub enum Error {
         model_dir.display()
     )]
     UnexpectedReply { model_dir: PathBuf },
+    /// The keeper closes each connection.
+    #[error(
+        "the keeper of {} refuses this agent: another agent is starting for this directory, or this one may not write \
+         there; the log of the keeper has the cause",
+        model_dir.display()
+    )]
+    Refused { model_dir: PathBuf },
     /// Agent and keeper are of incompatible versions.
     #[error(
         "the keeper of {} was started by another version of ossc-agent (protocol {theirs}, this agent has {ours}): \

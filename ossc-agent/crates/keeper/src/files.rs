@@ -5,14 +5,16 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::sys::stat::fstat;
 use nix::unistd::ftruncate;
 
 use super::reachability::{self, DELETED};
 use ossc_store::Inode;
-use ossc_sys::fanotify::{Group, Mark};
-use ossc_sys::lease;
+use ossc_sys::fanotify::{EventBuffer, Group, MAX_BATCH_EVENTS, Mark, PermissionEvent};
+use ossc_sys::{lease, procfs};
 
 pub(super) fn inode_of(fd: &OwnedFd) -> io::Result<Inode> {
     let stat = fstat(fd)?;
@@ -80,9 +82,30 @@ impl IncompleteFiles {
         });
     }
 
-    /// Truncates every file, although programs have it open: each in a thread of its own, which returns whether it
-    /// succeeded. The caller answers the events that ftruncate(2) sends.
-    pub(super) fn start_truncating(&self) -> Vec<(Inode, JoinHandle<bool>)> {
+    /// Fails every reader of these files that waits in the kernel's queue.
+    pub(super) fn deny_readers(&self, group: &Group) {
+        // The mark of a complete file may have been removed after its event was queued.
+        let is_complete = |inode| self.0.iter().all(|(known, _)| *known != inode);
+        answer_events(group, |event| inode_of(&event.fd).is_ok_and(is_complete));
+    }
+
+    /// Truncates and removes every file, although programs have it open.
+    pub(super) fn truncate(&mut self, group: &Group) {
+        let truncations = self.start_truncating();
+        // Each ftruncate(2) sends an event that it waits for, and readers must not get past it.
+        while truncations.iter().any(|(_, thread)| !thread.is_finished()) {
+            answer_events(group, |event| procfs::is_own_thread(event.pid));
+            thread::sleep(Duration::from_millis(1));
+        }
+        for (inode, truncation) in truncations {
+            if truncation.join().is_ok_and(|is_truncated| is_truncated) {
+                self.release(inode);
+            }
+        }
+    }
+
+    /// Truncates each file in a thread of its own, which returns whether it succeeded.
+    fn start_truncating(&self) -> Vec<(Inode, JoinHandle<bool>)> {
         let start = |(inode, fd): &(Inode, OwnedFd)| {
             let fd = fd.try_clone()?;
             let thread = thread::Builder::new().spawn(move || {
@@ -109,6 +132,38 @@ impl IncompleteFiles {
 
     pub(super) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.0.iter().map(|(_, fd)| fd.as_fd()).collect()
+    }
+}
+
+/// Answers all events in the kernel's queue: with EIO, unless `is_allowed`.
+fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent) -> bool) {
+    let mut buffer = EventBuffer::new();
+    loop {
+        // Events of this mark are the longest, so the buffer fits events of either kind.
+        let batch = match group.read(Mark::PreAccess, MAX_BATCH_EVENTS, &mut buffer) {
+            Ok(batch) => batch,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => {
+                return tracing::error!(
+                    event = "keeper_read_failed",
+                    %error,
+                    "the keeper cannot read fanotify events; trying again"
+                );
+            }
+        };
+        for event in batch.filter_map(Result::ok) {
+            let answered =
+                if is_allowed(&event) { group.allow(&event) } else { group.deny(&event, Errno::EIO) };
+            if let Err(error) = answered {
+                tracing::error!(
+                    event = "reader_answer_failed",
+                    %error,
+                    pid = event.pid,
+                    "cannot answer a reader, which stays held; end it with SIGKILL"
+                );
+            }
+        }
     }
 }
 

@@ -12,24 +12,27 @@
 //! The agent's side is [`Keeper`] and [`Inherited`]. [`run`] is the keeper itself: the same program, started as
 //! `ossc-agent keeper`. The gate writes [`PendingEvents`] for the next agent.
 //!
-//! An agent that is stopped for a restart calls [`Keeper::detach`], and its readers wait for a shorter time. If agent
-//! and keeper are killed at the same moment, the kernel lets the readers continue, unless a service manager has copies
-//! of the descriptors ([`RestoredFds`]). A keeper that ends alone is replaced. In a container without another init
-//! process, [`supervise`] is process 1. When it ends, nothing in the container can hold readers, so they fail before
-//! (`last_stop`), unless a keeper outside holds them ([`run_service`]).
+//! One rule covers every stop: **a process closes the group only after another one has acknowledged the readers.
+//! Otherwise it is the last holder: it hides the files and fails their readers first.** An agent asks its keeper
+//! ([`Keeper::confirm`], [`Keeper::outlives`]). A keeper whose container ends asks its agent or the next keeper service
+//! ([`run_service`]). In a container without another init process, [`supervise`] is process 1, and waits for both.
+//!
+//! If agent and keeper are killed at the same moment, the kernel lets the readers continue, unless a service manager has
+//! copies of the descriptors ([`RestoredFds`]).
 
 mod client;
+mod connection;
 mod error;
 mod files;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/keeper.rs"]
 pub mod fuzzing;
-mod last_stop;
 mod pending_events;
 mod protocol;
 mod reachability;
 mod server;
 mod service;
+mod shutdown;
 mod supervisor;
 mod takeover;
 #[cfg(test)]
@@ -37,12 +40,12 @@ mod tests;
 
 pub use client::{GateFds, Keeper, Settings};
 pub use error::Error;
-pub use last_stop::{is_container_ending, is_last_stop};
 pub use pending_events::{InheritedEvent, PendingEvents, PendingRead};
 pub use server::{Config, NAME as PROCESS_NAME, run};
 pub use service::{SERVICE_SOCKET, run_service};
+pub use shutdown::Shutdown;
 pub use supervisor::{is_supervised, supervise};
-pub use takeover::{Inherited, RestoredFds, take_over};
+pub use takeover::{Inherited, RestoredFds, Takeover, take_over};
 
 /// First argument of the program when it runs as a keeper.
 const ARGUMENT: &str = "keeper";

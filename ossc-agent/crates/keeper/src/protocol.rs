@@ -13,6 +13,8 @@
 //! agent   Release{dev, ino}                                                  a file is complete
 //! agent   Leave{deadline}                                                    a restart is expected
 //! agent   Goodbye{last}                                                      a clean stop
+//! keeper  (end of file)                                                      it asks for another keeper
+//! keeper  ModelDir[path, directory]  Start…  Sync  Leave  Successor[socket]   to the keeper that replaces it
 //! ```
 
 use std::io;
@@ -23,7 +25,10 @@ use ossc_store::{ControlSocket, Inode};
 use ossc_sys::unix_socket;
 
 /// Socket through which an agent reaches the keeper of a model directory.
-pub(super) const SOCKET: ControlSocket = ControlSocket::seqpacket("keeper");
+pub(super) const SOCKET: ControlSocket = ControlSocket::seqpacket(SOCKET_NAME);
+pub(super) const SOCKET_NAME: &str = "keeper";
+/// Time limit for an answer of the keeper. It answers at once, unless it is failing readers at this moment.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Increased when messages or the list of held readers change their meaning. A new message that an older end may ignore
 /// needs no new version.
 pub(super) const VERSION: u64 = 2;
@@ -61,8 +66,11 @@ pub(super) enum Message {
     Files,
     /// The fanotify group; nothing follows.
     Group,
-    /// The first message to a keeper of the service, with the model directory.
+    /// The first message to a keeper of the service, with the model directory. From another keeper, a pipe with the
+    /// agent's path of the directory precedes it.
     ModelDir,
+    /// From the keeper that hands over: its connection to an agent that is taking over.
+    Successor,
 }
 
 impl Message {
@@ -80,6 +88,7 @@ impl Message {
             Self::Group => (10, 0, 0),
             Self::Leave(deadline) => (11, deadline.as_secs(), 0),
             Self::ModelDir => (13, 0, 0),
+            Self::Successor => (14, 0, 0),
         };
         let mut bytes = [0; LENGTH];
         for (place, number) in bytes.as_chunks_mut().0.iter_mut().zip([MAGIC, kind, a, b]) {
@@ -107,6 +116,7 @@ impl Message {
             10 => Self::Group,
             11 => Self::Leave(deadline(a)),
             13 => Self::ModelDir,
+            14 => Self::Successor,
             _ => return None,
         })
     }
@@ -195,6 +205,7 @@ mod tests {
             Message::Group,
             Message::Leave(second),
             Message::ModelDir,
+            Message::Successor,
         ] {
             assert_eq!(Message::decode(&message.encode()), Some(message));
         }
@@ -218,6 +229,7 @@ mod tests {
             (Message::Group, [0x6f73_7363_6b65_6572, 10, 0, 0]),
             (Message::Leave(Duration::from_secs(30)), [0x6f73_7363_6b65_6572, 11, 30, 0]),
             (Message::ModelDir, [0x6f73_7363_6b65_6572, 13, 0, 0]),
+            (Message::Successor, [0x6f73_7363_6b65_6572, 14, 0, 0]),
         ] {
             assert_eq!(message.encode().to_vec(), words(recorded), "{message:?}");
         }
@@ -227,7 +239,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn other_bytes_are_refused(bytes: [u8; LENGTH], kind in 14u64..) {
+        fn other_bytes_are_refused(bytes: [u8; LENGTH], kind in 15u64..) {
             prop_assert_eq!(Message::decode(&bytes), None);
             let mut unknown = Message::Hold.encode();
             unknown[8..16].copy_from_slice(&kind.to_ne_bytes());

@@ -1,13 +1,14 @@
 //! The keeper process: one thread with one poll loop. `cli` calls [`run`] in the process that an agent started.
 //!
-//! While its agent lives, the keeper only follows its messages. When the agent dies, readers wait for the next one. If
-//! none comes, or if the agent stops with incomplete files, the keeper fails readers with EIO. It exits when no process
-//! has one of these files open. Only the end of its container or machine ends it earlier (`last_stop`): it logs errors
-//! and tries again.
+//! While its agent lives, the keeper only follows its messages. When the agent dies, readers wait for the next one
+//! (`successor`). If none comes, or if the agent stops with incomplete files, the keeper fails readers with EIO
+//! (`expiry`). It exits when no process has one of these files open, or when another keeper holds the readers
+//! (`hand_over`). No error ends it: it logs them and tries again.
 
 mod expiry;
-mod last_stop;
+mod hand_over;
 mod model_dir;
+mod successor;
 
 use std::fs::File;
 use std::io;
@@ -15,20 +16,18 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use self::model_dir::ModelDir;
-
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::{dup2_stdin, setsid};
 
+use self::hand_over::Listener;
+use self::model_dir::ModelDir;
 use super::files::IncompleteFiles;
-use super::protocol::{self, Message, Received};
-use super::service;
-use super::takeover::RESPONSE_TIMEOUT;
-use ossc_store::unauthorized_uid;
-use ossc_sys::fanotify::{EventBuffer, Group};
+use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
+use super::shutdown::Shutdown;
+use ossc_sys::fanotify::Group;
 use ossc_sys::{kernel_lock, privileges, process, unix_socket};
 
 /// Process name in ps(1) and pkill(1); at most 15 bytes.
@@ -52,13 +51,15 @@ const IGNORED_SIGNALS: [Signal; 9] = [
 /// Interval between two checks whether a file is still in use or a keeper service has started, and between two attempts to
 /// hide files.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The same when the keeper must exit soon.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Settings from the keeper's command line.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Model directory whose readers are held. `None` in a keeper of the service, whose agent sends it.
     pub model_dir: Option<PathBuf>,
-    /// The agent has found no keeper service. This keeper exits when one starts.
+    /// The agent has found no keeper service. This keeper resigns when one starts.
     pub awaits_service: bool,
 }
 
@@ -100,19 +101,20 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
             };
             let keeper = KeeperProcess {
                 awaits_service: config.awaits_service,
+                listener: Listener::new(listener, model_dir.path()),
                 model_dir,
                 group: Group::from_fd(group),
                 record,
-                listener,
                 files: IncompleteFiles::default(),
                 deadline,
                 handover_expected: false,
-                phase: Phase::Guarding(agent),
+                phase: Phase::Guarding(agent, AgentState::Connected),
                 terminate,
-                is_last_stop: false,
+                shutdown: None,
+                has_resigned: false,
+                next_hand_over: Instant::now(),
                 waiting_agent: None,
                 successor: None,
-                buffer: EventBuffer::new(),
             };
             keeper.run();
             Ok(())
@@ -123,18 +125,29 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
     }
 }
 
-/// Who answers readers now.
+/// The process that answers readers.
 enum Phase {
     /// The agent, which lives.
-    Guarding(OwnedFd),
+    Guarding(OwnedFd, AgentState),
     /// No process: the agent has died, and readers wait for another one until this time.
     Waiting { until: Instant },
     /// The keeper, with EIO, since this time. `hidden` says whether the incomplete files are hidden.
     Denying { hidden: bool, since: Instant },
     /// No process: no reader is left, and the keeper exits.
     Done,
-    /// The agent, which lives and starts another keeper when this one exits.
+    /// Another keeper or its agent, and this keeper exits.
     Replaced,
+}
+
+/// State of the connection to the agent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AgentState {
+    /// The agent still sends its files.
+    Connected,
+    /// The keeper has acknowledged them.
+    Acknowledged,
+    /// The keeper has asked for its replacement, and sends nothing more.
+    Resigned,
 }
 
 impl Phase {
@@ -149,7 +162,7 @@ struct KeeperProcess {
     awaits_service: bool,
     group: Group,
     record: OwnedFd,
-    listener: OwnedFd,
+    listener: Listener,
     files: IncompleteFiles,
     deadline: Duration,
     /// The agent has announced that another one will start within the deadline.
@@ -157,13 +170,16 @@ struct KeeperProcess {
     phase: Phase,
     /// Receives SIGTERM.
     terminate: Option<SignalFd>,
-    /// The container or the machine ends, so this process must end soon.
-    is_last_stop: bool,
-    /// The agent that said goodbye. At the last stop, it waits until this socket closes with the keeper.
+    /// The container or the machine ends, so this process must exit soon.
+    shutdown: Option<Shutdown>,
+    /// The keeper has asked its last agent for another keeper.
+    has_resigned: bool,
+    /// Earliest time of the next attempt to hand over.
+    next_hand_over: Instant,
+    /// The agent that said goodbye. In a container that ends, it waits until this socket closes with the keeper.
     waiting_agent: Option<OwnedFd>,
     /// An agent that has duplicates of all descriptors, but has not adopted the keeper yet.
     successor: Option<OwnedFd>,
-    buffer: EventBuffer,
 }
 
 /// Sockets that are readable.
@@ -179,21 +195,18 @@ impl KeeperProcess {
     fn run(mut self) {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
             let found = self.wait();
+            // One source at a time, in this order: the agent may have ended before its successor connected, and its
+            // last messages say which files are complete.
             if found.agent {
                 self.read_agent();
-            }
-            if found.successor {
+            } else if found.successor {
                 self.read_successor();
-            }
-            if found.listener {
+            } else if found.terminate {
+                self.read_signal();
+            } else if found.listener {
                 self.accept_successor();
             }
-            if found.terminate {
-                self.read_signal();
-            }
-            if self.successor.is_none() {
-                self.advance_phase();
-            }
+            self.advance_phase();
         }
         if matches!(self.phase, Phase::Replaced) {
             return;
@@ -206,24 +219,24 @@ impl KeeperProcess {
 
     fn wait(&self) -> ReadySources {
         let (agent, timeout) = match &self.phase {
-            Phase::Guarding(agent) => (Some(agent.as_fd()), self.awaits_service.then_some(POLL_INTERVAL)),
-            Phase::Waiting { until } => {
-                let left = until.saturating_duration_since(Instant::now());
-                // After the deadline, while a starting agent has the lock, the keeper checks again at intervals.
-                (None, Some(left.max(POLL_INTERVAL)))
+            Phase::Guarding(agent, _) => (Some(agent.as_fd()), self.awaits_service.then_some(POLL_INTERVAL)),
+            _ if self.shutdown.is_some() => (None, Some(SHUTDOWN_POLL_INTERVAL)),
+            // Nothing is due until the successor has adopted the keeper or is gone.
+            _ if self.successor.is_some() => (None, None),
+            // After the deadline, while a starting agent has the lock, the keeper checks again at intervals.
+            Phase::Waiting { until } if !self.has_resigned => {
+                (None, Some(until.saturating_duration_since(Instant::now()).max(POLL_INTERVAL)))
             }
-            Phase::Denying { .. } if self.is_last_stop => (None, Some(last_stop::POLL_INTERVAL)),
-            Phase::Denying { .. } | Phase::Done | Phase::Replaced => (None, Some(POLL_INTERVAL)),
+            _ => (None, Some(POLL_INTERVAL)),
         };
-        // While a successor takes over, nothing is due until it has adopted the keeper or is gone.
-        let timeout = timeout.filter(|_| self.successor.is_none());
         let denying = matches!(self.phase, Phase::Denying { .. }) && self.successor.is_none();
         let group = denying.then(|| self.group.as_fd());
         let successor = self.successor.as_ref().map(AsFd::as_fd);
         let terminate = self.terminate.as_ref().map(AsFd::as_fd);
-        let sources = [agent, Some(self.listener.as_fd()), successor, terminate, group];
+        let listener = self.listener.socket.as_fd();
+        let sources = [agent, Some(listener), successor, terminate, group];
         // The listener takes the place of an absent source, and the result there is ignored.
-        let mut fds = sources.map(|fd| PollFd::new(fd.unwrap_or(self.listener.as_fd()), PollFlags::POLLIN));
+        let mut fds = sources.map(|fd| PollFd::new(fd.unwrap_or(listener), PollFlags::POLLIN));
         let timeout = timeout.and_then(|timeout| PollTimeout::try_from(timeout).ok());
         match poll(&mut fds, timeout.unwrap_or(PollTimeout::NONE)) {
             Ok(_) => {}
@@ -242,14 +255,16 @@ impl KeeperProcess {
         ReadySources { agent: ready(0), listener: ready(1), successor: ready(2), terminate: ready(3) }
     }
 
+    /// Handles SIGTERM, which the keeper ignores unless its container or machine ends.
     fn read_signal(&mut self) {
-        if let Some(Ok(Some(_))) = self.terminate.as_ref().map(SignalFd::read_signal) {
-            self.on_terminate();
+        if let (Some(Ok(Some(_))), None) = (self.terminate.as_ref().map(SignalFd::read_signal), self.shutdown)
+        {
+            self.shutdown = Some(Shutdown::detect()).filter(|shutdown| *shutdown != Shutdown::Process);
         }
     }
 
     fn read_agent(&mut self) {
-        let Phase::Guarding(agent) = &self.phase else { return };
+        let Phase::Guarding(agent, _) = &self.phase else { return };
         match protocol::receive(agent.as_fd()) {
             Ok(Received::Message(message, fds)) => self.handle_message(message, fds),
             Ok(Received::Unknown | Received::Version(_)) => {
@@ -258,7 +273,7 @@ impl KeeperProcess {
                     "the keeper ignores an unknown message of its agent"
                 )
             }
-            Ok(Received::Closed) => self.agent_died(),
+            Ok(Received::Closed) => self.on_agent_closed(),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
                 tracing::error!(
@@ -266,28 +281,33 @@ impl KeeperProcess {
                     %error,
                     "the keeper cannot read from its agent, and treats it as dead"
                 );
-                self.agent_died();
+                self.on_agent_closed();
             }
         }
     }
 
-    fn handle_message(&mut self, message: Message, fds: Vec<OwnedFd>) {
+    fn handle_message(&mut self, message: Message, mut fds: Vec<OwnedFd>) {
         match message {
             Message::Hold => fds.into_iter().for_each(|fd| self.files.add(fd)),
             Message::Release(inode) => self.files.release(inode),
             Message::Sync => {
-                if let Phase::Guarding(agent) = &self.phase {
+                if let Phase::Guarding(agent, state) = &mut self.phase
+                    && *state != AgentState::Resigned
+                {
                     answer(agent.as_fd(), Message::Ready { is_outer: self.model_dir.is_outer() }, &[]);
+                    *state = AgentState::Acknowledged;
                 }
             }
             Message::Leave(deadline) => {
                 self.deadline = deadline;
                 self.handover_expected = true;
             }
+            Message::Successor => self.successor = fds.pop(),
             Message::Goodbye { last } => {
-                self.is_last_stop |= last;
+                self.shutdown = self.shutdown.or(last.then_some(Shutdown::Container));
+                self.has_resigned = false;
                 let former = std::mem::replace(&mut self.phase, Phase::denying(true));
-                self.waiting_agent = if let Phase::Guarding(agent) = former { Some(agent) } else { None };
+                self.waiting_agent = if let Phase::Guarding(agent, _) = former { Some(agent) } else { None };
             }
             _ => tracing::error!(
                 event = "agent_message_unexpected",
@@ -297,7 +317,11 @@ impl KeeperProcess {
         }
     }
 
-    fn agent_died(&mut self) {
+    fn on_agent_closed(&mut self) {
+        if self.is_replaced() {
+            self.phase = Phase::Replaced;
+            return;
+        }
         if self.files.is_empty() {
             self.phase = Phase::Done;
             return;
@@ -312,114 +336,35 @@ impl KeeperProcess {
             tracing::warn!(event = "agent_died", incomplete, %model_dir, deadline_s, "{message}");
         }
         self.phase = Phase::Waiting { until: Instant::now() + self.deadline };
-        if self.is_last_stop {
-            self.end_soon();
-        }
-    }
-
-    /// Accepts a connection. The agent that connects may take over if no other one lives.
-    fn accept_successor(&mut self) {
-        let socket = match unix_socket::accept(self.listener.as_fd()) {
-            Ok(socket) => socket,
-            Err(error) => {
-                return tracing::warn!(
-                    event = "keeper_accept_failed",
-                    %error,
-                    "the keeper cannot accept a connection; trying again"
-                );
-            }
-        };
-        let is_free =
-            matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
-        match unauthorized_uid(socket.as_fd()) {
-            Ok(None) if is_free => {}
-            Ok(None) => return,
-            Ok(Some(uid)) => {
-                return tracing::error!(
-                    event = "keeper_connection_refused",
-                    uid,
-                    "connection to the keeper refused: start the agent as the user of the keeper, or as root"
-                );
-            }
-            Err(error) => {
-                return tracing::error!(
-                    event = "keeper_peer_unknown",
-                    %error,
-                    "connection to the keeper refused, because its user cannot be determined"
-                );
-            }
-        }
-        match self.send_inherited(socket.as_fd()) {
-            Ok(()) => self.successor = Some(socket),
-            Err(error) => tracing::warn!(
-                event = "takeover_failed",
-                %error,
-                "cannot send the held readers to a new agent; waiting for another one"
-            ),
-        }
-    }
-
-    fn send_inherited(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        unix_socket::set_timeout(socket, RESPONSE_TIMEOUT)?;
-        protocol::send(socket, Message::Record, &[self.record.as_fd()], true)?;
-        protocol::send_all(socket, Message::Files, &self.files.descriptors())?;
-        protocol::send(socket, Message::Group, &[self.group.as_fd()], true)
-    }
-
-    fn read_successor(&mut self) {
-        let Some(successor) = self.successor.take() else { return };
-        match protocol::receive(successor.as_fd()) {
-            Ok(Received::Message(Message::Adopt(deadline), _)) => {
-                tracing::info!(
-                    event = "takeover_completed",
-                    model_dir = %self.model_dir,
-                    "another agent has taken over"
-                );
-                self.deadline = deadline;
-                self.phase = Phase::Guarding(successor);
-            }
-            Ok(Received::Closed) => tracing::warn!(
-                event = "successor_exited",
-                "an agent exited before it had taken over; waiting for another one"
-            ),
-            Ok(Received::Version(version)) => {
-                tracing::error!(
-                    event = "successor_version_mismatched",
-                    version,
-                    "an agent of another version cannot take over; waiting for another one"
-                );
-            }
-            Ok(_) => tracing::error!(
-                event = "successor_message_unexpected",
-                "unexpected message of an agent that takes over; waiting for another one"
-            ),
-            Err(error) => tracing::warn!(
-                event = "successor_connection_failed",
-                %error,
-                "cannot read from an agent that takes over; waiting for another one"
-            ),
-        }
     }
 
     /// Does what is due in the current phase.
     fn advance_phase(&mut self) {
         match self.phase {
-            Phase::Guarding(_) if self.awaits_service && service::is_running() => {
-                tracing::info!(
-                    event = "keeper_service_found",
-                    "a keeper service has started; this keeper exits, and the agent gets one of the service"
-                );
-                self.phase = Phase::Replaced;
-            }
-            Phase::Waiting { until } if Instant::now() >= until => self.expire(),
-            Phase::Denying { .. } => {
-                self.answer_events(false);
-                self.exit_if_unused();
-                self.truncate_open_files();
-            }
+            Phase::Guarding(..) => return self.resign_if_due(),
+            Phase::Done | Phase::Replaced => return,
+            Phase::Waiting { .. } | Phase::Denying { .. } => {}
+        }
+        // Agents of earlier versions close the connection before they have another keeper.
+        let may_get_replaced = self.has_resigned
+            && self.successor.is_none()
+            && ossc_store::check_unlocked(self.model_dir.path(), Duration::ZERO)
+                .is_err_and(|error| is_busy(&error));
+        if self.has_resigned && self.is_replaced() || !may_get_replaced && self.hand_over() {
+            self.phase = Phase::Replaced;
+        }
+        match self.phase {
+            _ if may_get_replaced || self.successor.is_some() => {}
+            Phase::Waiting { until } if self.shutdown.is_some() || Instant::now() >= until => self.expire(),
+            Phase::Denying { .. } => self.deny(),
             _ => {}
         }
     }
+}
+
+/// Whether an agent has the lock of the model directory.
+fn is_busy(error: &ossc_store::Error) -> bool {
+    matches!(error, ossc_store::Error::Busy { .. })
 }
 
 fn answer(socket: BorrowedFd<'_>, message: Message, fds: &[BorrowedFd<'_>]) {

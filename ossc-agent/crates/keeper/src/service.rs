@@ -7,23 +7,27 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
 use nix::errno::Errno;
+use nix::fcntl::{OFlag, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::socket::SockType;
+use nix::sys::stat::Mode;
+use nix::unistd::Pid;
 
-use super::client::spawn_keeper;
-use super::last_stop::{STOPPING_NAME, is_container_ending};
+use super::connection::{Connection, spawn_keeper};
 use super::protocol::{self, Message, Received, VERSION};
 use super::server::OWN_NAME;
+use super::shutdown::{STOPPING_NAME, is_container_ending};
 use super::supervisor::{end_keepers, reap};
 use ossc_store::unauthorized_uid;
 use ossc_sys::{systemd, unix_socket};
@@ -38,7 +42,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a keeper with `arguments` for each agent that connects to `socket`, until SIGTERM or SIGINT. The keepers continue
-/// without this process, unless its container ends.
+/// without this process. If its container ends, they hand over to the next service, or fail their readers.
 pub fn run_service(socket: &Path, arguments: &[OsString]) -> io::Result<()> {
     let set: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
     set.thread_block()?;
@@ -48,6 +52,8 @@ pub fn run_service(socket: &Path, arguments: &[OsString]) -> io::Result<()> {
     tracing::info!(event = "keeper_service_started", socket = %socket.display(), "keeper service started");
     // Containers that start earlier would not find the service, and keepers of their own end with them.
     systemd::ready("waiting for agents");
+    // By their process ids, because a keeper gets its name only after its start.
+    let mut keepers = Vec::new();
     loop {
         let mut fds = [listener.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         match poll(&mut fds, PollTimeout::NONE) {
@@ -55,7 +61,7 @@ pub fn run_service(socket: &Path, arguments: &[OsString]) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
         let [is_connected, is_signalled] = fds.map(|fd| fd.any().unwrap_or(false));
-        if is_connected && let Err(error) = accept(&listener, arguments) {
+        if is_connected && let Err(error) = accept(&listener, arguments, &mut keepers) {
             tracing::error!(event = "keeper_start_failed", %error, "cannot start a keeper for an agent");
             thread::sleep(RETRY_DELAY);
         }
@@ -63,14 +69,19 @@ pub fn run_service(socket: &Path, arguments: &[OsString]) -> io::Result<()> {
             if signal.ssi_signo != Signal::SIGCHLD as u32 {
                 break;
             }
-            reap(None)?;
+            let ended = reap(None)?;
+            keepers.retain(|keeper| !ended.contains(keeper));
         }
     }
     // Agents that look for a keeper from now on start their own, also those whose keepers end below.
     drop(listener);
     if is_container_ending() {
         fs::write(OWN_NAME, STOPPING_NAME)?;
-        end_keepers(&signals)?;
+        end_keepers(&signals, || {
+            let ended = reap(None)?;
+            keepers.retain(|keeper| !ended.contains(keeper));
+            Ok(keepers.clone())
+        })?;
     }
     Ok(())
 }
@@ -88,7 +99,7 @@ fn listen(socket: &Path) -> io::Result<OwnedFd> {
     Ok(listener)
 }
 
-fn accept(listener: &OwnedFd, arguments: &[OsString]) -> io::Result<()> {
+fn accept(listener: &OwnedFd, arguments: &[OsString], keepers: &mut Vec<Pid>) -> io::Result<()> {
     let agent = unix_socket::accept(listener.as_fd())?;
     match unauthorized_uid(agent.as_fd())? {
         Some(uid) => tracing::error!(
@@ -97,7 +108,7 @@ fn accept(listener: &OwnedFd, arguments: &[OsString]) -> io::Result<()> {
             "connection to the keeper service refused: start the agent as the user of the service, or as root"
         ),
         // `reap` waits for the keeper.
-        None => drop(spawn_keeper(arguments, agent)?),
+        None => keepers.push(Pid::from_raw(spawn_keeper(arguments, agent)?.id().cast_signed())),
     }
     Ok(())
 }
@@ -108,25 +119,25 @@ pub(super) fn is_running() -> bool {
 }
 
 /// Asks the service at the other end of `socket` for a keeper. Returns the connection to it; `None` if the service cannot
-/// serve this agent.
-pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path) -> Option<OwnedFd> {
-    match introduce(&socket, model_dir) {
-        Ok(Received::Message(Message::Ready { is_outer: true }, _)) => return Some(socket),
+/// serve this process. `name` is the agent's path of the directory, if this process is a keeper.
+pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Path>) -> Option<Connection> {
+    match introduce(&socket, model_dir, name) {
+        Ok(Received::Message(Message::Ready { is_outer: true }, _)) => return Connection::new(socket).ok(),
         Ok(Received::Version(theirs)) => tracing::warn!(
             event = "keeper_service_unusable",
             theirs,
             ours = VERSION,
-            "the keeper service is of another version; the agent starts a keeper of its own. Update the service"
+            "the keeper service is of another version and is not used; update the service"
         ),
         Ok(answer) => tracing::warn!(
             event = "keeper_service_unusable",
             ?answer,
-            "the keeper service refuses this agent, which starts a keeper of its own; see the log of the service"
+            "the keeper service refuses this process and is not used; see the log of the service"
         ),
         Err(error) => tracing::warn!(
             event = "keeper_service_unusable",
             %error,
-            "the keeper service does not answer; the agent starts a keeper of its own"
+            "the keeper service does not answer and is not used"
         ),
     }
     None
@@ -143,11 +154,19 @@ fn parent_and_name(socket: &Path) -> io::Result<(&Path, &str)> {
     socket.parent().zip(name).ok_or_else(|| io::ErrorKind::InvalidInput.into())
 }
 
-fn introduce(socket: &OwnedFd, model_dir: &Path) -> io::Result<Received> {
+fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Result<Received> {
     if unauthorized_uid(socket.as_fd())?.is_some() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     unix_socket::set_timeout(socket.as_fd(), ANSWER_TIMEOUT)?;
-    protocol::send(socket.as_fd(), Message::ModelDir, &[File::open(model_dir)?.as_fd()], true)?;
+    // A pipe takes a page without blocking (pipe(7)), and no path is longer.
+    let in_pipe = |name: &Path| {
+        let (reader, mut writer) = io::pipe()?;
+        writer.write_all(name.as_os_str().as_bytes()).map(|()| reader)
+    };
+    let name = name.map(in_pipe).transpose()?;
+    let directory = open(model_dir, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+    let fds: Vec<_> = name.iter().map(AsFd::as_fd).chain([directory.as_fd()]).collect();
+    protocol::send(socket.as_fd(), Message::ModelDir, &fds, true)?;
     protocol::receive(socket.as_fd())
 }

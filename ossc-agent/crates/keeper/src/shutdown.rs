@@ -1,44 +1,55 @@
-//! Detects that container or machine end, so that no agent can take over readers.
+//! Detects how much ends together with this process: nothing else, its container, or the machine.
 //!
-//! SIGTERM usually comes from a service manager that restarts the agent, so readers stay held. It is different when the
-//! container or the machine ends: all processes end, and with them whatever holds readers. The agent asks when it gets
-//! SIGTERM, and so does the keeper.
-
-use std::sync::atomic::{AtomicBool, Ordering};
+//! SIGTERM usually comes from a service manager that restarts the agent, and the keeper lives on. When the container or
+//! the machine ends, so does every process in it that holds readers.
 
 use nix::unistd::{getpid, getppid};
 
 use ossc_sys::{procfs, systemd};
 
-/// Name of a supervisor that was asked to end; at most 15 bytes. Its agent and keepers read it from /proc.
+/// Name of a supervisor or keeper service that was asked to end; at most 15 bytes. Its children read it from /proc.
 pub(super) const STOPPING_NAME: &str = "ossc-stopping";
 /// Parents of the first process of a container: the runtimes, where it has the pid namespace of the host, and the programs
 /// that `docker run --init`, `podman run --init` and images start before it. When it ends, they end all others.
 const CONTAINER_PARENTS: [&str; 7] =
     ["containerd-shim", "conmon", "docker-init", "podman-init", "catatonit", "tini", "dumb-init"];
 
-/// Whether the keeper of this agent outlives its container.
-static HAS_OUTER_KEEPER: AtomicBool = AtomicBool::new(false);
-
-pub(super) fn set_outer_keeper(is_outer: bool) {
-    HAS_OUTER_KEEPER.store(is_outer, Ordering::Relaxed);
+/// The scope of a shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shutdown {
+    /// Only this process ends.
+    Process,
+    /// All processes of the container end, within seconds.
+    Container,
+    /// The machine shuts down.
+    Machine,
 }
 
-/// Whether the container or the machine of this process ends, and with it whatever holds readers. To be called after a
-/// signal to end.
-#[must_use]
-pub fn is_last_stop() -> bool {
-    is_keeper_ending() || systemd::is_system_stopping()
+impl Shutdown {
+    /// The scope, for a process that is about to exit or has received a signal to end.
+    #[must_use]
+    pub fn detect() -> Self {
+        if is_container_ending() {
+            Self::Container
+        } else if systemd::is_system_stopping() {
+            Self::Machine
+        } else {
+            Self::Process
+        }
+    }
+
+    /// Whether a keeper outlives this shutdown. `is_outer`: it runs outside of the container of this process.
+    pub(super) fn spares_keeper(self, is_outer: bool) -> bool {
+        match self {
+            Self::Process => true,
+            Self::Container => is_outer,
+            Self::Machine => false,
+        }
+    }
 }
 
-/// Whether the container of this process ends, and its keeper with it.
-pub(super) fn is_keeper_ending() -> bool {
-    is_container_ending() && !HAS_OUTER_KEEPER.load(Ordering::Relaxed)
-}
-
-/// Whether the container of this process ends, and all its processes with it, within seconds.
-#[must_use]
-pub fn is_container_ending() -> bool {
+/// Whether the container ends when this process, or its stopping parent, exits.
+pub(super) fn is_container_ending() -> bool {
     let parent = procfs::name_of(getppid().as_raw().unsigned_abs());
     let ends_all = |name: &str| name == STOPPING_NAME || CONTAINER_PARENTS.contains(&name);
     getpid().as_raw() == 1 || parent.is_ok_and(|name| ends_all(&name))

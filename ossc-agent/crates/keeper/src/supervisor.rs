@@ -22,8 +22,8 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 
-use super::last_stop::STOPPING_NAME;
 use super::server::{NAME as KEEPER, OWN_NAME};
+use super::shutdown::STOPPING_NAME;
 use ossc_sys::command::SIGNAL_STATUS_BASE;
 use ossc_sys::{privileges, procfs};
 
@@ -31,6 +31,8 @@ use ossc_sys::{privileges, procfs};
 const NAME: &str = "ossc-supervisor";
 /// Delay between the end of an agent and the next start.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Interval at which SIGTERM is sent to keepers, in milliseconds. A keeper that is just starting may miss it.
+const TERMINATE_INTERVAL_MS: u16 = 100;
 
 /// Whether this process was started by [`supervise`].
 #[must_use]
@@ -62,7 +64,7 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<i32> {
                 continue 'start;
             }
         }
-        end_keepers(&supervisor.signals)?;
+        end_keepers(&supervisor.signals, keepers)?;
         let signal_status = || SIGNAL_STATUS_BASE + status.signal().unwrap_or_default();
         return Ok(status.code().unwrap_or_else(signal_status));
     }
@@ -113,13 +115,21 @@ impl Supervisor {
     }
 }
 
-/// Asks the keepers to end, and waits until they have. They fail their readers at once, if no agent can follow.
-pub(super) fn end_keepers(signals: &SignalFd) -> io::Result<()> {
-    keepers()?.into_iter().for_each(|keeper| signal(keeper, Signal::SIGTERM));
-    while !keepers()?.is_empty() {
-        signals.read_signal()?;
+/// Asks the `living` keepers to end, and waits until they have. Each hands its readers over, or fails them.
+pub(super) fn end_keepers(
+    signals: &SignalFd,
+    mut living: impl FnMut() -> io::Result<Vec<Pid>>,
+) -> io::Result<()> {
+    loop {
+        let keepers = living()?;
+        if keepers.is_empty() {
+            return Ok(());
+        }
+        keepers.into_iter().for_each(|keeper| signal(keeper, Signal::SIGTERM));
+        if poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], TERMINATE_INTERVAL_MS) == Ok(1) {
+            signals.read_signal()?;
+        }
     }
-    Ok(())
 }
 
 /// Sends a signal to a child. If it has ended just now, the next signal is SIGCHLD.
@@ -127,14 +137,14 @@ fn signal(child: Pid, signal: Signal) {
     kill(child, signal).ok();
 }
 
-/// Reaps orphaned processes, until `except` is next, for which the caller waits.
-pub(super) fn reap(except: Option<Pid>) -> io::Result<()> {
-    let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
+/// Reaps children that have ended, until `except` is next, for which the caller waits. Returns them.
+pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
+    let (flags, mut reaped) = (WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG, Vec::new());
     loop {
         match waitid(Id::All, flags | WaitPidFlag::WNOWAIT) {
-            Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(()),
-            Ok(ended) if ended.pid() == except => return Ok(()),
-            Ok(ended) => drop(waitid(ended.pid().map_or(Id::All, Id::Pid), flags)?),
+            Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(reaped),
+            Ok(ended) if ended.pid() == except => return Ok(reaped),
+            Ok(ended) => reaped.extend(waitid(ended.pid().map_or(Id::All, Id::Pid), flags)?.pid()),
             Err(error) => return Err(error.into()),
         }
     }

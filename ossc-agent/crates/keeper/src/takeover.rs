@@ -9,18 +9,25 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
-use std::time::Duration;
 
 use super::error::Error;
 use super::files::inode_of;
 use super::pending_events::{InheritedEvent, PendingEvents, PendingRead};
-use super::protocol::{self, Message, Received, SOCKET};
+use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET};
 use ossc_store::{ConnectOutcome, Inode, unauthorized_uid};
 use ossc_sys::fanotify::Group;
 use ossc_sys::{process, unix_socket};
 
-/// Time limit for an answer of the keeper. It answers at once, unless it is failing readers at this moment.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Result of [`take_over`].
+#[derive(Debug)]
+pub enum Takeover {
+    /// No process holds readers of the model directory.
+    NoKeeper,
+    /// The keeper has an agent, or another process is taking over.
+    Refused,
+    /// The readers of an agent that has ended.
+    Inherited(Inherited),
+}
 
 /// Descriptors and held readers that a dead agent left with its keeper.
 #[derive(Debug)]
@@ -68,22 +75,29 @@ impl RestoredFds {
     }
 
     /// Takes over from these descriptors. `socket` is the connection to the keeper, if there is one.
-    fn take_over(self, socket: Option<OwnedFd>, model_dir: &Path) -> Result<Inherited, Error> {
+    fn take_over(self, socket: Option<OwnedFd>, model_dir: &Path) -> Result<Takeover, Error> {
         let record = PendingEvents::open(self.record).map_err(Error::Record)?;
         let pending = reserve_fds(&record, record.take_over());
         let with_inode = |fd: OwnedFd| Ok((inode_of(&fd)?, fd));
         let files = self.files.into_iter().map(with_inode).collect::<io::Result<_>>();
         let files = files.map_err(Error::io("examine the files of", model_dir))?;
-        Ok(Inherited { socket, group: Group::from_fd(self.group), record, files, pending })
+        Ok(Takeover::Inherited(Inherited {
+            socket,
+            group: Group::from_fd(self.group),
+            record,
+            files,
+            pending,
+        }))
     }
 }
 
-/// Takes over from the keeper of this model directory, or else from `restored`. `None` if there is neither, or if the
-/// keeper's agent lives, which the lock of the model directory shows later.
-pub fn take_over(model_dir: &Path, restored: Option<RestoredFds>) -> Result<Option<Inherited>, Error> {
+/// Takes over from the keeper of this model directory, or else from `restored`, which is left as it is after a refusal.
+pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result<Takeover, Error> {
     let io_error = |what| Error::io(what, model_dir);
     let ConnectOutcome::Connected(socket) = SOCKET.connect(model_dir).map_err(io_error("connect to"))? else {
-        return restored.map(|restored| restored.take_over(None, model_dir)).transpose();
+        return restored
+            .take()
+            .map_or(Ok(Takeover::NoKeeper), |restored| restored.take_over(None, model_dir));
     };
     if let Some(uid) = unauthorized_uid(socket.as_fd()).map_err(io_error("check the user of"))? {
         return Err(Error::UnauthorizedUser { model_dir: model_dir.to_owned(), uid });
@@ -98,14 +112,14 @@ pub fn take_over(model_dir: &Path, restored: Option<RestoredFds>) -> Result<Opti
         }
         received => received?,
     };
-    let Some(received) = received else { return Ok(None) };
+    let Some(received) = received else { return Ok(Takeover::Refused) };
     // The keeper has the same descriptors, and continues.
-    drop(restored);
+    *restored = None;
     let received = received.relocate_fds().map_err(io_error("take over the descriptors of"))?;
     // Above the held readers, too.
     let socket = process::duplicate_fd_from(socket, received.record.as_raw_fd())
         .map_err(io_error("duplicate the connection to"))?;
-    received.take_over(Some(socket), model_dir).map(Some)
+    received.take_over(Some(socket), model_dir)
 }
 
 /// Receives the descriptors of a keeper; `None` if its agent lives.

@@ -5,6 +5,7 @@ use std::fs::{DirBuilder, File};
 use std::io::Read;
 use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -12,11 +13,12 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tempfile::TempDir;
 
+use super::connection::Connection;
 use super::protocol::{self, Message, SOCKET};
 use super::server::{Config, serve};
 use super::{
     Error, GateFds, Inherited, InheritedEvent, Keeper, PendingEvents, PendingRead, RestoredFds, Settings,
-    take_over,
+    Takeover,
 };
 use ossc_base::ByteRange;
 use ossc_store::{ConnectOutcome, Inode, STATE_DIR};
@@ -53,8 +55,14 @@ impl KeeperFixture {
         let keeper = thread::spawn(move || serve(&config, theirs, None).unwrap());
         let gate_fds = GateFds::new(&group, &record).unwrap();
         let files = [file.as_fd()];
-        let agent =
-            Keeper::connect(settings(&dir, deadline), (ours, None), gate_fds, &files, Vec::new()).unwrap();
+        let agent = Keeper::connect(
+            settings(&dir, deadline),
+            Connection::new(ours).unwrap(),
+            gate_fds,
+            &files,
+            Vec::new(),
+        )
+        .unwrap();
         group.mark(Mark::PreAccess, file.as_fd()).unwrap();
         Self { dir, file, inode, group, record, keeper, agent }
     }
@@ -68,6 +76,14 @@ impl KeeperFixture {
             Ok(bytes)
         })
     }
+}
+
+/// The readers of an agent that has ended.
+fn take_over(model_dir: &Path, mut restored: Option<RestoredFds>) -> Result<Option<Inherited>, Error> {
+    Ok(match super::take_over(model_dir, &mut restored)? {
+        Takeover::Inherited(inherited) => Some(inherited),
+        Takeover::NoKeeper | Takeover::Refused => None,
+    })
 }
 
 fn settings(dir: &TempDir, deadline: Duration) -> Settings {
@@ -117,7 +133,7 @@ fn takeover_passes_all_descriptors_and_keeper_continues() {
     let next = Keeper::adopt(settings(&dir, LONG), socket.unwrap(), gate_fds, &[file], Vec::new()).unwrap();
     assert!(take_over(dir.path(), None).unwrap().is_none(), "its agent lives again");
     next.release(inode);
-    next.shutdown(true);
+    next.shutdown(&[]);
     keeper.join().unwrap();
     assert!(take_over(dir.path(), None).unwrap().is_none());
 }
@@ -147,8 +163,8 @@ fn readers_are_held_until_the_deadline_and_fail_then() {
 fn readers_with_open_files_get_eio_after_shutdown() {
     let fixture = KeeperFixture::new(LONG);
     let mut open = File::open(fixture.dir.path().join("model")).unwrap();
-    let KeeperFixture { dir: _dir, keeper, agent, .. } = fixture;
-    agent.shutdown(false);
+    let KeeperFixture { dir: _dir, file, keeper, agent, .. } = fixture;
+    agent.shutdown(&[file.as_fd()]);
     let mut bytes = [1; 4];
     let error = open.read_exact(&mut bytes).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(Errno::EIO as i32));
@@ -236,7 +252,7 @@ fn keeper_survives_agents_of_other_versions() {
     let file = files[0].1.as_fd();
     let next = Keeper::adopt(settings(&dir, LONG), socket.unwrap(), gate_fds, &[file], Vec::new()).unwrap();
     next.release(files[0].0);
-    next.shutdown(true);
+    next.shutdown(&[]);
     keeper.join().unwrap();
 }
 
@@ -282,6 +298,46 @@ fn restored_fds_replace_a_missing_keeper() {
     assert_eq!(inherited.files[0].0, fixture.inode);
     drop(inherited);
     fixture.agent.release(fixture.inode);
-    fixture.agent.shutdown(true);
+    fixture.agent.shutdown(&[]);
     fixture.keeper.join().unwrap();
+}
+
+#[test]
+fn an_agent_without_a_keeper_truncates_files_that_stay_open() {
+    let KeeperFixture { dir, file, inode, group, record, keeper, agent } = KeeperFixture::new(LONG);
+    let mut open = File::open(dir.path().join("model")).unwrap();
+    // The keeper exits, as it has no files.
+    agent.release(inode);
+    protocol::send(agent.socket(), Message::Goodbye { last: false }, &[], true).unwrap();
+    keeper.join().unwrap();
+    agent.shutdown(&[file.as_fd()]);
+    drop((group, record));
+    assert_eq!(open.read(&mut [1; 4]).unwrap(), 0);
+}
+
+#[test]
+fn no_release_is_lost_when_the_keeper_falls_behind() {
+    let KeeperFixture { dir, file, inode, group, record, keeper, agent } = KeeperFixture::new(LONG);
+    let mut open = File::open(dir.path().join("model")).unwrap();
+    // Many times what a socket buffers.
+    (0..20_000).for_each(|ino| agent.release(Inode { dev: 0, ino }));
+    agent.release(inode);
+    agent.detach(Duration::ZERO);
+    drop((group, record, file));
+    keeper.join().unwrap();
+    assert_eq!(open.read(&mut [1; 4]).unwrap(), 4);
+}
+
+#[test]
+fn the_next_agent_is_not_refused_for_unread_messages_of_a_dead_one() {
+    let fixture = KeeperFixture::new(LONG);
+    (0..200).for_each(|ino| fixture.agent.release(Inode { dev: 0, ino }));
+    let (dir, keeper) = kill_agent(fixture);
+    let Inherited { socket, group, record, files, .. } =
+        take_over(dir.path(), None).unwrap().expect("a keeper");
+    let gate_fds = GateFds::new(&group, &record).unwrap();
+    let next = Keeper::adopt(settings(&dir, LONG), socket.unwrap(), gate_fds, &[], Vec::new()).unwrap();
+    next.release(files[0].0);
+    next.shutdown(&[]);
+    keeper.join().unwrap();
 }

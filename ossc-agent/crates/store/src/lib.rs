@@ -68,7 +68,7 @@ pub use error::Error;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, inspect};
 pub use model_dir::check_mount;
 pub use object_path::STATE_DIR;
-pub use open::{StartOptions, hide_incomplete, recorded_objects};
+pub use open::{StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with, recorded_objects};
 pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
 pub use start_plan::objects_needing_checksum;
@@ -197,10 +197,15 @@ impl Store {
         }
     }
 
+    /// Creates the link of the model directory ([`model_link`]). All files must be visible.
+    pub fn create_link(&self) {
+        model_link::create_for(self.directories.model.root());
+    }
+
     /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN to recognize the files.
     pub fn hide_incomplete(&self) -> Result<(), Error> {
         if self.files.iter().any(|file| !file.is_complete()) {
-            model_link::remove(self.directories.model.path());
+            model_link::remove_for(self.directories.model.root());
         }
         for_each_file(&self.files, File::hide_incomplete)
     }

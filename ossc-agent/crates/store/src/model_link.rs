@@ -1,91 +1,158 @@
-//! Link to a model that no boot survives, for programs that start before the agent.
+//! Link to a model that a reboot removes, for programs that start before the agent.
 //!
 //! Its path is `/run/ossc`, followed by the path of the model directory. The agent creates it when the whole model is
 //! visible. Hiding an incomplete file removes it, so that a pod or container waits, or fails, instead of starting with a
 //! part of the model.
+//!
+//! Links lead into directories of other users, so no function here follows one.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::symlink;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, open, openat, readlinkat};
+use nix::sys::stat::{Mode, fchmod, mkdirat};
+use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 
 use ossc_sys::file::FileSystem;
 
-/// Directory of the links.
-const LINKS: &str = "/run/ossc";
+/// Directory of the links, and its parent.
+const LINKS: &str = "ossc";
+const RUN: &str = "/run";
+/// Readers of any user walk through the directories, whatever the umask is.
+const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
+const DIRECTORY: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
 /// Creates the link of a model directory. A failure is logged.
 pub fn create(model_dir: &Path) {
-    let links = Path::new(LINKS);
+    open(model_dir, DIRECTORY, Mode::empty()).into_iter().for_each(|open| create_for(&open.into()));
+}
+
+/// The same for an open directory.
+pub(crate) fn create_for(model_dir: &File) {
+    let Ok(name) = path_of(model_dir) else { return };
+    let links = Path::new(RUN).join(LINKS);
     // A link on a disk would be there after a reset.
-    let is_volatile =
-        |path| File::open(path).and_then(FileSystem::of).is_ok_and(|found| found == FileSystem::Tmpfs);
-    let parent = if links.exists() { Some(links) } else { links.parent() };
-    if parent.is_some_and(is_volatile)
-        && let Err(error) = create_below(links, model_dir)
+    let parent = File::open(if links.exists() { &links } else { Path::new(RUN) });
+    if parent.and_then(FileSystem::of).is_ok_and(|found| found == FileSystem::Tmpfs)
+        && let Err(error) = create_below(Path::new(RUN), &name)
     {
         tracing::warn!(
             event = "model_link_failed",
-            model_dir = %model_dir.display(),
+            model_dir = %name.display(),
             %error,
-            "cannot link the model directory below {LINKS}; programs that read the model through the link do not find it"
+            "cannot link the model directory below /run/ossc; programs that read the model through the link do not find it"
         );
     }
 }
 
 /// Removes the link of a model directory that does not show the whole model.
 pub fn remove(model_dir: &Path) {
+    open(model_dir, DIRECTORY, Mode::empty()).into_iter().for_each(|open| remove_for(&open.into()));
+}
+
+/// The same for an open directory.
+pub(crate) fn remove_for(model_dir: &File) {
+    path_of(model_dir).iter().for_each(|name| remove_named(name));
+}
+
+/// The same for the directory that has this path, without symbolic links, in the mount namespace of its agent.
+pub fn remove_named(name: &Path) {
     // There may be no link.
-    link_path(Path::new(LINKS), model_dir).and_then(|(_, link)| fs::remove_file(link)).unwrap_or_default();
+    remove_below(Path::new(RUN), name).unwrap_or_default();
 }
 
-/// The model directory without symbolic links in its path, and the path of its link. The process may see the directory
-/// only through a descriptor.
-fn link_path(links: &Path, model_dir: &Path) -> io::Result<(PathBuf, PathBuf)> {
-    let directory = File::open(model_dir)?;
-    let model_dir = fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))?;
-    let link = links.join(model_dir.strip_prefix("/").map_err(io::Error::other)?);
-    Ok((model_dir, link))
+fn path_of(directory: &File) -> io::Result<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))
 }
 
-fn create_below(links: &Path, model_dir: &Path) -> io::Result<PathBuf> {
-    let (model_dir, link) = link_path(links, model_dir)?;
-    fs::create_dir_all(link.parent().unwrap_or(links))?;
-    // The link of a model directory above this one leads to this one as well.
-    if fs::canonicalize(&link).is_ok_and(|found| found == model_dir) {
-        return Ok(link);
+/// Opens the directory that has the link of `name`, and returns it with the name of the link. `None` if a model directory
+/// above has a link, which leads to this one as well.
+fn open_parent<'a>(run: &Path, name: &'a Path, create: bool) -> io::Result<Option<(OwnedFd, &'a OsStr)>> {
+    let relative = name.strip_prefix("/").map_err(io::Error::other)?;
+    let (parents, leaf) = relative.parent().zip(relative.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    let mut directory = open(run, DIRECTORY, Mode::empty())?;
+    for part in Path::new(LINKS).iter().chain(parents) {
+        let is_new = create && mkdirat(&directory, part, DIRECTORY_MODE).is_ok();
+        directory = match openat(&directory, part, DIRECTORY | OFlag::O_NOFOLLOW, Mode::empty()) {
+            Err(_) if readlinkat(&directory, part).is_ok() => return Ok(None),
+            opened => opened?,
+        };
+        if is_new {
+            fchmod(&directory, DIRECTORY_MODE)?;
+        }
     }
-    // A container runtime creates an empty directory where it does not find the source of a volume.
-    match fs::remove_dir(&link) {
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => fs::remove_file(&link)?,
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    Ok(Some((directory, leaf)))
+}
+
+fn create_below(run: &Path, name: &Path) -> io::Result<()> {
+    let Some((parent, leaf)) = open_parent(run, name, true)? else { return Ok(()) };
+    match readlinkat(&parent, leaf) {
+        Ok(target) if target == name => return Ok(()),
+        Ok(_) => unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?,
+        Err(Errno::ENOENT) => {}
+        // A container runtime creates an empty directory where it does not find the source of a volume.
+        Err(_) => unlinkat(&parent, leaf, UnlinkatFlags::RemoveDir)?,
     }
-    symlink(model_dir, &link)?;
-    Ok(link)
+    Ok(symlinkat(name, parent.as_fd(), leaf)?)
+}
+
+fn remove_below(run: &Path, name: &Path) -> io::Result<()> {
+    let Some((parent, leaf)) = open_parent(run, name, false)? else { return Ok(()) };
+    // Not the socket of the keeper service.
+    readlinkat(&parent, leaf)?;
+    Ok(unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use super::*;
+
+    fn link_of(run: &Path, model_dir: &Path) -> PathBuf {
+        run.join(LINKS).join(model_dir.strip_prefix("/").unwrap())
+    }
 
     #[test]
     fn each_model_directory_has_its_own_link() {
         let scratch = tempfile::tempdir().unwrap();
         let root = fs::canonicalize(scratch.path()).unwrap();
-        let links = root.join("links");
         // Two with the same name, and one inside another.
         let models = ["a/qwen", "b/qwen", "a/qwen/v2"].map(|name| root.join(name));
         for model_dir in models.iter().chain(&models) {
             fs::create_dir_all(model_dir).unwrap();
-            let link = create_below(&links, model_dir).unwrap();
-            assert_eq!(fs::canonicalize(link).unwrap(), *model_dir);
+            create_below(&root, model_dir).unwrap();
+            assert_eq!(fs::canonicalize(link_of(&root, model_dir)).unwrap(), *model_dir);
         }
         // A moved model leaves a link that leads nowhere.
-        let link = create_below(&links, &models[1]).unwrap();
-        fs::remove_file(&link).unwrap();
+        let link = link_of(&root, &models[1]);
+        remove_below(&root, &models[1]).unwrap();
         symlink("/nowhere", &link).unwrap();
-        assert_eq!(fs::canonicalize(create_below(&links, &models[1]).unwrap()).unwrap(), models[1]);
+        create_below(&root, &models[1]).unwrap();
+        assert_eq!(fs::canonicalize(link).unwrap(), models[1]);
+    }
+
+    /// The owner of a linked directory has replaced it by a link to a directory of root.
+    #[test]
+    fn nothing_behind_a_link_is_changed() {
+        let scratch = tempfile::tempdir().unwrap();
+        let root = fs::canonicalize(scratch.path()).unwrap();
+        let (cache, other) = (root.join("cache"), root.join("other"));
+        create_below(&root, &cache).unwrap();
+        fs::create_dir(&other).unwrap();
+        symlink(&other, &cache).unwrap();
+        symlink("kept", other.join("link")).unwrap();
+        fs::write(other.join("file"), "kept").unwrap();
+        for name in ["link", "file", "new/model"] {
+            create_below(&root, &cache.join(name)).unwrap();
+            remove_below(&root, &cache.join(name)).unwrap();
+        }
+        assert_eq!(fs::read_link(other.join("link")).unwrap(), Path::new("kept"));
+        assert_eq!(fs::read_to_string(other.join("file")).unwrap(), "kept");
+        assert_eq!(fs::read_dir(&other).unwrap().count(), 2);
     }
 }

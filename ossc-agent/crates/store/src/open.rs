@@ -190,6 +190,21 @@ pub(super) fn open(
 /// it requests the listing. Fails if a running agent has the lock, or if the lock of an ended one is not released
 /// within `timeout`. Without a state directory there are no such files.
 pub fn hide_incomplete(model_dir: &Path, timeout: Duration) -> Result<(), Error> {
+    hide_incomplete_with(model_dir, timeout, model_link::remove_for)
+}
+
+/// Fails like [`hide_incomplete`] if an agent has the lock, and changes nothing.
+pub fn check_unlocked(model_dir: &Path, timeout: Duration) -> Result<(), Error> {
+    StateDir::open(&ModelDir::open_existing(model_dir)?, timeout, &mut Rollback::default()).map(drop)
+}
+
+/// [`hide_incomplete`] for a process that sees the directory under another path than the agent. `remove_link` gets the
+/// directory if a file was hidden.
+pub fn hide_incomplete_with(
+    model_dir: &Path,
+    timeout: Duration,
+    remove_link: impl FnOnce(&std::fs::File),
+) -> Result<(), Error> {
     let boot_id = file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?;
     let mut rollback = Rollback::default();
     if !model_dir.join(STATE_DIR).exists() {
@@ -220,7 +235,7 @@ pub fn hide_incomplete(model_dir: &Path, timeout: Duration) -> Result<(), Error>
     let outcome =
         results.map(|result| result.map(|hidden| is_any_hidden |= hidden)).fold(Ok(()), Result::and);
     if is_any_hidden {
-        model_link::remove(model_dir);
+        remove_link(directories.model.root());
     }
     outcome?;
     directories.state.share()

@@ -10,9 +10,11 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
-    AddressFamily, Backlog, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockType, UnixAddr,
-    accept4, bind, connect, getsockopt, listen, recvmsg, sendmsg, setsockopt, socket, socketpair, sockopt,
+    AddressFamily, Backlog, ControlMessage, ControlMessageOwned, MsgFlags, Shutdown, SockFlag, SockType,
+    UnixAddr, accept4, bind, connect, getsockopt, listen, recvmsg, sendmsg, setsockopt, shutdown, socket,
+    socketpair, sockopt,
 };
 use nix::sys::time::TimeVal;
 
@@ -105,6 +107,35 @@ pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, V
         }
     }
     Ok((message.bytes, descriptors))
+}
+
+/// Ends both directions, also for the duplicates of the socket (shutdown(2)).
+pub fn shut_down(socket: BorrowedFd<'_>) -> io::Result<()> {
+    Ok(shutdown(socket.as_raw_fd(), Shutdown::Both)?)
+}
+
+/// Ends the sending direction: the other end reads the end of the file, and can still send.
+pub fn shut_down_writing(socket: BorrowedFd<'_>) -> io::Result<()> {
+    Ok(shutdown(socket.as_raw_fd(), Shutdown::Write)?)
+}
+
+/// Waits until the other end sends no more. Messages do not end the wait.
+pub fn wait_for_end_of_file(socket: BorrowedFd<'_>) {
+    let mut fds = [PollFd::new(socket, PollFlags::from_bits_retain(libc::POLLRDHUP))];
+    while let Err(Errno::EINTR | Errno::EAGAIN) = poll(&mut fds, PollTimeout::NONE) {}
+}
+
+/// Waits up to `timeout` until the other end is closed, and returns whether it is.
+#[must_use]
+pub fn wait_closed(socket: BorrowedFd<'_>, timeout: Duration) -> bool {
+    // POLLHUP needs no request (poll(2)).
+    let mut fds = [PollFd::new(socket, PollFlags::empty())];
+    loop {
+        match poll(&mut fds, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) {
+            Err(Errno::EINTR) => {}
+            result => return result == Ok(1),
+        }
+    }
 }
 
 fn new_socket(kind: SockType) -> io::Result<OwnedFd> {

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{DRAIN_TIMEOUT, Load, ShutdownMode};
+use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::{Error, hub_cache};
 use ossc_config::Config;
+use ossc_keeper::Shutdown;
 use ossc_peer::Peers;
-use ossc_store::{File, model_link};
+use ossc_store::File;
 use ossc_sys::signals::CaughtSignal;
 
 /// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
@@ -35,19 +37,18 @@ impl Load<'_> {
 
     /// Shuts the load down. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an
     /// error, before anything else. With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, files
-    /// stay visible, and the keeper holds the readers until the next agent takes them over. If container or machine
-    /// end, there will be no such agent.
+    /// stay visible, and the keeper holds the readers until the next agent takes them over. That needs a
+    /// keeper that outlives the agent: the last holder fails its readers in either mode.
     pub(super) async fn shut_down(mut self) -> Result<(), Error> {
-        if self.shutdown_mode == ShutdownMode::FailReaders {
+        let is_incomplete = self.parts.store.files().iter().any(|file| file.lacks_bytes());
+        let mut is_handed_over = self.shutdown_mode == ShutdownMode::HandOver && is_incomplete;
+        if !is_handed_over {
             self.fail_readers();
         }
-        let is_incomplete = self.parts.store.files().iter().any(|file| file.lacks_bytes());
-        let is_last_stop = is_incomplete && ossc_keeper::is_last_stop();
-        let is_handed_over = self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !is_last_stop;
-        match &self.parts.protection {
-            Some(protection) if is_handed_over => protection.gate().keep_on_failure(),
-            _ if is_last_stop => self.fail_readers(),
-            _ => {}
+        let shutdown = if is_incomplete { Shutdown::detect() } else { Shutdown::Process };
+        is_handed_over = is_handed_over && !self.fail_readers_if_last(shutdown);
+        if is_handed_over {
+            self.parts.protection.iter().for_each(|protection| protection.gate().keep_on_failure());
         }
         if !self.config.sync_at_exit {
             self.parts.store.cancel_sync();
@@ -58,7 +59,7 @@ impl Load<'_> {
         self.reporter.finish();
         self.parts.peers.iter().for_each(Peers::drain);
         let fetcher = self.parts.fetcher.clone();
-        let timeout = if is_last_stop { LAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
+        let timeout = if shutdown == Shutdown::Process { DRAIN_TIMEOUT } else { LAST_DRAIN_TIMEOUT };
         if let Err(error) = tokio::task::spawn_blocking(move || fetcher.drain(timeout)).await {
             tracing::error!(
                 event = "fetcher_drain_failed",
@@ -67,20 +68,12 @@ impl Load<'_> {
             );
         }
         let incomplete = self.progress().files.incomplete();
-        let protection = self.parts.protection.take();
-        if !is_handed_over {
+        if !(is_handed_over && self.hand_over().await) {
+            let protection = self.parts.protection.take();
             self.release_readers(protection)?;
             self.finish_peers().await;
             self.parts.store.persist()?;
             self.config.hub_cache.iter().for_each(hub_cache::leave);
-        } else if let Some(protection) = protection {
-            self.finish_peers().await;
-            self.save_progress();
-            let Config { restart_deadline, takeover_deadline, .. } = *self.config;
-            // A container is replaced later than a process.
-            let is_later = ossc_keeper::is_container_ending();
-            let deadline = if is_later { restart_deadline.max(takeover_deadline) } else { restart_deadline };
-            protection.hand_over(&self.parts.store, deadline);
         }
         self.save_final_order().await;
         if incomplete > 0 {
@@ -94,12 +87,45 @@ impl Load<'_> {
         Ok(())
     }
 
+    /// Leaves the readers to the keeper. Returns false if the agent has become the last holder while it drained.
+    async fn hand_over(&mut self) -> bool {
+        self.finish_peers().await;
+        self.save_progress();
+        let shutdown = Shutdown::detect();
+        if self.fail_readers_if_last(shutdown) {
+            return false;
+        }
+        let Config { restart_deadline, takeover_deadline, .. } = *self.config;
+        // A container is replaced later than a process.
+        let is_later = shutdown == Shutdown::Container;
+        let deadline = if is_later { restart_deadline.max(takeover_deadline) } else { restart_deadline };
+        if let Some(protection) = self.parts.protection.take() {
+            protection.hand_over(&self.parts.store, deadline);
+        }
+        true
+    }
+
     /// Fails readers if a signal that was passed on to the COMMAND ends the container or the machine, too: the program may
     /// need longer to end than is left.
-    pub(super) fn on_forwarded(&self, caught: CaughtSignal) {
-        if caught.is_shutdown() && ossc_keeper::is_last_stop() {
+    pub(super) fn on_forwarded(&mut self, caught: CaughtSignal) {
+        if caught.is_shutdown() {
+            self.fail_readers_if_last(Shutdown::detect());
+        }
+    }
+
+    /// See [`ReaderProtection::is_last_holder`].
+    pub(super) fn is_last_holder(&mut self, shutdown: Shutdown) -> bool {
+        let LoadParts { protection, store, .. } = &mut self.parts;
+        protection.as_mut().is_some_and(|protection| protection.is_last_holder(store, shutdown))
+    }
+
+    /// Returns whether the agent is the last holder.
+    fn fail_readers_if_last(&mut self, shutdown: Shutdown) -> bool {
+        let is_last = self.is_last_holder(shutdown);
+        if is_last {
             self.fail_readers();
         }
+        is_last
     }
 
     /// Hides incomplete files, then fails their readers, those that wait and all later ones.
@@ -119,12 +145,11 @@ impl Load<'_> {
         let is_completed = |file: &&Arc<File>| file.is_complete() && !file.path().exists();
         let completed: Vec<_> = store.files().iter().filter(is_completed).collect();
         if let Some(protection) = protection {
-            completed.iter().for_each(|file| protection.release(file));
             protection.shut_down(store);
         }
         completed.iter().try_for_each(|file| store.publish(file.id()))?;
         if store.files().iter().all(|file| file.is_complete()) {
-            model_link::create(&self.config.store.model_dir);
+            store.create_link();
         }
         Ok(())
     }

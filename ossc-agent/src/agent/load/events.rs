@@ -11,8 +11,9 @@ use crate::agent::Outcome;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::reexec;
-use ossc_base::{ByteSize, FileId, error_chain};
+use ossc_base::{ByteSize, FileId};
 use ossc_config::OnChange;
+use ossc_keeper::Shutdown;
 use ossc_status::LoadProgress;
 use ossc_store::File;
 use ossc_sys::signals::CaughtSignal;
@@ -148,28 +149,25 @@ impl Load<'_> {
                 started.show(&self.view);
                 *protection = Some(started);
             }
-            protection.as_mut().map_or(Ok(()), |protection| protection.hold(file))
+            protection.as_ref().map_or(Ok(()), |protection| protection.hold(file))
         });
     }
 
     /// Starts a new keeper. After a failure, the loop calls this again at `next_keeper_at`.
     pub(super) fn replace_keeper(&mut self) {
-        let Some(protection) = &mut self.parts.protection else { return };
-        tracing::error!(
-            event = "keeper_missing",
-            "no keeper runs; readers are unprotected against a crash of the agent until a new one runs"
-        );
-        match protection.replace_keeper(&self.parts.store) {
-            Ok(()) => tracing::info!(event = "keeper_restarted", "keeper restarted"),
-            Err(error) => {
-                tracing::error!(
-                    event = "keeper_restart_failed",
-                    error = error_chain(&error),
-                    "cannot start a new keeper; trying again"
-                );
-                self.next_keeper_at = Some(Instant::now() + KEEPER_RETRY);
-            }
+        let LoadParts { protection, store, .. } = &mut self.parts;
+        if protection.as_mut().is_some_and(|protection| !protection.replace_keeper(store)) {
+            self.next_keeper_at = Some(Instant::now() + KEEPER_RETRY);
         }
+    }
+
+    /// Ends the load for a restart, unless no keeper can hold the readers meanwhile.
+    pub(super) fn on_restart_due(&mut self) -> Option<Exit> {
+        if self.is_last_holder(Shutdown::Process) {
+            self.restart_at = Some(Instant::now() + KEEPER_RETRY);
+            return None;
+        }
+        Some(Exit::Restart)
     }
 
     /// Saves the access order on another thread, because this waits for the disk.

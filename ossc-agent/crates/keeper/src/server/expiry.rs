@@ -1,25 +1,33 @@
-//! Ends the waits of held readers when no agent takes over. The keeper hides the incomplete files, then fails waiting
-//! and later readers with EIO. The keeper's loop retries what fails here, and readers wait meanwhile.
+//! Fails the readers of a keeper that is the last process to hold them. The keeper hides the incomplete files, then
+//! fails waiting and later readers with EIO. The keeper's loop retries what fails here, and readers wait meanwhile.
+//!
+//! When its container or machine ends, nothing holds readers afterwards. A file that a program still has open is then
+//! truncated: a read returns no bytes instead of zeros, and the next agent fetches the file again.
 
 use std::io;
-use std::os::fd::AsFd;
-use std::time::Duration;
+use std::os::fd::{AsFd, RawFd};
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
-use super::{KeeperProcess, Phase};
-use crate::pending_events;
-use ossc_sys::fanotify::{MAX_BATCH_EVENTS, Mark};
-use ossc_sys::{process, procfs};
+use super::{KeeperProcess, Phase, is_busy};
+use crate::pending_events::{self, PendingEvents};
+use ossc_sys::process;
+
+/// Time that programs get to close their files after the error. A pod that is evicted may have 2 s in all.
+const CLOSE_TIME: Duration = Duration::from_millis(500);
+/// Descriptor numbers whose events are answered even if the list of held readers lacks them. All that a process can have
+/// would take up to a second.
+const UNLISTED_NUMBERS: RawFd = 16_384;
 
 impl KeeperProcess {
     /// The deadline has passed: hides the incomplete files, then fails their readers. If hiding fails, readers fail all
     /// the same, and the keeper stays until it succeeds: as long as it runs, a visible file shows no holes.
     pub(super) fn expire(&mut self) {
-        let hidden = match ossc_store::hide_incomplete(self.model_dir.path(), Duration::ZERO) {
+        let hidden = match self.model_dir.hide_incomplete() {
             Ok(()) => true,
             // A starting agent has the lock: it hides the files, or takes them over.
-            Err(ossc_store::Error::Busy { .. }) => return,
+            Err(error) if is_busy(&error) => return,
             Err(error) => {
                 tracing::error!(
                     event = "incomplete_hide_failed",
@@ -36,9 +44,12 @@ impl KeeperProcess {
             hidden,
             "no agent took over in time; readers of incomplete files get EIO"
         );
-        // Tries every possible number, so that a damaged list of held readers does no harm.
-        for number in 0..process::MAX_OPEN_FILES {
-            let Ok(number) = i32::try_from(number) else { break };
+        let listed = self.record.try_clone().and_then(PendingEvents::open).map(|record| record.peek());
+        let highest = match listed {
+            Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(UNLISTED_NUMBERS, RawFd::max),
+            Err(_) => RawFd::MAX,
+        };
+        for number in (0..=highest).take(process::MAX_OPEN_FILES) {
             match self.group.deny_fd(number, Errno::EIO) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -60,12 +71,18 @@ impl KeeperProcess {
         self.phase = Phase::denying(hidden);
     }
 
-    /// Ends the keeper when the files are hidden and no process has one of them open.
-    pub(super) fn exit_if_unused(&mut self) {
-        let Phase::Denying { hidden, .. } = &mut self.phase else { return };
-        *hidden = *hidden || ossc_store::hide_incomplete(self.model_dir.path(), Duration::ZERO).is_ok();
+    /// Fails the readers that have come since, and ends the keeper when the files are hidden and no process can read one.
+    pub(super) fn deny(&mut self) {
+        let Phase::Denying { hidden, since } = &mut self.phase else { return };
+        self.files.deny_readers(&self.group);
+        *hidden = *hidden || self.model_dir.hide_incomplete().is_ok();
         if *hidden {
             self.files.release_unused(&self.group);
+        }
+        if self.shutdown.is_some() && since.elapsed() >= CLOSE_TIME {
+            self.files.truncate(&self.group);
+            // What could not be truncated is tried again after the same time.
+            *since = Instant::now();
         }
         if self.files.is_empty() {
             tracing::debug!(
@@ -73,41 +90,6 @@ impl KeeperProcess {
                 "no process has an incomplete file open; the keeper exits"
             );
             self.phase = Phase::Done;
-        }
-    }
-
-    /// Fails every reader that waits in the kernel's queue. With `is_truncating`, lets this process truncate files.
-    pub(super) fn answer_events(&mut self, is_truncating: bool) {
-        loop {
-            // Events of this mark are the longest, so the buffer fits events of either kind.
-            match self.group.read(Mark::PreAccess, MAX_BATCH_EVENTS, &mut self.buffer) {
-                Ok(batch) => {
-                    for event in batch.filter_map(Result::ok) {
-                        let answered = if is_truncating && procfs::is_own_thread(event.pid) {
-                            self.group.allow(&event)
-                        } else {
-                            self.group.deny(&event, Errno::EIO)
-                        };
-                        if let Err(error) = answered {
-                            tracing::error!(
-                                event = "reader_answer_failed",
-                                %error,
-                                pid = event.pid,
-                                "cannot answer a reader, which stays held; end it with SIGKILL"
-                            );
-                        }
-                    }
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => {
-                    return tracing::error!(
-                        event = "keeper_read_failed",
-                        %error,
-                        "the keeper cannot read fanotify events; trying again"
-                    );
-                }
-            }
         }
     }
 }

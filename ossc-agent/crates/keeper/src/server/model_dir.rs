@@ -1,36 +1,48 @@
-//! The model directory of a keeper: a path, or a descriptor from the agent. With a descriptor, agent and keeper may have
-//! different mounts.
+//! The model directory of a keeper, as a descriptor. Its path may lead elsewhere in the container of the keeper, or
+//! after a rename.
 
 use std::fmt;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
 
 use super::{Config, answer};
 use crate::protocol::{self, Message, Received};
+use ossc_store::model_link;
 
-/// The directory, and its name for the log.
+/// Longest path in bytes (PATH_MAX, limits.h).
+const PATH_MAX: u64 = 4096;
+
+/// The directory.
 #[derive(Debug)]
 pub(super) struct ModelDir {
     path: PathBuf,
+    /// The path that the agent sees. The kernel knows it only as long as the agent's container exists.
     name: PathBuf,
+    is_outer: bool,
     /// Keeps `path` valid.
-    descriptor: Option<OwnedFd>,
+    _descriptor: OwnedFd,
 }
 
 impl ModelDir {
     /// The configured directory, or else the one that the agent sends first. `None` if the agent has left.
     pub(super) fn of(config: &Config, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         if let Some(path) = &config.model_dir {
-            return Ok(Some(Self { path: path.clone(), name: path.clone(), descriptor: None }));
+            let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+            return Self::new(open(path, flags, Mode::empty())?, None, false).map(Some);
         }
         match protocol::receive(agent)? {
             Received::Message(Message::ModelDir, mut fds) => {
                 let descriptor = fds.pop().ok_or(io::ErrorKind::InvalidData)?;
-                let path = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
-                let name = path.read_link()?;
+                let model_dir = Self::new(descriptor, fds.pop().map(read_name).transpose()?, true)?;
                 answer(agent, Message::Ready { is_outer: true }, &[]);
-                Ok(Some(Self { path, name, descriptor: Some(descriptor) }))
+                Ok(Some(model_dir))
             }
             Received::Closed => Ok(None),
             other => {
@@ -43,15 +55,38 @@ impl ModelDir {
         }
     }
 
+    fn new(descriptor: OwnedFd, name: Option<PathBuf>, is_outer: bool) -> io::Result<Self> {
+        let path = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
+        let name = name.map_or_else(|| path.read_link(), Ok)?;
+        Ok(Self { path, name, is_outer, _descriptor: descriptor })
+    }
+
     /// A path by which this process reaches the directory.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
+    /// The path that the agent sees.
+    pub(super) fn name(&self) -> &Path {
+        &self.name
+    }
+
     /// Whether the keeper belongs to the service, and outlives the container of its agent.
     pub(super) fn is_outer(&self) -> bool {
-        self.descriptor.is_some()
+        self.is_outer
     }
+
+    /// Hides the incomplete files, and removes the link of a model that had some.
+    pub(super) fn hide_incomplete(&self) -> Result<(), ossc_store::Error> {
+        ossc_store::hide_incomplete_with(&self.path, Duration::ZERO, |_| model_link::remove_named(&self.name))
+    }
+}
+
+/// Reads the path that another keeper has written into a pipe.
+fn read_name(pipe: OwnedFd) -> io::Result<PathBuf> {
+    let mut name = Vec::new();
+    File::from(pipe).take(PATH_MAX).read_to_end(&mut name)?;
+    Ok(std::ffi::OsString::from_vec(name).into())
 }
 
 impl fmt::Display for ModelDir {

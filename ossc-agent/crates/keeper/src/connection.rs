@@ -1,0 +1,115 @@
+//! Connection to a keeper, from the process whose readers it holds. That is an agent, or a keeper that hands over.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use super::ARGUMENT;
+use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
+use ossc_sys::{privileges, unix_socket};
+
+/// This program, even if another version has replaced its file.
+const OWN_PROGRAM: &str = "/proc/self/exe";
+/// First word of the keeper's command line.
+const PROGRAM_NAME: &str = "ossc-agent";
+
+/// The socket to a keeper.
+#[derive(Debug)]
+pub(super) struct Connection {
+    socket: OwnedFd,
+    /// `None` if the keeper is no child process: it was taken over, or the service started it.
+    child: Option<Child>,
+    /// The keeper has answered that it runs outside of the container of this process.
+    pub(super) is_outer: bool,
+}
+
+impl Connection {
+    pub(super) fn new(socket: OwnedFd) -> io::Result<Self> {
+        unix_socket::set_timeout(socket.as_fd(), RESPONSE_TIMEOUT)?;
+        Ok(Self { socket, child: None, is_outer: false })
+    }
+
+    /// Starts a keeper as a child process.
+    pub(super) fn spawn(arguments: &[OsString]) -> io::Result<Self> {
+        let (socket, theirs) = unix_socket::pair()?;
+        let mut connection = Self::new(socket)?;
+        connection.child = Some(spawn_keeper(arguments, theirs)?);
+        Ok(connection)
+    }
+
+    /// Sends a new keeper the fanotify group, the list of held readers and the listening socket, then the files.
+    pub(super) fn start(
+        &mut self,
+        deadline: Duration,
+        gate_fds: [BorrowedFd<'_>; 3],
+        files: &[BorrowedFd<'_>],
+    ) -> io::Result<()> {
+        self.send(Message::Start(deadline), &gate_fds)?;
+        self.hold(files)
+    }
+
+    /// Sends files, and waits for the acknowledgement. From then on the keeper is responsible for their readers: it
+    /// exits only when another process has acknowledged them in turn, or when it has failed them.
+    pub(super) fn hold(&mut self, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+        protocol::send_all(self.socket.as_fd(), Message::Hold, files)?;
+        self.send(Message::Sync, &[])?;
+        match protocol::receive(self.socket.as_fd())? {
+            Received::Message(Message::Ready { is_outer }, _) => {
+                self.is_outer = is_outer;
+                Ok(())
+            }
+            Received::Closed => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the keeper exits")),
+            other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("unexpected answer {other:?}"))),
+        }
+    }
+
+    pub(super) fn send(&self, message: Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+        protocol::send(self.socket.as_fd(), message, fds, true)
+    }
+}
+
+impl AsFd for Connection {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl Drop for Connection {
+    /// Reaps the keeper when it exits. Otherwise it would stay a zombie while this process lives.
+    fn drop(&mut self) {
+        let Some(mut child) = self.child.take() else { return };
+        let wait = move || match child.wait() {
+            Ok(status) if !status.success() => {
+                tracing::warn!(event = "keeper_exited", %status, "a keeper has ended abnormally");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::debug!(event = "keeper_status_unknown", %error, "cannot read the exit status of a keeper");
+            }
+        };
+        if let Err(error) = privileges::spawn("ossc-reaper", privileges::NONE, wait) {
+            tracing::debug!(
+                event = "keeper_reaper_failed",
+                %error,
+                "cannot start the thread that reaps a keeper; it stays a zombie until the agent exits"
+            );
+        }
+    }
+}
+
+/// Starts a keeper process for the agent at the other end of `socket`.
+pub(super) fn spawn_keeper(arguments: &[OsString], socket: OwnedFd) -> io::Result<Child> {
+    Command::new(OWN_PROGRAM)
+        .arg0(PROGRAM_NAME)
+        .arg(ARGUMENT)
+        .args(arguments)
+        // The keeper needs no environment variables, and they may contain secrets.
+        .env_clear()
+        .current_dir("/")
+        .stdin(socket)
+        .stdout(Stdio::null())
+        .spawn()
+}
