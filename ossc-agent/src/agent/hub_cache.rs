@@ -13,7 +13,7 @@ use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2};
@@ -24,7 +24,7 @@ use super::Error;
 use super::content_id;
 use ossc_base::{Object, error_chain};
 use ossc_config::{Hub, HubCache, is_commit};
-use ossc_sys::file;
+use ossc_sys::{file, small_file, user_path};
 
 /// Modes of new folders and files: everybody may read them.
 const FOLDER_MODE: u32 = 0o755;
@@ -41,16 +41,25 @@ const REFS: &str = "refs";
 const LOADED: &str = ".ossc-commit";
 /// Name of an entry until it replaces another. Clients do not look at it.
 const TEMPORARY: &str = ".ossc-new";
+/// Longest file with a commit or a revision, in bytes (PATH_MAX, limits.h).
+const MAX_TEXT_BYTES: u64 = 4096;
+/// Levels of folders that the agent enters when it tidies up. Each takes stack and descriptors, and the user may nest any number.
+const MAX_DEPTH: u32 = 64;
 
 /// A folder of the cache. It is found through its descriptor, wherever its name leads meanwhile.
 struct Folder(File);
 
 impl Folder {
+    /// Opens a folder that exists.
+    fn open(path: &Path) -> io::Result<Self> {
+        File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path).map(Self)
+    }
+
     /// Opens a folder, and creates it if it does not exist.
     fn create(path: &Path) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
         let existing = path.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"));
-        let folder = Self(File::open(existing)?);
+        let folder = Self::open(existing)?;
         folder.check_links(existing)?;
         folder.child(path.strip_prefix(existing).unwrap_or(&path))
     }
@@ -58,27 +67,14 @@ impl Folder {
     /// Refuses this folder if `path` leads to it by a link, and the user who may have made the link cannot write here. So
     /// no user has the agent write where only root may.
     fn check_links(&self, path: &Path) -> io::Result<()> {
-        let found = fs::read_link(self.path())?;
-        // Without root's privileges, the kernel checks each access.
-        if found == path || !geteuid().is_root() {
-            return Ok(());
-        }
-        let mut first = None;
-        for above in path.ancestors() {
-            let owner = fs::symlink_metadata(above)?.uid();
-            first = Some((owner, above)).filter(|_| owner != 0).or(first);
-        }
-        // The first folder that another user can change. The links above it are root's.
-        let Some((user, folder)) = first else { return Ok(()) };
-        let above = folder.parent().unwrap_or(folder);
-        let is_direct = found == fs::canonicalize(above)?.join(path.strip_prefix(above).unwrap_or(path));
-        if is_direct || may_write(user, &self.0.metadata()?) {
+        let Some(user) = user_path::redirecting_user(path, &self.0)? else { return Ok(()) };
+        if may_write(user, &self.0.metadata()?) {
             return Ok(());
         }
         Err(io::Error::other(format!(
             "the path leads to {}, where its user ({user}) may not write; give the user that folder, or name another \
              cache",
-            found.display()
+            fs::read_link(self.path())?.display()
         )))
     }
 
@@ -127,23 +123,31 @@ impl Folder {
 
     /// Gives the folders below this one to its owner, who can then remove everything. The state of the model directory stays
     /// with the agent while files are hidden in it.
-    fn give_folders(&self) -> io::Result<()> {
+    fn give_folders(&self, depth: u32) -> io::Result<()> {
         for entry in fs::read_dir(self.path())? {
             let entry = entry?;
-            if entry.file_type()?.is_dir() && entry.metadata()?.mode() & OTHERS != 0 {
+            if depth < MAX_DEPTH && entry.file_type()?.is_dir() && entry.metadata()?.mode() & OTHERS != 0 {
                 let folder = self.child(entry.file_name().as_ref())?;
                 self.give(|user, group| fchown(&folder.0, user, group))?;
-                folder.give_folders()?;
+                folder.give_folders(depth + 1)?;
             }
         }
         Ok(())
+    }
+
+    /// The text of a small regular file below this folder, without following links.
+    fn read(&self, name: &Path) -> Option<String> {
+        let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK;
+        let file = file::open_beneath(self.0.as_fd(), name, flags, Mode::empty()).ok()?;
+        file.metadata().ok().filter(fs::Metadata::is_file)?;
+        String::from_utf8(small_file::read_open(&file, MAX_TEXT_BYTES).ok()?.to_vec()).ok()
     }
 
     /// Writes a small file, which readers see as a whole. Needs no permission if it has this text.
     fn write(&self, name: &Path, text: &str) -> io::Result<()> {
         let folder = self.child(name.parent().unwrap_or(Path::new("")))?;
         let at = folder.path().join(name.file_name().unwrap_or_default());
-        if fs::read_to_string(&at).is_ok_and(|found| found == text) {
+        if self.read(name).is_some_and(|found| found == text) {
             return Ok(());
         }
         let temporary = self.path().join(TEMPORARY);
@@ -175,11 +179,12 @@ impl Folder {
     }
 
     /// Removes links that lead nowhere, here and below.
-    fn remove_broken_links(&self) -> io::Result<()> {
+    fn remove_broken_links(&self, depth: u32) -> io::Result<()> {
         for entry in fs::read_dir(self.path())? {
             let (entry, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
-            if kind.is_dir() {
-                self.child(Path::new(entry.file_name().unwrap_or_default()))?.remove_broken_links()?;
+            if kind.is_dir() && depth < MAX_DEPTH {
+                self.child(Path::new(entry.file_name().unwrap_or_default()))?
+                    .remove_broken_links(depth + 1)?;
             } else if kind.is_symlink() && !entry.exists() {
                 fs::remove_file(entry).or_else(ignore_missing)?;
             }
@@ -246,7 +251,11 @@ fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
 pub(super) fn cached_commit(cache: &HubCache) -> Option<String> {
     let commit = match cache.hub {
         Hub::HuggingFace if is_commit(&cache.revision) => cache.revision.clone(),
-        Hub::HuggingFace => fs::read_to_string(cache.folder.join(REFS).join(&cache.revision)).ok()?,
+        Hub::HuggingFace => {
+            let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));
+            // Any other text could lead out of the folder of the snapshots.
+            named.filter(|commit| is_commit(commit))?
+        }
         Hub::ModelScope => cache.revision.clone(),
     };
     cache.folder.join(SNAPSHOTS).join(&commit).is_dir().then_some(commit)
@@ -254,7 +263,7 @@ pub(super) fn cached_commit(cache: &HubCache) -> Option<String> {
 
 /// The commit whose files were loaded last; None also after a start that was interrupted.
 pub(super) fn loaded_commit(cache: &HubCache) -> Option<String> {
-    fs::read_to_string(cache.folder.join(LOADED)).ok()
+    Folder::open(&cache.folder).ok()?.read(LOADED.as_ref())
 }
 
 /// The file of an object that a client has downloaded.
@@ -346,7 +355,7 @@ pub(super) fn leave(cache: &HubCache) {
         match folder.child(HubCache::MODEL_DIR.as_ref()) {
             // A tmpfs, which the agent unmounts.
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => Ok(()),
-            model_dir => model_dir?.give_folders(),
+            model_dir => model_dir?.give_folders(0),
         }
     };
     if let Err(error) = leave() {
@@ -369,7 +378,7 @@ pub(super) fn remove_hidden(model_dir: &Path) -> io::Result<()> {
 }
 
 fn remove_broken_links(folder: &Folder) -> io::Result<()> {
-    [BLOBS, SNAPSHOTS].iter().try_for_each(|name| folder.child(name.as_ref())?.remove_broken_links())
+    [BLOBS, SNAPSHOTS].iter().try_for_each(|name| folder.child(name.as_ref())?.remove_broken_links(0))
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ impl HubFiles {
     pub(super) fn open_downloaded(&self, config: &Config) -> Vec<(String, u64, File)> {
         let open = |object: &Object| {
             let path = hub_cache::downloaded_path(config.hub_cache.as_ref()?, &self.commit, object);
-            Some((object.name.clone(), object.size, File::open(path).ok()?))
+            Some((object.name.clone(), object.size, ossc_sys::user_path::open(&path).ok()?))
         };
         self.downloaded.iter().filter_map(open).collect()
     }

@@ -279,3 +279,16 @@ fn the_cache_stays_with_its_user() -> anyhow::Result<()> {
     ensure!(removed.success() && !folder.exists(), "the user cannot remove the model");
     Ok(())
 }
+
+#[test]
+fn a_user_cannot_stop_the_agent_with_fifos_in_the_cache() -> anyhow::Result<()> {
+    let site = site()?;
+    let folder = cache(&site).join("models--org--name");
+    fs::create_dir_all(folder.join("refs"))?;
+    for name in ["refs/main", ".ossc-commit"] {
+        nix::unistd::mkfifo(&folder.join(name), nix::sys::stat::Mode::S_IRWXU)?;
+        chown(folder.join(name), Some(NOBODY), None)?;
+    }
+    load(&site, &agent(&site))?;
+    verify_found(&site)
+}

@@ -159,3 +159,21 @@ fn status_counts_files_that_cannot_be_verified() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_link_of_another_user_chooses_no_credential_process() -> anyhow::Result<()> {
+    let site =
+        from_store(Dialect::S3, || TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB)))?;
+    let [home, log, ran] = ["home", "log", "ran"].map(|name| site.state_dir().join(name));
+    std::fs::write(&log, format!("[default]\ncredential_process = touch {}\n", ran.display()))?;
+    std::fs::create_dir(&home)?;
+    std::os::unix::fs::chown(&home, Some(e2e::user::ID), None)?;
+    std::os::unix::fs::symlink(&log, home.join("config"))?;
+    let agent = site.agent().env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
+    let agent = agent.env("AWS_CONFIG_FILE", home.join("config")).spawn()?;
+    let event = agent.log().wait_for("credential_process", e2e::agent::TIMEOUT, |event| {
+        event.line().contains("credential_process")
+    })?;
+    ensure!(event.line().contains("other users can change") && !ran.exists(), "{}", event.line());
+    Ok(())
+}

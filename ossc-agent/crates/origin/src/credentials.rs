@@ -97,7 +97,7 @@ impl CredentialSource {
             Self::Static(credentials) => credentials.clone(),
             Self::File(path) => file::read(path).await?,
             Self::Token(token) => Credentials::from_token(token.clone()),
-            Self::TokenFile(path) => match file::read_text(path).await {
+            Self::TokenFile(path) => match file::read_text(path, ossc_sys::user_path::open).await {
                 // As its clients do.
                 Ok(token) if token.trim().is_empty() => return Ok(None),
                 Ok(token) => Credentials::from_token(Secret::new(token.trim())),

@@ -34,5 +34,6 @@ pub mod standard_error;
 pub mod systemd;
 pub mod tmpfs;
 pub mod unix_socket;
+pub mod user_path;
 
 pub use error::Error;

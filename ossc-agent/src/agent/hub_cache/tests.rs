@@ -103,6 +103,31 @@ fn no_link_leads_out_of_the_cache() {
 }
 
 #[test]
+fn a_reference_is_a_small_regular_file_with_a_commit() {
+    let (scratch, cache) = loaded(&["a"]);
+    let objects = [object("a", 'a')];
+    let outside = scratch.path().join("outside");
+    fs::write(&outside, COMMIT).unwrap();
+    let plants: [&dyn Fn(&Path); 4] = [
+        &|at| symlink(&outside, at).unwrap(),
+        &|at| fs::write(at, "../..").unwrap(),
+        &|at| nix::unistd::mkfifo(at, Mode::S_IRWXU).unwrap(),
+        &|at| File::create(at).unwrap().set_len(1 << 40).unwrap(),
+    ];
+    show(&cache, COMMIT, &objects, &[]).unwrap();
+    for plant in plants {
+        for at in [cache.folder.join(REFS).join(&cache.revision), cache.folder.join(LOADED)] {
+            fs::remove_file(&at).unwrap();
+            plant(&at);
+        }
+        assert_eq!(cached_commit(&cache), None);
+        assert_ne!(loaded_commit(&cache).as_deref(), Some(COMMIT));
+        show(&cache, COMMIT, &objects, &[]).unwrap();
+        assert_eq!(cached_commit(&cache).as_deref(), Some(COMMIT));
+    }
+}
+
+#[test]
 fn a_link_of_a_user_leads_only_where_the_user_may_write() {
     let scratch = tempfile::tempdir().unwrap();
     let (home, other) = (scratch.path().join("home"), scratch.path().join("other"));

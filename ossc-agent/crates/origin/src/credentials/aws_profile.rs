@@ -21,7 +21,7 @@ use crate::dial::Dialer;
 use crate::error::CredentialsError;
 use crate::secret::Secret;
 use ossc_base::text;
-use ossc_sys::small_file;
+use ossc_sys::{small_file, user_path};
 
 /// Largest file, bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -51,8 +51,22 @@ impl AwsProfile {
     /// A setting of the profile, such as `region`, or `s3.addressing_style` of a nested one.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<Zeroizing<String>> {
-        let in_config = |section: &str| value(&self.config_file, section, key);
-        value(&self.credentials_file, &self.name, key)
+        self.get_in(&self.files(), key)
+    }
+
+    /// The credentials file and the config file, as they are at this moment.
+    fn files(&self) -> [Option<ProfileFile>; 2] {
+        [&self.credentials_file, &self.config_file].map(|path| ProfileFile::read(path))
+    }
+
+    fn get_in(
+        &self,
+        [credentials, config]: &[Option<ProfileFile>; 2],
+        key: &str,
+    ) -> Option<Zeroizing<String>> {
+        let value = |file: &Option<ProfileFile>, section: &str| find(&file.as_ref()?.text, section, key);
+        let in_config = |section: &str| value(config, section);
+        value(credentials, &self.name)
             .or_else(|| in_config(&format!("profile {}", self.name)))
             .or_else(|| if self.name == "default" { in_config("default") } else { None })
     }
@@ -67,7 +81,7 @@ impl AwsProfile {
     fn endpoint_of(&self, service: &str) -> Option<String> {
         let of_service = |services: Zeroizing<String>| {
             let key = format!("{service}.endpoint_url");
-            value(&self.config_file, &format!("services {}", &*services), &key)
+            find(&ProfileFile::read(&self.config_file)?.text, &format!("services {}", &*services), &key)
         };
         let url = self.get("services").and_then(of_service).or_else(|| self.get("endpoint_url"))?;
         Some(url.as_str().to_owned())
@@ -148,7 +162,8 @@ impl AwsProfile {
 
     /// Keys in the files, those that a program prints, or the web identity that the profile describes.
     fn read_keys(&self) -> Result<ProfileKeys, String> {
-        let get = |key| self.get(key);
+        let files = self.files();
+        let get = |key| self.get_in(&files, key);
         if let Some(id) = get("aws_access_key_id") {
             let secret = get("aws_secret_access_key").ok_or("aws_secret_access_key is missing")?;
             return Ok(ProfileKeys::Keys(Credentials {
@@ -168,7 +183,14 @@ impl AwsProfile {
             }));
         }
         if let Some(command) = get("credential_process") {
-            return self.run(&command).map(ProfileKeys::Keys);
+            // The program runs with the rights of the agent, so nobody else may choose it.
+            if let Some(file) = files.iter().flatten().find(|file| !file.is_trusted) {
+                return Err(format!(
+                    "credential_process is not started, because other users can change {}",
+                    file.path.display()
+                ));
+            }
+            return Self::run(&command).map(ProfileKeys::Keys);
         }
         Err("it has no aws_access_key_id, credential_process, source_profile or web_identity_token_file. For a profile \
              NAME with SSO or credential_source, choose another one with the line `credential_process = aws configure \
@@ -176,19 +198,8 @@ impl AwsProfile {
             .to_owned())
     }
 
-    /// Runs a program that prints keys. It runs with the rights of the agent, so nobody else may choose it.
-    fn run(&self, command: &str) -> Result<Credentials, String> {
-        for path in [&self.credentials_file, &self.config_file] {
-            let is_trusted = |file: std::fs::Metadata| {
-                (file.uid() == 0 || file.uid() == geteuid().as_raw()) && file.mode() & WRITABLE_BY_OTHERS == 0
-            };
-            if !path.metadata().map_or(true, is_trusted) {
-                return Err(format!(
-                    "credential_process is not started, because other users can change {}",
-                    path.display()
-                ));
-            }
-        }
+    /// Runs a program that prints keys.
+    fn run(command: &str) -> Result<Credentials, String> {
         let fail = |error: std::io::Error| format!("credential_process failed: {error}");
         let mut child = Command::new("/bin/sh")
             .args(["-c", command])
@@ -216,11 +227,28 @@ enum ProfileKeys {
     Role(Oidc),
 }
 
-/// A value in a section of a file; None if there is no such file, section or key.
-fn value(path: &Path, section: &str, key: &str) -> Option<Zeroizing<String>> {
-    let bytes = small_file::read(path, MAX_FILE_BYTES).ok()?;
-    let text = Zeroizing::new(text::decode(&bytes).ok()?.into_owned());
-    find(&text, section, key)
+/// One of the two files. Text and owner come from one descriptor, because the user of a home directory can replace the file at any
+/// moment.
+struct ProfileFile {
+    path: PathBuf,
+    text: Zeroizing<String>,
+    /// Whether only root and the user of this process have chosen the text.
+    is_trusted: bool,
+}
+
+impl ProfileFile {
+    /// None if there is no such file, or it has no text.
+    fn read(path: &Path) -> Option<Self> {
+        let file = user_path::open(path).ok()?;
+        let about = file.metadata().ok()?;
+        let is_trusted = [0, geteuid().as_raw()].contains(&about.uid())
+            && about.mode() & WRITABLE_BY_OTHERS == 0
+            // A user's link may lead to a file of root with text of that user in it, such as a log.
+            && matches!(user_path::redirecting_user(path, &file), Ok(None));
+        let bytes = small_file::read_open(&file, MAX_FILE_BYTES).ok()?;
+        let text = Zeroizing::new(text::decode(&bytes).ok()?.into_owned());
+        Some(Self { path: path.to_owned(), text, is_trusted })
+    }
 }
 
 /// A value of a section. Indented lines belong to the key above them.
@@ -324,6 +352,33 @@ mod tests {
             let error = profile.read().err().unwrap();
             assert!(error.contains(words), "{error}");
         }
+    }
+
+    #[test]
+    fn another_user_cannot_choose_the_program() {
+        let (folder, mut profile) = profile("default", "", "");
+        let [home, ran, of_root, swapped] =
+            ["home", "ran", "log", "swapped"].map(|name| folder.path().join(name));
+        let text = format!("[default]\ncredential_process = touch {}\n", ran.display());
+        std::fs::create_dir(&home).unwrap();
+        profile.config_file = home.join("config");
+        for file in [&of_root, &swapped] {
+            std::fs::write(file, &text).unwrap();
+        }
+        for path in [&home, &swapped] {
+            std::os::unix::fs::chown(path, Some(65534), None).unwrap();
+        }
+        // The user's file is there in one moment, and gone in the next.
+        std::thread::scope(|scope| {
+            let reads = scope.spawn(|| (0..2000).for_each(|_| drop(profile.read())));
+            while !reads.is_finished() {
+                std::fs::hard_link(&swapped, &profile.config_file).unwrap();
+                std::fs::remove_file(&profile.config_file).unwrap();
+            }
+        });
+        std::os::unix::fs::symlink(&of_root, &profile.config_file).unwrap();
+        assert!(id(&profile).unwrap_err().contains("other users"));
+        assert!(!ran.exists());
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! is read again whenever the cache asks. A file that is half-written at that moment fails this time and is read again
 //! later.
 
+use std::fs::File;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -29,15 +30,19 @@ const KEY_NAME_PREFIXES: [&str; 3] = ["alibabacloud", "oss", "aliyun"];
 const ACCESS_KEY_TYPES: [&str; 5] = ["", "accesskey", "ak", "sts", "ststoken"];
 
 pub(super) async fn read(path: &Path) -> Result<Credentials, CredentialsError> {
-    parse(&read_text(path).await?)
+    parse(&read_text(path, |path| File::open(path)).await?)
         .map_err(|reason| CredentialsError::transient(format!("file {}", path.display()), reason))
 }
 
 /// The text of a file that may contain secrets.
-pub(super) async fn read_text(path: &Path) -> Result<Zeroizing<String>, CredentialsError> {
+pub(super) async fn read_text(
+    path: &Path,
+    open: fn(&Path) -> std::io::Result<File>,
+) -> Result<Zeroizing<String>, CredentialsError> {
     let origin = || format!("file {}", path.display());
     let owned = path.to_owned();
-    let read = tokio::task::spawn_blocking(move || small_file::read(&owned, MAX_FILE_BYTES)).await;
+    let read =
+        tokio::task::spawn_blocking(move || small_file::read_open(&open(&owned)?, MAX_FILE_BYTES)).await;
     let bytes = read.map_err(std::io::Error::other).flatten();
     let bytes = bytes.map_err(|error| CredentialsError::transient(origin(), error.to_string()))?;
     let text = text::decode(&bytes).map(|text| Zeroizing::new(text.into_owned()));

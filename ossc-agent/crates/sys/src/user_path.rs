@@ -1,0 +1,90 @@
+//! Opens files for root by paths that another user may change.
+//!
+//! Such paths are in home directories: the cache and the token of a hub's client, the files of the AWS command line. Their user can
+//! replace a file by a FIFO, whose open(2) never returns, or by a link to a device or to a secret of root. So the path is resolved
+//! once, to a descriptor that opens nothing, and all checks apply to this descriptor.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use nix::unistd::geteuid;
+
+/// Opens a file for reading. What another user provides must be a regular file, and a link of that user must lead to a file that
+/// this user owns or that everybody may read.
+pub fn open(path: &Path) -> io::Result<File> {
+    let found = File::options().read(true).custom_flags(libc::O_PATH).open(path)?;
+    let about = found.metadata()?;
+    let user = redirecting_user(path, &found)?;
+    if let Some(user) = user.filter(|user| about.uid() != *user && about.mode() & libc::S_IROTH == 0) {
+        let reason = format!("a link of user {user} leads to a private file of another user");
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+    }
+    if !about.is_file() && (user.is_some() || ![0, geteuid().as_raw()].contains(&about.uid())) {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is no regular file"));
+    }
+    File::open(path_of(&found))
+}
+
+/// The user other than root whose link may have led from `path` to `found`. `None` for a process that is not root, because the
+/// kernel checks each of its accesses.
+pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
+    if !geteuid().is_root() {
+        return Ok(None);
+    }
+    let (path, found) = (std::path::absolute(path)?, fs::read_link(path_of(found))?);
+    if found == path {
+        return Ok(None);
+    }
+    let mut first = None;
+    for above in path.ancestors() {
+        let owner = fs::symlink_metadata(above)?.uid();
+        first = Some((owner, above)).filter(|_| owner != 0).or(first);
+    }
+    // The first entry that another user can change. The links above it are root's.
+    let Some((user, entry)) = first else { return Ok(None) };
+    let above = entry.parent().unwrap_or(entry);
+    let direct = fs::canonicalize(above)?.join(path.strip_prefix(above).unwrap_or(&path));
+    Ok((found != direct).then_some(user))
+}
+
+fn path_of(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+
+    use nix::sys::stat::Mode;
+
+    use super::*;
+
+    #[test]
+    fn another_user_provides_only_regular_files_that_this_user_may_read() {
+        let scratch = tempfile::tempdir().unwrap();
+        let (of_root, home) = (scratch.path().join("secret"), scratch.path().join("home"));
+        fs::create_dir(&home).unwrap();
+        for private in [&of_root, &home.join("own"), &home.join("made-by-root")] {
+            fs::write(private, "text").unwrap();
+            fs::set_permissions(private, fs::Permissions::from_mode(0o600)).unwrap();
+        }
+        nix::unistd::mkfifo(&home.join("fifo"), Mode::S_IRWXU).unwrap();
+        for (link, target) in
+            [("to-own", "own"), ("to-secret", "../secret"), ("up", ".."), ("device", "/dev/zero")]
+        {
+            symlink(target, home.join(link)).unwrap();
+        }
+        for name in ["", "own", "fifo"] {
+            lchown(home.join(name), Some(65534), None).unwrap();
+        }
+        for name in ["own", "to-own", "made-by-root", "/dev/null"] {
+            open(&home.join(name)).unwrap();
+        }
+        for name in ["fifo", "to-secret", "up/secret", "device"] {
+            assert!(open(&home.join(name)).is_err(), "{name}");
+        }
+    }
+}
