@@ -170,7 +170,7 @@ fn run_copy(state: &CopyState, directory: &Path, store: &Store, fetcher: &Fetche
 fn open_copy(directory: &Path, store: &Store) -> Result<Store, BoxError> {
     let objects: Vec<_> = store.files().iter().map(|file| file.object().clone()).collect();
     let block_size = store.files().first().map(|file| file.layout().block_size());
-    fs::create_dir_all(directory)?;
+    ossc_sys::file::create_public_dirs(directory, |_| ())?;
     let file_system = FileSystem::of(fs::File::open(directory)?)?;
     if !file_system.is_disk() {
         let why = format!("the copy directory must be on a disk, but is on {}", file_system.name());

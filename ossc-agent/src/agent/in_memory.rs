@@ -15,7 +15,7 @@ use super::Error;
 use super::remaining_programs::{self, END_TIMEOUT};
 use ossc_base::ByteSize;
 use ossc_store::model_link;
-use ossc_sys::file::FileSystem;
+use ossc_sys::file::{FileSystem, create_public_dirs};
 use ossc_sys::{memory, tmpfs};
 
 /// At least one part in so many of the memory stays free for other programs.
@@ -44,7 +44,7 @@ impl TmpfsModelDir {
     pub(super) fn mount_if_needed(model_dir: &Path, directory: Option<File>) -> Result<Self, Error> {
         let failed = |action| move |source| Error::InMemory { action, path: model_dir.to_owned(), source };
         let is_new_directory = !model_dir.exists();
-        let create = || fs::create_dir_all(model_dir).and_then(|()| File::open(model_dir));
+        let create = || create_public_dirs(model_dir, |_| ()).and_then(|()| File::open(model_dir));
         let directory = directory.map_or_else(create, Ok).map_err(failed("create"))?;
         let place = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
         let model_dir = fs::read_link(&place).map_err(failed("find"))?;

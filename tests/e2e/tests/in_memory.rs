@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::events::named;
 use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, shards};
@@ -31,6 +31,21 @@ fn site() -> anyhow::Result<TestNode> {
 
 fn is_in_memory(site: &TestNode) -> anyhow::Result<bool> {
     Ok(site.model_dir().exists() && statfs(&site.model_dir())?.filesystem_type() == TMPFS_MAGIC)
+}
+
+#[test]
+fn new_parents_of_the_model_directory_are_open_whatever_the_umask() -> anyhow::Result<()> {
+    let site = site()?;
+    for in_memory in ["false", "true"] {
+        let model_dir = site.disk().path().join(in_memory).join("new/model");
+        let agent = site.agent().env("MODEL_DIR", &model_dir).env("OSSC_IN_MEMORY", in_memory);
+        let agent = agent.wrapped_by(["sh", "-c", r#"umask 027; exec "$@""#, "sh"]).spawn()?;
+        agent.wait_for(FILES_VISIBLE)?;
+        let reader = crate::reader_command("pread", &site.scratch_dir()).ops(3);
+        reader.spawn(&site.origin().targets(&model_dir))?.expect_correct(TIMEOUT)?;
+        agent.interrupt()?.expect_status(exit::OK)?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -8,7 +8,6 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -263,18 +262,9 @@ pub(super) fn path_only_flags() -> OFlag {
 
 /// Creates a directory and its missing parents.
 fn create_with_parents(path: &Path, rollback: &mut Rollback) -> Result<(), Error> {
-    let missing: Vec<_> = path.ancestors().take_while(|above| !above.exists()).collect();
-    for directory in missing.into_iter().rev() {
-        match fs::create_dir(directory) {
-            Ok(()) => {
-                let path = directory.to_owned();
-                rollback.push(move || fs::remove_dir(path));
-                let mode = fs::Permissions::from_mode(DIRECTORY_MODE.bits());
-                fs::set_permissions(directory, mode).map_err(Error::io("set the mode of", directory))?;
-            }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(Error::io("create directory", directory)(error)),
-        }
-    }
-    Ok(())
+    let undo = |directory: &Path| {
+        let directory = directory.to_owned();
+        rollback.push(move || fs::remove_dir(directory));
+    };
+    file::create_public_dirs(path, undo).map_err(Error::io("create directory", path))
 }

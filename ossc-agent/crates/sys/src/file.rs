@@ -19,8 +19,8 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, OFlag, OpenHow, ResolveFlag, fallocate, openat2};
-use nix::sys::stat::Mode;
+use nix::fcntl::{FallocateFlags, OFlag, OpenHow, ResolveFlag, fallocate, open, openat2};
+use nix::sys::stat::{Mode, fchmod};
 use nix::sys::statfs::{self, FsType};
 use nix::unistd::{Whence, lseek};
 
@@ -191,6 +191,24 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
     let mode = if flags.contains(OFlag::O_CREAT) { mode } else { Mode::empty() };
     let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).mode(mode).resolve(resolve);
     Ok(File::from(openat2(dir, path, how)?))
+}
+
+/// Creates a directory and its missing parents, so that every user can enter them whatever the umask is. Calls `on_created` for
+/// each new one.
+pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let missing: Vec<_> = path.ancestors().take_while(|above| !above.exists()).collect();
+    for directory in missing.into_iter().rev() {
+        match fs::create_dir(directory) {
+            Ok(()) => on_created(directory),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
+            Err(error) => return Err(error),
+        }
+        // The owner of the parent may have put a link in its place.
+        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        fchmod(open(directory, flags, Mode::empty())?, Mode::from_bits_truncate(0o755))?;
+    }
+    Ok(())
 }
 
 /// Reserves space for the first `bytes` of a file. `false` if the file system does not support this; the file is then
