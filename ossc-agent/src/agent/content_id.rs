@@ -5,15 +5,15 @@
 //! They are the versions of a hub's objects, and the names of files in the cache of its clients. Unlike the CRC-64 of a
 //! bucket's object, they cannot be put together from the checksums of blocks, so a check reads the whole file.
 
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::path::Path;
 
 use sha1::Sha1;
 use sha2::{Digest, Sha256};
 
 use ossc_base::Object;
-use ossc_sys::crc64::Crc64;
+use ossc_base::text::hex;
+use ossc_sys::user_path;
 
 /// Hexadecimal digits of a SHA-1.
 const SHA1_LEN: usize = 40;
@@ -31,40 +31,27 @@ pub(super) fn of(object: &Object) -> Option<&str> {
 
 /// Whether a file has these contents.
 pub(super) fn matches(path: &Path, id: &str) -> io::Result<bool> {
-    matches_while(path, id, |_| ())
+    let file = user_path::open(path)?;
+    is_id_of(&mut &file, file.metadata()?.len(), id)
 }
 
-/// The object with the checksum of the file, if that has its contents.
-pub(super) fn with_checksum(path: &Path, object: Object) -> Object {
-    let mut crc64 = Crc64::new(object.polynomial);
-    let is_same = of(&object).map(|id| matches_while(path, id, |bytes| crc64.update(bytes)));
-    let crc64 = matches!(is_same, Some(Ok(true))).then(|| crc64.value());
-    Object { crc64, ..object }
-}
-
-/// Like [`matches`]; `on_read` gets all bytes.
-fn matches_while(path: &Path, id: &str, on_read: impl FnMut(&[u8])) -> io::Result<bool> {
-    let file = File::open(path)?;
+/// Whether `size` bytes have this id.
+pub(super) fn is_id_of(bytes: &mut dyn Read, size: u64, id: &str) -> io::Result<bool> {
     let found = if id.len() == SHA1_LEN {
         // A blob of git has a header.
-        let header = format!("blob {}\0", file.metadata()?.len());
-        digest(file, Sha1::new_with_prefix(header), on_read)?
+        digest(bytes, Sha1::new_with_prefix(format!("blob {size}\0")))?
     } else {
-        digest(file, Sha256::new(), on_read)?
+        digest(bytes, Sha256::new())?
     };
     Ok(found.eq_ignore_ascii_case(id))
 }
 
-fn digest(mut file: File, mut digest: impl Digest, mut on_read: impl FnMut(&[u8])) -> io::Result<String> {
+fn digest(bytes: &mut dyn Read, mut digest: impl Digest) -> io::Result<String> {
     let mut buffer = vec![0; CHUNK];
     loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect()),
-            count => {
-                let bytes = buffer.get(..count).unwrap_or_default();
-                digest.update(bytes);
-                on_read(bytes);
-            }
+        match bytes.read(&mut buffer)? {
+            0 => return Ok(hex(&digest.finalize())),
+            count => digest.update(buffer.get(..count).unwrap_or_default()),
         }
     }
 }

@@ -3,21 +3,20 @@
 //! Called by `startup`. A start without the store needs a complete model, in the model directory or in its copy on a disk.
 //! If the store cannot be reached, a service waits for it, because the network may come after the service.
 
+mod checksums;
+
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinSet;
-
+pub(super) use self::checksums::with_checksums;
 use super::hub_files::HubFiles;
-use super::{Error, content_id, hub_cache, model_dirs, service};
+use super::{Error, hub_cache, model_dirs, service};
 use ossc_base::{ByteSize, Object, error_chain, millis};
 use ossc_config::{Config, is_commit};
 use ossc_sys::file::FileSystem;
 use ossc_sys::systemd;
 
-/// Most concurrent requests for checksums.
-const MAX_HEAD_REQUESTS: usize = 32;
 /// Pause of a service between two attempts to reach the store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval of the log lines of a service that waits.
@@ -167,49 +166,4 @@ async fn list(config: &Config, client: &ossc_origin::Client) -> Result<Listing, 
     );
     let objects = with_checksums(client, &config.store.model_dir, objects).await?;
     Ok(Listing { objects, excluded, is_recorded: false, hub })
-}
-
-/// The current object with its checksum. A hub has only ids of the contents, so the file itself is read.
-async fn checksum_of(client: &ossc_origin::Client, object: Object, path: PathBuf) -> Result<Object, Error> {
-    if content_id::of(&object).is_none() {
-        return Ok(client.head(&object).await?);
-    }
-    let read = tokio::task::spawn_blocking(move || content_id::with_checksum(&path, object));
-    Ok(read.await.map_err(checksum_failed)?)
-}
-
-fn checksum_failed(error: tokio::task::JoinError) -> ossc_sys::Error {
-    ossc_sys::Error::context("get the checksum of an object")(std::io::Error::from(error))
-}
-
-/// Asks the store for the checksums of objects whose file exists already, so that the store can take a matching file over.
-pub(super) async fn with_checksums(
-    client: &ossc_origin::Client,
-    model_dir: &Path,
-    mut objects: Vec<Object>,
-) -> Result<Vec<Object>, Error> {
-    let indices = ossc_store::objects_needing_checksum(model_dir, &objects)?;
-    if indices.is_empty() {
-        return Ok(objects);
-    }
-    tracing::info!(
-        event = "checksums_requested",
-        files = indices.len(),
-        "files exist already; asking the store for the checksums of their objects"
-    );
-    let (mut indices, mut requests) = (indices.into_iter(), JoinSet::new());
-    loop {
-        while requests.len() < MAX_HEAD_REQUESTS
-            && let Some((index, object)) = indices.next().and_then(|index| Some((index, objects.get(index)?)))
-        {
-            let (client, object, path) = (client.clone(), object.clone(), model_dir.join(&object.name));
-            requests.spawn(async move { (index, checksum_of(&client, object, path).await) });
-        }
-        let Some(response) = requests.join_next().await else { return Ok(objects) };
-        let (index, current) = response.map_err(checksum_failed)?;
-        let current = current?;
-        if let Some(object) = objects.get_mut(index).filter(|object| object.etag == current.etag) {
-            object.crc64 = current.crc64;
-        }
-    }
 }

@@ -133,9 +133,14 @@ pub fn failing_syscall(call: &str, errno: &str, nth: usize) -> [String; 7] {
 /// Words that start a program in which each pread(2) of `file` waits until its [`tracer`] is killed. A fanotify group
 /// cannot do this, because the agent's descriptors of model files cause no events.
 pub fn held_reads(file: &Path) -> anyhow::Result<[String; 10]> {
-    let file = file.to_str().context("a path in UTF-8")?;
     // Longer than any test waits.
-    let delay = format!("inject=pread64:delay_enter={}s", 2 * TIMEOUT.as_secs());
+    slow_reads(file, 2 * TIMEOUT)
+}
+
+/// Words that start a program in which each pread(2) of `file` takes this long.
+pub fn slow_reads(file: &Path, time: Duration) -> anyhow::Result<[String; 10]> {
+    let file = file.to_str().context("a path in UTF-8")?;
+    let delay = format!("inject=pread64:delay_enter={}ms", time.as_millis());
     // With -D, the program itself is the child of the test.
     Ok(["strace", "-D", "-f", "-qq", "-o", "/dev/null", "-P", file, "-e", &delay].map(str::to_owned))
 }

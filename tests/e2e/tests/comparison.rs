@@ -3,19 +3,20 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, FILE_COMPLETE, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, Agent, FILE_COMPLETE, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
 use e2e::events::{Event, named};
-use e2e::origin::shards;
+use e2e::eventually::eventually;
+use e2e::origin::{from_store, shards};
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, run};
-use e2e::syscall_breakpoint::{held_reads, tracer};
+use e2e::syscall_breakpoint::{held_reads, slow_reads, tracer};
 use e2e::test_node::TestNode;
 use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
-use oss_server::{Config, Operation};
+use oss_server::{Config, Dialect, Operation};
 
 use crate::keeper::wait_keeper_exit;
 use crate::{MIB, reader_command};
@@ -112,4 +113,60 @@ fn a_large_file_with_other_bytes_is_set_aside_and_never_read_as_the_object() -> 
     File::open(aside.context("no renamed file")?)?.read_exact_at(&mut kept, SHARD / 2)?;
     ensure!(&kept == b"mine");
     Ok(())
+}
+
+/// A node whose model directory another tool has filled.
+fn node_with_foreign_files(count: usize, size: u64) -> anyhow::Result<TestNode> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(count, size))?;
+    for target in site.targets() {
+        let mut bytes = vec![0; usize::try_from(size)?];
+        target.fill(0, &mut bytes)?;
+        fs::write(target.path(), bytes)?;
+    }
+    Ok(site)
+}
+
+/// Kills an agent and its strace as soon as it has recorded something of so many files.
+fn kill_when_recorded(site: &TestNode, mut agent: Agent, files: usize) -> anyhow::Result<()> {
+    eventually(|| {
+        let names = fs::read_dir(site.model_dir().join(".ossc/ready"))?.flatten().map(|entry| entry.path());
+        let count = names.filter(|name| name.extension().is_some_and(|suffix| suffix == "compared")).count();
+        ensure!(count >= files, "{count} files are on record");
+        Ok(())
+    })?;
+    let strace = tracer(agent.process().pid()?)?;
+    agent.process().signal(Signal::SIGKILL)?;
+    kill(strace, Signal::SIGKILL)?;
+    agent.process().wait(TIMEOUT).map(drop)
+}
+
+/// Completes the load, and checks that nothing was fetched and no record of a comparison is left.
+fn check_taken_over(site: &TestNode, agent: Agent) -> anyhow::Result<()> {
+    agent.wait_for(ALL_COMPLETE)?;
+    agent.terminate()?.expect_status(exit::OK)?;
+    ensure!(site.origin().bytes_sent() == 0, "bytes were fetched");
+    let records = fs::read_dir(site.model_dir().join(".ossc/ready"))?.count();
+    ensure!(records == site.targets().len(), "{records} records are left");
+    site.verify_files()
+}
+
+#[test]
+fn a_comparison_continues_in_the_middle_of_a_file() -> anyhow::Result<()> {
+    let site = node_with_foreign_files(1, 60 * MIB)?;
+    let slow_disk = slow_reads(site.targets()[0].path(), Duration::from_millis(600))?;
+    let agent = site.agent().wrapped_by(slow_disk).spawn()?;
+    let all = agent.wait_for(COMPARISON_STARTED)?;
+    kill_when_recorded(&site, agent, 1)?;
+    let agent = site.agent().spawn()?;
+    let rest = agent.wait_for(COMPARISON_STARTED)?;
+    ensure!(rest.str_field("bytes") != all.str_field("bytes"), "{}", rest.line());
+    check_taken_over(&site, agent)
+}
+
+#[test]
+fn files_of_a_hub_are_read_once_over_several_starts() -> anyhow::Result<()> {
+    let site = from_store(Dialect::HuggingFace, || node_with_foreign_files(3, 11 * MIB))?;
+    let targets = site.targets();
+    kill_when_recorded(&site, site.agent().wrapped_by(held_reads(targets[2].path())?).spawn()?, 2)?;
+    check_taken_over(&site, site.agent().wrapped_by(held_reads(targets[0].path())?).spawn()?)
 }

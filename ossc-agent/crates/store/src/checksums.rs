@@ -19,9 +19,10 @@ const MAX_THREADS: usize = 8;
 /// A range of a file, and the polynomial of the checksum that is wanted of it.
 pub(super) type Piece<'a> = (&'a File, ByteRange, Polynomial);
 
-/// The checksum of each piece, in the same order. `next` is the index of the next one to read, which shows the
-/// progress.
-pub(super) fn compute(pieces: &[Piece<'_>], next: &AtomicUsize) -> Vec<io::Result<u64>> {
+/// The checksum of each piece, in the same order. The pieces are started in this order, too, and `on_read` gets the index and the
+/// checksum of each as soon as it is known.
+pub(super) fn compute(pieces: &[Piece<'_>], on_read: impl Fn(usize, u64) + Sync) -> Vec<io::Result<u64>> {
+    let next = AtomicUsize::new(0);
     let read = || {
         let mut memory = vec![0; READ_SIZE + ALIGNMENT];
         let skip = memory.as_ptr().align_offset(ALIGNMENT);
@@ -30,7 +31,7 @@ pub(super) fn compute(pieces: &[Piece<'_>], next: &AtomicUsize) -> Vec<io::Resul
         loop {
             let at = next.fetch_add(1, Ordering::Relaxed);
             let Some(piece) = pieces.get(at) else { return found };
-            found.push((at, piece_crc64(*piece, buffer)));
+            found.push((at, piece_crc64(*piece, buffer).inspect(|crc64| on_read(at, *crc64))));
         }
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from).clamp(1, MAX_THREADS);

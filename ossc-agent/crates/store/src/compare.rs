@@ -1,18 +1,21 @@
 //! Identifies changed files by their checksums. A file whose size, time or inode differs from the record is read, and
 //! its bytes are compared with what was loaded and with what is listed.
 //!
-//! `start_plan` calls this once for all such files, and it runs at the speed of the disk. The checksums of large files
-//! are recorded one by one, so that the next start does not read a file again if this one is killed. Large files that
+//! `start_plan` calls this once for all such files, and it runs at the speed of the disk. The checksums are recorded
+//! meanwhile (`reading`), so that the next start continues if this one is killed. Large files that
 //! most likely are the listed objects need not hold up the start: `data_file::compare` reads them later.
 
+mod content;
+mod reading;
+
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use super::checksums::{self, Piece};
+pub(super) use self::reading::{FileToRead, Reading};
 use super::crc_combine;
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
@@ -21,14 +24,17 @@ use super::object_path::ObjectPath;
 use super::ready_file::{Completion, Identity, ReadyRecord};
 use super::recover::{Validity, VersionRecords, is_same_version, validate};
 use super::rename::Directories;
-use ossc_base::{BlockIndex, BlockSize, ByteSize, ETag, Layout, Object, Polynomial, SourceId};
+use super::state_dir::StateDir;
+use ossc_base::{BlockSize, ByteSize, ETag, Layout, Object, Polynomial, SourceId};
 use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Size from which on a comparison is worth a record, and a start does not wait for it. It takes a disk some tenths of a
+/// Size from which on a comparison is always recorded, and a start does not wait for it. It takes a disk some tenths of a
 /// second, and people edit smaller files only.
 const LARGE_FILE: u64 = 64 << 20;
+/// Smaller files are read about as fast as their record would be.
+const MIN_RECORDED_FILE: u64 = 1 << 20;
 
 /// A file that only its checksum can identify.
 #[derive(Debug)]
@@ -73,9 +79,6 @@ pub(super) struct FileChecksums {
     pub(super) file_crc64: u64,
 }
 
-/// A file that has to be read, with the polynomial of its checksums and its division into blocks.
-type OpenFile = Option<(File, Polynomial, Layout)>;
-
 /// Reads the files and identifies each. `cache_epoch` is the current one, and `compared` has the checksums that earlier
 /// starts have recorded.
 pub(super) fn compare_files(
@@ -88,17 +91,28 @@ pub(super) fn compare_files(
     let model = &directories.model;
     let known: Vec<Option<FileChecksums>> =
         unidentified.iter().map(|found| found.recorded_checksums(cache_epoch, compared)).collect();
-    let open = |(found, known): (&UnidentifiedFile, &Option<FileChecksums>)| {
-        let Some(layout) = found.layout().filter(|_| known.is_none()) else { return Ok(None) };
-        let file = inherited.open_read_only(model, &found.name, found.entry.stat.ino)?;
-        Ok(Some((file, found.polynomial(), layout)))
-    };
-    let files: Vec<OpenFile> = unidentified.iter().zip(&known).map(open).collect::<Result<_, _>>()?;
-    let record = |at: usize, sums: &FileChecksums| {
-        let found = unidentified.get(at).filter(|found| found.entry.stat.size >= LARGE_FILE);
-        found.iter().for_each(|found| sums.record(directories, &found.name, &found.entry.stat, cache_epoch));
-    };
-    let mut read = read_checksums(&files, record);
+    let mut opened = Vec::new();
+    for (at, (found, known)) in unidentified.iter().zip(&known).enumerate() {
+        if let Some(layout) = found.layout().filter(|_| known.is_none()) {
+            opened.push((
+                at,
+                found,
+                layout,
+                inherited.open_read_only(model, &found.name, found.entry.stat.ino)?,
+            ));
+        }
+    }
+    let files = opened.iter().map(|(_, found, layout, file)| FileToRead {
+        file,
+        name: &found.name,
+        stat: &found.entry.stat,
+        polynomial: found.polynomial(),
+        layout: *layout,
+    });
+    let sums = read_with_progress(&Reading::resume(directories, cache_epoch, files.collect()), opened.len());
+    // A file that cannot be read has no checksums, so that it matches no known version.
+    let mut read: HashMap<_, _> =
+        opened.iter().zip(sums).filter_map(|((at, ..), sums)| Some((*at, sums.ok()?))).collect();
     let mut outcomes = Vec::with_capacity(unidentified.len());
     for ((at, found), known) in unidentified.into_iter().enumerate().zip(known) {
         let links = found.links(directories);
@@ -108,101 +122,58 @@ pub(super) fn compare_files(
     Ok(outcomes)
 }
 
-/// The checksums of the files, by their index. Those of a file that cannot be read are missing, so that it matches no
-/// known version. `on_read` is called for each file when it was read.
-fn read_checksums(
-    files: &[OpenFile],
-    on_read: impl Fn(usize, &FileChecksums),
-) -> HashMap<usize, FileChecksums> {
-    let present = || files.iter().enumerate().filter_map(|(at, file)| Some((at, file.as_ref()?)));
-    let pieces: Vec<Piece<'_>> = present()
-        .flat_map(|(_, (file, polynomial, layout))| {
-            (0..layout.block_count())
-                .map(move |block| (file, layout.range_of(BlockIndex(block)), *polynomial))
-        })
-        .collect();
-    if pieces.is_empty() {
-        let empty = |polynomial: &_, layout: &_| FileChecksums::new(*polynomial, *layout, Vec::new());
-        return present().map(|(at, (_, polynomial, layout))| (at, empty(polynomial, layout))).collect();
+/// Reads `count` files, and logs the progress.
+fn read_with_progress(reading: &Reading<'_>, count: usize) -> Vec<io::Result<FileChecksums>> {
+    let total = reading.left();
+    if total.0 == 0 {
+        return reading.finish();
     }
-    let bytes = |pieces: &[Piece<'_>]| ByteSize(pieces.iter().map(|(_, range, _)| range.len()).sum());
-    let (count, total, next) = (present().count(), bytes(&pieces), AtomicUsize::new(0));
     tracing::info!(event = "file_comparison_started", files = count, bytes = %total, "comparing existing files by checksum");
     std::thread::scope(|scope| {
-        let (done, is_done) = channel::<()>();
-        scope.spawn(|| {
-            let is_done = is_done;
+        let (_running, is_done) = channel::<()>();
+        scope.spawn(move || {
             while is_done.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let started = next.load(Ordering::Relaxed).min(pieces.len());
-                let compared = bytes(pieces.get(..started).unwrap_or_default());
                 tracing::info!(
                     event = "file_comparison_progressed",
-                    %compared,
+                    compared = %ByteSize(total.0 - reading.left().0),
                     of = %total,
                     "still comparing existing files by checksum"
                 );
             }
         });
-        let (mut found, mut end, mut batch, mut batch_bytes) = (HashMap::new(), 0, Vec::new(), 0);
-        let mut files = present().peekable();
-        while let Some((at, (_, polynomial, layout))) = files.next() {
-            end += layout.block_count() as usize;
-            batch.push((at, *polynomial, *layout));
-            batch_bytes += layout.size();
-            // Small files are read together, so that all threads have work.
-            if batch_bytes < LARGE_FILE && files.peek().is_some() {
-                continue;
-            }
-            let mut sums = checksums::compute(pieces.get(..end).unwrap_or_default(), &next).into_iter();
-            // Each thread has taken one more than there are.
-            next.store(end, Ordering::Relaxed);
-            for (at, polynomial, layout) in batch.drain(..) {
-                let blocks = sums.by_ref().take(layout.block_count() as usize).collect::<Vec<_>>();
-                if let Ok(blocks) = blocks.into_iter().collect() {
-                    let sums = FileChecksums::new(polynomial, layout, blocks);
-                    on_read(at, &sums);
-                    found.insert(at, sums);
-                }
-            }
-            batch_bytes = 0;
-        }
-        drop(done);
-        found
+        reading.finish()
     })
+}
+
+/// The object in the record of a file that is not identified.
+fn unnamed_object(name: &ObjectPath, stat: &FileStat, polynomial: Polynomial) -> Object {
+    Object {
+        key: String::new(),
+        name: name.as_str().to_owned(),
+        size: stat.size,
+        etag: ETag::new(""),
+        modified: stat.modified,
+        crc64: None,
+        polynomial,
+        source: SourceId::default(),
+    }
+}
+
+/// Records the checksums of a file. Without the record, the next start reads the file again.
+fn write_record(state: &StateDir, record: &ReadyRecord) {
+    if let Err(error) = state.write_compared(record) {
+        tracing::warn!(
+            event = "comparison_record_failed",
+            %error,
+            "cannot record the checksums of a file; the next start reads it again"
+        );
+    }
 }
 
 impl FileChecksums {
     pub(super) fn new(polynomial: Polynomial, layout: Layout, blocks: Vec<u64>) -> Self {
         let file_crc64 = crc_combine::combine(polynomial, layout, blocks.iter().copied());
         Self { polynomial, layout, block_crcs: blocks, file_crc64 }
-    }
-
-    /// Records the checksums of a file. Without the record, the next start reads the file again.
-    pub(super) fn record(
-        &self,
-        directories: &Directories,
-        name: &ObjectPath,
-        stat: &FileStat,
-        cache_epoch: &str,
-    ) {
-        let object = Object {
-            key: String::new(),
-            name: name.as_str().to_owned(),
-            size: stat.size,
-            etag: ETag::new(""),
-            modified: stat.modified,
-            crc64: None,
-            polynomial: self.polynomial,
-            source: SourceId::default(),
-        };
-        let record = self.to_record(name, object, stat, cache_epoch);
-        if let Err(error) = directories.state.write_compared(&record) {
-            tracing::warn!(
-                event = "comparison_record_failed",
-                %error,
-                "cannot record the checksums of a file; the next start reads it again"
-            );
-        }
     }
 
     /// The ready file that the file would have if an agent had loaded it for this object.
@@ -269,8 +240,10 @@ impl UnidentifiedFile {
         let record = compared.get(&self.name.hash())?;
         let polynomial = record.object.polynomial;
         let is_valid = validate(record, &self.entry.stat, cache_epoch) == Validity::Complete;
-        (is_valid && polynomial == self.polynomial())
-            .then(|| FileChecksums::new(polynomial, record.layout, record.crcs.clone()))
+        (is_valid
+            && polynomial == self.polynomial()
+            && self.layout().is_none_or(|layout| layout == record.layout))
+        .then(|| FileChecksums::new(polynomial, record.layout, record.crcs.clone()))
     }
 
     /// Number of names of the file.

@@ -7,7 +7,6 @@
 use std::collections::HashSet;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicUsize;
 
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
@@ -244,7 +243,7 @@ impl InspectedFile {
             .ready_blocks()
             .map(|(block, crc64)| ((&file, self.record.layout.range_of(block), polynomial), crc64))
             .unzip();
-        let found = checksums::compute(&pieces, &AtomicUsize::new(0));
+        let found = checksums::compute(&pieces, |_, _| ());
         let corrupt = |(((_, range, _), expected), found): ((Piece<'_>, u64), std::io::Result<u64>)| {
             let read_error = match found {
                 Ok(crc64) if crc64 == expected => return None,

@@ -330,6 +330,13 @@ pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records, Error> {
     }
 }
 
+/// Reads what a comparison has recorded of one file. Needs no lock.
+pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<ReadyRecord> {
+    let (relative, flags) = (Path::new(STATE_DIR).join(READY_DIR), OFlag::O_RDONLY | OFlag::O_DIRECTORY);
+    let ready = file::open_beneath(model.root().as_fd(), &relative, flags, Mode::empty()).ok()?;
+    read_record(&ready, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
+}
+
 /// Finds the hidden data file of a name without the lock.
 pub(super) fn find_data_unlocked(model: &ModelDir, name: &ObjectPath) -> Result<Option<Entry>, Error> {
     let relative = hidden_path(name);

@@ -4,15 +4,13 @@
 //! is no incomplete file: it is neither written, nor hidden, nor truncated, because the bytes may be somebody's only copy.
 //! The agent calls [`File::compare`].
 
-use std::io;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::stat::fchmod;
 
 use super::File;
-use crate::checksums;
-use crate::compare::{FileChecksums, UnprovenFile};
+use crate::compare::{FileToRead, Reading, UnprovenFile};
 use crate::error::Error;
 use crate::state_dir::DATA_MODE;
 use ossc_base::BlockIndex;
@@ -58,23 +56,27 @@ impl File {
         let Some(expected) = self.comparison.expected() else { return Ok(true) };
         let blocks = || (0..self.layout.block_count()).map(BlockIndex);
         let polynomial = self.object.polynomial;
-        let pieces: Vec<_> =
-            blocks().map(|block| (&self.handle, self.layout.range_of(block), polynomial)).collect();
         let examine = || FileStat::of(&self.handle).map_err(Error::io("examine", &self.path));
         let mut stat = examine()?;
         let sums = loop {
-            let read = checksums::compute(&pieces, &AtomicUsize::new(0)).into_iter();
-            let read = read.collect::<io::Result<_>>().map_err(Error::io("read", &self.path))?;
+            let file = FileToRead {
+                file: &self.handle,
+                name: &self.name,
+                stat: &stat,
+                polynomial,
+                layout: self.layout,
+            };
+            let read = Reading::resume(&self.directories, &self.cache_epoch, vec![file]).finish().pop();
+            let read = read.transpose().map_err(Error::io("read", &self.path))?;
             let before = std::mem::replace(&mut stat, examine()?);
             // Another program may still write to it.
             if stat.size != expected.stat.size {
                 return Ok(false);
             }
-            if stat.modified == before.modified {
-                break FileChecksums::new(polynomial, self.layout, read);
+            if let Some(sums) = read.filter(|_| stat.modified == before.modified) {
+                break sums;
             }
         };
-        sums.record(&self.directories, &self.name, &stat, &self.cache_epoch);
         if sums.file_crc64 != expected.crc64 {
             return Ok(false);
         }
