@@ -1,7 +1,7 @@
 //! Writes fetched bytes into a file, and commits their blocks.
 //!
 //! The modification time is that of the object. The kernel changes it with each write, and it is set back afterwards:
-//! at once after a single write, and with the next commit while writes follow each other closely. The time of the last status
+//! at once while writes are rare, and with the next commit in a fast load. The time of the last status
 //! change (ctime) cannot be set.
 
 use std::io;
@@ -13,27 +13,33 @@ use super::File;
 use crate::error::Error;
 use ossc_base::BlockIndex;
 
-/// Writes that follow each other faster than this do not set the modification time back. This would lock the inode once
-/// more for each of them, and the next write would change the time again before a program can read it.
-const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(1);
+/// Setting the time back locks the inode once more, for about 10 µs while other threads write. At this mean distance of the writes,
+/// that is 1 % of a processor.
+const MIN_MEAN_INTERVAL: Duration = Duration::from_millis(1);
+/// Writes that may follow each other at once, as those of several connections do, also in a slow load.
+const MAX_BURST: u32 = 256;
 
-/// Measures the time between the writes of all threads.
+/// Meters the writes of all threads (a leaky bucket).
 #[derive(Debug)]
 pub(super) struct WriteClock {
     start: Instant,
-    /// Microseconds from `start` to the last write.
-    last_write: AtomicU64,
+    /// Microseconds from `start` to the moment at which the bucket is empty.
+    empty_at: AtomicU64,
 }
 
 impl WriteClock {
     pub(super) fn start() -> Self {
-        Self { start: Instant::now(), last_write: AtomicU64::new(0) }
+        Self { start: Instant::now(), empty_at: AtomicU64::new(0) }
     }
 
-    /// Records a write, and returns the time since the one before.
-    fn tick(&self) -> Duration {
-        let now = u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX);
-        Duration::from_micros(now.saturating_sub(self.last_write.swap(now, Ordering::Relaxed)))
+    /// Records a write, and returns whether writes are rare. Two threads at once may count as one.
+    fn tick(&self) -> bool {
+        let now = self.start.elapsed();
+        let level = Duration::from_micros(self.empty_at.load(Ordering::Relaxed)).saturating_sub(now);
+        let full = MIN_MEAN_INTERVAL * MAX_BURST;
+        let empty_at = now + level.min(full) + MIN_MEAN_INTERVAL;
+        self.empty_at.store(u64::try_from(empty_at.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        level < full
     }
 }
 
@@ -74,9 +80,9 @@ impl File {
         outcome.map_err(|source| Error::Write { path: self.path.clone(), offset, source })
     }
 
-    /// Sets the modification time back, unless another write has just ended. Then the next commit does it.
+    /// Sets the modification time back, unless writes are too frequent for that. Then the next commit does it.
     pub(super) fn after_write(&self) {
-        if self.write_clock.tick() >= MIN_WRITE_INTERVAL {
+        if self.write_clock.tick() {
             self.restore_time();
         }
     }

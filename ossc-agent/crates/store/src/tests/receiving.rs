@@ -1,4 +1,4 @@
-//! Tests of files in memory that take their bytes from a socket.
+//! Tests of how files take their bytes: from a socket, and in bursts.
 
 use std::fs;
 use std::io::Write as _;
@@ -67,4 +67,16 @@ fn full_memory_is_an_error_of_the_file() {
     sender.write_all(b"lost").unwrap();
     let outcome = store.files()[0].receive_at(socket.as_fd(), 2 * B, 4);
     assert!(matches!(outcome, Err(ReceiveError::File(_))), "{outcome:?}");
+}
+
+/// The bytes of a slow load arrive in bursts, too.
+#[test]
+fn the_modification_time_stands_still_during_a_burst_of_writes() {
+    let (scratch, object) = (Scratch::new(Kind::Disk), object("a", B));
+    let store = scratch.open(std::slice::from_ref(&object));
+    store.publish(FileId(0)).unwrap();
+    for offset in 0..100 {
+        store.files()[0].write_at(offset, b"x").unwrap();
+        assert_eq!(scratch.path("a").metadata().unwrap().modified().unwrap(), object.modified, "{offset}");
+    }
 }
