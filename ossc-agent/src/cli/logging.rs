@@ -21,8 +21,9 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriter};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::message::is_journal;
+use super::message::{is_journal, one_line};
 use crate::agent;
+use ossc_base::error_chain;
 use ossc_config::{Log, LogFormat, LogLevel};
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
@@ -149,7 +150,8 @@ fn with_common_target(mut line: String) -> String {
     line
 }
 
-/// Fields of a line in plain text, without `event`.
+/// Fields of a line in plain text, without `event`. Control characters are escaped, so that no name starts a line or controls a
+/// terminal.
 struct TextFields;
 
 impl<'w> FormatFields<'w> for TextFields {
@@ -164,17 +166,19 @@ struct TextVisitor<'w>(DefaultVisitor<'w>);
 
 impl Visit for TextVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.0.record_debug(field, value);
+        self.0.record_debug(field, &format_args!("{}", one_line(format_args!("{value:?}"))));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() != "event" {
-            self.0.record_str(field, value);
+        match field.name() {
+            "event" => {}
+            "message" => self.record_debug(field, &format_args!("{value}")),
+            _ => self.record_debug(field, &value),
         }
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {
-        self.0.record_error(field, value);
+        self.record_debug(field, &format_args!("{}", error_chain(value)));
     }
 }
 

@@ -1,24 +1,30 @@
 //! Prints messages and results of subcommands.
 //!
 //! The macros `println!` and `eprintln!` panic if the output is a closed pipe or a file on a full disk. A lost line must
-//! not end a load.
+//! not end a load. Each text takes one line, because names in it come from stores and from other users.
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _, stderr, stdout};
 
+use ossc_base::text::escape_control;
 use ossc_config::Environment;
 use ossc_sys::standard_error;
 
 /// Prints a message on standard error.
 pub(super) fn print_message(message: impl Display) {
-    writeln!(stderr(), "ossc-agent: {message}").unwrap_or_default();
+    writeln!(stderr(), "ossc-agent: {}", one_line(message)).unwrap_or_default();
 }
 
 /// Prints the error that ends the program on standard error.
 pub(super) fn print_error(message: impl Display) {
     // Its priority, as for the lines of the log.
     let priority = if is_journal() { "<3>" } else { "" };
-    writeln!(stderr(), "{priority}ossc-agent: {message}").unwrap_or_default();
+    writeln!(stderr(), "{priority}ossc-agent: {}", one_line(message)).unwrap_or_default();
+}
+
+/// The text with its control characters escaped.
+pub(super) fn one_line(text: impl Display) -> String {
+    escape_control(&text.to_string())
 }
 
 /// Whether standard error goes to the journal of systemd.
@@ -28,7 +34,7 @@ pub(super) fn is_journal() -> bool {
 
 /// Prints a result on standard output.
 pub(super) fn print_result(result: impl Display) {
-    match writeln!(stdout(), "{result}") {
+    match writeln!(stdout(), "{}", one_line(result)) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             print_message(format_args!("cannot print the result: {error}"));
         }

@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::exit::{self, Exit};
 use super::logging;
-use super::message::print_message;
+use super::message::{one_line, print_message};
 use crate::agent::{self, Report, Status};
 use ossc_base::{ByteSize, Object};
 use ossc_config::{AccessFlags, Config, Environment, Flags, LogLevel};
@@ -89,7 +89,7 @@ fn as_table(report: &Report) -> String {
     let mut text = String::new();
     let mut line = |args: std::fmt::Arguments<'_>| {
         // Writing to a String cannot fail.
-        writeln!(text, "{args}").unwrap_or_default();
+        writeln!(text, "{}", one_line(args)).unwrap_or_default();
     };
     line(format_args!("{:<width$}  {:<10}  {:>10}  {:>10}  CHECKSUM", "FILE", "STATUS", "SIZE", "READY"));
     for file in &report.files {

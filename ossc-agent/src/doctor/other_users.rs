@@ -1,4 +1,4 @@
-//! Checks that the gate could see the system calls of a reader that is not root.
+//! Checks that the gate could see the system calls of other users.
 //!
 //! The check inspects a process of another user, on a thread with the gate's capabilities. The packaged unit and a pod may not
 //! change their user, so there it takes a process that runs on the machine anyway.

@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::Serialize;
 
+use ossc_base::text::escape_control;
+
 /// Version of the JSON form.
 const VERSION: u32 = 1;
 
@@ -105,9 +107,9 @@ impl fmt::Display for Report {
         for (group, checks) in &self.groups {
             writeln!(f, "{group}")?;
             for Check { name, verdict, seen, advice } in checks {
-                writeln!(f, "  {verdict:<4}  {name:<width$}  {seen}")?;
+                writeln!(f, "  {verdict:<4}  {name:<width$}  {}", escape_control(seen))?;
                 if let Some(advice) = advice {
-                    writeln!(f, "  {:<4}  {:<width$}  -> {advice}", "", "")?;
+                    writeln!(f, "  {:<4}  {:<width$}  -> {}", "", "", escape_control(advice))?;
                 }
             }
         }

@@ -1,11 +1,12 @@
 //! Tests that the agent follows no symlinks in the model directory. An attacker may plant them before or during a load.
-//! Hostile keys, listings and headers are rows of `faults`, and the store has its own tests for them.
+//! It also prints no control character of a name. Hostile keys, listings and headers are rows of `faults`, and the store has its own tests for them.
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::process::Command;
 
 use anyhow::ensure;
-use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, Build, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::origin::{ModelFile, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
@@ -71,4 +72,28 @@ fn symlinks_planted_during_a_load_are_not_followed() -> anyhow::Result<()> {
     wait_keeper_exit(&site)?;
     site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     site.verify_files()
+}
+
+#[test]
+fn names_with_line_breaks_and_escape_sequences_stay_text() -> anyhow::Result<()> {
+    // XML 1.0 has no ESC, but it has the control character that stands for `ESC [`.
+    let name = "a\nforged\u{9b}2J.bin";
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), vec![ModelFile::synthetic(name, MIB)])?;
+    let check = |words: &[&str]| {
+        let mut command = Command::new(Build::UnderTest.binary()?);
+        command.args(words).env_clear().envs(site.origin().environment());
+        let output =
+            command.env("MODEL_DIR", site.model_dir()).env("OSSC_STATE_DIR", site.state_dir()).output()?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(text.contains("a\\nforged"), "{words:?} does not name the file: {text}");
+        ensure!(!text.contains("\nforged") && !text.contains('\u{9b}'), "{words:?}: {text:?}");
+        Ok(())
+    };
+    let load = ["--exit-when-complete", "--log-level=debug"];
+    fs::write(site.model_dir().join(name), "in the way")?;
+    check(&load)?;
+    check(&["download", &site.origin().path(), &site.model_dir().to_string_lossy()])?;
+    fs::remove_file(site.model_dir().join(name))?;
+    check(&load)?;
+    check(&["verify"])
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 
 use super::procfs;
+use ossc_base::text::escape_control;
 
 /// Longest time that can be sent: over an hour, since `sd_notify` has 32 bits for the microseconds.
 const MAX_TIMEOUT: Duration = Duration::from_micros(u32::MAX as u64);
@@ -35,12 +36,13 @@ pub const ENV_VARS: [&str; 8] = [
 
 /// Reports that the service is ready.
 pub fn ready(status: &str) {
-    notify(&[NotifyState::Ready, NotifyState::Status(status)]);
+    notify(&[NotifyState::Ready, NotifyState::Status(&escape_control(status))]);
 }
 
 /// Sets the text that `systemctl status` shows.
 pub fn status(status: &str) {
-    notify(&[NotifyState::Status(status)]);
+    // A line break would start another assignment of the protocol.
+    notify(&[NotifyState::Status(&escape_control(status))]);
 }
 
 /// Reports that the service is stopping, which may take this long.

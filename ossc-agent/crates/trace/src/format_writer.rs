@@ -9,6 +9,7 @@ use super::coalesce::CoalescedAccess;
 use super::files::TracedFile;
 use super::summary::Summary;
 use super::threads::{Thread, Threads};
+use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, FileId};
 
 /// Files and threads that the lines refer to.
@@ -72,7 +73,7 @@ pub(super) fn kind_name(kind: AccessKind) -> &'static str {
     }
 }
 
-/// The last part of each path; the whole path where two files share that part.
+/// The last part of each path, without control characters; the whole path where two files share that part.
 fn short_names(files: &[TracedFile]) -> Vec<String> {
     let short = |file: &TracedFile| {
         file.path
@@ -85,7 +86,7 @@ fn short_names(files: &[TracedFile]) -> Vec<String> {
         name if uses.get(&name) == Some(&1) => name,
         _ => file.path.display().to_string(),
     };
-    files.iter().map(name).collect()
+    files.iter().map(|file| escape_control(&name(file))).collect()
 }
 
 #[cfg(test)]
@@ -94,8 +95,8 @@ mod tests {
 
     #[test]
     fn names_are_short_where_that_is_enough() {
-        let files = ["/m/a/x.gguf", "/m/b/x.gguf", "/m/b/y"];
+        let files = ["/m/a/x.gguf", "/m/b/x.gguf", "/m/b/y\n"];
         let files = files.map(|path| TracedFile { path: path.into(), size: 1 });
-        assert_eq!(short_names(&files), ["/m/a/x.gguf", "/m/b/x.gguf", "y"]);
+        assert_eq!(short_names(&files), ["/m/a/x.gguf", "/m/b/x.gguf", "y\\n"]);
     }
 }

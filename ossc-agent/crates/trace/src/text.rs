@@ -8,6 +8,7 @@ use super::access_pattern::AccessPattern;
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
 use super::summary::{FileSummary, Summary};
+use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, ByteSize};
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -28,7 +29,7 @@ impl FormatWriter for Text {
 
     fn access(&mut self, info: &TraceInfo, line: &CoalescedAccess, out: &mut dyn Write) -> io::Result<()> {
         let process = info.threads.get(&line.tid).map_or("", |thread| thread.process.as_str());
-        let reader = format!("{process} {}/{}", line.pid, line.tid);
+        let reader = format!("{} {}/{}", escape_control(process), line.pid, line.tid);
         let name = info.name(line.file);
         write!(
             out,
