@@ -103,9 +103,9 @@ struct FileSelector {
     #[command(flatten)]
     which: AgentSelector,
 
-    /// File or directory of the model: its path, or its name below the model directory
-    #[arg(value_name = "PATH")]
-    path: PathBuf,
+    /// Files or directories of the model: their paths, or their names below the model directory
+    #[arg(value_name = "PATH", required = true)]
+    paths: Vec<PathBuf>,
 }
 
 impl AgentSelector {
@@ -266,45 +266,53 @@ impl Cancel {
 
 impl Prefetch {
     /// Runs the subcommand.
-    pub(super) fn run(self) -> Exit {
-        self.files.send_request(async |client, name| {
-            let done = client.prefetch(name).await?;
-            Ok(format!(
-                "{} files are fetched next; {} of them are missing\n",
-                done.files,
-                ByteSize(done.missing_bytes)
-            ))
-        })
+    pub(super) fn run(mut self) -> Exit {
+        // Each request puts its files in front of all others, so the first path comes last.
+        self.files.paths.reverse();
+        self.files.send_requests(
+            async |client, name| client.prefetch(name).await.map(|done| (done.files, done.missing_bytes)),
+            |files, missing| format!("{files} files are fetched next; {missing} of them are missing\n"),
+        )
     }
 }
 
 impl Evict {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        self.files.send_request(async |client, name| {
-            let done = client.evict(name).await?;
-            Ok(format!("{} files were evicted, {} freed\n", done.files, ByteSize(done.freed_bytes)))
-        })
+        self.files.send_requests(
+            async |client, name| client.evict(name).await.map(|done| (done.files, done.freed_bytes)),
+            |files, freed| format!("{files} files were evicted, {freed} freed\n"),
+        )
     }
 }
 
 impl FileSelector {
-    /// Sends a request for these files to the agent, and prints the result.
-    fn send_request(
+    /// Sends a request for each path, also after the agent has rejected one. Prints the sums of the files and of the bytes.
+    fn send_requests(
         self,
-        ask: impl AsyncFnOnce(&Client, &str) -> Result<String, ossc_status::Error>,
+        ask: impl AsyncFn(&Client, &str) -> Result<(u64, u64), ossc_status::Error>,
+        summary: fn(u64, ByteSize) -> String,
     ) -> Exit {
-        let path = self.path;
+        let paths = self.paths;
         with_client(self.which, async |model_dir, client| {
-            let Some(name) = name_in_model_dir(model_dir, &path) else {
-                let text = format!("{} is not in {}", path.display(), model_dir.display());
-                return Ok(exit_with_message(&text, Exit::USAGE));
+            let names = paths.iter().map(|path| name_in_model_dir(model_dir, path).ok_or(path));
+            let names = match names.collect::<Result<Vec<_>, _>>() {
+                Ok(names) => names,
+                Err(path) => {
+                    let text = format!("{} is not in {}", path.display(), model_dir.display());
+                    return Ok(exit_with_message(&text, Exit::USAGE));
+                }
             };
-            let text = ask(client, &name).await?;
-            Ok(match io::stdout().write_all(text.as_bytes()) {
-                Ok(()) => Exit::SUCCESS,
-                Err(error) => output_error(&error),
-            })
+            let (mut done, mut exit) = (Vec::new(), Exit::SUCCESS);
+            for name in &names {
+                match ask(client, name).await {
+                    Err(error @ ossc_status::Error::Rejected(_)) => exit = exit::of_status(&error),
+                    result => done.push(result?),
+                }
+            }
+            let sums = done.into_iter().reduce(|sums, one| (sums.0 + one.0, sums.1 + one.1));
+            let text = sums.map(|(files, bytes)| summary(files, ByteSize(bytes))).unwrap_or_default();
+            Ok(io::stdout().write_all(text.as_bytes()).map_or_else(|error| output_error(&error), |()| exit))
         })
     }
 }

@@ -388,3 +388,23 @@ fn next_agent_waits_for_the_lock_of_an_agent_killed_while_forking() -> anyhow::R
     site.verify_files()?;
     wait_keeper_exit(&site)
 }
+
+#[test]
+fn evict_and_prefetch_take_several_paths() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(3, MIB))?;
+    let agent = site.agent().spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+    let [first, second, third] = [0, 1, 2].map(|shard| file_name(&site, shard));
+    for (words, status, printed) in [
+        (&["evict", first, "/etc/passwd"][..], exit::USAGE, ""),
+        (&["evict", first, second], exit::OK, "2 files were evicted"),
+        (&["evict", "no-such-file", third], REFUSED, "1 files were evicted"),
+        (&["prefetch", first, third], exit::OK, "2 files are fetched next"),
+    ] {
+        let output = run_subcommand(&site.model_dir(), words)?;
+        let is_printed = output.stdout.starts_with(printed.as_bytes());
+        ensure!(output.status.code() == Some(status) && is_printed, "{words:?}: {output:?}");
+    }
+    agent.interrupt()?.expect_status(exit::OK)?;
+    wait_keeper_exit(&site)
+}
