@@ -133,9 +133,14 @@ pub(super) fn of_trace(error: &ossc_trace::Error) -> Exit {
 
 /// Reports why a request to an agent failed, on standard error.
 pub(super) fn of_status(error: &ossc_status::Error) -> Exit {
-    print_error(error_chain(error));
+    match error {
+        // The agent names each file on a line of its own.
+        ossc_status::Error::Rejected(reasons) => reasons.lines().for_each(print_error),
+        _ => print_error(error_chain(error)),
+    }
     Exit(match error {
         ossc_status::Error::NoAgent { .. }
+        | ossc_status::Error::ReadOnly { .. }
         | ossc_status::Error::AgentDied { .. }
         | ossc_status::Error::Rejected { .. } => 9,
         _ => 1,

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
-use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, Build, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
 use e2e::eventually::eventually;
 use e2e::origin::shards;
 use e2e::scratch::FileSystem;
@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 use oss_server::{Config, Fault, Operation, Rule};
 
 use crate::keeper::{keepers, site, wait_keeper_exit};
-use crate::{MIB, reader_command};
+use crate::{MIB, container, reader_command};
 
 /// Bits of capabilities(7), from include/uapi/linux/capability.h.
 const CHOWN: u64 = 1 << 0;
@@ -269,5 +269,58 @@ fn check_tampering_fails(wrapper: &[&str]) -> anyhow::Result<()> {
     agent.wait_for(ALL_COMPLETE)?;
     agent.terminate()?.expect_status(exit::OK)?;
     site.verify_files()?;
+    wait_keeper_exit(&site)
+}
+
+/// Sends a request to the status socket without the checks of the agent's own client, and prints the answer.
+const RAW_REQUEST: &str = r#"perl -MSocket -e 'socket(S, AF_UNIX, SOCK_STREAM, 0);
+    connect(S, sockaddr_un("$ENV{MODEL_DIR}/.ossc/status")) || die;
+    syswrite(S, "POST /evict HTTP/1.1\r\nContent-Length: 0\r\n\r\n"); print <S>'"#;
+
+/// Runs a shell command as root in a container that has the model directory read-only, and returns what it prints. `$0` is the
+/// agent's program.
+fn run_in_container(site: &TestNode, namespaces: &[&str], line: &str) -> anyhow::Result<String> {
+    let script = r#"mount --bind -o ro "$MODEL_DIR" "$MODEL_DIR"; exec setpriv --bounding-set=-sys_admin sh -c "$1" "$0""#;
+    let mut command = Command::new("unshare");
+    command.args(namespaces).args(["sh", "-ec", script]).arg(Build::UnderTest.binary()?).arg(line);
+    let output = command.env("MODEL_DIR", site.model_dir()).output()?;
+    Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+}
+
+#[test]
+fn root_in_a_container_with_a_read_only_directory_cannot_control_the_agent() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, MIB))?;
+    let agent = site.agent().spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+    for namespaces in [&["--mount"][..], &["--mount", "--pid", "--fork", "--mount-proc"]] {
+        for (line, expected) in [
+            (r#""$0" status --ready complete --wait; echo "status $?""#, "status 0"),
+            (r#""$0" evict "$MODEL_DIR""#, "is read-only here"),
+            (r#""$0" prefetch "$MODEL_DIR""#, "is read-only here"),
+            (r#""$0" cancel; echo "status $?""#, "status 9"),
+            (RAW_REQUEST, "403 Forbidden"),
+        ] {
+            let text = run_in_container(&site, namespaces, line)?;
+            ensure!(text.contains(expected), "{line} with {namespaces:?}: {text}");
+        }
+    }
+    ensure!(agent.log().snapshot().iter().all(|event| event.name() != "eviction_requested"));
+    // The clients of earlier versions send just that.
+    let on_node = Command::new("sh").args(["-c", RAW_REQUEST]).env("MODEL_DIR", site.model_dir()).output()?;
+    ensure!(String::from_utf8_lossy(&on_node.stdout).contains(r#""files":2"#), "{on_node:?}");
+    agent.interrupt()?.expect_status(exit::OK)?;
+    wait_keeper_exit(&site)
+}
+
+#[test]
+fn administrator_controls_an_agent_in_another_pid_namespace() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, MIB))?;
+    let agent = container::agent_in_container(&site).spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+    for words in [&["status"][..], &["evict", &site.origin().files()[0].name], &["cancel"]] {
+        let output = e2e::status_client::run_subcommand(&site.model_dir(), words)?;
+        ensure!(output.status.success(), "{words:?}: {output:?}");
+    }
+    agent.wait()?.expect_event("file_evicted", &[])?;
     wait_keeper_exit(&site)
 }

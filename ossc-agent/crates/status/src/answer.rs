@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use super::collect::StatusCollector;
 use super::{old_names, prometheus};
+use ossc_base::text::escape_control;
 use ossc_base::{FileId, with_palette};
 use ossc_fetch::FileState;
 use ossc_store::{EvictOutcome, File};
@@ -36,6 +37,8 @@ const PAGE_CSP: &str = "default-src 'none'; script-src 'unsafe-inline'; style-sr
 pub(super) enum Listener {
     /// The control socket, which only root can open.
     Socket,
+    /// The same, for a client that has not proven that it may write in the model directory.
+    QuerySocket,
     /// The TCP port, which any user may reach.
     Tcp,
 }
@@ -127,6 +130,11 @@ where
                 Err((status, text)) => text_response(status, &text),
             }
         }
+        ("/cancel" | "/evict" | "/prefetch", false) if listener == Listener::QuerySocket => text_response(
+            StatusCode::FORBIDDEN,
+            "Only a process that may write in the model directory controls its agent: run the command on the node or in the \
+             agent's container, with the agent's version of ossc-agent.",
+        ),
         ("/" | "/status.json" | "/metrics" | "/cancel" | "/evict" | "/prefetch", _) => {
             let text = "Method not allowed. To control the agent, use the commands of ossc-agent.";
             let mut refusal = text_response(StatusCode::METHOD_NOT_ALLOWED, text);
@@ -190,7 +198,7 @@ async fn evict(
             Ok(EvictOutcome::NotEvictable) => "it is not complete".to_owned(),
             Err(error) => error,
         };
-        kept.push(format!("{}: {why}", file.object().name));
+        kept.push(escape_control(&format!("{}: {why}", file.object().name)));
     }
     if kept.is_empty() {
         return json_response(&done);
@@ -217,7 +225,7 @@ fn select_files<'a>(
     let files = state.view.components().store.files().iter();
     let files: Vec<_> = files.filter(|file| is_at_or_below(&file.object().name, path)).collect();
     if files.is_empty() {
-        let text = format!("The model has no file or directory '{path}'.");
+        let text = format!("The model has no file or directory '{}'.", escape_control(path));
         return Err((StatusCode::NOT_FOUND, text));
     }
     Ok(SelectedFiles { path, files })

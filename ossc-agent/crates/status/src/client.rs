@@ -39,6 +39,12 @@ pub enum Error {
     /// The socket cannot be reached.
     #[error("cannot connect to the agent of {}; run this command as root", .0.display())]
     Connect(PathBuf, #[source] io::Error),
+    /// The request would change something, and the model directory is read-only for this process.
+    #[error(
+        "{} is read-only here, which allows no control of its agent; run this command on the node or in the agent's container",
+        .0.display()
+    )]
+    ReadOnly(PathBuf),
     /// A process of another user listens on the socket.
     #[error("user {} listens in place of the agent of {}; nothing was sent to it", .1, .0.display())]
     UnauthorizedUser(PathBuf, u32),
@@ -110,8 +116,15 @@ impl Client {
 
     async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
         let model_dir = || self.model_dir.clone();
-        let connect = |error| Error::Connect(model_dir(), error);
-        let socket = match CONTROL_SOCKET.connect(&self.model_dir).map_err(connect)? {
+        let connect = |error: io::Error| match error.kind() {
+            io::ErrorKind::ReadOnlyFilesystem => Error::ReadOnly(model_dir()),
+            _ => Error::Connect(model_dir(), error),
+        };
+        let connected = match method {
+            Method::GET => CONTROL_SOCKET.connect_to_query(&self.model_dir),
+            _ => CONTROL_SOCKET.connect(&self.model_dir),
+        };
+        let socket = match connected.map_err(connect)? {
             ConnectOutcome::Connected(socket) => std::os::unix::net::UnixStream::from(socket),
             ConnectOutcome::NotFound => return Err(Error::NoAgent(model_dir())),
             ConnectOutcome::Refused => return Err(Error::AgentDied(model_dir())),

@@ -1,5 +1,6 @@
 //! HTTP server for the status of a running load. It listens on a socket in the state directory and, if configured, on a
-//! TCP port. Requests that change anything are accepted on the socket only. A separate thread without any privileges
+//! TCP port. Requests that change anything are accepted on the socket only, from clients that may write in the directory.
+//! A separate thread without any privileges
 //! parses the requests, so that neither the load nor its readers depend on it.
 //!
 //! Limits: a fixed number of connections at a time, one request for each, within some seconds; heads and bodies of a
@@ -9,7 +10,8 @@ use std::convert::Infallible;
 use std::fmt;
 use std::io;
 use std::net::TcpListener;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -55,7 +57,9 @@ impl Server {
     /// # Errors
     /// If a thread cannot be started.
     pub fn start(state: ServerState, model_dir: &Path, port: Option<TcpListener>) -> io::Result<Self> {
-        let socket = CONTROL_SOCKET.listen(model_dir).map(std::os::unix::net::UnixListener::from);
+        let socket = CONTROL_SOCKET
+            .authorizer(model_dir)
+            .and_then(|may_control| Ok((CONTROL_SOCKET.listen(model_dir)?.into(), may_control)));
         let socket = socket.inspect_err(|error| {
             tracing::warn!(
                 event = "status_socket_failed",
@@ -104,18 +108,22 @@ impl Drop for Server {
 
 async fn serve(
     state: Arc<ServerState>,
-    socket: Option<std::os::unix::net::UnixListener>,
+    socket: Option<(UnixListener, impl Fn(BorrowedFd<'_>) -> bool + Send + 'static)>,
     port: Option<TcpListener>,
 ) -> io::Result<()> {
-    if let Some(socket) = socket {
+    if let Some((socket, may_control)) = socket {
         socket.set_nonblocking(true)?;
         let (socket, state) = (tokio::net::UnixListener::from_std(socket)?, Arc::clone(&state));
         drop(tokio::spawn(async move {
-            let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+            // Apart, so that a container cannot occupy those of the administrator.
+            let [slots, query_slots] = [(); 2].map(|()| Arc::new(Semaphore::new(MAX_CONNECTIONS)));
             loop {
                 let Some((stream, _)) = accepted_or_delay(socket.accept().await).await else { continue };
                 match ossc_store::unauthorized_uid(stream.as_fd()) {
-                    Ok(None) => serve_connection(&state, Listener::Socket, stream, &slots),
+                    Ok(None) if may_control(stream.as_fd()) => {
+                        serve_connection(&state, Listener::Socket, stream, &slots)
+                    }
+                    Ok(None) => serve_connection(&state, Listener::QuerySocket, stream, &query_slots),
                     rejected => {
                         tracing::warn!(
                             event = "status_client_rejected",

@@ -1,20 +1,30 @@
 //! Control socket in the state directory of a model. Other processes of root use it to reach the agent or keeper of
-//! that model. The directory is closed to other users, and each side also checks the user at the other end.
+//! that model. The socket is closed to other users, and each side also checks the user at the other end.
+//!
+//! Root in a container can connect to it through a read-only mount, too. So control needs proof that the client may write in the
+//! directory: the client binds to a random address, and links the socket under a name with the hash of this address. The server
+//! removes the link, which so serves once. This works across all namespaces, and needs no message in either protocol.
 //!
 //! Used by `keeper` and `status`, each with its own socket name and its own protocol.
 
 use std::fs::{self, Permissions};
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::io::{self, Read as _};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use nix::errno::Errno;
-use nix::sys::socket::SockType;
-use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
+use nix::fcntl::AtFlags;
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr, sockopt};
+use nix::unistd::{UnlinkatFlags, geteuid, linkat, unlinkat};
+use sha2::{Digest, Sha256};
 
 use super::state_dir;
-use ossc_sys::unix_socket;
+use ossc_base::text::hex;
+use ossc_sys::{procfs, unix_socket};
+
+/// Random bytes in the address of a client: too many to guess.
+const ADDRESS_BYTES: usize = 16;
 
 /// Name and type of a control socket. Each model directory has its own socket of that name.
 #[derive(Debug, Clone, Copy)]
@@ -57,17 +67,67 @@ impl ControlSocket {
         Ok(listener)
     }
 
-    /// Connects to the process that listens on the socket.
+    /// Connects to the process that listens on the socket, with the proof that [`Self::authorizer`] asks for.
+    ///
+    /// # Errors
+    /// `ReadOnlyFilesystem` if a process listens, and the directory is mounted read-only here.
     pub fn connect(self, model_dir: &Path) -> io::Result<ConnectOutcome> {
+        ConnectOutcome::of(state_dir(model_dir).and_then(|dir| self.connect_with_proof(&dir)))
+    }
+
+    /// Connects without that proof, for requests that change nothing.
+    pub fn connect_to_query(self, model_dir: &Path) -> io::Result<ConnectOutcome> {
         let connect = |dir: fs::File| unix_socket::connect_in(dir.as_fd(), self.name, self.kind);
-        match state_dir(model_dir).and_then(connect) {
-            Ok(socket) => Ok(ConnectOutcome::Connected(socket)),
-            Err(error) => match error.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(ConnectOutcome::NotFound),
-                io::ErrorKind::ConnectionRefused => Ok(ConnectOutcome::Refused),
-                _ => Err(error),
-            },
+        ConnectOutcome::of(state_dir(model_dir).and_then(connect))
+    }
+
+    fn connect_with_proof(self, dir: &fs::File) -> io::Result<OwnedFd> {
+        let mut random = [0; ADDRESS_BYTES];
+        fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
+        let address = hex(&random);
+        let proof = self.proof_name(address.as_bytes());
+        let client = socket::socket(AddressFamily::Unix, self.kind, SockFlag::SOCK_CLOEXEC, None)?;
+        let server = UnixAddr::new(unix_socket::path_in(dir.as_fd(), self.name).as_str())?;
+        // A link needs no inode, so it works on a full disk.
+        let linked = linkat(dir, self.name, dir, proof.as_str(), AtFlags::empty());
+        let connected = socket::bind(client.as_raw_fd(), &UnixAddr::new_abstract(address.as_bytes())?)
+            .and_then(|()| socket::connect(client.as_raw_fd(), &server));
+        match (connected, linked) {
+            (Err(errno), _) => {
+                remove(dir.as_fd(), &proof).unwrap_or_default();
+                Err(errno.into())
+            }
+            (Ok(()), Err(Errno::EROFS)) => Err(Errno::EROFS.into()),
+            // Without the link, the server may still know this process as an administrator.
+            (Ok(()), _) => Ok(client),
         }
+    }
+
+    /// Returns the check of whether the client of an accepted connection may control this process. The server calls it once for
+    /// each connection, and needs no capability for that.
+    ///
+    /// Clients of earlier versions bring no proof. They pass if they have `CAP_SYS_ADMIN` in the pid namespace of the server, where
+    /// they could send it any signal.
+    pub fn authorizer(self, model_dir: &Path) -> io::Result<impl Fn(BorrowedFd<'_>) -> bool + Send + use<>> {
+        let dir = state_dir(model_dir)?;
+        Ok(move |client: BorrowedFd<'_>| {
+            let has_proof = || {
+                let address = socket::getpeername::<UnixAddr>(client.as_raw_fd()).ok()?;
+                let proof = self.proof_name(address.as_abstract()?);
+                unlinkat(&dir, proof.as_str(), UnlinkatFlags::NoRemoveDir).ok()
+            };
+            let is_administrator = || {
+                let pid = socket::getsockopt(&client, sockopt::PeerCredentials).ok()?.pid();
+                procfs::is_local_administrator(pid.try_into().ok()?).ok()
+            };
+            matches!(unauthorized_uid(client), Ok(None))
+                && (has_proof().is_some() || is_administrator() == Some(true))
+        })
+    }
+
+    /// Name of the link of the client with this address. Whoever lists the directory does not learn the address from it.
+    fn proof_name(self, address: &[u8]) -> String {
+        format!("{}.{}", self.name, hex(&Sha256::digest(address)))
     }
 
     /// Removes the socket, if it exists.
@@ -75,11 +135,38 @@ impl ControlSocket {
         self.unlink_in(state_dir(model_dir)?.as_fd())
     }
 
+    /// Also removes the links of clients that no server has accepted.
     fn unlink_in(self, dir: BorrowedFd<'_>) -> io::Result<()> {
-        match unlinkat(dir, self.name, UnlinkatFlags::NoRemoveDir) {
-            Ok(()) | Err(Errno::ENOENT) => Ok(()),
-            Err(errno) => Err(errno.into()),
+        remove(dir, self.name)?;
+        let prefix = format!("{}.", self.name);
+        for entry in fs::read_dir(unix_socket::path_in(dir, "."))? {
+            let name = entry?.file_name();
+            name.to_str()
+                .filter(|name| name.starts_with(&prefix))
+                .map(|name| remove(dir, name))
+                .transpose()?;
         }
+        Ok(())
+    }
+}
+
+impl ConnectOutcome {
+    fn of(connected: io::Result<OwnedFd>) -> io::Result<Self> {
+        match connected {
+            Ok(socket) => Ok(Self::Connected(socket)),
+            Err(error) => match error.kind() {
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(Self::NotFound),
+                io::ErrorKind::ConnectionRefused => Ok(Self::Refused),
+                _ => Err(error),
+            },
+        }
+    }
+}
+
+fn remove(dir: BorrowedFd<'_>, name: &str) -> io::Result<()> {
+    match unlinkat(dir, name, UnlinkatFlags::NoRemoveDir) {
+        Ok(()) | Err(Errno::ENOENT) => Ok(()),
+        Err(errno) => Err(errno.into()),
     }
 }
 

@@ -24,6 +24,17 @@ pub fn parent_pid(pid: u32) -> io::Result<u32> {
     parse_field(pid, &super::read(pid, "status")?, "PPid", |value| value.parse().ok())
 }
 
+/// Whether a process has `CAP_SYS_ADMIN`, and is in the pid namespace of this one and not in one below it (`CapEff`, `NSpid`).
+pub fn is_local_administrator(pid: u32) -> io::Result<bool> {
+    let has_one_id = |status: &str| parse_field(pid, status, "NSpid", |ids| Some(!ids.contains('\t')));
+    let status = super::read(pid, "status")?;
+    let capabilities = parse_field(pid, &status, "CapEff", |value| u64::from_str_radix(value, 16).ok())?;
+    // If this process has several ids, /proc belongs to another namespace, and `pid` is another process there.
+    Ok(has_one_id(&super::read(super::OWN, "status")?)?
+        && has_one_id(&status)?
+        && capabilities & caps::Capability::CAP_SYS_ADMIN.bitmask() != 0)
+}
+
 /// The signals of a thread, or of the first thread of a process.
 pub fn signal_masks(id: u32) -> io::Result<SignalMasks> {
     parse_signal_masks(id, &super::read(id, "status")?)
