@@ -303,6 +303,33 @@ fn keeper_fails_readers_of_a_replaced_object() -> anyhow::Result<()> {
     wait_keeper_exit(&site)
 }
 
+/// The keeper's descriptors would let root in a container write to the files, and answer all readers.
+#[test]
+fn keeper_gives_nothing_to_root_with_a_read_only_mount() -> anyhow::Result<()> {
+    const MOUNT: &str = r#"mount --bind -o ro "$1" /mnt && exec "$2" -c "$3""#;
+    const RECEIVE: &str = "import socket
+keeper = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+keeper.connect('/mnt/.ossc/keeper')
+print(len(keeper.recv(64)))";
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB))?;
+    let stall = Rule::new(Fault::Stall { after: Some(0), time: None }).operation(Operation::Get);
+    let stall = site.origin().server().faults().add(stall);
+    let mut first = site.agent().spawn()?;
+    first.wait_for(FILES_VISIBLE)?;
+    kill_agent(&mut first)?;
+    first.wait_for(AGENT_DIED)?;
+    let mut container = std::process::Command::new("unshare");
+    container.args(["--mount", "--pid", "--fork", "sh", "-c", MOUNT, "-"]).arg(site.model_dir());
+    let received = container.arg(e2e::python::interpreter()?).arg(RECEIVE).output()?;
+    ensure!(received.stdout == b"0\n", "{received:?}");
+    stall.remove();
+    let second = site.agent().spawn()?;
+    first.wait_for("takeover_completed")?;
+    second.wait_for(ALL_COMPLETE)?;
+    second.terminate()?.expect_status(exit::OK)?;
+    wait_keeper_exit(&site)
+}
+
 #[test]
 fn keeper_rejects_a_second_agent() -> anyhow::Result<()> {
     let _turn = test_slots::acquire();

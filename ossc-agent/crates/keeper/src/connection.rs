@@ -24,12 +24,14 @@ pub(super) struct Connection {
     child: Option<Child>,
     /// The keeper has answered that it runs outside of the container of this process.
     pub(super) is_outer: bool,
+    /// See [`Message::Sync`].
+    pub(super) proves_access: bool,
 }
 
 impl Connection {
     pub(super) fn new(socket: OwnedFd) -> io::Result<Self> {
         unix_socket::set_timeout(socket.as_fd(), RESPONSE_TIMEOUT)?;
-        Ok(Self { socket, child: None, is_outer: false })
+        Ok(Self { socket, child: None, is_outer: false, proves_access: true })
     }
 
     /// Starts a keeper as a child process.
@@ -55,7 +57,7 @@ impl Connection {
     /// exits only when another process has acknowledged them in turn, or when it has failed them.
     pub(super) fn hold(&mut self, files: &[BorrowedFd<'_>]) -> io::Result<()> {
         protocol::send_all(self.socket.as_fd(), Message::Hold, files)?;
-        self.send(Message::Sync, &[])?;
+        self.send(Message::Sync { proves_access: self.proves_access }, &[])?;
         match protocol::receive(self.socket.as_fd())? {
             Received::Message(Message::Ready { is_outer }, _) => {
                 self.is_outer = is_outer;

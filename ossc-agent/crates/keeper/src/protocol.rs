@@ -49,8 +49,9 @@ pub(super) enum Message {
     Hold,
     /// This file is complete.
     Release(Inode),
-    /// All files are sent; the keeper answers with `Ready`.
-    Sync,
+    /// All files are sent; the keeper answers with `Ready`. With `proves_access`, the agent is of a version that proves
+    /// its write access to the model directory when it connects, so the keeper may demand that of the next one.
+    Sync { proves_access: bool },
     /// The agent is about to exit and leaves its readers held: another one should come within this time.
     Leave(Duration),
     /// The agent has answered its readers and hidden the files; it is about to exit. With `last`, the keeper must end
@@ -79,7 +80,7 @@ impl Message {
             Self::Start(deadline) => (1, deadline.as_secs(), 0),
             Self::Hold => (2, 0, 0),
             Self::Release(inode) => (3, inode.dev, inode.ino),
-            Self::Sync => (4, 0, 0),
+            Self::Sync { proves_access } => (4, proves_access.into(), 0),
             Self::Goodbye { last } => (5, last.into(), 0),
             Self::Adopt(deadline) => (6, deadline.as_secs(), 0),
             Self::Ready { is_outer } => (7, is_outer.into(), 0),
@@ -107,7 +108,7 @@ impl Message {
             1 => Self::Start(deadline(a)),
             2 => Self::Hold,
             3 => Self::Release(Inode { dev: a, ino: b }),
-            4 => Self::Sync,
+            4 => Self::Sync { proves_access: a != 0 },
             5 => Self::Goodbye { last: a != 0 },
             6 => Self::Adopt(deadline(a)),
             7 => Self::Ready { is_outer: a != 0 },
@@ -194,7 +195,7 @@ mod tests {
             Message::Start(second),
             Message::Hold,
             Message::Release(Inode { dev: 3, ino: u64::MAX }),
-            Message::Sync,
+            Message::Sync { proves_access: true },
             Message::Goodbye { last: false },
             Message::Goodbye { last: true },
             Message::Adopt(second),
@@ -220,7 +221,7 @@ mod tests {
             (Message::Start(Duration::from_secs(120)), [0x6f73_7363_6b65_6572, 1, 120, 0]),
             (Message::Hold, [0x6f73_7363_6b65_6572, 2, 0, 0]),
             (Message::Release(Inode { dev: 5, ino: 6 }), [0x6f73_7363_6b65_6572, 3, 5, 6]),
-            (Message::Sync, [0x6f73_7363_6b65_6572, 4, 0, 0]),
+            (Message::Sync { proves_access: false }, [0x6f73_7363_6b65_6572, 4, 0, 0]),
             (Message::Goodbye { last: false }, [0x6f73_7363_6b65_6572, 5, 0, 0]),
             (Message::Adopt(Duration::from_secs(7)), [0x6f73_7363_6b65_6572, 6, 7, 0]),
             (Message::Ready { is_outer: false }, [0x6f73_7363_6b65_6572, 7, 0, 0]),

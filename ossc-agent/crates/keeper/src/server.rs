@@ -111,6 +111,7 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
                 phase: Phase::Guarding(agent, AgentState::Connected),
                 terminate,
                 shutdown: None,
+                demands_proof: true,
                 has_resigned: false,
                 next_hand_over: Instant::now(),
                 waiting_agent: None,
@@ -172,6 +173,8 @@ struct KeeperProcess {
     terminate: Option<SignalFd>,
     /// The container or the machine ends, so this process must exit soon.
     shutdown: Option<Shutdown>,
+    /// The next agent must prove that it may write in the model directory. Agents of earlier versions cannot.
+    demands_proof: bool,
     /// The keeper has asked its last agent for another keeper.
     has_resigned: bool,
     /// Earliest time of the next attempt to hand over.
@@ -290,7 +293,8 @@ impl KeeperProcess {
         match message {
             Message::Hold => fds.into_iter().for_each(|fd| self.files.add(fd)),
             Message::Release(inode) => self.files.release(inode),
-            Message::Sync => {
+            Message::Sync { proves_access } => {
+                self.demands_proof = proves_access;
                 if let Phase::Guarding(agent, state) = &mut self.phase
                     && *state != AgentState::Resigned
                 {

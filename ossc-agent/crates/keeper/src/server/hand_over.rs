@@ -123,6 +123,7 @@ impl KeeperProcess {
 
     fn send_readers(&self, mut next: Connection, deadline: Duration) -> io::Result<()> {
         let gate_fds = [self.group.as_fd(), self.record.as_fd(), self.listener.socket.as_fd()];
+        next.proves_access = self.demands_proof;
         next.start(deadline, gate_fds, &self.files.descriptors())?;
         next.send(Message::Leave(deadline), &[])?;
         self.successor.iter().try_for_each(|agent| next.send(Message::Successor, &[agent.as_fd()]))

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use super::{AgentState, KeeperProcess, Phase};
-use crate::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
+use crate::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET};
 use ossc_store::unauthorized_uid;
 use ossc_sys::unix_socket;
 
@@ -24,7 +24,16 @@ impl KeeperProcess {
         };
         let is_free =
             matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
+        let has_proof = SOCKET.authorizer(self.model_dir.path()).is_ok_and(|check| check(socket.as_fd()));
         match unauthorized_uid(socket.as_fd()) {
+            Ok(None) if self.demands_proof && !has_proof => {
+                return tracing::error!(
+                    event = "keeper_connection_refused",
+                    model_dir = %self.model_dir,
+                    "connection to the keeper refused: the process has the model directory read-only, or is an agent of \
+                     an earlier version in another container, which can start when the keeper's deadline has passed"
+                );
+            }
             Ok(None) if is_free => {}
             Ok(None) => return,
             Ok(Some(uid)) => {
