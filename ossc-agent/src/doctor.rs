@@ -2,7 +2,8 @@
 //! it is in order, what was found, and what to do. `cli` calls [`run_checks`] with the configuration of the load and
 //! prints the [`Report`].
 //!
-//! The checks change nothing: scratch files have no names, probes are detached again, and the few megabytes of the
+//! The checks change nothing but kernel locks that protect no file, which they remove:
+//! scratch files have no names, probes are detached again, and the few megabytes of the
 //! model that are read are discarded. A check that needs a result which an earlier one did not find is left out, not
 //! guessed.
 
@@ -10,6 +11,7 @@ mod disk_speed;
 mod fanotify_groups;
 mod hub;
 mod kernel;
+mod leftover_locks;
 mod memory;
 mod origin;
 mod other_users;
@@ -54,10 +56,8 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
     };
     let model_dir = config.map(|config| nearest_existing_dir(&config.store.model_dir));
     report.add("kernel", kernel::checks(model_dir.as_deref()));
-    report.add(
-        "other programs",
-        [Some(fanotify_groups::check()), other_users::check()].into_iter().flatten().collect(),
-    );
+    let others = [Some(fanotify_groups::check()), other_users::check(), Some(leftover_locks::check())];
+    report.add("other programs", others.into_iter().flatten().collect());
     let OriginReport { objects, checks: network, speed } = match config {
         Some(config) => check_origin(config, options).await,
         None => OriginReport::default(),

@@ -19,8 +19,12 @@ pub const READERS_MAX: u32 = 4096;
 /// Cgroups that can be named as targets: each is one helper call per event of a process of no other target.
 pub const CGROUPS_MAX: u32 = 16;
 
-/// Processes that a lock can exempt: the agents that found it since it was made, so hardly ever more than two.
-pub const LOCK_PROCESSES_MAX: u32 = 256;
+/// Locks that one set of programs serves in its life. The next lock attaches new programs.
+pub const LOCKS_MAX: u32 = 1024;
+/// Files of these locks. New locks attach new programs when half of that is in use.
+pub const LOCKED_FILES_MAX: u32 = 65_536;
+/// Processes that these locks can exempt: the agents that found each, so hardly ever more than two.
+pub const LOCK_PROCESSES_MAX: u32 = 16 * LOCKS_MAX;
 
 /// Slot of the loss counters: records that found the ring buffer full.
 pub const LOST_RECORDS: u32 = 0;

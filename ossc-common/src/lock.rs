@@ -1,5 +1,5 @@
 //! Interface between the lock of incomplete files and the agents that set it up. An agent may find a lock that another
-//! version made, so the requests, the slots of the state and their meaning must not change.
+//! version made, so the requests and their meaning must not change. A pinned map whose entries change needs a new name.
 
 /// First request of the lock's own ioctl(2) calls; the lowest byte is the request. Each has the lock's id as argument,
 /// which only root can read. A lock leaves the calls with another id alone, and so do all file systems.
@@ -34,16 +34,14 @@ pub const LOCK_DONE: i32 = 78;
 /// Errno of a request that was not carried out, mostly because there is no room (ENOSPC).
 pub const LOCK_FULL: i32 = 28;
 
-/// Slot of the state: what is refused now, as a sum of `REFUSE_` values.
+/// Slot of the state: what any of the locks may refuse, as a sum of `REFUSE_` values. No value ever leaves the sum.
 pub const LOCK_REFUSES: u32 = 0;
-/// Slot of the state: where the fanotify group that holds readers is in kernel memory.
-pub const LOCK_GROUP: u32 = 1;
-/// Slot of the state: the lock's id.
-pub const LOCK_ID: u32 = 2;
-/// Slot of the state: the event bits of a descriptor whose reads the fanotify group holds, with [`EVENT_BITS_KNOWN`].
-pub const LOCK_EVENT_BITS: u32 = 3;
+/// Slot of the state: how many locks the programs have had.
+pub const LOCK_COUNT: u32 = 1;
+/// Slot of the state: about how many files the locks have, including those of removed locks.
+pub const LOCK_FILE_COUNT: u32 = 2;
 /// Number of slots of the state.
-pub const LOCK_SLOTS: u32 = 4;
+pub const LOCK_SLOTS: u32 = 3;
 
 /// `FMODE_NONOTIFY` and `FMODE_NONOTIFY_PERM` of `file.f_mode`, which say for which accesses a descriptor sends events. Both
 /// have been these two bits since Linux 5.10, but their meaning has changed, so a lock compares them with those of an example.
@@ -60,16 +58,45 @@ pub const REFUSE_UNHELD: u64 = 4;
 /// In the entry of such a file: a mapping was refused.
 pub const WAS_MAPPED: u64 = 8;
 
-/// What names an incomplete file. Inode numbers are used again, and then have another generation.
+/// The lock of one model directory.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Lock {
+    /// Where the fanotify group that holds readers is, or was, in kernel memory.
+    pub group: u64,
+    /// Tells that group from a later one at the same address.
+    pub token: u64,
+    /// The event bits of a descriptor whose reads the group holds, with [`EVENT_BITS_KNOWN`].
+    pub event_bits: u64,
+}
+
+/// What names an incomplete file. Inode numbers are used again, and then have another generation. The subvolumes of a btrfs
+/// share the device and repeat numbers and generations, and a snapshot repeats all of its origin.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LockedFile {
     /// `inode.i_ino`.
     pub number: u64,
+    /// Identifies the btrfs subvolume; 0 on other file systems.
+    pub subvolume: u64,
     /// `super_block.s_dev`.
     pub device: u32,
     /// `inode.i_generation`.
     pub generation: u32,
 }
 
-const _: () = assert!(size_of::<LockedFile>() == 8 + 2 * 4);
+/// A lock that has a file.
+#[repr(C)]
+#[derive(Debug, Clone, Copy)]
+pub struct Claim {
+    /// The lock's id, or 0.
+    pub lock: u64,
+    /// When it refuses the file: the sum of some `REFUSE_` values.
+    pub when: u64,
+}
+
+/// The locks of a file. There are two while an agent replaces the lock of an earlier one.
+pub type Claims = [Claim; 2];
+
+const _: () = assert!(size_of::<LockedFile>() == 2 * 8 + 2 * 4);
+const _: () = assert!(size_of::<Claim>() == 2 * 8 && size_of::<Lock>() == 3 * 8);

@@ -77,6 +77,18 @@ pub struct Offsets {
     pub inode_sb: u32,
     /// `super_block.s_dev`.
     pub super_block_dev: u32,
+    /// `super_block.s_magic`.
+    pub super_block_magic: u32,
+    /// `inode.i_nlink`.
+    pub inode_links: u32,
+    /// `btrfs_inode.vfs_inode`. This and the three below are 0 except in a lock of files on btrfs.
+    pub btrfs_inode: u32,
+    /// `btrfs_inode.root`: the subvolume.
+    pub btrfs_root: u32,
+    /// `btrfs_root.root_key.objectid`.
+    pub btrfs_root_id: u32,
+    /// `btrfs_root.root_item.uuid`.
+    pub btrfs_root_uuid: u32,
     /// `inode.i_fsnotify_mask`: what the marks on the file ask for; 0 = not known.
     pub inode_marks: u32,
     /// `kiocb.ki_filp` is the first member of its structure since it exists; this is `kiocb.ki_pos`. This and the
@@ -101,12 +113,21 @@ pub struct Offsets {
     pub folio_mapped: u32,
 }
 
-const _: () = assert!(size_of::<Offsets>() == 36 * 4);
+const _: () = assert!(size_of::<Offsets>() == 42 * 4);
 const _: () = assert!(size_of::<Settings>() == 5 * 4 + size_of::<Offsets>());
 
 #[cfg(feature = "user")]
-#[expect(unsafe_code, reason = "aya asks for this marker on what becomes a global of the programs")]
+#[expect(
+    unsafe_code,
+    reason = "aya asks for this marker on what becomes a global of the programs or is in their maps"
+)]
 mod pod {
     // SAFETY: repr(C), only integers, no padding (asserted above), Copy and 'static.
     unsafe impl aya::Pod for super::Settings {}
+    // SAFETY: as above; the sizes are asserted in `lock`.
+    unsafe impl aya::Pod for crate::LockedFile {}
+    // SAFETY: as above.
+    unsafe impl aya::Pod for crate::Claim {}
+    // SAFETY: as above.
+    unsafe impl aya::Pod for crate::Lock {}
 }

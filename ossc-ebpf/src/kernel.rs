@@ -11,6 +11,8 @@ use crate::maps::setting;
 
 /// `FS_ACCESS_PERM` and `FS_PRE_ACCESS` (include/linux/fsnotify_backend.h).
 const PERMISSION_MARKS: u32 = 0x2_0000 | 0x10_0000;
+/// `BTRFS_SUPER_MAGIC` (include/uapi/linux/magic.h).
+const BTRFS: u64 = 0x9123_683e;
 
 /// Something in kernel memory.
 pub(crate) type Address = *const u8;
@@ -52,7 +54,27 @@ pub(crate) fn identity(inode: Address) -> Option<Inode> {
 /// What names a `struct inode` in the lock of incomplete files.
 pub(crate) fn locked_file(inode: Address) -> Option<LockedFile> {
     let Inode { number, device, .. } = identity(inode)?;
-    Some(LockedFile { number, device, generation: member(inode, setting!(offsets.inode_generation))? })
+    let magic = || member(member(inode, setting!(offsets.inode_sb))?, setting!(offsets.super_block_magic));
+    let subvolume = subvolume(inode, magic).unwrap_or(0);
+    Some(LockedFile {
+        number,
+        subvolume,
+        device,
+        generation: member(inode, setting!(offsets.inode_generation))?,
+    })
+}
+
+/// What tells the btrfs subvolume of a `struct inode` from all others: its number, mixed with half of its UUID, because a
+/// later file system may get the same device. `magic` is that of the inode's super block.
+#[inline(always)]
+pub(crate) fn subvolume(inode: Address, magic: impl FnOnce() -> Option<u64>) -> Option<u64> {
+    let embedded_at = setting!(offsets.btrfs_inode);
+    if embedded_at == 0 || magic()? != BTRFS {
+        return None;
+    }
+    let root: Address = member(inode.wrapping_sub(embedded_at as usize), setting!(offsets.btrfs_root))?;
+    let number: u64 = member(root, setting!(offsets.btrfs_root_id))?;
+    Some(number ^ member::<u64>(root, setting!(offsets.btrfs_root_uuid))?)
 }
 
 /// What belongs to a `struct file` whatever its inode: of a descriptor of a fanotify group, where the group is.

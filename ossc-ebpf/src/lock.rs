@@ -3,7 +3,7 @@
 //! When the last descriptor of a fanotify group closes, the kernel lets all its readers go, and they would read zeros. These
 //! programs see that moment, and from then on open(2), read(2) and mmap(2) of the files fail with EIO. They run at each call
 //! of every process, so they first look whether anything is refused at all. `ossc-agent` attaches them (crates/bpf,
-//! `lock`) and pins them in /sys/fs/bpf, where they outlive it.
+//! `lock`) and pins them in /sys/fs/bpf, where they outlive it. The locks of many model directories share them (`tables`).
 //!
 //! Where the group cannot hold mappings (`FAN_ACCESS_PERM`), these programs also refuse the mappings of files whose reads it
 //! holds one by one, and reads through descriptors that send no events.
@@ -11,34 +11,20 @@
 //! A reader that waits for single bytes has passed the checks already. A signal ends it before it sees one.
 
 mod requests;
+mod tables;
 mod waiting;
 
 use aya_ebpf::{
-    helpers::{bpf_get_current_pid_tgid, generated::bpf_get_current_task},
-    macros::{fentry, lsm, map},
-    maps::{Array, HashMap},
+    macros::{fentry, lsm},
     programs::{FEntryContext, LsmContext},
 };
 use ossc_common::{
-    EVENT_BITS, EVENT_BITS_KNOWN, LOCK_EVENT_BITS, LOCK_GROUP, LOCK_PROCESSES_MAX, LOCK_REFUSES, LOCK_SLOTS,
-    LockedFile, REFUSE_ALL, REFUSE_CLOSED, REFUSE_UNHELD, WAS_MAPPED, WATCHED_MAX,
+    EVENT_BITS, EVENT_BITS_KNOWN, LOCK_REFUSES, LockedFile, REFUSE_ALL, REFUSE_UNHELD, WAS_MAPPED,
 };
 
-use crate::kernel::{Address, member, private_data_of_file};
+use self::tables::{LOCK_GROUPS, claims, refusals, refused_now, remove_file, set_slot};
+use crate::kernel::{Address, member, private_data_of_file, subvolume};
 use crate::maps::setting;
-
-/// What is refused, and the fanotify group on which that depends, by `LOCK_` slot.
-#[map]
-static LOCK_STATE: Array<u64> = Array::with_max_entries(LOCK_SLOTS, 0);
-
-/// Incomplete files, and when they are refused: the sum of some `REFUSE_` values.
-#[map]
-static LOCKED_FILES: HashMap<LockedFile, u64> =
-    HashMap::with_max_entries(WATCHED_MAX, aya_ebpf::bindings::BPF_F_NO_PREALLOC);
-
-/// Processes that may do anything, and when each started: a process id is used again.
-#[map]
-static LOCK_EXEMPTS: HashMap<u32, u64> = HashMap::with_max_entries(LOCK_PROCESSES_MAX, 0);
 
 /// What a refused call returns.
 const EIO: i32 = -5;
@@ -46,17 +32,21 @@ const EIO: i32 = -5;
 const EAGAIN: i32 = -11;
 /// `MAY_READ` (include/linux/fs.h).
 const MAY_READ: u32 = 4;
+/// `TMPFS_MAGIC` (include/uapi/linux/magic.h).
+const TMPFS: u64 = 0x0102_1994;
 
 /// `security_file_open(struct file *)`. An overlay opens the file below it here, too.
 #[lsm]
 fn lock_open(ctx: LsmContext) -> i32 {
     // The fanotify group holds opens as long as it exists, except those of overlays before Linux 6.5.
     let (refused, file): (u64, Address) = (refused_now(), ctx.arg(0));
-    match refused & REFUSE_ALL {
-        0 if refused == 0 => 0,
-        0 if is_refused(identify(file), REFUSE_CLOSED | REFUSE_UNHELD) && is_overlaid(file) => EIO,
+    if refused == 0 {
+        return 0;
+    }
+    match refusals(&identify(file), refused, 0) {
         0 => 0,
-        refused => answer(file, refused),
+        refused if refused & REFUSE_ALL != 0 || is_overlaid(file) => EIO,
+        _ => 0,
     }
 }
 
@@ -67,12 +57,12 @@ fn lock_read(ctx: LsmContext) -> i32 {
     match refused_now() {
         0 => 0,
         _ if ctx.arg::<u32>(1) & MAY_READ == 0 => 0,
-        refused => match answer(file, refused) {
-            0 => 0,
+        refused => {
+            let identity = identify(file);
             // Only reads that the group does not hold are refused.
-            _ if answer(file, refused & !REFUSE_UNHELD) == 0 && holds_reads(file) => 0,
-            error => error,
-        },
+            let is_unheld = || refusals(&identity, refused, event_bits(file).unwrap_or(0)) != 0;
+            if is_refused(&identity, refused) && is_unheld() { EIO } else { 0 }
+        }
     }
 }
 
@@ -85,16 +75,16 @@ fn lock_map(ctx: LsmContext) -> i32 {
         _ if file.is_null() => 0,
         refused => {
             let file = identify(file);
-            if is_refused(file, refused & !REFUSE_UNHELD) {
-                EIO
-            } else if is_refused(file, refused) {
-                if let Some(when) = LOCKED_FILES.get_ptr_mut(file) {
-                    // SAFETY: the kernel keeps the memory of an entry while a program runs.
-                    unsafe { *when |= WAS_MAPPED };
+            match refusals(&file, refused, 0) {
+                0 => 0,
+                REFUSE_UNHELD => {
+                    if let Some([earlier, later]) = claims(&file) {
+                        earlier.when |= WAS_MAPPED;
+                        later.when |= WAS_MAPPED;
+                    }
+                    EAGAIN
                 }
-                EAGAIN
-            } else {
-                0
+                _ => EIO,
             }
         }
     }
@@ -104,23 +94,43 @@ fn lock_map(ctx: LsmContext) -> i32 {
 /// kernel lets its readers go.
 #[fentry]
 fn lock_release(ctx: FEntryContext) {
-    let group = private_data_of_file(ctx.arg(1));
-    if group.is_some() && group == slot(LOCK_GROUP) {
-        set_slot(LOCK_REFUSES, refused_now() | REFUSE_ALL);
-    }
+    let Some(address) = private_data_of_file(ctx.arg(1)) else { return };
+    let Some(group) = LOCK_GROUPS.get_ptr_mut(address) else { return };
+    set_slot(LOCK_REFUSES, refused_now() | REFUSE_ALL);
+    // SAFETY: the kernel keeps the memory of an entry while a program runs. Unlike the removal, this cannot fail.
+    unsafe { (*group).token = 0 };
+    let _ = LOCK_GROUPS.remove(address);
 }
 
-fn answer(file: Address, refused: u64) -> i32 {
-    if is_refused(identify(file), refused) { EIO } else { 0 }
+/// `security_inode_free(struct inode *)`. A file that has no name, or was in memory only, is gone for good then, and needs no
+/// lock. A lock without files and without a fanotify group can be removed.
+#[fentry]
+fn lock_freed(ctx: FEntryContext) {
+    let inode: Address = ctx.arg(0);
+    let super_block: Address = follow(inode, setting!(offsets.inode_sb));
+    if follow::<u32>(inode, setting!(offsets.inode_links)) == 0
+        || follow::<u64>(super_block, setting!(offsets.super_block_magic)) == TMPFS
+    {
+        let file = identify_inode(inode);
+        if claims(&file).is_some() {
+            remove_file(&file);
+        }
+    }
 }
 
 /// What names the inode of a `struct file` that is an argument of the program.
 #[inline(always)]
 fn identify(file: Address) -> LockedFile {
-    let inode: Address = follow(file, setting!(offsets.file_inode));
+    identify_inode(follow(file, setting!(offsets.file_inode)))
+}
+
+#[inline(always)]
+fn identify_inode(inode: Address) -> LockedFile {
     let super_block: Address = follow(inode, setting!(offsets.inode_sb));
     LockedFile {
         number: follow(inode, setting!(offsets.inode_ino)),
+        subvolume: subvolume(inode, || Some(follow(super_block, setting!(offsets.super_block_magic))))
+            .unwrap_or(0),
         device: follow(super_block, setting!(offsets.super_block_dev)),
         generation: follow(inode, setting!(offsets.inode_generation)),
     }
@@ -132,11 +142,6 @@ fn identify(file: Address) -> LockedFile {
 fn follow<T>(base: Address, offset: u32) -> T {
     // SAFETY: the kernel catches the fault if the address is wrong.
     unsafe { base.wrapping_add(offset as usize).cast::<T>().read_volatile() }
-}
-
-/// Whether the fanotify group holds the reads of this `struct file`: its event bits are those of the example.
-fn holds_reads(file: Address) -> bool {
-    event_bits(file).is_some_and(|bits| slot(LOCK_EVENT_BITS) == Some(bits))
 }
 
 /// For which accesses a `struct file` sends events.
@@ -156,45 +161,7 @@ fn is_overlaid(file: Address) -> bool {
 }
 
 /// Whether the running process gets nothing of this file, if files with one of the `refused` values are refused.
-fn is_refused(file: LockedFile, refused: u64) -> bool {
-    // SAFETY: a torn read cannot happen on a u64.
-    let when = unsafe { LOCKED_FILES.get(file) }.copied().unwrap_or(0);
-    when & refused != 0 && !is_exempt()
-}
-
-fn is_exempt() -> bool {
-    // SAFETY: as above.
-    let started = unsafe { LOCK_EXEMPTS.get(process()) }.copied();
-    started.is_some() && started == process_start()
-}
-
-/// The running process.
-fn process() -> u32 {
-    (bpf_get_current_pid_tgid() >> 32) as u32
-}
-
-/// When its first thread started.
-fn process_start() -> Option<u64> {
-    // SAFETY: a helper without arguments.
-    let task = unsafe { bpf_get_current_task() } as Address;
-    let leader: Address = member(task, setting!(offsets.task_leader))?;
-    member(leader, setting!(offsets.task_started))
-}
-
-/// What is refused now.
 #[inline(always)]
-fn refused_now() -> u64 {
-    slot(LOCK_REFUSES).unwrap_or(0)
-}
-
-#[inline(always)]
-fn slot(slot: u32) -> Option<u64> {
-    LOCK_STATE.get(slot).copied()
-}
-
-fn set_slot(slot: u32, value: u64) {
-    if let Some(place) = LOCK_STATE.get_ptr_mut(slot) {
-        // SAFETY: a slot of an array, which stays; a torn write cannot happen on a u64.
-        unsafe { *place = value };
-    }
+fn is_refused(file: &LockedFile, refused: u64) -> bool {
+    refusals(file, refused, 0) != 0
 }

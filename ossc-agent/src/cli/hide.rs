@@ -1,4 +1,6 @@
 //! `ossc-agent hide`: hides incomplete files that no agent guards. `ossc-hide.service` runs it early at boot.
+//!
+//! It also removes the kernel locks of model directories that were removed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +10,10 @@ use clap::Args;
 use super::exit::{self, Exit};
 use super::message::print_message;
 use crate::agent::{self, HideOutcome};
+use ossc_base::error_chain;
+use ossc_bpf::lock::Leftovers;
 use ossc_config::{Environment, Flags};
+use ossc_store::STATE_DIR;
 
 /// Arguments of the command.
 #[derive(Debug, Args)]
@@ -26,8 +31,15 @@ pub(super) struct Hide {
 }
 
 impl Hide {
-    /// Hides the files. Continues with the next directory after a failure, and returns the last one.
+    /// Runs the command. The locks come last, because their search can take long.
     pub(super) fn run(self) -> Exit {
+        let exit = self.hide_all();
+        remove_leftover_locks();
+        exit
+    }
+
+    /// Hides the files. Continues with the next directory after a failure, and returns the last one.
+    fn hide_all(self) -> Exit {
         if !self.model_dirs.is_empty() {
             return self.model_dirs.iter().map(|model_dir| hide(model_dir)).fold(Exit::SUCCESS, last_failure);
         }
@@ -50,6 +62,18 @@ impl Hide {
             }
             Err(error) => failed(&state_dir, error),
         }
+    }
+}
+
+/// A failure leaves the exit status alone.
+fn remove_leftover_locks() {
+    match Leftovers::remove_unneeded(STATE_DIR) {
+        Ok(leftovers) => {
+            for lock in leftovers.removed {
+                print_message(format_args!("{}: kernel lock removed; its files are gone", lock.display()));
+            }
+        }
+        Err(error) => print_message(error_chain(&error)),
     }
 }
 

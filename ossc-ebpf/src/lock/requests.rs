@@ -3,16 +3,15 @@
 
 use aya_ebpf::{helpers::bpf_probe_read_user, macros::lsm, programs::LsmContext};
 use ossc_common::{
-    LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_DISABLE, LOCK_DONE, LOCK_EVENT_BITS, LOCK_EXEMPT,
-    LOCK_FULL, LOCK_GROUP, LOCK_GUARD, LOCK_HELD_READS, LOCK_HOLDS_READS, LOCK_ID, LOCK_IS_ABANDONED,
-    LOCK_IS_GUARD, LOCK_REFUSES, LOCK_REMOVE, LOCK_REQUESTS, LOCK_WAS_MAPPED, REFUSE_ALL, REFUSE_CLOSED,
-    REFUSE_UNHELD, WAS_MAPPED,
+    Claim, LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_DISABLE, LOCK_DONE, LOCK_EXEMPT, LOCK_FULL,
+    LOCK_GUARD, LOCK_HELD_READS, LOCK_HOLDS_READS, LOCK_IS_ABANDONED, LOCK_IS_GUARD, LOCK_REMOVE,
+    LOCK_REQUESTS, LOCK_WAS_MAPPED, Lock, LockedFile, REFUSE_ALL, REFUSE_CLOSED, REFUSE_UNHELD, WAS_MAPPED,
 };
 
-use super::{
-    EIO, LOCK_EXEMPTS, LOCKED_FILES, answer, event_bits, holds_reads, is_refused, process, process_start,
-    refused_now, set_slot, slot,
+use super::tables::{
+    Group, LOCK_GROUPS, LOCKS, claims, exempt, insert_file, is_abandoned, lock, refused_now, remove_file,
 };
+use super::{EIO, event_bits, identify, is_refused};
 use crate::holes::FIEMAP;
 use crate::kernel::{Address, file_of_descriptor, inode_of_file, locked_file, private_data_of_file};
 
@@ -27,15 +26,18 @@ const LOOP_CONFIGURE: u32 = 0x4c0a;
 fn lock_request(ctx: LsmContext) -> i32 {
     let request: u32 = ctx.arg(1);
     if u64::from(request) == FIEMAP {
-        return answer(ctx.arg(0), refused_now());
+        return if is_refused(&identify(ctx.arg(0)), refused_now()) { EIO } else { 0 };
     }
     if matches!(request, LOOP_SET_FD | LOOP_CHANGE_FD | LOOP_CONFIGURE) && refused_now() != 0 {
         return if is_loop_refused(request, ctx.arg(2)).unwrap_or(false) { EIO } else { 0 };
     }
-    if request & !0xff != LOCK_REQUESTS || slot(LOCK_ID) != Some(ctx.arg(2)) {
+    if request & !0xff != LOCK_REQUESTS {
         return 0;
     }
-    match carry_out(request, ctx.arg(0)) {
+    let id: u64 = ctx.arg(2);
+    let Some(lock) = LOCKS.get_ptr_mut(id) else { return 0 };
+    // SAFETY: the kernel keeps the memory of an entry while a program runs.
+    match carry_out(request, id, unsafe { &mut *lock }, ctx.arg(0)) {
         Some(()) => -LOCK_DONE,
         None => -LOCK_FULL,
     }
@@ -50,53 +52,97 @@ fn is_loop_refused(request: u32, argument: u64) -> Option<bool> {
         argument & u64::from(u32::MAX)
     };
     let inode = inode_of_file(file_of_descriptor(descriptor)?)?;
-    Some(is_refused(locked_file(inode)?, refused_now()))
+    Some(is_refused(&locked_file(inode)?, refused_now()))
 }
 
-fn carry_out(request: u32, file: Address) -> Option<()> {
-    match request {
-        LOCK_EXEMPT => LOCK_EXEMPTS.insert(process(), process_start()?, 0).ok(),
-        LOCK_GUARD => {
-            set_slot(LOCK_GROUP, private_data_of_file(file)?);
-            set_slot(LOCK_REFUSES, refused_now() & !REFUSE_ALL);
-            Some(())
-        }
-        LOCK_ADD => add(file, REFUSE_ALL),
-        LOCK_ADD_CLOSED => {
-            add(file, REFUSE_ALL | REFUSE_CLOSED)?;
-            set_slot(LOCK_REFUSES, refused_now() | REFUSE_CLOSED);
-            Some(())
-        }
-        LOCK_ADD_READ_ONLY => {
-            add(file, REFUSE_ALL | REFUSE_UNHELD)?;
-            set_slot(LOCK_REFUSES, refused_now() | REFUSE_UNHELD);
-            Some(())
-        }
+#[inline(always)]
+fn carry_out(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()> {
+    let identity = identify(file);
+    let when = match request {
+        LOCK_ADD => REFUSE_ALL,
+        LOCK_ADD_CLOSED => REFUSE_ALL | REFUSE_CLOSED,
+        LOCK_ADD_READ_ONLY => REFUSE_ALL | REFUSE_UNHELD,
+        LOCK_EXEMPT => return exempt(id),
+        LOCK_GUARD => return guard(id, lock, private_data_of_file(file)?),
         LOCK_HELD_READS => {
-            set_slot(LOCK_EVENT_BITS, event_bits(file)?);
-            Some(())
+            lock.event_bits = event_bits(file)?;
+            return Some(());
         }
-        LOCK_HOLDS_READS => holds_reads(file).then_some(()),
+        LOCK_HOLDS_READS => return (event_bits(file)? == lock.event_bits).then_some(()),
         LOCK_WAS_MAPPED => {
-            // SAFETY: a torn read cannot happen on a u64.
-            let when = unsafe { LOCKED_FILES.get(locked_file(inode_of_file(file)?)?) }.copied()?;
-            (when & WAS_MAPPED != 0).then_some(())
+            let [earlier, later] = claims(&identity)?;
+            let was_mapped = |claim: &Claim| claim.lock == id && claim.when & WAS_MAPPED != 0;
+            return (was_mapped(earlier) || was_mapped(later)).then_some(());
         }
         LOCK_REMOVE => {
-            let _ = LOCKED_FILES.remove(locked_file(inode_of_file(file)?)?);
-            Some(())
+            release(&identity, id);
+            return Some(());
         }
-        LOCK_IS_GUARD => (private_data_of_file(file) == slot(LOCK_GROUP)).then_some(()),
-        LOCK_IS_ABANDONED => (refused_now() & REFUSE_ALL != 0).then_some(()),
-        LOCK_DISABLE => {
-            set_slot(LOCK_GROUP, 0);
-            set_slot(LOCK_REFUSES, 0);
-            Some(())
+        LOCK_IS_GUARD => {
+            return (private_data_of_file(file)? == lock.group && !is_abandoned(lock)).then_some(());
         }
-        _ => None,
-    }
+        LOCK_IS_ABANDONED => return is_abandoned(lock).then_some(()),
+        LOCK_DISABLE => return disable(id, *lock),
+        _ => return None,
+    };
+    add(&identity, Claim { lock: id, when })
 }
 
-fn add(file: Address, when: u64) -> Option<()> {
-    LOCKED_FILES.insert(locked_file(inode_of_file(file)?)?, when, 0).ok()
+/// Makes the fanotify group at this address that of the lock.
+#[inline(always)]
+fn guard(id: u64, lock: &mut Lock, address: u64) -> Option<()> {
+    // SAFETY: a torn read cannot happen on a u64.
+    let known = unsafe { LOCK_GROUPS.get(address) }.copied().filter(|group| group.token != 0);
+    let Group { token, locks } = known.unwrap_or(Group { token: id, locks: 0 });
+    match LOCK_GROUPS.get_ptr_mut(address) {
+        // SAFETY: the kernel keeps the memory of an entry while a program runs.
+        Some(group) => unsafe { *group = Group { token, locks: locks + 1 } },
+        None => LOCK_GROUPS.insert(address, Group { token, locks: 1 }, 0).ok()?,
+    }
+    (lock.group, lock.token) = (address, token);
+    Some(())
+}
+
+/// Removes the lock, and its group with the last one: the end of that group concerns nobody.
+#[inline(always)]
+fn disable(id: u64, lock: Lock) -> Option<()> {
+    LOCKS.remove(id).ok()?;
+    // SAFETY: the kernel keeps the memory of an entry while a program runs.
+    let group = LOCK_GROUPS.get_ptr_mut(lock.group).map(|group| unsafe { &mut *group });
+    if let Some(group) = group.filter(|group| group.token == lock.token) {
+        group.locks = group.locks.saturating_sub(1);
+        if group.locks == 0 {
+            let _ = LOCK_GROUPS.remove(lock.group);
+        }
+    }
+    Some(())
+}
+
+/// The oldest lock of a file keeps it until that lock is removed: the new one refuses nothing while its agent starts.
+#[inline(always)]
+fn add(file: &LockedFile, claim: Claim) -> Option<()> {
+    let Some([earlier, later]) = claims(file) else { return insert_file(file, claim) };
+    if earlier.lock == claim.lock {
+        earlier.when = claim.when;
+        return Some(());
+    }
+    if later.lock != claim.lock && lock(earlier.lock).is_none() {
+        *earlier = *later;
+    }
+    *later = claim;
+    Some(())
+}
+
+#[inline(always)]
+fn release(file: &LockedFile, id: u64) {
+    let Some([earlier, later]) = claims(file) else { return };
+    if earlier.lock == id {
+        earlier.lock = 0;
+    }
+    if later.lock == id {
+        later.lock = 0;
+    }
+    if lock(earlier.lock).is_none() && lock(later.lock).is_none() {
+        remove_file(file);
+    }
 }

@@ -65,7 +65,7 @@ fn lock_seek(ctx: FEntryContext) {
 #[inline(always)]
 fn end_reader(refused: u64, inode: impl FnOnce() -> Option<Address>) {
     let refused = refused_now() & refused;
-    if refused != 0 && inode().and_then(locked_file).is_some_and(|file| is_refused(file, refused)) {
+    if refused != 0 && inode().and_then(locked_file).is_some_and(|file| is_refused(&file, refused)) {
         // SAFETY: a helper without pointers.
         unsafe {
             // The thread runs no further instruction.

@@ -1,9 +1,10 @@
 //! Reads offsets of structure members and ids of functions from the kernel's BTF.
 //!
-//! Pure apart from reading one file. If the kernel has no BTF, or has renamed a member, the error names what is
+//! Pure apart from reading the BTF. If the kernel has no BTF, or has renamed a member, the error names what is
 //! missing, and `attach` leaves out the programs that need it.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::LazyLock;
 
 use btf_rs::{Backend, Btf, Type};
@@ -13,6 +14,10 @@ use regex::Regex;
 
 /// BTF of the running kernel (CONFIG_DEBUG_INFO_BTF).
 const VMLINUX: &str = "/sys/kernel/btf/vmlinux";
+/// BTF of btrfs, if that is a module (CONFIG_DEBUG_INFO_BTF_MODULES, Linux 5.11).
+const BTRFS_MODULE: &str = "/sys/kernel/btf/btrfs";
+/// Its structures that lead to the subvolume of an inode.
+const BTRFS_STRUCTURES: [&str; 3] = ["btrfs_inode", "btrfs_root", "btrfs_root_item"];
 
 /// Bits of a byte: BTF counts member offsets in bits.
 const BITS_PER_BYTE: u32 = 8;
@@ -44,7 +49,7 @@ pub(super) const SYS_LSEEK: &str =
     if cfg!(target_arch = "x86_64") { "__x64_sys_lseek" } else { "__arm64_sys_lseek" };
 
 /// Kernel functions to which the programs of the lock of incomplete files are attached.
-const FUNCTIONS: [&str; 15] = [
+const FUNCTIONS: [&str; 16] = [
     SYS_LSEEK,
     "bpf_lsm_file_ioctl",
     "bpf_lsm_file_open",
@@ -57,6 +62,7 @@ const FUNCTIONS: [&str; 15] = [
     "security_file_ioctl",
     "security_file_open",
     "security_file_permission",
+    "security_inode_free",
     "security_mmap_file",
     "shmem_file_read_iter",
     "shmem_file_splice_read",
@@ -93,6 +99,32 @@ pub(super) fn layout() -> Result<&'static Layout, String> {
     LAYOUT.as_ref().map_err(String::clone)
 }
 
+/// These offsets, and those that tell btrfs subvolumes apart. A btrfs must be mounted, so that its module is loaded.
+pub(super) fn with_btrfs(offsets: Offsets) -> Result<Offsets, String> {
+    let mut btf = read_vmlinux()?;
+    if Path::new(BTRFS_MODULE).exists() {
+        btf = Btf::from_split_file(BTRFS_MODULE, &btf)
+            .map_err(|error| format!("cannot read {BTRFS_MODULE}: {error}"))?;
+    }
+    let types = KernelTypes::search(btf, &BTRFS_STRUCTURES)?;
+    Ok(Offsets {
+        btrfs_inode: types.offset("btrfs_inode", "vfs_inode")?,
+        btrfs_root: types.offset("btrfs_inode", "root")?,
+        // `objectid` is the first member of a key (include/uapi/linux/btrfs_tree.h).
+        btrfs_root_id: types.offset("btrfs_root", "root_key")?,
+        btrfs_root_uuid: types.offset("btrfs_root", "root_item")?
+            + types.offset("btrfs_root_item", "uuid")?,
+        ..offsets
+    })
+}
+
+fn read_vmlinux() -> Result<Btf, String> {
+    // Mapped if the kernel supports that (Linux 6.16): 6 ms and 1 MB instead of 110 ms and 40 MB.
+    Btf::from_file_with_backend(VMLINUX, Backend::Mmap)
+        .or_else(|_| Btf::from_file(VMLINUX))
+        .map_err(|error| format!("cannot read {VMLINUX}: {error}"))
+}
+
 fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let at = |structure: &str, member: &str| types.offset(structure, member);
     let folios = folios(&at).unwrap_or_default();
@@ -115,6 +147,8 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         third_argument: register("dx", 2).unwrap_or(0),
         file_private: at("file", "private_data").unwrap_or(0),
         inode_generation: at("inode", "i_generation").unwrap_or(0),
+        inode_links: at("inode", "i_nlink").unwrap_or(0),
+        super_block_magic: at("super_block", "s_magic").unwrap_or(0),
         file_mode: at("file", "f_mode").unwrap_or(0),
         file_dentry: at("file", "f_path").and_then(|path| Ok(path + at("path", "dentry")?)).unwrap_or(0),
         dentry_sb: at("dentry", "d_sb").unwrap_or(0),
@@ -163,12 +197,12 @@ fn folios(at: &impl Fn(&str, &str) -> Result<u32, String>) -> Result<Offsets, St
 
 impl KernelTypes {
     fn read() -> Result<Self, String> {
-        // Mapped if the kernel supports that (Linux 6.16): 6 ms and 1 MB instead of 110 ms and 40 MB.
-        let btf = Btf::from_file_with_backend(VMLINUX, Backend::Mmap)
-            .or_else(|_| Btf::from_file(VMLINUX))
-            .map_err(|error| format!("cannot read {VMLINUX}: {error}"))?;
+        Self::search(read_vmlinux()?, &[&STRUCTURES[..], &FUNCTIONS].concat())
+    }
+
+    fn search(btf: Btf, names: &[&str]) -> Result<Self, String> {
         let unreadable = |error: &dyn std::fmt::Display| format!("cannot search {VMLINUX}: {error}");
-        let names = [&STRUCTURES[..], &FUNCTIONS].concat().join("|");
+        let names = names.join("|");
         let names = Regex::new(&format!("^(?:{names})$")).map_err(|error| unreadable(&error))?;
         let mut found: HashMap<_, Vec<_>> = HashMap::new();
         for id in btf.resolve_ids_by_regex(&names).map_err(|error| unreadable(&error))? {

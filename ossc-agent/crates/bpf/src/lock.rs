@@ -6,23 +6,29 @@
 //! the programs see when the last one closes. `ossc-ebpf/src/lock.rs` says what readers get then.
 //!
 //! An agent that finds a lock calls `ossc_sys::kernel_lock::exempt` before it opens a file, and replaces the lock when its
-//! own fanotify group holds the readers.
+//! own fanotify group holds the readers. Locks share their programs (`shared`), and `leftovers` removes those that
+//! no agent will replace.
 
 mod error;
+mod leftovers;
 mod programs;
+mod shared;
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use ossc_common::{
     LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_EXEMPT, LOCK_GUARD, LOCK_HELD_READS,
-    LOCK_HOLDS_READS, LOCK_ID, LOCK_REFUSES, LOCK_REMOVE, LOCK_WAS_MAPPED, REFUSE_ALL,
+    LOCK_HOLDS_READS, LOCK_REMOVE, LOCK_WAS_MAPPED,
 };
 
 pub use error::LockError;
-use ossc_sys::kernel_lock;
+pub use leftovers::Leftovers;
+use ossc_sys::kernel_lock::{self, PinnedLock};
+use programs::Hooks;
+use shared::Variant;
 
 /// The calls that the gate holds, which decide what other processes may have open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +44,7 @@ pub enum HeldCalls {
 /// The lock of a model directory, as its agent uses it. It stays when this is dropped.
 #[derive(Debug)]
 pub struct KernelLock {
-    path: PathBuf,
-    id: u64,
+    pinned: PinnedLock,
     held: HeldCalls,
 }
 
@@ -52,24 +57,46 @@ impl KernelLock {
         if !kernel_lock::has_file_system().is_ok_and(|is_mounted| is_mounted) {
             return Err(LockError::NoFileSystem);
         }
-        let id = random().map_err(LockError::Id)?;
-        let mut programs = programs::load(held)?;
-        programs.set_state(&[(LOCK_REFUSES, REFUSE_ALL), (LOCK_ID, id)])?;
-        let path = kernel_lock::create(model_dir).map_err(LockError::Create)?;
-        let lock = Self { path, id, held };
-        let start = || {
-            programs.attach(|name| kernel_lock::program_path(&lock.path, id, name))?;
-            let model_dir = File::open(model_dir).map_err(LockError::ModelDir)?;
-            lock.request(model_dir.as_fd(), LOCK_EXEMPT)?;
-            lock.request(group, LOCK_GUARD)
-        };
-        match start() {
-            Ok(()) => Ok(lock),
-            Err(error) => {
+        let directory = File::open(model_dir).map_err(LockError::ModelDir)?;
+        let variant = Variant::new(held, &directory)?;
+        let start = |add_programs: &dyn Fn(&PinnedLock) -> Result<(), LockError>| {
+            let id = random().map_err(LockError::Id)?;
+            let lock = Self { pinned: PinnedLock::create(model_dir, id).map_err(LockError::Create)?, held };
+            let started = add_programs(&lock.pinned)
+                .and_then(|()| shared::register(&lock.pinned, variant, model_dir))
+                .and_then(|()| lock.request(directory.as_fd(), LOCK_EXEMPT))
+                .and_then(|()| lock.request(group, LOCK_GUARD));
+            if started.is_err() {
                 lock.remove().ok();
-                Err(error)
             }
+            started.map(|()| lock)
+        };
+        // Of agents that start together, one attaches programs, and the others find them.
+        let share = || {
+            let exclusion = kernel_lock::exclude_others();
+            let lock =
+                shared::offers(variant).find_map(|other| start(&|lock| shared::link(&other, lock)).ok());
+            (lock, exclusion)
+        };
+        if let (Some(lock), _) = share() {
+            return Ok(lock);
         }
+        let attach = |hooks| {
+            let programs = programs::load(variant, hooks)?;
+            let (lock, _exclusion) = share();
+            lock.map_or_else(|| start(&|lock| programs.attach(lock)), Ok)
+        };
+        // Without the module, its programs are attached as well, but do not answer.
+        match Hooks::may_have_module().then(|| attach(Hooks::SecurityModule)) {
+            Some(Ok(lock)) => Ok(lock),
+            _ => attach(Hooks::ModifyReturn),
+        }
+    }
+
+    /// How the programs take part in the checks of the kernel: `lsm` or `modify_return`.
+    #[must_use]
+    pub fn hooks(&self) -> String {
+        shared::read_note(&self.pinned, shared::HOOKS).unwrap_or_default().display().to_string()
     }
 
     /// Refuses the file's readers once nobody holds them. Any descriptor suffices but one that was opened with `O_PATH`.
@@ -135,8 +162,7 @@ impl KernelLock {
     /// # Errors
     /// The file system of the lock is read-only.
     pub fn remove(&self) -> Result<(), LockError> {
-        let failed = |source| LockError::Remove { path: self.path.clone(), source };
-        kernel_lock::remove(&self.path).map_err(failed)
+        remove(&self.pinned)
     }
 
     /// Removes all locks of this model directory but `own`.
@@ -145,14 +171,16 @@ impl KernelLock {
     /// As for [`Self::remove`].
     pub fn remove_others(model_dir: &Path, own: Option<&Self>) -> Result<(), LockError> {
         let locks = kernel_lock::find(model_dir).map_err(LockError::ModelDir)?;
-        locks.into_iter().filter(|path| own.is_none_or(|own| *path != own.path)).try_for_each(|path| {
-            kernel_lock::remove(&path).map_err(|source| LockError::Remove { path, source })
-        })
+        locks.iter().filter(|lock| own.is_none_or(|own| **lock != own.pinned)).try_for_each(remove)
     }
 
     fn request(&self, file: BorrowedFd<'_>, request: u32) -> Result<(), LockError> {
-        kernel_lock::request(file, request, self.id).map_err(LockError::Request)
+        self.pinned.request(file, request).map_err(LockError::Request)
     }
+}
+
+fn remove(lock: &PinnedLock) -> Result<(), LockError> {
+    lock.remove().map_err(|source| LockError::Remove { path: lock.path().to_owned(), source })
 }
 
 /// A number that nobody can guess.

@@ -2,16 +2,21 @@
 //! and commands use this module.
 //!
 //! A lock is a directory in the bpf file system, and works as long as it exists, whatever happens to the processes that
-//! made it. Its name begins with device and inode number of the model directory. The names of the programs in it begin
-//! with the lock's id, which each request must have, so only root can read the directory.
+//! made it. Its name has device and inode number of the model directory. The names in it begin with the lock's id, which
+//! each request must have, so only root can read the directory. The locks of all releases have this form.
 
-use std::fs::{self, DirBuilder, File};
-use std::io;
+mod search;
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
 
+pub use self::search::DirectoryId;
 use super::lease;
 use nix::errno::Errno;
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
@@ -21,6 +26,12 @@ use ossc_common::{LOCK_DISABLE, LOCK_DONE, LOCK_EXEMPT, LOCK_IS_ABANDONED, LOCK_
 const ROOT: &str = "/sys/fs/bpf";
 /// Most locks of one model directory. There are two while an agent replaces one.
 const MAX_LOCKS: u32 = 64;
+/// How long a process waits for another one that makes a lock. Attaching the programs takes a fraction of that.
+const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a request is sent that no program answers. A kernel that preempts may skip programs.
+const ATTEMPTS: u32 = 4;
+/// Pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(2);
 
 /// What an agent says about its lock: whether the kernel has accepted it, or why not; `None` while no file needs one.
 #[derive(Debug, Clone, Default)]
@@ -47,50 +58,182 @@ pub fn has_file_system() -> io::Result<bool> {
     Ok(statfs(ROOT)?.filesystem_type() == BPF_FS_MAGIC)
 }
 
-/// Creates the directory of a new lock.
-///
-/// # Errors
-/// The bpf file system is not writable.
-pub fn create(model_dir: &Path) -> io::Result<PathBuf> {
-    let prefix = prefix(model_dir)?;
-    let paths = (0..MAX_LOCKS).map(|number| Path::new(ROOT).join(format!("{prefix}{number}")));
-    let mut result = Err(io::ErrorKind::AlreadyExists.into());
-    for path in paths {
-        result = DirBuilder::new().mode(0o700).create(&path).map(|()| path);
-        if !result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists) {
-            break;
+/// The directory of a lock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PinnedLock {
+    path: PathBuf,
+    /// 0 if the directory is empty, because its agent was killed while it made or removed the lock.
+    id: u64,
+    model_dir: DirectoryId,
+    is_own: bool,
+}
+
+impl PinnedLock {
+    /// Creates the directory of a new lock.
+    ///
+    /// # Errors
+    /// The bpf file system is not writable.
+    pub fn create(model_dir: &Path, id: u64) -> io::Result<Self> {
+        let model_dir = DirectoryId::of(model_dir)?;
+        let DirectoryId { device, inode } = model_dir;
+        for number in 0..MAX_LOCKS {
+            let path = Path::new(ROOT).join(format!("ossc-{device:x}-{inode:x}-{number}"));
+            match DirBuilder::new().mode(0o700).create(&path) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                result => return result.map(|()| Self { path, id, model_dir, is_own: true }),
+            }
+        }
+        Err(ErrorKind::AlreadyExists.into())
+    }
+
+    /// The lock at a path; `None` if there is something else.
+    fn open(path: PathBuf) -> io::Result<Option<Self>> {
+        let Some(model_dir) = model_dir_in_name(&path) else { return Ok(None) };
+        let about = fs::symlink_metadata(&path)?;
+        if !about.is_dir() {
+            return Ok(None);
+        }
+        let name =
+            fs::read_dir(&path)?.next().transpose()?.map(|entry| entry.file_name()).unwrap_or_default();
+        let id = name.to_string_lossy().split('-').next().and_then(|id| u64::from_str_radix(id, 16).ok());
+        let is_own = about.uid() == nix::unistd::geteuid().as_raw();
+        Ok(Some(Self { path, id: id.unwrap_or(0), model_dir, is_own }))
+    }
+
+    /// Whether it belongs to the user of this process. Others may have anything in theirs: by default, all users may create
+    /// directories in a bpf file system.
+    #[must_use]
+    pub fn is_own(&self) -> bool {
+        self.is_own
+    }
+
+    /// Its path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The number that each request has.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The model directory for which it was made.
+    #[must_use]
+    pub fn model_dir(&self) -> DirectoryId {
+        self.model_dir
+    }
+
+    /// Path of a program, a map or a note of the lock.
+    #[must_use]
+    pub fn entry(&self, name: &str) -> PathBuf {
+        self.path.join(format!("{:016x}-{name}", self.id))
+    }
+
+    /// The names of its entries.
+    ///
+    /// # Errors
+    /// The lock was removed.
+    pub fn entry_names(&self) -> io::Result<Vec<String>> {
+        let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.split_once('-')?.1.to_owned());
+        fs::read_dir(&self.path)?.filter_map(|entry| entry.map(name).transpose()).collect()
+    }
+
+    /// Sends a request about the file behind `fd`. Needs no privileges.
+    ///
+    /// # Errors
+    /// The lock does not answer (ENOTTY), or has not carried out the request (ENOSPC).
+    pub fn request(&self, fd: BorrowedFd<'_>, request: u32) -> io::Result<()> {
+        for _ in 0..ATTEMPTS {
+            // SAFETY: the argument is a number, and no file system takes it for an address, because none knows the request.
+            match unsafe { libc::ioctl(fd.as_raw_fd(), libc::c_ulong::from(request), self.id) } {
+                -1 if Errno::last_raw() == LOCK_DONE => return Ok(()),
+                -1 if Errno::last() != Errno::ENOTTY => return Err(io::Error::last_os_error()),
+                _ => thread::sleep(PAUSE),
+            }
+        }
+        Err(Errno::ENOTTY.into())
+    }
+
+    /// Whether no fanotify group holds the readers of its files. `None` if the lock does not answer, because somebody makes
+    /// or removes it, or was killed at that. It has no files then.
+    ///
+    /// # Errors
+    /// The bpf file system cannot be opened.
+    pub fn is_abandoned(&self) -> io::Result<Option<bool>> {
+        Ok(match self.request(File::open(ROOT)?.as_fd(), LOCK_IS_ABANDONED) {
+            Err(error) if is_unanswered(&error) => None,
+            answer => Some(answer.is_ok()),
+        })
+    }
+
+    /// Removes the lock, unless another process has done that. From then on nothing refuses its files. Its programs end with
+    /// the last lock that has them.
+    ///
+    /// # Errors
+    /// The bpf file system is read-only, or the caller is not root.
+    pub fn remove(&self) -> io::Result<()> {
+        let remove = || {
+            // A lock without all its programs does not answer, and has no files.
+            self.request(File::open(&self.path)?.as_fd(), LOCK_DISABLE).unwrap_or_default();
+            // By the id, because a new lock may have the same directory.
+            self.entry_names()?.iter().try_for_each(|name| fs::remove_file(self.entry(name)))?;
+            fs::remove_dir(&self.path)
+        };
+        remove().or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    }
+}
+
+fn is_unanswered(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::ENOTTY)
+}
+
+fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
+    let mut numbers = lock.file_name()?.to_str()?.strip_prefix("ossc-")?.split('-');
+    let mut next = || u64::from_str_radix(numbers.next()?, 16).ok();
+    Some(DirectoryId { device: next()?, inode: next()? })
+}
+
+/// Keeps other processes from making locks, and from removing unfinished ones, until the result is dropped. `None` if one of
+/// them takes too long.
+#[must_use]
+pub fn exclude_others() -> Option<File> {
+    let (root, deadline) = (File::open(ROOT).ok()?, Instant::now() + EXCLUSION_TIMEOUT);
+    loop {
+        match root.try_lock() {
+            Ok(()) => return Some(root),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(PAUSE),
+            Err(_) => return None,
         }
     }
-    result
 }
 
-/// Path of one program of a lock.
-#[must_use]
-pub fn program_path(lock: &Path, id: u64, name: &str) -> PathBuf {
-    lock.join(format!("{id:016x}-{name}"))
+/// The locks of all model directories; none if the bpf file system does not exist, or is closed to this process.
+///
+/// # Errors
+/// The bpf file system cannot be read.
+pub fn all() -> io::Result<Vec<PinnedLock>> {
+    let Some(entries) = unless_absent(fs::read_dir(ROOT))? else { return Ok(Vec::new()) };
+    let open =
+        |entry: io::Result<fs::DirEntry>| Ok(unless_absent(PinnedLock::open(entry?.path()))?.flatten());
+    entries.filter_map(|entry| open(entry).transpose()).collect()
 }
 
-/// The locks of this model directory; none if the directory or the bpf file system does not exist, or is closed to this
-/// process.
+/// The locks of this model directory; none if it does not exist.
 ///
 /// # Errors
 /// The model directory or the bpf file system cannot be read.
-pub fn find(model_dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut locks = Vec::new();
-    let found = prefix(model_dir).and_then(|prefix| Ok((prefix, fs::read_dir(ROOT)?)));
-    let (prefix, entries) = match found {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {
-            return Ok(locks);
-        }
-        found => found?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(&prefix) {
-            locks.push(entry.path());
-        }
+pub fn find(model_dir: &Path) -> io::Result<Vec<PinnedLock>> {
+    let Some(model_dir) = unless_absent(DirectoryId::of(model_dir))? else { return Ok(Vec::new()) };
+    Ok(all()?.into_iter().filter(|lock| lock.model_dir == model_dir).collect())
+}
+
+fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(None),
+        result => result.map(Some),
     }
-    Ok(locks)
 }
 
 /// Lets this process open and read the files that earlier agents locked in this model directory. All others stay refused.
@@ -101,34 +244,29 @@ pub fn exempt(model_dir: &Path) {
         tracing::warn!(
             event = "kernel_lock_left",
             %error,
-            "cannot open or remove a kernel lock that was left in {ROOT}; if files of the model cannot be read, remove it"
+            "cannot open or remove a kernel lock that was left in {ROOT}; if files of the model cannot be read, run \
+             `ossc-agent hide` as root"
         );
     }
 }
 
 fn try_exempt(model_dir: &Path) -> io::Result<()> {
     for lock in find(model_dir)? {
-        let directory = File::open(model_dir)?;
-        if id(&lock)?.is_none_or(|id| request(directory.as_fd(), LOCK_EXEMPT, id).is_err()) {
-            remove(&lock)?;
+        match lock.request(File::open(model_dir)?.as_fd(), LOCK_EXEMPT) {
+            Err(error) if is_unanswered(&error) => remove_unfinished(&lock)?,
+            result => result?,
         }
     }
     Ok(())
 }
 
-/// Removes a lock. From then on nothing refuses its files.
-///
-/// # Errors
-/// The bpf file system is read-only, or the caller is not root.
-pub fn remove(lock: &Path) -> io::Result<()> {
-    if let Some(id) = id(lock)? {
-        // A lock without all its programs does not answer, and has no files.
-        request(File::open(lock)?.as_fd(), LOCK_DISABLE, id).unwrap_or_default();
+/// Removes a lock that has not answered, unless an agent is just making it.
+fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
+    let _exclusion = exclude_others();
+    match unless_absent(PinnedLock::open(lock.path.clone()))?.flatten() {
+        Some(lock) if lock.is_abandoned()?.is_none() => lock.remove(),
+        _ => Ok(()),
     }
-    for entry in fs::read_dir(lock)? {
-        fs::remove_file(entry?.path())?;
-    }
-    fs::remove_dir(lock)
 }
 
 /// Removes the locks of this model directory that belong to this fanotify group. To be called by the last process that has
@@ -136,11 +274,11 @@ pub fn remove(lock: &Path) -> io::Result<()> {
 /// keeps its own lock.
 ///
 /// # Errors
-/// As for [`find`] and [`remove`].
+/// As for [`find`] and [`PinnedLock::remove`].
 pub fn remove_guarded_by(model_dir: &Path, group: BorrowedFd<'_>) -> io::Result<()> {
     for lock in find(model_dir)? {
-        if id(&lock)?.is_none_or(|id| request(group, LOCK_IS_GUARD, id).is_ok()) {
-            remove(&lock)?;
+        if lock.request(group, LOCK_IS_GUARD).is_ok() {
+            lock.remove()?;
         }
     }
     Ok(())
@@ -150,18 +288,16 @@ pub fn remove_guarded_by(model_dir: &Path, group: BorrowedFd<'_>) -> io::Result<
 /// called after [`exempt`], when the incomplete files are in the directory `hidden`. Returns whether no such lock is left.
 ///
 /// # Errors
-/// As for [`find`] and [`remove`], or a hidden file cannot be opened.
+/// As for [`find`] and [`PinnedLock::remove`], or a hidden file cannot be opened.
 pub fn remove_abandoned(model_dir: &Path, hidden: &Path) -> io::Result<bool> {
     for lock in find(model_dir)? {
-        let directory = File::open(model_dir)?;
-        let is_abandoned = |id| request(directory.as_fd(), LOCK_IS_ABANDONED, id).is_ok();
-        if !id(&lock)?.is_none_or(is_abandoned) {
+        if lock.is_abandoned()? != Some(true) {
             continue;
         }
         if is_any_open(hidden)? {
             return Ok(false);
         }
-        remove(&lock)?;
+        lock.remove()?;
     }
     Ok(true)
 }
@@ -183,43 +319,29 @@ fn is_any_open(directory: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Sends a request about the file behind `fd` to the lock with this id. Needs no privileges.
-///
-/// # Errors
-/// There is no such lock (ENOTTY), or it has no room (ENOSPC).
-pub fn request(fd: BorrowedFd<'_>, request: u32, id: u64) -> io::Result<()> {
-    // SAFETY: the argument is a number, and no file system takes it for an address, because none knows the request.
-    match unsafe { libc::ioctl(fd.as_raw_fd(), libc::c_ulong::from(request), id) } {
-        -1 if Errno::last_raw() == LOCK_DONE => Ok(()),
-        -1 => Err(io::Error::last_os_error()),
-        _ => Err(Errno::ENOTTY.into()),
-    }
-}
-
-/// The id of a lock; `None` if it has no programs, because its agent was killed while it made or removed it.
-fn id(lock: &Path) -> io::Result<Option<u64>> {
-    let name = fs::read_dir(lock)?.next().transpose()?.map(|entry| entry.file_name());
-    let name = name.unwrap_or_default();
-    Ok(name.to_string_lossy().split('-').next().and_then(|id| u64::from_str_radix(id, 16).ok()))
-}
-
-fn prefix(model_dir: &Path) -> io::Result<String> {
-    let about = fs::metadata(model_dir)?;
-    Ok(format!("ossc-{:x}-{:x}-", about.dev(), about.ino()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_names_of_the_programs_have_the_id() {
-        let lock = tempfile::tempdir().unwrap();
-        assert_eq!(id(lock.path()).unwrap(), None, "no program yet");
-        File::create(program_path(lock.path(), 0xfe, "0-lock_open")).unwrap();
-        assert_eq!(id(lock.path()).unwrap(), Some(0xfe));
-        remove(lock.path()).unwrap();
-        assert!(!lock.path().exists());
+    fn a_lock_is_read_from_the_names_that_releases_give() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("ossc-fe00-1a-0");
+        fs::create_dir(&path).unwrap();
+        let open = || PinnedLock::open(path.clone()).unwrap();
+        assert_eq!(open().unwrap().id(), 0, "no program yet");
+        File::create(path.join("00000000000000fe-0-lock_open")).unwrap();
+        let lock = open().unwrap();
+        assert_eq!((lock.id(), lock.model_dir()), (0xfe, DirectoryId { device: 0xfe00, inode: 0x1a }));
+        assert_eq!(lock.entry_names().unwrap(), ["0-lock_open"]);
+
+        std::os::unix::fs::chown(&path, Some(12345), None).unwrap();
+        assert!(lock.is_own() && !open().unwrap().is_own());
+        assert_eq!(PinnedLock::open(root.path().to_owned()).unwrap(), None, "a directory of another program");
+
+        lock.remove().unwrap();
+        assert!(!path.exists());
+        lock.remove().unwrap();
     }
 
     #[test]

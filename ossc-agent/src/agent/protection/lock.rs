@@ -10,14 +10,20 @@ use std::collections::HashSet;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::read_only::ReadOnlyPrograms;
 use ossc_base::{ByteRange, FileId, Layout, error_chain, lock, millis};
-use ossc_bpf::lock::{HeldCalls, KernelLock, LockError};
+use ossc_bpf::lock::{HeldCalls, KernelLock, Leftovers, LockError};
 use ossc_gate::{GatedFile, Mode};
-use ossc_store::{File, Inode};
+use ossc_store::{File, Inode, STATE_DIR};
 use ossc_sys::kernel_lock::LockState;
+use ossc_sys::privileges::{self, Capability};
+
+/// How long an agent searches the machine for the model directories of locks that other agents left.
+const SEARCH_LIMIT: Duration = Duration::from_secs(60);
+/// The thread of that search reads all directories, and mounts and descriptors of all processes.
+const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
 
 /// Locks the incomplete files of a load.
 #[derive(Debug)]
@@ -121,6 +127,7 @@ impl FileLock {
             None => tracing::info!(
                 event = "kernel_lock_attached",
                 ms = millis(started.elapsed()),
+                hooks = lock.as_ref().map(KernelLock::hooks).unwrap_or_default(),
                 "kernel lock attached; readers of incomplete files get errors if agent and keeper are both killed"
             ),
             Some(error) => tracing::warn!(
@@ -232,8 +239,25 @@ pub(super) fn remove_all(model_dir: &Path) {
     remove_others(model_dir, None);
 }
 
+/// Also removes the locks of other model directories that protect nothing.
 fn remove_others(model_dir: &Path, own: Option<&KernelLock>) {
     KernelLock::remove_others(model_dir, own).unwrap_or_else(|error| log_leftover(&error));
+    let Ok(mut leftovers) = Leftovers::remove_empty().inspect_err(log_leftover) else { return };
+    log_removed(&mut leftovers);
+    if leftovers.needs_search() {
+        let search = privileges::spawn("ossc-locks", SEARCH, move || {
+            leftovers.remove_orphans(STATE_DIR, SEARCH_LIMIT).unwrap_or_else(|error| log_leftover(&error));
+            log_removed(&mut leftovers);
+        });
+        search.map_or_else(|error| log_leftover(&LockError::List(error)), drop);
+    }
+}
+
+fn log_removed(leftovers: &mut Leftovers) {
+    for lock in leftovers.removed.drain(..) {
+        let lock = lock.display();
+        tracing::info!(event = "kernel_lock_leftover_removed", %lock, "kernel lock of a removed model directory removed");
+    }
 }
 
 fn log_leftover(error: &LockError) {

@@ -17,6 +17,18 @@ pub enum LockError {
     /// The kernel does not describe itself.
     #[error("the kernel has no type information for eBPF programs (CONFIG_DEBUG_INFO_BTF): {0}")]
     NoBtf(String),
+    /// The lock would also refuse files of other subvolumes.
+    #[error(
+        "the kernel does not describe btrfs, so the lock cannot tell subvolumes apart; use a kernel with \
+         CONFIG_DEBUG_INFO_BTF_MODULES (Linux 5.11), or another file system: {0}"
+    )]
+    NoSubvolumes(String),
+    /// ENOTSUPP.
+    #[error(
+        "the kernel cannot run eBPF programs at its functions (error 524); on 64-bit Arm, that takes Linux 6.4 or newer, \
+         with CONFIG_DYNAMIC_FTRACE_WITH_DIRECT_CALLS"
+    )]
+    NoTrampolines,
     /// Lockdown.
     #[error(
         "the kernel is locked down for confidentiality, which forbids eBPF programs to read its memory (kernel_lockdown(7))"
@@ -38,9 +50,15 @@ pub enum LockError {
         /// Error of the call.
         source: io::Error,
     },
-    /// The state of the lock cannot be written.
-    #[error("cannot set up the state of the lock")]
-    State(#[source] MapError),
+    /// The state of the lock cannot be read or written.
+    #[error("cannot use the maps of the lock")]
+    State(#[from] MapError),
+    /// The programs of another lock cannot be shared.
+    #[error("the programs of {} take no further lock", .0.display())]
+    NotShared(PathBuf),
+    /// The locks of the machine cannot be examined.
+    #[error("cannot examine the locks in /sys/fs/bpf")]
+    List(#[source] io::Error),
     /// There is no random number.
     #[error("cannot read /dev/urandom")]
     Id(#[source] io::Error),
@@ -53,7 +71,7 @@ pub enum LockError {
     )]
     Create(#[source] io::Error),
     /// The programs cannot be pinned.
-    #[error("cannot pin an eBPF program at {}", path.display())]
+    #[error("cannot pin a part of the lock at {}", path.display())]
     Pin {
         /// Where.
         path: PathBuf,
@@ -67,7 +85,7 @@ pub enum LockError {
     #[error("the kernel does not show which descriptors send events")]
     Indistinguishable,
     /// The lock stays.
-    #[error("cannot remove the lock {}; remove this directory, or reads of its files may fail", path.display())]
+    #[error("cannot remove the lock {}; run `ossc-agent hide` as root with a writable /sys/fs/bpf, or reads of its files may fail", path.display())]
     Remove {
         /// Where.
         path: PathBuf,

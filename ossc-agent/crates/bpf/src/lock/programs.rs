@@ -4,15 +4,17 @@
 use std::collections::HashSet;
 use std::ffi::CStr;
 use std::fs;
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
-use std::path::PathBuf;
 
 use aya::Ebpf;
-use aya::maps::{Array, Map, MapData};
+use aya::maps::{Map, MapData};
 use aya_obj::Object;
 use aya_obj::generated::bpf_insn;
 use ossc_sys::bpf::{self, AttachPoint, LoadError};
+use ossc_sys::kernel_lock::PinnedLock;
 
+use super::shared::{self, Variant};
 use super::{HeldCalls, LockError};
 use crate::attach::verifier_error;
 use crate::lockdown::Lockdown;
@@ -32,8 +34,11 @@ enum At {
     Tracepoint(&'static CStr),
 }
 
-const PROGRAMS: [Program; 6] = [
-    Program { name: "lock_release", at: At::Before("fanotify_release") },
+/// The program that sees the end of a fanotify group.
+const RELEASE: &str = "lock_release";
+const PROGRAMS: [Program; 7] = [
+    Program { name: RELEASE, at: At::Before("fanotify_release") },
+    Program { name: "lock_freed", at: At::Before("security_inode_free") },
     Program { name: "lock_open", at: At::Check("file_open") },
     Program { name: "lock_read", at: At::Check("file_permission") },
     Program { name: "lock_map", at: At::Check("mmap_file") },
@@ -58,21 +63,58 @@ const SPLICING_PROGRAMS: [Program; 2] = [
 ];
 /// The active security modules.
 const SECURITY_MODULES: &str = "/sys/kernel/security/lsm";
+/// Copies of a program without which a reader would see zeros. A kernel that preempts skips a program while another thread
+/// is preempted within it on the same processor (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c), so it takes a thread in
+/// each copy to skip all. A function has room for 38 programs (`BPF_MAX_TRAMP_LINKS`, include/linux/bpf.h).
+const COPIES: usize = 4;
+/// Copies of the others, which end the few readers that were past the checks.
+const FEW_COPIES: usize = 2;
+/// `ENOTSUPP` (include/linux/errno.h), for which the C library has no text.
+const NOT_SUPPORTED: i32 = 524;
+
+/// How the programs take part in the checks of the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hooks {
+    /// As the BPF security module. The kernel never skips them, but runs them only if `bpf` is among its modules.
+    SecurityModule,
+    /// In front of all security modules (`BPF_MODIFY_RETURN`).
+    ModifyReturn,
+}
+
+impl Hooks {
+    /// Whether the security module is worth a trial. Containers have no securityfs, which would tell.
+    pub(super) fn may_have_module() -> bool {
+        fs::read_to_string(SECURITY_MODULES)
+            .map_or(true, |names| names.trim().split(',').any(|name| name == "bpf"))
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::SecurityModule => "lsm",
+            Self::ModifyReturn => "modify_return",
+        }
+    }
+}
 
 /// Programs that the kernel has accepted.
 pub(super) struct LoadedPrograms {
     /// Its maps.
     object: Ebpf,
+    hooks: Hooks,
     programs: Vec<(&'static Program, AttachPoint, OwnedFd)>,
 }
 
-/// Loads the programs for a gate that holds these calls.
-pub(super) fn load(held: HeldCalls) -> Result<LoadedPrograms, LockError> {
+/// Loads the programs of a variant.
+pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, LockError> {
     if Lockdown::read() == Lockdown::Confidentiality {
         return Err(LockError::LockedDown);
     }
     let layout = btf::layout().map_err(LockError::NoBtf)?;
-    let offsets = layout.offsets;
+    let offsets = if variant.is_btrfs {
+        btf::with_btrfs(layout.offsets).map_err(LockError::NoSubvolumes)?
+    } else {
+        layout.offsets
+    };
     let needed = [
         offsets.task_leader,
         offsets.task_started,
@@ -83,13 +125,15 @@ pub(super) fn load(held: HeldCalls) -> Result<LoadedPrograms, LockError> {
         offsets.third_argument,
         offsets.file_private,
         offsets.inode_generation,
+        offsets.inode_links,
+        offsets.super_block_magic,
     ];
     if needed.contains(&0) {
         return Err(LockError::NoBtf("a member of a structure is missing".to_owned()));
     }
     let created = load::load_for_lock(offsets).map_err(LockError::Maps)?;
     let object = relocate(&created).map_err(LockError::Object)?;
-    let waiting: Vec<&Program> = match held {
+    let waiting: Vec<&Program> = match variant.held {
         HeldCalls::Opens => Vec::new(),
         HeldCalls::OpensAndReads => {
             let exists = |program: &&Program| matches!(program.at, At::Before(function) if layout.functions.contains_key(function));
@@ -97,8 +141,6 @@ pub(super) fn load(held: HeldCalls) -> Result<LoadedPrograms, LockError> {
         }
         HeldCalls::Accesses => WAITING_PROGRAMS.iter().collect(),
     };
-    let modules = fs::read_to_string(SECURITY_MODULES).unwrap_or_default();
-    let has_module = modules.trim().split(',').any(|module| module == "bpf");
     let mut programs = Vec::new();
     for program in PROGRAMS.iter().chain(waiting) {
         let function = |name: &str| {
@@ -106,7 +148,7 @@ pub(super) fn load(held: HeldCalls) -> Result<LoadedPrograms, LockError> {
             layout.functions.get(name).copied().ok_or_else(missing)
         };
         let at = match program.at {
-            At::Check(name) if has_module => {
+            At::Check(name) if hooks == Hooks::SecurityModule => {
                 AttachPoint::SecurityModule(function(&format!("bpf_lsm_{name}"))?)
             }
             At::Check(name) => AttachPoint::ModifyReturn(function(&format!("security_{name}"))?),
@@ -120,37 +162,45 @@ pub(super) fn load(held: HeldCalls) -> Result<LoadedPrograms, LockError> {
         let refused = |LoadError { log, source }| {
             tracing::debug!(event = "program_rejected", %log, "the kernel rejects an eBPF program");
             let log = if log.is_empty() { log } else { verifier_error(&log).to_owned() };
-            LockError::Program { program: program.name, log, source }
+            refusal(program.name, log, source)
         };
-        // The kernel leaves a program out while another task is interrupted in the same one (`__bpf_prog_enter_recur`,
-        // kernel/bpf/trampoline.c), but not one of a security module.
-        let copies = if matches!(program.at, At::Check(_)) { 1 } else { 2 };
+        let copies = match at {
+            AttachPoint::SecurityModule(_) => 1,
+            AttachPoint::ModifyReturn(_) => COPIES,
+            _ if program.name == RELEASE => COPIES,
+            _ => FEW_COPIES,
+        };
         for _ in 0..copies {
             let loaded = bpf::load(program.name, at, &instructions, &compiled.license);
             programs.push((program, at, loaded.map_err(refused)?));
         }
     }
-    Ok(LoadedPrograms { object: created, programs })
+    Ok(LoadedPrograms { object: created, hooks, programs })
 }
 
 impl LoadedPrograms {
-    /// Writes these slots of the state.
-    pub(super) fn set_state(&mut self, slots: &[(u32, u64)]) -> Result<(), LockError> {
-        let state =
-            self.object.map_mut("LOCK_STATE").ok_or(LockError::Object("no map LOCK_STATE".to_owned()))?;
-        let mut state = Array::<_, u64>::try_from(state).map_err(LockError::State)?;
-        slots.iter().try_for_each(|(slot, value)| state.set(*slot, value, 0)).map_err(LockError::State)
-    }
-
-    /// Attaches the programs until their paths are removed.
-    pub(super) fn attach(&self, path: impl Fn(&str) -> PathBuf) -> Result<(), LockError> {
+    /// Attaches the programs, and pins them and their maps in the directory of a lock.
+    pub(super) fn attach(&self, lock: &PinnedLock) -> Result<(), LockError> {
         for (number, (program, at, fd)) in self.programs.iter().enumerate() {
-            let refused = |source| LockError::Program { program: program.name, log: String::new(), source };
-            let link = bpf::attach(fd.as_fd(), *at).map_err(refused)?;
-            let path = path(&format!("{number}-{}", program.name));
+            let link = bpf::attach(fd.as_fd(), *at)
+                .map_err(|source| refusal(program.name, String::new(), source))?;
+            let path = lock.entry(&format!("{number}-{}", program.name));
             bpf::pin(link.as_fd(), &path).map_err(|source| LockError::Pin { path, source })?;
         }
-        Ok(())
+        for name in shared::MAPS {
+            let map = self.object.map(name).and_then(data);
+            let map = map.ok_or_else(|| LockError::Object(format!("it has no map {name}")))?;
+            let path = lock.entry(name);
+            bpf::pin(map.fd().as_fd(), &path).map_err(|source| LockError::Pin { path, source })?;
+        }
+        shared::write_note(lock, shared::HOOKS, self.hooks.name())
+    }
+}
+
+fn refusal(program: &'static str, log: String, source: io::Error) -> LockError {
+    match source.raw_os_error() {
+        Some(NOT_SUPPORTED) if log.is_empty() => LockError::NoTrampolines,
+        _ => LockError::Program { program, log, source },
     }
 }
 
@@ -205,6 +255,14 @@ mod tests {
             let instruction = aya_obj::copy_instructions(&bytes).unwrap()[0];
             assert_eq!(encode(&instruction), bytes);
         }
+    }
+
+    #[test]
+    fn a_kernel_without_trampolines_is_named() {
+        let message =
+            |errno| refusal(RELEASE, String::new(), io::Error::from_raw_os_error(errno)).to_string();
+        assert!(message(524).contains("Arm") && message(524).contains("6.4"), "{}", message(524));
+        assert_eq!(message(1), "the kernel refuses the program lock_release");
     }
 
     #[test]

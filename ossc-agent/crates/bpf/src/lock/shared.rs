@@ -1,0 +1,130 @@
+//! Lets many locks share one set of programs. A kernel function has room for 38 programs, and each of them costs every
+//! process of the machine time.
+//!
+//! The directory of each lock has hard links to the same pinned programs and maps, so the kernel counts their users, and
+//! detaches the programs with the last lock. Symbolic links in the directory serve as notes.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use ossc_common::{
+    Claims, LOCK_COUNT, LOCK_FILE_COUNT, LOCK_REFUSES, LOCKED_FILES_MAX, LOCKS_MAX, Lock, LockedFile,
+    REFUSE_CLOSED, REFUSE_UNHELD,
+};
+use ossc_sys::crc64::Crc64;
+use ossc_sys::file::FileSystem;
+use ossc_sys::kernel_lock::{self, PinnedLock};
+
+use super::{HeldCalls, LockError};
+use crate::load;
+
+/// The maps that are pinned, by their names in `ossc-ebpf/src/lock/tables.rs`.
+pub(super) const MAPS: [&str; 3] = [STATE, LOCKS, FILES];
+const STATE: &str = "LOCK_STATE";
+pub(super) const LOCKS: &str = "LOCKS";
+const FILES: &str = "LOCKED_FILES";
+/// Note of how the programs are attached.
+pub(super) const HOOKS: &str = "hooks";
+/// Note of the path of the model directory, as its agent saw it.
+pub(super) const MODEL_DIR: &str = "model-dir";
+/// Note of the [`Variant`].
+const VARIANT: &str = "variant";
+
+/// What locks must have in common to share programs, besides the eBPF object.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Variant {
+    pub(super) held: HeldCalls,
+    pub(super) is_btrfs: bool,
+}
+
+impl Variant {
+    pub(super) fn new(held: HeldCalls, model_dir: &File) -> Result<Self, LockError> {
+        let is_btrfs = FileSystem::of(model_dir).map_err(LockError::ModelDir)? == FileSystem::Btrfs;
+        Ok(Self { held, is_btrfs })
+    }
+
+    fn name(self) -> String {
+        let mut object = Crc64::default();
+        object.update(load::OBJECT);
+        format!("{:016x}-{:?}{}", object.value(), self.held, if self.is_btrfs { "-btrfs" } else { "" })
+    }
+}
+
+/// The working locks whose programs are of this variant, and have room for another lock.
+pub(super) fn offers(variant: Variant) -> impl Iterator<Item = PinnedLock> {
+    let has_room = |lock: &PinnedLock| -> Result<bool, MapError> {
+        let state = state(lock)?;
+        Ok(state.get(&LOCK_COUNT, 0)? < LOCKS_MAX.into()
+            && state.get(&LOCK_FILE_COUNT, 0)? < (LOCKED_FILES_MAX / 2).into())
+    };
+    let name = PathBuf::from(variant.name());
+    kernel_lock::all().unwrap_or_default().into_iter().filter(move |lock| {
+        lock.is_own()
+            && read_note(lock, VARIANT).is_some_and(|other| other == name)
+            && has_room(lock).unwrap_or(false)
+            && answers(lock)
+    })
+}
+
+/// Gives a new lock the programs and maps of another one.
+pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockError> {
+    let names = other.entry_names().map_err(LockError::List)?;
+    for name in names.iter().filter(|name| ![MODEL_DIR, VARIANT].contains(&name.as_str())) {
+        let path = lock.entry(name);
+        fs::hard_link(other.entry(name), &path).map_err(|source| LockError::Pin { path, source })?;
+    }
+    // A lock stops answering before its first name is removed, so the list was complete.
+    if answers(other) { Ok(()) } else { Err(LockError::NotShared(other.path().to_owned())) }
+}
+
+/// Makes a lock known to its programs, which answer its requests from then on.
+pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) -> Result<(), LockError> {
+    write_note(lock, VARIANT, variant.name())?;
+    write_note(lock, MODEL_DIR, std::path::absolute(model_dir).map_err(LockError::ModelDir)?)?;
+    let mut state = state(lock)?;
+    let count = state.get(&LOCK_COUNT, 0)?;
+    if count == 0 && variant.held != HeldCalls::Accesses {
+        state.set(LOCK_REFUSES, REFUSE_CLOSED | REFUSE_UNHELD, 0)?;
+    }
+    state.set(LOCK_COUNT, count + 1, 0)?;
+    Ok(locks(lock)?.insert(lock.id(), Lock::default(), 0)?)
+}
+
+/// Whether a lock has a file that still exists. Fails for the locks of releases that pin no maps.
+pub(super) fn has_files(lock: &PinnedLock) -> Result<bool, MapError> {
+    let files = HashMap::<_, LockedFile, Claims>::try_from(pinned(lock, FILES)?)?;
+    for entry in &files {
+        if entry?.1.iter().any(|claim| claim.lock == lock.id()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// All locks that share the programs of this one, by id.
+pub(super) fn locks(lock: &PinnedLock) -> Result<HashMap<MapData, u64, Lock>, MapError> {
+    HashMap::try_from(pinned(lock, LOCKS)?)
+}
+
+fn state(lock: &PinnedLock) -> Result<Array<MapData, u64>, MapError> {
+    Array::try_from(pinned(lock, STATE)?)
+}
+
+fn pinned(lock: &PinnedLock, name: &str) -> Result<Map, MapError> {
+    Map::from_map_data(MapData::from_pin(lock.entry(name))?)
+}
+
+fn answers(lock: &PinnedLock) -> bool {
+    lock.is_abandoned().is_ok_and(|answer| answer.is_some())
+}
+
+pub(super) fn write_note(lock: &PinnedLock, name: &str, text: impl AsRef<Path>) -> Result<(), LockError> {
+    let path = lock.entry(name);
+    symlink(text, &path).map_err(|source| LockError::Pin { path, source })
+}
+
+pub(super) fn read_note(lock: &PinnedLock, name: &str) -> Option<PathBuf> {
+    fs::read_link(lock.entry(name)).ok()
+}

@@ -1,0 +1,181 @@
+//! Searches the machine for the model directory of a lock, by device and inode number.
+//!
+//! No system call finds an inode by its number on all file systems. So the search walks the mounts of that device, in the
+//! mount namespaces of all processes (proc_pid_root(5)).
+
+use std::collections::{HashSet, VecDeque};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use nix::sys::stat::{major, makedev};
+
+use crate::procfs;
+
+/// What names a directory in all mount namespaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DirectoryId {
+    /// `st_dev`.
+    pub device: u64,
+    /// `st_ino`.
+    pub inode: u64,
+}
+
+impl DirectoryId {
+    /// The directory at a path.
+    ///
+    /// # Errors
+    /// As for stat(2).
+    pub fn of(path: &Path) -> io::Result<Self> {
+        fs::metadata(path).map(|about| Self { device: about.dev(), inode: about.ino() })
+    }
+
+    /// Whether no process can reach this directory, and none has a locked file of its file system open. Inode numbers are
+    /// used again, so only a directory with an entry `marker` counts.
+    ///
+    /// # Errors
+    /// This process cannot see all others, or the deadline has passed.
+    pub fn is_gone(self, marker: &str, deadline: Instant) -> io::Result<bool> {
+        if !procfs::is_initial_pid_namespace() {
+            return Err(io::Error::other("this pid namespace hides processes"));
+        }
+        let (mut walked, mut is_mounted) = (HashSet::new(), false);
+        for thread in one_thread_of_each_view()? {
+            let root = PathBuf::from(format!("/proc/{thread}/root"));
+            let table = procfs::mount_table_of(thread).unwrap_or_default();
+            let below_root = |point: &str| root.join(unescape(point.trim_start_matches('/')));
+            let points: HashSet<_> =
+                procfs::parse_mounts(&table).map(|mount| below_root(mount.mount_point)).collect();
+            for mount in procfs::parse_mounts(&table) {
+                let is_device = makedev(mount.device.0.into(), mount.device.1.into()) == self.device;
+                // Each subvolume has an unnamed device of its own, which no mount table shows.
+                let may_be_subvolume = mount.file_system == "btrfs" && major(self.device) == 0;
+                let part = (mount.device, mount.root.to_owned());
+                if !(is_device || may_be_subvolume) || walked.contains(&part) {
+                    continue;
+                }
+                is_mounted |= is_device;
+                if self.is_below(below_root(mount.mount_point), &points, marker, deadline)? {
+                    return Ok(false);
+                }
+                // The walk of a view ends early with its thread.
+                fs::read_link(&root)?;
+                walked.insert(part);
+            }
+        }
+        Ok(!self.has_refused_open_file(is_mounted)?)
+    }
+
+    /// Walks one mount, without those at `points`.
+    fn is_below(
+        self,
+        top: PathBuf,
+        points: &HashSet<PathBuf>,
+        marker: &str,
+        deadline: Instant,
+    ) -> io::Result<bool> {
+        let mut queue = VecDeque::from([top]);
+        while let Some(directory) = queue.pop_front() {
+            if Instant::now() > deadline {
+                return Err(ErrorKind::TimedOut.into());
+            }
+            if unless_gone(Self::of(&directory))? == Some(self) && directory.join(marker).try_exists()? {
+                return Ok(true);
+            }
+            for entry in unless_gone(fs::read_dir(&directory))?.into_iter().flatten() {
+                let Some(entry) = unless_gone(entry)? else { break };
+                if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !points.contains(&entry.path()) {
+                    queue.push_back(entry.path());
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether another process has a file of this device open that no path leads to, and that a lock refuses.
+    fn has_refused_open_file(self, is_mounted: bool) -> io::Result<bool> {
+        let is_refused = |descriptor: &Path| -> io::Result<bool> {
+            let target = fs::read_link(descriptor)?;
+            let has_path = is_mounted && !target.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
+            if has_path || !target.is_absolute() {
+                return Ok(false);
+            }
+            let about = fs::metadata(descriptor)?;
+            let open = || File::options().read(true).custom_flags(libc::O_NONBLOCK).open(descriptor);
+            Ok(about.dev() == self.device
+                && about.is_file()
+                && open().is_err_and(|error| error.raw_os_error() == Some(libc::EIO)))
+        };
+        for pid in procfs::process_ids()?.into_iter().filter(|pid| *pid != std::process::id()) {
+            let descriptors = unless_gone(fs::read_dir(format!("/proc/{pid}/fd")))?.into_iter().flatten();
+            if descriptors.flatten().any(|descriptor| is_refused(&descriptor.path()).unwrap_or(false)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// A thread for each pair of mount namespace and root directory, the oldest first.
+fn one_thread_of_each_view() -> io::Result<Vec<u32>> {
+    let (mut views, mut threads) = (HashSet::new(), Vec::new());
+    for thread in
+        procfs::process_ids()?.into_iter().flat_map(|pid| procfs::thread_ids(pid).unwrap_or_default())
+    {
+        let link = |name| unless_gone(fs::read_link(format!("/proc/{thread}/{name}")));
+        if link("ns/mnt")?.zip(link("root")?).is_some_and(|view| views.insert(view)) {
+            threads.push(thread);
+        }
+    }
+    // `ProtectProc=` of systemd and `hidepid=` leave processes out of the list.
+    if threads.first() == Some(&1) { Ok(threads) } else { Err(io::Error::other("/proc hides processes")) }
+}
+
+/// `None` for what was removed or has ended meanwhile, and for what can be no model directory.
+fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename
+            ) || error.raw_os_error() == Some(libc::ESRCH) =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+/// The path for a text of a mount table (`seq_path_root`, fs/seq_file.c).
+fn unescape(text: &str) -> String {
+    text.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_is_found_under_any_name_while_it_has_the_marker() {
+        let top = tempfile::tempdir().unwrap();
+        let (first, second) = (top.path().join("model"), top.path().join("a/b"));
+        fs::create_dir_all(first.join("marker")).unwrap();
+        fs::create_dir(top.path().join("a")).unwrap();
+        let id = DirectoryId::of(&first).unwrap();
+        let later = Instant::now() + Duration::from_secs(600);
+        let search = |points: &[PathBuf], deadline| {
+            id.is_below(top.path().to_owned(), &points.iter().cloned().collect(), "marker", deadline)
+        };
+        fs::rename(first, &second).unwrap();
+        assert!(search(&[], later).unwrap());
+        assert!(!search(&[top.path().join("a")], later).unwrap(), "another mount is not entered");
+        let earlier = Instant::now().checked_sub(Duration::from_millis(1)).unwrap();
+        assert_eq!(search(&[], earlier).unwrap_err().kind(), ErrorKind::TimedOut);
+        fs::remove_dir(second.join("marker")).unwrap();
+        assert!(!search(&[], later).unwrap());
+    }
+}
