@@ -2,11 +2,13 @@
 //! are kernels of Debian, which are booted in emulated machines.
 //!
 //! `kernel` downloads the kernels, `programs` has what runs on them, and `initramfs` and `machine` boot them.
+//! `end_to_end` and `unit_tests` run tests in them. Otherwise
 //! `ossc-kernel-check` of the end-to-end tests runs the checks, `expect` contains the expected results, and `document`
 //! writes docs/kernel-support.md. The output of the machines is kept in target/vm.
 
 mod archive;
 pub(crate) mod document;
+mod end_to_end;
 mod expect;
 mod initramfs;
 mod kernel;
@@ -32,7 +34,7 @@ use nix::unistd::{SysconfVar, sysconf};
 use crate::arch::{AARCH64, Arch, HOST, X86_64};
 use crate::cmd::{self, ChildGuard};
 use crate::{build, setup};
-use expect::Variant;
+use expect::{Scope, Variant};
 use kernel::{Kernel, Source};
 use machine::Machine;
 use programs::Programs;
@@ -50,6 +52,43 @@ pub(crate) struct Args {
     /// Only check what needs the lock in the kernel, and kill agent and keeper together this many times
     #[arg(long, value_name = "KILLS", requires = "kernels")]
     lock: Option<usize>,
+    /// Only check the locks of a whole node, with this many models
+    #[arg(long, value_name = "COUNT", requires = "kernels", conflicts_with_all = ["lock", "unit_tests"])]
+    models: Option<usize>,
+    /// With --models: the agent of a release, which leaves locks for this one to take over and remove
+    #[arg(long, value_name = "AGENT", requires = "models")]
+    released: Option<PathBuf>,
+    /// Run the end-to-end tests whose names contain one of these instead of the checks
+    #[arg(long, value_name = "NAME", num_args = 1.., requires = "kernels", conflicts_with_all = ["lock", "unit_tests", "models"])]
+    test: Vec<String>,
+    /// More parameters for the command line of the emulated kernels, such as "preempt=full"
+    #[arg(long, value_name = "PARAMETERS", requires = "kernels", default_value = "")]
+    boot: String,
+}
+
+/// Which checks run, and how.
+#[derive(Debug, Clone, Default)]
+struct Selection {
+    scope: Scope,
+    /// The agent of a release.
+    released: Option<PathBuf>,
+    /// More parameters for the command line of the kernels.
+    boot: String,
+}
+
+impl Selection {
+    /// The arguments of `ossc-kernel-check`.
+    fn arguments(&self) -> Vec<String> {
+        let scope = match self.scope {
+            Scope::All => None,
+            Scope::Lock { kills } => Some(format!("--only-lock={kills}")),
+            Scope::Node { models } => Some(format!("--only-node={models}")),
+        };
+        scope
+            .into_iter()
+            .chain(self.released.iter().map(|path| format!("--released={}", path.display())))
+            .collect()
+    }
 }
 
 /// A kernel to check. Those without an architecture in their names are for that of this machine.
@@ -117,6 +156,13 @@ impl KernelChoice {
         Some(Source { series, archive, flavour, arch, options })
     }
 
+    /// Parameters of the kernel's command line, with `more` last. Debian's kernels have the BPF security module, and the
+    /// older ones do not preempt. One of them is booted the other way, so that the lock is checked with both.
+    fn boot(self, more: &str) -> String {
+        let own = if self == Self::V6_1 { "preempt=full lsm=landlock,lockdown,yama,apparmor" } else { "" };
+        format!("{own} {more}")
+    }
+
     fn arch(self) -> Arch {
         self.source().map_or(HOST, |source| source.arch)
     }
@@ -142,7 +188,7 @@ pub(crate) fn vm(args: &Args) -> Result<()> {
     cmd::require_root("vm")?;
     if args.unit_tests {
         setup::machines()?;
-        return unit_tests::run(&args.kernels);
+        return unit_tests::run(&args.kernels, &args.boot);
     }
     setup::tests()?;
     let all = args.kernels.is_empty();
@@ -152,7 +198,17 @@ pub(crate) fn vm(args: &Args) -> Result<()> {
         build::build()?;
     }
     let agent = agent.unwrap_or_else(|| cmd::root().join("target/release/ossc-agent"));
-    let results = run_checks(kernels, &agent, args.lock)?;
+    if !args.test.is_empty() {
+        setup::machines()?;
+        return end_to_end::run(kernels, &args.test, &agent, &args.boot);
+    }
+    let scope = match (args.lock, args.models) {
+        (Some(kills), _) => Scope::Lock { kills },
+        (_, Some(models)) => Scope::Node { models },
+        _ => Scope::All,
+    };
+    let released = args.released.as_deref().map(std::path::absolute).transpose()?;
+    let results = run_checks(kernels, &agent, Selection { scope, released, boot: args.boot.clone() })?;
     // The table has the results of x86-64.
     if all && HOST == X86_64 { document::write(&results) } else { Ok(()) }
 }
@@ -160,14 +216,14 @@ pub(crate) fn vm(args: &Args) -> Result<()> {
 /// Runs the checks of this agent on these kernels. Fails if a result differs from the expected one. The dependencies of
 /// the tests must be installed already.
 pub(crate) fn run(kernels: &[KernelChoice], agent: &Path) -> Result<Vec<(KernelChoice, Vec<Line>)>> {
-    run_checks(kernels, agent, None)
+    run_checks(kernels, agent, Selection::default())
 }
 
-/// Runs all checks, or only those of the lock in the kernel.
+/// Runs the selected checks.
 fn run_checks(
     kernels: &[KernelChoice],
     agent: &Path,
-    only_lock: Option<usize>,
+    selection: Selection,
 ) -> Result<Vec<(KernelChoice, Vec<Line>)>> {
     if kernels.iter().any(|kernel| *kernel != KernelChoice::Local) {
         setup::machines()?;
@@ -185,7 +241,7 @@ fn run_checks(
             programs.insert(arch.name, found?);
         }
     }
-    let check = KernelCheck { programs, folder, only_lock };
+    let check = KernelCheck { programs, folder, selection };
     // An emulated machine uses one processor. The checks on the running kernel run alone.
     let (local, emulated): (Vec<_>, Vec<_>) = kernels.into_iter().partition(|(_, kernel)| kernel.is_none());
     let processors = thread::available_parallelism().map_or(1, NonZero::get);
@@ -193,7 +249,7 @@ fn run_checks(
     for group in local.chunks(1).chain(emulated.chunks(processors)) {
         for (choice, lines) in check.run_parallel(group) {
             println!("vm: {}:", choice.name());
-            failures += print(&lines, choice.variant(), only_lock.is_some());
+            failures += print(&lines, choice.variant(), check.selection.scope);
             results.push((choice, lines));
         }
     }
@@ -209,8 +265,8 @@ fn output_folder() -> Result<PathBuf> {
 }
 
 /// Prints the result of each check. Returns the number of failures.
-fn print(lines: &[Line], variant: Variant, only_lock: bool) -> usize {
-    let verdicts = expect::verdicts(lines, variant, only_lock);
+fn print(lines: &[Line], variant: Variant, scope: Scope) -> usize {
+    let verdicts = expect::verdicts(lines, variant, scope);
     for (name, outcome) in &verdicts {
         match outcome {
             Ok(()) => println!("  ok      {name}"),
@@ -235,8 +291,7 @@ struct KernelCheck {
     programs: HashMap<&'static str, Programs>,
     /// Folder for the output of the machines.
     folder: PathBuf,
-    /// How often agent and keeper are killed, if no other check runs.
-    only_lock: Option<usize>,
+    selection: Selection,
 }
 
 impl KernelCheck {
@@ -263,7 +318,7 @@ impl KernelCheck {
         println!("vm: {name}: testing {version}, with output to {}", console.display());
         let outcome = match kernel {
             None => self.run_on_host(&console, &result),
-            Some(kernel) => self.in_machine(choice.arch(), kernel, console.clone(), &result),
+            Some(kernel) => self.in_machine(choice, kernel, console.clone(), &result),
         };
         println!("vm: {name}: {:.0} s", started.elapsed().as_secs_f64());
         if let Err(error) = &outcome {
@@ -290,7 +345,7 @@ impl KernelCheck {
         let log = fs::File::create(console).with_context(|| format!("cannot write {}", console.display()))?;
         let programs = self.programs(HOST)?;
         let mut command = cmd::die_with_parent(&programs.check);
-        command.arg("--output").arg(result).args(self.only_lock_argument());
+        command.arg("--output").arg(result).args(self.selection.arguments());
         command.env("OSSC_AGENT", &programs.agent).env("OSSC_TEST_PYTHON", &programs.python);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         match machine::wait(&mut ChildGuard::spawn(&mut command)?, machine::DEADLINE)? {
@@ -300,22 +355,27 @@ impl KernelCheck {
         }
     }
 
-    fn in_machine(&self, arch: Arch, kernel: &Kernel, console: PathBuf, result: &Path) -> Result<()> {
+    fn in_machine(
+        &self,
+        choice: KernelChoice,
+        kernel: &Kernel,
+        console: PathBuf,
+        result: &Path,
+    ) -> Result<()> {
+        let arch = choice.arch();
         let programs = self.programs(arch)?;
         Machine {
             arch,
             root: &programs.root,
             kernel,
-            modules: &[],
+            modules: &["btrfs"],
             script: &self.script(programs, machine::result_port(arch)),
-            counts_instructions: self.only_lock.is_some(),
+            counts_instructions: matches!(self.selection.scope, Scope::Lock { .. }),
+            memory: machine::MEMORY,
+            boot: &choice.boot(&self.selection.boot),
             console,
         }
         .run(result)
-    }
-
-    fn only_lock_argument(&self) -> Option<String> {
-        self.only_lock.map(|kills| format!("--only-lock={kills}"))
     }
 
     fn programs(&self, arch: Arch) -> Result<&Programs> {
@@ -326,9 +386,11 @@ impl KernelCheck {
     fn script(&self, programs: &Programs, output: &str) -> String {
         let Programs { agent, check, python, .. } = programs;
         let [agent, python, check] = [agent, python, check].map(|path| quoted(path));
-        let only_lock = self.only_lock_argument().unwrap_or_default();
+        let arguments: Vec<_> =
+            self.selection.arguments().iter().map(|word| quoted(Path::new(word))).collect();
+        let arguments = arguments.join(" ");
         format!(
-            "OSSC_AGENT={agent} OSSC_TEST_PYTHON={python} {check} --output {output} --lock-down {only_lock}"
+            "OSSC_AGENT={agent} OSSC_TEST_PYTHON={python} {check} --output {output} --lock-down {arguments}"
         )
     }
 }

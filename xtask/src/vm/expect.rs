@@ -4,7 +4,8 @@
 //! feature. If a change makes another feature work on an old kernel, a check fails here, and the table must be updated.
 
 use super::report::{
-    DOCTOR, Denied, Doctor, LOCKED_DOWN, Line, Lock, Probes, Readers, Seen, SingleReads, Trace, WARM, Warm,
+    DOCTOR, Denied, Doctor, LOCKED_DOWN, Line, Lock, NODE_CHECKS, Node, Probes, Readers, Seen, SingleReads,
+    Trace, WARM, Warm,
 };
 use crate::arch::{AARCH64, Arch};
 
@@ -135,9 +136,19 @@ pub(crate) struct Variant {
     pub(crate) page_size: u64,
 }
 
-/// Compares the results with the expected ones. Missing checks are failures. `only_lock`: only the checks of the lock
-/// were to run.
-pub(crate) fn verdicts(lines: &[Line], variant: Variant, only_lock: bool) -> Vec<Verdict> {
+/// The checks that run.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Scope {
+    #[default]
+    All,
+    /// Those of one model that need the lock, with this many kills of agent and keeper.
+    Lock { kills: usize },
+    /// Those of the locks of a whole node, with this many models.
+    Node { models: usize },
+}
+
+/// Compares the results with the expected ones. Missing checks are failures.
+pub(crate) fn verdicts(lines: &[Line], variant: Variant, scope: Scope) -> Vec<Verdict> {
     let Some(version) = version(lines) else {
         return vec![("kernel".to_owned(), Err("there are no results".to_owned()))];
     };
@@ -149,12 +160,16 @@ pub(crate) fn verdicts(lines: &[Line], variant: Variant, only_lock: bool) -> Vec
     // Emulated machines are locked down at the end.
     let locks_down = matches!(lines.first(), Some(Line::Kernel { locks_down: true, .. }));
     verdicts.extend(lines.iter().filter_map(|line| check_line(expected, variant, line, locks_down)));
-    let checks: &[&str] = if only_lock { &[SINGLE_READS, LOCK] } else { &CHECKS };
+    let (checks, of_node): (&[&str], &[&str]) = match scope {
+        Scope::All => (&CHECKS, &NODE_CHECKS),
+        Scope::Lock { .. } => (&[SINGLE_READS, LOCK], &[]),
+        Scope::Node { .. } => (&[], &NODE_CHECKS),
+    };
     let required = FILE_SYSTEMS
         .iter()
         .flat_map(|file_system| checks.iter().map(|check| name(check, file_system)).collect::<Vec<_>>());
     let last = [Some(WARM), Some(DOCTOR), locks_down.then_some(LOCKED_DOWN)];
-    let last = last.into_iter().flatten().filter(|_| !only_lock);
+    let last = last.into_iter().flatten().filter(|_| scope == Scope::All).chain(of_node.iter().copied());
     for name in required.chain(last.map(str::to_owned)) {
         if !verdicts.iter().any(|(known, _)| *known == name) {
             verdicts.push((name, Err("did not run".to_owned())));
@@ -199,6 +214,7 @@ fn check_line(expected: &Expectation, variant: Variant, line: &Line, is_emulated
             (name(SINGLE_READS, &reads.file_system), check_single_reads(is_emulated, reads))
         }
         Line::Lock(lock) => (name(LOCK, &lock.file_system), check_lock(is_emulated, lock)),
+        Line::Node(node) => (node.name.clone(), check_node(expected, is_emulated, node)),
         Line::Doctor(doctor) => {
             let name = if doctor.locked_down { LOCKED_DOWN } else { DOCTOR };
             (name.to_owned(), check_doctor(expected, doctor))
@@ -293,6 +309,15 @@ fn check_lock(is_emulated: bool, lock: &Lock) -> Result<(), String> {
     }
 }
 
+/// As the lock. Linux 5.10 does not describe its modules, so there is none on btrfs.
+fn check_node(expected: &Expectation, is_emulated: bool, node: &Node) -> Result<(), String> {
+    let lacks_btrfs = expected.since == (5, 10) && node.missing.contains("does not describe btrfs");
+    if node.missing.is_empty() || !is_emulated || lacks_btrfs {
+        return Ok(());
+    }
+    Err(format!("no lock: {}", node.missing))
+}
+
 /// The kernel may evict some pages at any time, such as for DAMON.
 fn check_warm(warm: &Warm) -> Result<(), String> {
     let Warm { size, before, after } = warm;
@@ -380,6 +405,9 @@ mod tests {
             }));
         }
         lines.push(Line::Warm(Warm { size: 9, before: 0, after: 9 }));
+        lines.extend(
+            NODE_CHECKS.map(|name| Line::Node(Node { name: name.to_owned(), missing: String::new() })),
+        );
         lines.push(Line::End { ms: 2 });
         lines
     }
@@ -387,7 +415,7 @@ mod tests {
     const VARIANT: Variant = Variant { arch: X86_64, page_size: 4096 };
 
     fn failures(lines: &[Line]) -> Vec<String> {
-        verdicts(lines, VARIANT, false)
+        verdicts(lines, VARIANT, Scope::All)
             .into_iter()
             .filter(|(_, outcome)| outcome.is_err())
             .map(|(name, _)| name)
@@ -397,12 +425,12 @@ mod tests {
     #[test]
     fn expected_results_pass() {
         assert_eq!(failures(&lines()), [""; 0]);
-        assert_eq!(verdicts(&lines(), VARIANT, false).len(), 21);
+        assert_eq!(verdicts(&lines(), VARIANT, Scope::All).len(), 21 + NODE_CHECKS.len());
     }
 
     #[test]
     fn single_mapped_pages_are_not_seen_on_tmpfs() {
-        let verdicts = verdicts(&lines(), Variant { page_size: 64 << 10, ..VARIANT }, false);
+        let verdicts = verdicts(&lines(), Variant { page_size: 64 << 10, ..VARIANT }, Scope::All);
         let failures: Vec<_> = verdicts.into_iter().filter(|(_, outcome)| outcome.is_err()).collect();
         assert_eq!(failures.len(), 1, "{failures:?}");
         assert_eq!(failures[0].0, "mmap on tmpfs");
@@ -427,6 +455,7 @@ mod tests {
             (19, r#""failed":[]"#, r#""failed":["clock"]"#, DOCTOR),
             (20, r#""lockdown":"warn""#, r#""lockdown":"ok""#, LOCKED_DOWN),
             (21, r#""after":9"#, r#""after":0"#, WARM),
+            (22, r#""missing":"""#, r#""missing":"refused""#, NODE_CHECKS[0]),
         ] {
             let mut lines = lines();
             let text = serde_json::to_string(&lines[index]).unwrap();
@@ -440,7 +469,7 @@ mod tests {
     fn a_missing_check_fails() {
         let mut lines = lines();
         lines.truncate(3);
-        assert_eq!(failures(&lines).len(), 20);
+        assert_eq!(failures(&lines).len(), 20 + NODE_CHECKS.len());
         assert_eq!(failures(&[]), ["kernel"]);
         lines[0] = Line::Kernel { version: "5.9.1".to_owned(), locks_down: true };
         assert_eq!(failures(&lines), ["kernel"]);

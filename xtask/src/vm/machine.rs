@@ -27,7 +27,7 @@ pub(crate) const ROOT_TAG: &str = "host";
 /// Time limit of all checks: many times the time that they take on an idle host.
 pub(super) const DEADLINE: Duration = Duration::from_secs(3600);
 /// Memory in MiB, for the files of the checks, Python, and the page cache. The host allocates it only when it is used.
-const MEMORY: u32 = 2048;
+pub(super) const MEMORY: u32 = 2048;
 /// Interval at which a running process is polled.
 const POLL: Duration = Duration::from_millis(50);
 
@@ -90,6 +90,10 @@ pub(crate) struct Machine<'a> {
     pub(crate) script: &'a str,
     /// Whether the machine has the [`INSTRUCTION_CLOCK`]. Times are exact then, but there is only one processor.
     pub(crate) counts_instructions: bool,
+    /// Memory in MiB.
+    pub(crate) memory: u32,
+    /// More parameters of the kernel's command line.
+    pub(crate) boot: &'a str,
     /// File for the output of the console.
     pub(crate) console: PathBuf,
 }
@@ -115,10 +119,10 @@ impl Machine<'_> {
         }
         qemu.args(["-nodefaults", "-no-user-config"]);
         qemu.args(["-display", "none", "-no-reboot", "-monitor", "none"]);
-        qemu.args(["-m", &format!("{MEMORY}M")]);
+        qemu.args(["-m", &format!("{}M", self.memory)]);
         if shared_root.is_some() {
             // virtiofsd reads and writes the memory.
-            let memory = format!("memory-backend-memfd,id=memory,size={MEMORY}M,share=on");
+            let memory = format!("memory-backend-memfd,id=memory,size={}M,share=on", self.memory);
             qemu.args(["-object", &memory, "-numa", "node,memdev=memory"]);
             qemu.args(["-chardev", &format!("socket,id=root,path={}", socket.display())]);
             qemu.args(["-device", &format!("vhost-user-fs-pci,chardev=root,tag={ROOT_TAG}")]);
@@ -128,7 +132,7 @@ impl Machine<'_> {
         qemu.args(platform.results_options);
         qemu.arg("-kernel").arg(self.kernel.image()).arg("-initrd").arg(initramfs);
         // After a panic, the machine reboots at once, which ends qemu.
-        qemu.arg("-append").arg(format!("console={} panic=-1 loglevel=5", platform.console));
+        qemu.arg("-append").arg(format!("console={} panic=-1 loglevel=5 {}", platform.console, self.boot));
         let mut machine = ChildGuard::spawn(qemu.stdin(Stdio::null()).stdout(Stdio::null()))?;
         let status = wait(&mut machine, DEADLINE)?;
         let console = self.console.display();

@@ -27,10 +27,10 @@ const SKIPPED: &str = "tests::interleaving::";
 /// A test that needs two processors. On a single one, the buffer of the eBPF programs is full before the agent runs.
 const NEEDS_TWO_PROCESSORS: &str = "as_many_reads_as_two_processes_make_are_all_seen";
 /// Begins the line with the exit status of a test program.
-const ENDED: &str = "exit status of ";
+pub(super) const ENDED: &str = "exit status of ";
 
 /// Runs the tests on each of these kernels. Fails if a test fails.
-pub(super) fn run(kernels: &[KernelChoice]) -> Result<()> {
+pub(super) fn run(kernels: &[KernelChoice], boot: &str) -> Result<()> {
     let folder = output_folder()?;
     let mut failures = Vec::new();
     for choice in kernels {
@@ -54,6 +54,8 @@ pub(super) fn run(kernels: &[KernelChoice]) -> Result<()> {
             modules: &MODULES,
             script: &script(&tests, machine::result_port(source.arch)),
             counts_instructions: false,
+            memory: machine::MEMORY,
+            boot: &choice.boot(boot),
             console: folder.join(format!("{}.log", choice.name())),
         };
         machine.run(&output)?;
@@ -83,9 +85,14 @@ fn install_corpus(root: &Path) -> Result<()> {
 
 /// Builds the test programs.
 fn build(arch: Arch) -> Result<Vec<PathBuf>> {
-    let mut command = cmd::cargo(&["test", "--no-run", "--lib", "--message-format=json-render-diagnostics"]);
+    let mut command = cmd::cargo(&["test", "--no-run", "--lib"]);
     programs::link_statically(arch, &mut command);
-    let messages = cmd::output(command.args(PACKAGES.map(|name| format!("--package={name}"))))?;
+    build_programs(command.args(PACKAGES.map(|name| format!("--package={name}"))))
+}
+
+/// Runs this command of cargo, and returns the programs that it has built.
+pub(super) fn build_programs(cargo: &mut Command) -> Result<Vec<PathBuf>> {
+    let messages = cmd::output(cargo.arg("--message-format=json-render-diagnostics"))?;
     let program = |line: &str| {
         let message: Value = serde_json::from_str(line).ok()?;
         Some(PathBuf::from(message["executable"].as_str()?))
@@ -112,7 +119,7 @@ cd /run\n"
 }
 
 /// The failed tests, and the programs that did not end as they should.
-fn failed(output: &str, programs: &[PathBuf]) -> Vec<String> {
+pub(super) fn failed(output: &str, programs: &[PathBuf]) -> Vec<String> {
     let tests = output.lines().filter_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
     let has_passed = |program: &Path| output.contains(&format!("{ENDED}{}: 0", program.display()));
     let broken = programs.iter().filter(|program| !has_passed(program));

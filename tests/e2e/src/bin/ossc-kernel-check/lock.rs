@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +16,7 @@ use e2e::origin::ModelFile;
 use e2e::reader::{KINDS, Outcome, PROCESS_KINDS, Reader, ReaderCommand};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::test_node::TestNode;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oss_server::{Config, Fault, Operation, Rule};
@@ -32,9 +34,9 @@ const KIND_STEP: usize = 5;
 const READS: u64 = 10_000;
 const READS_TIMED: u64 = 100;
 /// Event of an agent that has attached its lock.
-const LOCK_ATTACHED: &str = "kernel_lock_attached";
+pub(crate) const LOCK_ATTACHED: &str = "kernel_lock_attached";
 /// Event of an agent that cannot have one.
-const LOCK_MISSING: &str = "kernel_lock_missing";
+pub(crate) const LOCK_MISSING: &str = "kernel_lock_missing";
 /// Directory of the locks.
 const LOCKS: &str = "/sys/fs/bpf";
 
@@ -147,12 +149,7 @@ fn kill_while_reading(
     agent.log().wait_for("a waiting read", TIMEOUT, |event| {
         event.name() == READER_HELD && event.field("pid").and_then(Value::as_u64) == Some(server_pid)
     })?;
-    let [keeper] = keepers(&site.model_dir())?[..] else { bail!("not one keeper") };
-    // A stopped agent cannot start a new keeper.
-    agent.process().signal(Signal::SIGSTOP)?;
-    kill(keeper, Signal::SIGKILL)?;
-    agent.process().signal(Signal::SIGKILL)?;
-    agent.process().wait(TIMEOUT)?;
+    kill_with_keeper(&mut agent, &site.model_dir())?;
 
     let mut results = Vec::new();
     for reader in waiting {
@@ -169,6 +166,21 @@ fn kill_while_reading(
         results.push((format!("later reader of {}", path.display()), result));
     }
     Ok(results)
+}
+
+/// Kills an agent and its keeper, and waits until both have closed their descriptors.
+pub(crate) fn kill_with_keeper(agent: &mut Agent, model_dir: &Path) -> anyhow::Result<()> {
+    let [keeper] = keepers(model_dir)?[..] else { bail!("not one keeper") };
+    let keeper_exit = e2e::sys::pidfd_open(keeper)?;
+    // A stopped agent cannot start a new keeper.
+    agent.process().signal(Signal::SIGSTOP)?;
+    kill(keeper, Signal::SIGKILL)?;
+    agent.process().signal(Signal::SIGKILL)?;
+    agent.process().wait(TIMEOUT)?;
+    let ended =
+        poll(&mut [PollFd::new(keeper_exit.as_fd(), PollFlags::POLLIN)], PollTimeout::try_from(TIMEOUT)?)?;
+    ensure!(ended == 1, "the keeper has not ended");
+    Ok(())
 }
 
 fn outcome(reader: Reader) -> anyhow::Result<Result<(), Refused>> {
@@ -194,7 +206,7 @@ fn refused(error: &io::Error) -> Result<(), Refused> {
 }
 
 /// The locks of all model directories.
-fn locks() -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn locks() -> anyhow::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(LOCKS).with_context(|| format!("list {LOCKS}"))?;
     Ok(entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?)
 }

@@ -9,6 +9,7 @@
 mod doctor;
 mod failures;
 mod lock;
+mod node;
 mod patterns;
 mod readers;
 mod report;
@@ -26,7 +27,7 @@ use clap::Parser;
 use e2e::agent::Build;
 use e2e::scratch::{FileSystem, Scratch};
 
-use crate::report::{DOCTOR, LOCKED_DOWN, Line, Probes, WARM};
+use crate::report::{DOCTOR, LOCKED_DOWN, Line, NODE_CHECKS, Node, Probes, WARM};
 
 /// Tests which features of the agent work on the running kernel
 #[derive(Debug, Parser)]
@@ -40,6 +41,12 @@ struct Arguments {
     /// Only check what needs the lock in the kernel, and kill agent and keeper this many times
     #[arg(long, value_name = "KILLS")]
     only_lock: Option<usize>,
+    /// Only check the locks of a whole node, with this many models
+    #[arg(long, value_name = "MODELS", conflicts_with = "only_lock")]
+    only_node: Option<usize>,
+    /// The agent of a release, which leaves locks for this one to take over and remove
+    #[arg(long, value_name = "AGENT")]
+    released: Option<PathBuf>,
 }
 
 /// File systems of the model directory: one on a disk and one in memory.
@@ -65,6 +72,12 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let banner = std::fs::read_to_string("/proc/version").context("the kernel's version")?;
     let version = version(&banner).with_context(|| format!("no version in {banner:?}"))?.to_owned();
     report.write_line(&Line::Kernel { version, locks_down: arguments.lock_down })?;
+    if arguments.only_lock.is_none() {
+        check_node(&mut report, arguments)?;
+    }
+    if arguments.only_node.is_some() {
+        return report.write_line(&Line::End { ms: millis(started.elapsed()) });
+    }
     let kills = arguments.only_lock.unwrap_or(lock::KILLS);
     for file_system in FILE_SYSTEMS {
         if arguments.only_lock.is_none() {
@@ -84,6 +97,24 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         report.write_outcome(LOCKED_DOWN, doctor::check_under_lockdown(&reader).map(Line::Doctor))?;
     }
     report.write_line(&Line::End { ms: millis(started.elapsed()) })
+}
+
+/// Runs the checks of the locks of a whole node. Returns an error only if the report cannot be written.
+fn check_node(report: &mut ReportWriter, arguments: &Arguments) -> anyhow::Result<()> {
+    let models = arguments.only_node.unwrap_or(node::MODELS);
+    for (name, check) in NODE_CHECKS.into_iter().zip(node::CHECKS) {
+        let started = Instant::now();
+        let missing = match check(node::Options { models, released: arguments.released.as_deref() }) {
+            Ok(()) => Ok(String::new()),
+            Err(error) => error.downcast().map(|node::NoLock(why)| why),
+        };
+        eprintln!("{name}: {:.1?}", started.elapsed());
+        report.write_outcome(
+            name,
+            missing.map(|missing| Line::Node(Node { name: name.to_owned(), missing })),
+        )?;
+    }
+    Ok(())
 }
 
 /// Runs all checks on one file system. Returns an error only if the report cannot be written.

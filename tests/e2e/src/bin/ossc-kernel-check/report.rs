@@ -10,6 +10,14 @@ use serde::{Deserialize, Serialize};
 pub(crate) const WARM: &str = "read-ahead of a complete file";
 pub(crate) const DOCTOR: &str = "doctor";
 pub(crate) const LOCKED_DOWN: &str = "doctor and load under lockdown";
+/// Names of the checks of the locks of a whole node.
+pub(crate) const NODE_CHECKS: [&str; 5] = [
+    "lock leaves other subvolumes alone",
+    "locks of removed directories",
+    "locks of many models",
+    "lock among busy programs",
+    "lock without securityfs",
+];
 
 /// One line of the report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +44,8 @@ pub(crate) enum Line {
     SingleReads(SingleReads),
     /// Agent and keeper were killed together, several times.
     Lock(Lock),
+    /// A check of the locks of a whole node found nothing wrong.
+    Node(Node),
     /// `ossc-agent doctor` with the model on ext4.
     Doctor(Doctor),
     /// A file on ext4 that the agent has read into the page cache.
@@ -158,6 +168,14 @@ pub(crate) struct Lock {
     pub(crate) errors: u64,
     /// The others.
     pub(crate) wrong: Vec<String>,
+}
+
+/// A check of the locks of a whole node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Node {
+    pub(crate) name: String,
+    /// Why the agent has no lock, so that nothing was checked; empty if it has one.
+    pub(crate) missing: String,
 }
 
 /// Bytes of a file in the page cache.
