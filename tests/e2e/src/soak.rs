@@ -1,11 +1,15 @@
-//! Soak test: random loads under random readers, faults, kills, restarts and evictions. The models are random too. It
-//! runs one step after the other, for as long as requested: `ossc-soak` runs it for hours, `tests/soak.rs` for half a
-//! minute.
+//! Driver of the tests with random failures, which carries out a [`Plan`] under readers. It has three profiles:
 //!
-//! Each step has its own seed, derived from the seed of the soak and the number of the step, which determines
-//! everything except timing. A failure is reported with both, and `--step` repeats that step alone. Every step asserts:
+//! - `tests/crash_storm.rs` kills the agent many times during one load.
+//! - `tests/node_week.rs` starts, stops, kills and resets the containers of a node.
+//! - The soak test ([`run`]) loads random models under faults, kills, restarts and evictions. It runs one plan, or step,
+//!   after the other: `ossc-soak` for hours, `tests/soak.rs` for half a minute. A failure is reported with the seed and
+//!   the number of the step, and `--step` repeats that step alone.
 //!
-//! 1. No reader sees a wrong byte. If only agents and keepers are killed, no reader gets an errno either.
+//! A seed determines everything except timing. The driver asserts this, and 5 and 6 only outside of containers:
+//!
+//! 1. No reader sees a wrong byte. If only agents and keepers are killed, no reader gets an errno either. Where a
+//!    container stops without a keeper service, its readers may get errors.
 //! 2. Nothing hangs: readers, agents and keepers end, and loads complete, within [`TIMEOUT`].
 //! 3. A load completes, or an error in the agent's log names the failed data or the reason why the agent exits. Without
 //!    the faults, the next agent completes the load.
@@ -16,6 +20,7 @@
 //! 7. No process, mount or loop device of a step is left, and no descriptor or thread of the whole soak.
 
 pub mod checks;
+mod containers;
 mod plan;
 mod step;
 
@@ -25,7 +30,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
-pub use plan::Plan;
+pub use plan::{Action, Plan, Readers};
+pub use step::run_step;
 
 /// Settings of a soak test.
 #[derive(Debug, Clone)]
@@ -57,6 +63,8 @@ pub struct SoakStats {
     pub stops: u64,
     /// Models removed with all their state, and loaded again.
     pub removals: u64,
+    /// Loads that were completed and verified.
+    pub loads: u64,
     /// Files whose pages were dropped from the page cache.
     pub evictions: u64,
     /// Objects replaced during a load.
@@ -87,6 +95,7 @@ impl SoakStats {
         self.keeper_kills += step.keeper_kills;
         self.stops += step.stops;
         self.removals += step.removals;
+        self.loads += step.loads;
         self.evictions += step.evictions;
         self.replacements += step.replacements;
         self.faults += step.faults;
@@ -110,8 +119,8 @@ impl fmt::Display for SoakStats {
         )?;
         writeln!(
             f,
-            "models removed {}, files evicted {}, objects replaced {}, fault rules {}",
-            self.removals, self.evictions, self.replacements, self.faults
+            "loads completed {}, models removed {}, files evicted {}, objects replaced {}, fault rules {}",
+            self.loads, self.removals, self.evictions, self.replacements, self.faults
         )?;
         writeln!(
             f,
@@ -135,9 +144,9 @@ pub fn run(config: &Config, mut report: impl FnMut(&str)) -> anyhow::Result<Soak
     let (mut sum, mut failed) = (SoakStats::default(), 0);
     let mut number = config.step.unwrap_or(1);
     loop {
-        let plan = Plan::new(config.seed, number);
+        let plan = Plan::random(config.seed, number);
         let (started, mut figures) = (Instant::now(), SoakStats { steps: 1, ..SoakStats::default() });
-        let outcome = step::run_step(&plan, &config.reader, &mut figures);
+        let outcome = run_step(&plan, &config.reader, &mut figures);
         figures.longest_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         sum.add(&figures);
         let seed = config.seed;

@@ -2,30 +2,24 @@
 //!
 //! Agents run in containers, some beside a keeper service, and readers outside of them read the model all the time. The
 //! seed determines the events, but not their timing. No reader may see a wrong byte. A reader may get an error only if
-//! its files were hidden meanwhile: by a reset, or by a stop of the agent on a node without a keeper service.
+//! its files were hidden meanwhile, by a stop of the agent on a node without a keeper service. `e2e::soak` carries out
+//! the plan.
 
-use std::fmt;
-use std::fs;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use e2e::agent::{ALL_COMPLETE, Agent, Build, TIMEOUT};
-use e2e::events::{named, text};
-use e2e::eventually::eventually;
+use anyhow::{Context, ensure};
+use e2e::agent::{AGENT_DIED, FILES_VISIBLE, TIMEOUT};
 use e2e::origin::shards;
-use e2e::process::Process;
-use e2e::reader::{Outcome, Reader};
-use e2e::scratch::{FileSystem, Scratch};
-use e2e::test_node::TestNode;
-use e2e::test_slots;
+use e2e::reader::Outcome;
+use e2e::scratch::FileSystem;
+use e2e::soak::Action::{self, KillAgent, Network, Reset, Start, StartService, StopContainer};
+use e2e::soak::checks::child;
+use e2e::soak::{Plan, Readers, SoakStats, run_step};
 use nix::sys::signal::{Signal, kill};
-use oss_server::Config;
 
-use crate::container::child;
-use crate::{MIB, reader_command};
+use crate::crash_storm::{SEED_VARIABLE, env_number};
+use crate::keeper::{held_reader, site};
+use crate::{MIB, READER};
 
 const EVENTS: u32 = 200;
 const SEED: u64 = 3;
@@ -35,322 +29,90 @@ const RATE: u64 = 30_000_000;
 /// Longest pause between two events.
 const MAX_PAUSE: Duration = Duration::from_millis(400);
 /// Time between SIGTERM and SIGKILL of a `docker stop`, and of an eviction that allows little.
-const PATIENCE: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(2)];
+const GRACE_PERIODS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(2)];
 /// One long outage of the network. The others last for some events.
 const OUTAGE: Duration = Duration::from_secs(20);
 /// Number of concurrent readers, and how they read.
 const READERS: usize = 4;
 const KINDS: [&str; 6] = ["pread", "mmap-private", "mmap-shared", "sendfile", "io-uring", "read"];
 /// Readers that must have ended without an error: many wait for an agent most of the time.
-const MIN_CORRECT: u32 = 20;
-/// Runs a program in a container of its own, with `$1` as `/run`.
-const CONTAINER: [&str; 10] = [
-    "unshare",
-    "--mount",
-    "--pid",
-    "--fork",
-    "--kill-child",
-    "--mount-proc",
-    "sh",
-    "-c",
-    r#"mount --bind "$1" /run && shift && exec "$@""#,
-    "-",
-];
-
-/// Something that happens on the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Event {
-    /// The agent's container gets SIGTERM, and SIGKILL after this time. The next one starts with a later event.
-    Stop(Duration),
-    /// The agent is killed. Its supervisor starts another one.
-    KillAgent,
-    /// An agent starts.
-    Start,
-    /// The network is lost, or comes back.
-    Network,
-    /// Everything on the node is killed, `/run` is emptied, and the boot hides incomplete files.
-    Reset,
-}
-
-/// A reader and the event after which it started.
-struct RunningReader {
-    reader: Reader,
-    started: u32,
-}
-
-struct Node {
-    site: TestNode,
-    /// `/run` of the node, in memory.
-    run: Scratch,
-    rng: fastrand::Rng,
-    /// The keeper service. Some nodes have none.
-    service: Option<Process>,
-    agent: Option<Agent>,
-    /// Whether the agent started when there was a service.
-    is_protected: bool,
-    is_network_up: bool,
-    readers: Vec<RunningReader>,
-    /// Number of the current event, and of the last one after which readers may get errors.
-    now: u32,
-    last_hidden: u32,
-    history: Vec<(u32, Event)>,
-    logs: Vec<String>,
-    correct: u32,
-}
-
-impl Node {
-    /// Words that run a program in a container.
-    fn container(&self) -> Vec<String> {
-        CONTAINER.into_iter().map(String::from).chain([self.run.path().display().to_string()]).collect()
-    }
-
-    /// The path at which programs read the model.
-    fn link(&self) -> anyhow::Result<PathBuf> {
-        let model_dir = self.site.model_dir().canonicalize()?;
-        Ok(self.run.path().join("ossc").join(model_dir.strip_prefix("/")?))
-    }
-
-    fn start_service(&mut self) -> anyhow::Result<()> {
-        let words = self.container();
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).arg(Build::UnderTest.binary()?).arg("keeper");
-        let log = fs::File::create(self.site.scratch_dir().join("keeper.log"))?;
-        let service = Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log))?;
-        let socket = self.run.path().join("ossc/keeper.sock");
-        eventually(|| {
-            ensure!(socket.exists(), "the keeper service does not listen");
-            Ok(())
-        })?;
-        self.service = Some(service);
-        Ok(())
-    }
-
-    fn start_agent(&mut self) -> anyhow::Result<()> {
-        let agent = self.site.agent().wrapped_by(self.container()).subcommand("supervise");
-        self.agent = Some(agent.spawn()?);
-        self.is_protected = self.service.is_some();
-        Ok(())
-    }
-
-    fn is_complete(&self) -> bool {
-        self.agent.as_ref().is_some_and(|agent| named(&agent.log().snapshot(), ALL_COMPLETE).count() > 0)
-    }
-
-    fn next_event(&mut self) -> Event {
-        if self.agent.is_none() && self.rng.u8(..4) > 0 {
-            return Event::Start;
-        }
-        match self.rng.u8(..16) {
-            0..=6 if self.agent.is_some() => Event::Stop(PATIENCE[self.rng.usize(..PATIENCE.len())]),
-            7..=9 if self.agent.is_some() => Event::KillAgent,
-            10 => Event::Reset,
-            _ => Event::Network,
-        }
-    }
-
-    fn apply(&mut self, event: Event) -> anyhow::Result<()> {
-        match event {
-            Event::Start => self.start_agent(),
-            Event::Stop(patience) => self.stop_agent(patience),
-            Event::KillAgent => self.kill_agent(),
-            Event::Network => self.set_network(!self.is_network_up),
-            Event::Reset => self.reset(),
-        }
-    }
-
-    fn set_network(&mut self, is_up: bool) -> anyhow::Result<()> {
-        self.is_network_up = is_up;
-        self.site.origin().server().set_refusing(!is_up)
-    }
-
-    fn stop_agent(&mut self, patience: Duration) -> anyhow::Result<()> {
-        let Some(mut agent) = self.agent.take() else { return Ok(()) };
-        if !self.is_protected {
-            self.last_hidden = self.now;
-        }
-        let killed_at = Instant::now() + patience;
-        // The container may just have started.
-        let outer = agent.process().pid()?;
-        let first = eventually(|| child(outer, "ossc-supervisor"))?;
-        kill(first, Signal::SIGTERM)?;
-        while Instant::now() < killed_at && agent.process().is_running()? {
-            thread::sleep(Duration::from_millis(10));
-        }
-        if agent.process().is_running()? {
-            kill(first, Signal::SIGKILL)?;
-            agent.process().wait(TIMEOUT)?;
-        }
-        self.logs.push(text(&agent.log().snapshot()));
-        Ok(())
-    }
-
-    fn kill_agent(&mut self) -> anyhow::Result<()> {
-        let Some(agent) = &mut self.agent else { return Ok(()) };
-        let outer = agent.process().pid()?;
-        // Between two agents of the supervisor, there is none to kill.
-        if let Ok(agent) = child(outer, "ossc-supervisor").and_then(|first| child(first, "ossc-agent")) {
-            kill(agent, Signal::SIGKILL)?;
-        }
-        Ok(())
-    }
-
-    /// Boots the node again: keeper service and agent start in any order, or the service is missing.
-    fn reset(&mut self) -> anyhow::Result<()> {
-        self.last_hidden = self.now;
-        self.readers.clear();
-        if let Some(mut agent) = self.agent.take() {
-            agent.process().signal(Signal::SIGKILL)?;
-            agent.process().wait(TIMEOUT)?;
-            self.logs.push(text(&agent.log().snapshot()));
-        }
-        self.service = None;
-        // The last processes in the container may still remove their own entries.
-        let links = self.run.path().join("ossc");
-        eventually(|| {
-            fs::remove_dir_all(&links).ok();
-            ensure!(!links.exists(), "{} cannot be removed", links.display());
-            Ok(())
-        })?;
-        let words = self.container();
-        let mut hide = Command::new(&words[0]);
-        hide.args(&words[1..]).arg(Build::UnderTest.binary()?).arg("hide");
-        let output = hide.arg("--state-dir").arg(self.site.state_dir()).output()?;
-        ensure!(output.status.success(), "{output:?}");
-        for (file, target) in self.site.origin().files().iter().zip(self.site.targets()) {
-            if target.path().exists() {
-                target.verify_file(file.size).context("after a boot")?;
-            }
-        }
-        match self.rng.u8(..4) {
-            0 => self.start_agent(),
-            1 => self.start_agent().and_then(|()| self.start_service()),
-            _ => self.start_service().and_then(|()| self.start_agent()),
-        }
-    }
-
-    /// Removes a complete model and its link, so that the next agent loads it again.
-    fn remove_model(&mut self) -> anyhow::Result<()> {
-        for reader in std::mem::take(&mut self.readers) {
-            self.check(reader)?;
-        }
-        self.stop_agent(PATIENCE[0])?;
-        fs::remove_file(self.link()?)?;
-        eventually(|| Ok(fs::remove_dir_all(self.site.model_dir())?))?;
-        fs::create_dir(self.site.model_dir())?;
-        self.start_agent()
-    }
-
-    /// Checks the readers that have ended, and starts others if the model is visible.
-    fn renew_readers(&mut self) -> anyhow::Result<()> {
-        for mut running in std::mem::take(&mut self.readers) {
-            if running.reader.process().is_running()? {
-                self.readers.push(running);
-            } else {
-                self.check(running)?;
-            }
-        }
-        let link = self.link()?;
-        while self.readers.len() < READERS && link.exists() {
-            let kind = KINDS[self.rng.usize(..KINDS.len())];
-            let command = reader_command(kind, &self.site.scratch_dir()).seed(self.rng.u64(..)).ops(1);
-            let reader = command.spawn(&self.site.origin().targets(&link))?;
-            self.readers.push(RunningReader { reader, started: self.now });
-        }
-        Ok(())
-    }
-
-    fn check(&mut self, running: RunningReader) -> anyhow::Result<()> {
-        let name = running.reader.name().to_owned();
-        let may_fail = running.started <= self.last_hidden;
-        match running.reader.wait(TIMEOUT)? {
-            Outcome::Correct => self.correct += 1,
-            Outcome::Errno(_) | Outcome::Failed(_) if may_fail => {}
-            // A file that no process holds any more is emptied.
-            Outcome::WrongByte(report) if may_fail && report.contains("the end of the file") => {}
-            other => bail!("{name}, started after event {}: {other:?}", running.started),
-        }
-        Ok(())
-    }
-
-    fn live(&mut self) -> anyhow::Result<()> {
-        self.start_service()?;
-        self.start_agent()?;
-        for now in 1..=EVENTS {
-            self.now = now;
-            let event = self.next_event();
-            self.history.push((now, event));
-            self.apply(event)?;
-            if now == EVENTS / 2 {
-                self.set_network(false)?;
-                thread::sleep(OUTAGE);
-                self.set_network(true)?;
-            }
-            let until = Instant::now() + MAX_PAUSE.mul_f64(self.rng.f64());
-            while Instant::now() < until {
-                self.renew_readers()?;
-                thread::sleep(Duration::from_millis(20));
-            }
-            if self.is_complete() {
-                self.remove_model()?;
-            }
-        }
-        self.set_network(true)?;
-        if self.agent.is_none() {
-            self.start_agent()?;
-        }
-        eventually(|| {
-            ensure!(self.is_complete(), "the model is not complete");
-            Ok(())
-        })?;
-        for reader in std::mem::take(&mut self.readers) {
-            self.check(reader)?;
-        }
-        self.site.verify_files()
-    }
-}
-
-impl fmt::Display for Node {
-    /// The last events and logs, for error messages.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let last = |count: usize| count.saturating_sub(12);
-        writeln!(f, "last events: {:?}", &self.history[last(self.history.len())..])?;
-        let listing = Command::new("ls").args(["-lAR", "--full-time"]).arg(self.site.model_dir()).output();
-        writeln!(
-            f,
-            "{}",
-            listing.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
-        )?;
-        let keepers = fs::read_to_string(self.site.scratch_dir().join("keeper.log")).unwrap_or_default();
-        writeln!(f, "--- keepers\n{keepers}")?;
-        let running = self.agent.iter().map(|agent| text(&agent.log().snapshot()));
-        let logs: Vec<_> = self.logs.iter().cloned().chain(running).collect();
-        logs[logs.len().saturating_sub(4)..].iter().try_for_each(|log| writeln!(f, "--- agent\n{log}"))
-    }
-}
+const MIN_CORRECT: u64 = 20;
 
 #[test]
 fn a_week_of_a_node_shows_no_wrong_byte_and_no_needless_error() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
-    let config = Config { rate: RATE, listen: "127.1.35.1:0".parse()?, ..Config::default() };
-    let site = TestNode::new(FileSystem::Ext4, config, shards(3, SHARD))?;
-    let mut node = Node {
-        site,
-        run: Scratch::mounted(FileSystem::Tmpfs, MIB)?,
-        rng: fastrand::Rng::with_seed(SEED),
-        service: None,
-        agent: None,
-        is_protected: false,
-        is_network_up: true,
-        readers: Vec::new(),
-        now: 0,
-        last_hidden: 0,
-        history: Vec::new(),
-        logs: Vec::new(),
-        correct: 0,
-    };
-    let outcome = node.live();
-    outcome.with_context(|| node.to_string())?;
-    println!("{EVENTS} events, {} readers correct", node.correct);
-    ensure!(node.correct > MIN_CORRECT, "only {} readers ended without an error", node.correct);
+    let seed = env_number(SEED_VARIABLE, SEED)?;
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let mut actions = vec![StartService, Start];
+    let (mut has_agent, mut is_network_up) = (true, true);
+    for event in 1..=EVENTS {
+        let added = match rng.u8(..16) {
+            _ if !has_agent && rng.u8(..4) > 0 => vec![Start],
+            0..=6 if has_agent => vec![StopContainer(GRACE_PERIODS[rng.usize(..GRACE_PERIODS.len())])],
+            7..=9 if has_agent => vec![KillAgent],
+            // Keeper service and agent start in any order, or the service is missing.
+            10 => match rng.u8(..4) {
+                0 => vec![Reset, Start],
+                1 => vec![Reset, Start, StartService],
+                _ => vec![Reset, StartService, Start],
+            },
+            _ => {
+                is_network_up = !is_network_up;
+                vec![Network(is_network_up)]
+            }
+        };
+        has_agent = added.contains(&Start) || (has_agent && !matches!(added[0], StopContainer(_)));
+        actions.extend(added);
+        if event == EVENTS / 2 {
+            actions.extend([Network(false), Action::Sleep(OUTAGE), Network(true)]);
+            is_network_up = true;
+        }
+        actions.extend([Action::Read(MAX_PAUSE.mul_f64(rng.f64())), Action::ReloadIfComplete]);
+    }
+    actions.push(Network(true));
+    actions.extend((!has_agent).then_some(Start));
+    let correct = run(actions, seed)?.readers_correct;
+    ensure!(correct > MIN_CORRECT, "only {correct} readers ended without an error");
     Ok(())
+}
+
+/// A container that is stopped may get SIGKILL after 2 s, and readers that its keeper has not failed by then see zeros. A
+/// keeper that answers each possible descriptor number needs a million write(2) calls, and on busy processors longer.
+#[test]
+fn a_container_whose_agent_is_dead_ends_after_few_system_calls() -> anyhow::Result<()> {
+    const MAX_WRITES: u64 = 100_000;
+    // The counters of a process include those of the children that it has waited for (proc_pid_io(5)).
+    const COUNT_WRITES: &str =
+        r#"unshare --pid --fork --kill-child --mount-proc "$@"; grep syscw /proc/$$/io"#;
+    let site = site()?;
+    let mut agent =
+        site.agent().wrapped_by(["sh", "-c", COUNT_WRITES, "-"]).subcommand("supervise").spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    let reader = held_reader(&site, &agent)?;
+    let supervisor = child(child(agent.process().pid()?, "unshare")?, "ossc-supervisor")?;
+    kill(child(supervisor, "ossc-agent")?, Signal::SIGKILL)?;
+    agent.wait_for(AGENT_DIED)?;
+    kill(supervisor, Signal::SIGTERM)?;
+    let writes: u64 = agent.wait()?.output.trim().trim_start_matches("syscw: ").parse()?;
+    let outcome = reader.wait(TIMEOUT)?;
+    ensure!(matches!(outcome, Outcome::Errno(_)), "{outcome:?}");
+    ensure!((1..MAX_WRITES).contains(&writes), "the processes of the container wrote {writes} times");
+    Ok(())
+}
+
+fn run(actions: Vec<Action>, seed: u64) -> anyhow::Result<SoakStats> {
+    let plan = Plan {
+        file_system: Some(FileSystem::Ext4),
+        files: shards(3, SHARD),
+        rate: RATE,
+        faults: Vec::new(),
+        in_containers: true,
+        connections: None,
+        readers: Readers { count: READERS, reads: 1, kinds: KINDS.into() },
+        actions,
+        seed,
+    };
+    let mut figures = SoakStats::default();
+    run_step(&plan, READER.as_ref(), &mut figures).with_context(|| format!("seed {seed}"))?;
+    println!("{figures}");
+    Ok(figures)
 }

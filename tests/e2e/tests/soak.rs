@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use e2e::soak::{Config, run};
-use e2e::test_slots;
 
 use crate::READER;
 
@@ -14,7 +13,6 @@ const SEED: u64 = 1;
 
 #[test]
 fn short_soak_finds_no_failure() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let config = Config { seed: SEED, time: TIME, step: None, owns_process: false, reader: READER.into() };
     let figures = run(&config, |line| println!("{line}"))?;
     println!("{figures}");

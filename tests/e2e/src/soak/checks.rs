@@ -38,6 +38,15 @@ pub(super) fn fanotify_marks(pid: Pid) -> anyhow::Result<usize> {
     Ok(marks)
 }
 
+/// The child of a process that has this name.
+pub fn child(parent: Pid, name: &str) -> anyhow::Result<Pid> {
+    let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
+    let has_name =
+        |pid: &&str| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.trim() == name);
+    let pid = children.split_whitespace().find(has_name);
+    Ok(Pid::from_raw(pid.with_context(|| format!("process {parent} has no child {name}"))?.parse()?))
+}
+
 /// The other processes that have `path` in their arguments or environment, and whether each is a keeper.
 pub(super) fn processes_of(path: &Path) -> anyhow::Result<Vec<(Pid, bool)>> {
     let path = path.as_os_str().as_encoded_bytes();

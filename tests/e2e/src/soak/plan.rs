@@ -1,10 +1,12 @@
-//! Random plan of one step of the soak test. The seed determines it, and it can be printed as one line.
+//! Plan of a test with random failures, and the random plans of the soak test. A plan can be printed as one line.
 
 use std::fmt;
+use std::time::Duration;
 
 use oss_server::{Fault, Operation, Rule};
 
 use crate::origin::{ModelFile, PREFIX};
+use crate::reader::{KINDS, SLOW_KINDS};
 use crate::scratch::FileSystem;
 
 const MIB: u64 = 1 << 20;
@@ -15,52 +17,93 @@ const MAX_FILE_BYTES: u64 = 64 * MIB;
 const RATES: std::ops::Range<u64> = 20_000_000..200_000_000;
 /// Longest time between two actions in milliseconds.
 const MAX_PAUSE_MS: u64 = 900;
+/// Number of reads of each reader.
+const READS: u64 = 6;
 
-/// Plan of a step.
+/// A model, its readers, and what happens while it is loaded.
 #[derive(Debug)]
 pub struct Plan {
     /// File system of the model directory. `None` is the machine's own disk.
-    pub(super) file_system: Option<FileSystem>,
+    pub file_system: Option<FileSystem>,
     /// The model.
-    pub(super) files: Vec<ModelFile>,
+    pub files: Vec<ModelFile>,
     /// Rate limit of the server in bytes per second.
-    pub(super) rate: u64,
+    pub rate: u64,
     /// Fault rules of the server, each also in the form of its command line.
-    pub(super) faults: Vec<(String, Rule)>,
-    /// Actions during the load, each with the pause before it in milliseconds.
-    pub(super) actions: Vec<(u64, Action)>,
-    /// Time in milliseconds for which new readers still start after the last action.
-    pub(super) last_pause: u64,
-    /// Number of concurrent readers.
-    pub(super) readers: usize,
-    /// Fetch threads of the agent, and connections of each.
-    pub(super) threads: u64,
-    pub(super) connections: u64,
+    pub faults: Vec<(String, Rule)>,
+    /// Whether agents run under a supervisor in containers. Readers are outside, and use the link in `/run/ossc`.
+    pub in_containers: bool,
+    /// Fetch threads of the agent, and connections of each. `None` leaves the defaults.
+    pub connections: Option<(u64, u64)>,
+    /// The readers.
+    pub readers: Readers,
+    /// What happens, in order. An agent must run at the end, and completes the load.
+    pub actions: Vec<Action>,
     /// Seed for the readers.
-    pub(super) seed: u64,
+    pub seed: u64,
 }
 
-/// An action during a load.
+/// The readers of a plan. When one ends, another one starts.
+#[derive(Debug)]
+pub struct Readers {
+    /// Number of concurrent readers.
+    pub count: usize,
+    /// Number of reads of each.
+    pub reads: u64,
+    /// Each reads in one of these ways.
+    pub kinds: Vec<&'static str>,
+}
+
+impl Readers {
+    /// Readers of all kinds that start no program.
+    #[must_use]
+    pub fn of_fast_kinds(count: usize, reads: u64) -> Self {
+        Self { count, reads, kinds: KINDS.into_iter().filter(|kind| !SLOW_KINDS.contains(kind)).collect() }
+    }
+}
+
+/// Something that happens during a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
-    /// Kills the agent with SIGKILL, and starts a new one.
+pub enum Action {
+    /// Keeps the number of readers constant for this time.
+    Read(Duration),
+    /// Starts the missing readers once, and lets this time pass.
+    Sleep(Duration),
+    /// Starts the missing readers once, and waits until the server has sent this many more bytes. A model that becomes
+    /// complete before is loaded again.
+    Fetch(u64),
+    /// Starts an agent.
+    Start,
+    /// Waits until the files of the agent are visible.
+    AwaitFiles,
+    /// Kills the agent with SIGKILL. In a container, the supervisor starts another one.
     KillAgent,
     /// Kills the keeper with SIGKILL. The agent starts a new one.
     KillKeeper,
-    /// Stops the agent with SIGTERM, and starts a new one.
+    /// Stops the agent with SIGTERM. The keeper holds its readers.
     StopAgent,
     /// Drops the pages of every file from the page cache.
     Evict,
-    /// Stops the agent, removes the model directory, and starts a new agent.
+    /// Stops the agent, and removes the model directory.
     Remove,
-    /// Replaces an object by a new version, and starts a new agent.
+    /// If the model is complete, verifies it, removes it, and starts another agent.
+    ReloadIfComplete,
+    /// Replaces an object by a new version, and stops the agent.
     Replace,
+    /// Whether the server accepts connections from here on.
+    Network(bool),
+    /// Starts the keeper service in a container.
+    StartService,
+    /// Sends SIGTERM to the container of the agent, and SIGKILL after this time.
+    StopContainer(Duration),
+    /// Kills all containers and readers, empties `/run`, and hides incomplete files as a boot does.
+    Reset,
 }
 
 impl Plan {
-    /// The plan of one step.
+    /// The plan of one step of the soak test.
     #[must_use]
-    pub fn new(seed: u64, step: u64) -> Self {
+    pub fn random(seed: u64, step: u64) -> Self {
         // Any odd constant gives each step its own sequence. This one is 2^64 divided by the golden ratio.
         let mut rng = fastrand::Rng::with_seed(seed.wrapping_add(step.wrapping_mul(0x9E37_79B9_7F4A_7C15)));
         let file_system = match rng.u8(..8) {
@@ -71,25 +114,32 @@ impl Plan {
         };
         let files = (0..rng.u64(1..=MAX_FILES)).map(|file| random_file(&mut rng, seed, step, file)).collect();
         let faults = (0..rng.u8(..8).saturating_sub(4)).map(|_| random_fault(&mut rng)).collect();
-        let count = rng.u64(..6);
-        let actions = (0..count).map(|_| (rng.u64(20..MAX_PAUSE_MS), random_action(&mut rng))).collect();
+        let mut actions = vec![Action::Start, Action::AwaitFiles];
+        for _ in 0..rng.u64(..6) {
+            actions.push(Action::Read(Duration::from_millis(rng.u64(20..MAX_PAUSE_MS))));
+            match random_action(&mut rng) {
+                action @ (Action::KillKeeper | Action::Evict) => actions.push(action),
+                action => actions.extend([action, Action::Start, Action::AwaitFiles]),
+            }
+        }
+        let rate = rng.u64(RATES);
+        actions.push(Action::Read(Duration::from_millis(rng.u64(..MAX_PAUSE_MS))));
         Self {
             file_system,
             files,
-            rate: rng.u64(RATES),
+            rate,
             faults,
+            in_containers: false,
+            readers: Readers::of_fast_kinds(rng.usize(1..=10), READS),
+            connections: Some((rng.u64(1..=3), rng.u64(1..=6))),
             actions,
-            last_pause: rng.u64(..MAX_PAUSE_MS),
-            readers: rng.usize(1..=10),
-            threads: rng.u64(1..=3),
-            connections: rng.u64(1..=6),
             seed: rng.u64(..),
         }
     }
 
     /// Whether a reader may get an errno: if the server has faults, or if an object is replaced.
     pub(super) fn allows_errno(&self) -> bool {
-        !self.faults.is_empty() || self.actions.iter().any(|(_, action)| *action == Action::Replace)
+        !self.faults.is_empty() || self.actions.contains(&Action::Replace)
     }
 }
 
@@ -151,9 +201,9 @@ impl fmt::Display for Plan {
             f,
             "{file_system}, files {sizes:?}, {} MB/s, {} readers, ",
             self.rate / 1_000_000,
-            self.readers
+            self.readers.count
         )?;
-        write!(f, "{}x{} connections, actions {:?}", self.threads, self.connections, self.actions)?;
+        write!(f, "threads and connections {:?}, actions {:?}", self.connections, self.actions)?;
         let faults: Vec<_> = self.faults.iter().map(|(text, _)| text.as_str()).collect();
         if faults.is_empty() { Ok(()) } else { write!(f, ", faults {faults:?}") }
     }
@@ -167,8 +217,8 @@ mod tests {
     fn soak_plans_are_reproducible_and_every_fault_parses() {
         let mut kinds = std::collections::BTreeSet::new();
         for step in 0..2000 {
-            let plan = Plan::new(7, step);
-            assert_eq!(plan.to_string(), Plan::new(7, step).to_string());
+            let plan = Plan::random(7, step);
+            assert_eq!(plan.to_string(), Plan::random(7, step).to_string());
             for (text, rule) in &plan.faults {
                 assert_eq!(text.parse::<Rule>().ok().as_ref(), Some(rule), "{text}");
                 kinds.insert(text.split(['=', ',']).next().unwrap_or_default().to_owned());

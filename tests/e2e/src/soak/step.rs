@@ -1,9 +1,9 @@
-//! Runs one step of the soak test. A step creates a test node, starts a load, carries out the actions of the plan, and
-//! makes the checks that `super` lists.
+//! Carries out one plan on a test node, and makes the checks that `super` lists.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -11,14 +11,15 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Object};
 
+use super::containers::{self, Containers};
 use super::plan::{Action, Plan};
 use super::{SoakStats, checks};
 use crate::agent::{ALL_COMPLETE, Agent, FILES_VISIBLE, KEEPER_RESTARTED, TIMEOUT, exit};
-use crate::content::{Content, Target};
-use crate::events::{Event, named, text};
+use crate::content::Content;
+use crate::events::{Event, EventLog, named, text};
 use crate::eventually::eventually;
 use crate::origin::ModelFile;
-use crate::reader::{KINDS, Outcome, Reader, ReaderCommand, SLOW_KINDS};
+use crate::reader::{Outcome, Reader, ReaderCommand};
 use crate::scratch::Scratch;
 use crate::test_node::TestNode;
 
@@ -26,287 +27,366 @@ use crate::test_node::TestNode;
 const FETCH_FAILURES: [&str; 2] = ["block_failed", "file_failed"];
 /// Size of a file system that is created for a step. The image is sparse.
 const FILE_SYSTEM_BYTES: u64 = 3 << 29;
-/// Number of reads of each reader. When a reader ends, another one starts.
-const READS: u64 = 6;
 /// Agents in a row that may exit by themselves, or fail to fetch data, while the server has faults.
 const MAX_ATTEMPTS: u64 = 4;
-/// Interval at which the readers are checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which the readers and the progress are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time between SIGTERM and SIGKILL for a container whose model is complete.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Address of the server. No other test listens there, so its port is still free after an outage.
+const SERVER: ([u8; 4], u16) = ([127, 1, 35, 1], 0);
+/// Numbers of actions, of logs and of lines of each log that an error shows.
+const SHOWN: (usize, usize, usize) = (24, 6, 40);
 
-/// A running step.
-struct SoakStep<'a> {
+/// A running step. The fields are dropped in this order: processes before their file systems.
+struct Step<'a> {
     plan: &'a Plan,
     figures: &'a mut SoakStats,
     reader: &'a Path,
+    /// The running readers, and whether each may fail because its files were hidden.
+    readers: Vec<(Reader, bool)>,
+    agent: Option<Agent>,
+    containers: Option<Containers>,
     site: TestNode,
     /// The current versions of the objects.
     files: Vec<ModelFile>,
-    readers: Vec<Reader>,
+    /// Whether a keeper service ran when the agent started.
+    has_outer_keeper: bool,
+    /// Number of actions that have begun.
+    begun: usize,
     rng: fastrand::Rng,
-    /// Logs of the earlier agents, for error messages.
-    logs: Vec<String>,
+    /// Logs of all agents and keeper services, for error messages.
+    logs: Vec<EventLog>,
 }
 
-/// Runs the step.
-pub(super) fn run_step(plan: &Plan, reader: &Path, figures: &mut SoakStats) -> anyhow::Result<()> {
+/// Carries out the plan with the reader binary at `reader`, and adds to `figures`.
+pub fn run_step(plan: &Plan, reader: &Path, figures: &mut SoakStats) -> anyhow::Result<()> {
     let disk = match plan.file_system {
         Some(file_system) => Scratch::mounted(file_system, FILE_SYSTEM_BYTES)?,
         None => Scratch::directory()?,
     };
     let place = disk.path().to_owned();
-    let config = Config { rate: plan.rate, ..Config::default() };
-    let site = TestNode::on_disk(disk, config, plan.files.clone())?;
-    let rng = fastrand::Rng::with_seed(plan.seed);
-    let files = plan.files.clone();
-    let mut step =
-        SoakStep { plan, figures, reader, site, files, readers: Vec::new(), rng, logs: Vec::new() };
-    let outcome = step.run();
-    step.figures.bytes = step.site.origin().bytes_sent();
-    let outcome = outcome.with_context(|| {
-        let tail: Vec<_> = step.logs.iter().map(|log| tail(log)).collect();
-        format!("logs of the earlier agents:\n{}", tail.join("\n--- next agent\n"))
-    });
+    let config = Config { rate: plan.rate, listen: SERVER.into(), ..Config::default() };
+    let mut step = Step {
+        plan,
+        figures,
+        reader,
+        readers: Vec::new(),
+        agent: None,
+        containers: plan.in_containers.then(Containers::new).transpose()?,
+        site: TestNode::on_disk(disk, config, plan.files.clone())?,
+        files: plan.files.clone(),
+        has_outer_keeper: false,
+        begun: 0,
+        rng: fastrand::Rng::with_seed(plan.seed),
+        logs: Vec::new(),
+    };
+    let outcome = step.run().with_context(|| step.history());
+    step.figures.bytes += step.site.origin().bytes_sent();
+    let logs = step.logs.iter().flat_map(EventLog::snapshot);
+    step.figures.reported_failures += logs.filter(is_fetch_failure).count() as u64;
     drop(step);
     outcome?;
     ensure!(!place.exists(), "{} is still there", place.display());
     checks::ensure_unmounted(&place)
 }
 
-impl SoakStep<'_> {
+impl Step<'_> {
     fn run(&mut self) -> anyhow::Result<()> {
-        let rules: Vec<_> = self.plan.faults.iter().map(|(_, rule)| rule.clone()).collect();
-        for rule in rules {
-            self.site.origin().server().faults().add(rule);
+        for (_, rule) in &self.plan.faults {
+            self.site.origin().server().faults().add(rule.clone());
             self.figures.faults += 1;
         }
-        let mut agent = self.start()?;
-        for (pause, action) in &self.plan.actions {
-            self.run_readers_for(Duration::from_millis(*pause))?;
-            agent = self.apply(*action, agent)?;
+        for action in &self.plan.actions {
+            self.begun += 1;
+            self.check_memory()?;
+            self.apply(*action)?;
         }
-        self.run_readers_for(Duration::from_millis(self.plan.last_pause))?;
-        let agent = self.wait_complete(agent)?;
-        for reader in std::mem::take(&mut self.readers) {
-            self.record_outcome(reader)?;
-        }
-        self.check_invariants(agent)
+        self.wait_complete()?;
+        self.finish_load()
     }
 
-    /// Starts an agent, and waits until its files are visible. An agent that exits before must log the reason. After
-    /// several of them, the faults of the server are removed.
-    fn start(&mut self) -> anyhow::Result<Agent> {
-        for _ in 0..MAX_ATTEMPTS {
-            self.figures.agents += 1;
-            let connections = self.plan.connections.to_string();
-            let start = self.site.agent().option("--threads", self.plan.threads.to_string());
-            let agent = start.option("--connections", connections).spawn()?;
-            if agent.wait_for(FILES_VISIBLE).is_ok() {
-                return Ok(agent);
-            }
-            let ended = agent.wait()?;
-            ensure!(!self.plan.faults.is_empty(), "an agent exited without a fault: {}", ended.log_text());
-            ensure!(ended.status.code().is_some_and(|code| code > exit::INTERNAL), "{}", ended.log_text());
-            ensure!(
-                ended.log.iter().any(Event::is_error),
-                "an agent exited without an error in its log: {}",
-                ended.log_text()
-            );
-            self.figures.reported_failures += 1;
-            self.logs.push(ended.log_text());
-        }
-        self.clear_faults();
-        let agent = self.site.agent().spawn()?;
-        self.figures.agents += 1;
-        agent.wait_for(FILES_VISIBLE)?;
-        Ok(agent)
-    }
-
-    fn apply(&mut self, action: Action, mut agent: Agent) -> anyhow::Result<Agent> {
-        self.check_memory(&mut agent)?;
+    fn apply(&mut self, action: Action) -> anyhow::Result<()> {
         match action {
-            Action::KillAgent => {
-                agent.process().signal(Signal::SIGKILL)?;
-                agent.process().wait(TIMEOUT)?;
-                self.figures.agent_kills += 1;
-                self.logs.push(text(&agent.log().snapshot()));
-                self.start()
-            }
-            Action::KillKeeper => {
-                // A keeper exits by itself when the load is complete.
-                let keeper = checks::processes_of(&self.site.model_dir())?.into_iter().find(|(_, is)| *is);
-                let Some((keeper, _)) = keeper else { return Ok(agent) };
-                let restarts = |agent: &Agent| named(&agent.log().snapshot(), KEEPER_RESTARTED).count();
-                let before = restarts(&agent);
-                if kill(keeper, Signal::SIGKILL).is_err() {
-                    return Ok(agent);
+            Action::Read(time) => {
+                let until = Instant::now() + time;
+                self.renew_readers()?;
+                // The plan contains a time, not an event, so there is nothing to wait for.
+                while let Some(left) = until.checked_duration_since(Instant::now()) {
+                    sleep(left.min(POLL_INTERVAL));
+                    self.renew_readers()?;
                 }
-                self.figures.keeper_kills += 1;
-                // Agent and keeper must not be killed together, which is the documented limit.
-                eventually(|| {
-                    let complete = named(&agent.log().snapshot(), ALL_COMPLETE).count() > 0;
-                    ensure!(complete || restarts(&agent) > before, "the agent did not start a new keeper");
-                    Ok(())
-                })?;
-                Ok(agent)
             }
+            Action::Sleep(time) => self.renew_readers().map(|()| sleep(time))?,
+            Action::Fetch(bytes) => self.wait_sent(bytes)?,
+            Action::Start => self.start()?,
+            Action::AwaitFiles => self.await_files()?,
+            Action::KillAgent if self.plan.in_containers => {
+                self.figures.agent_kills += u64::from(containers::kill_agent(self.agent()?)?);
+            }
+            Action::KillAgent => self.kill()?,
+            Action::KillKeeper => self.kill_keeper()?,
             Action::StopAgent => {
                 self.figures.stops += 1;
-                self.replace_agent(agent)
+                self.take_agent()?.hand_over()?;
             }
             Action::Evict => {
                 for file in &self.files {
-                    let path = self.site.model_dir().join(&file.name);
-                    let Ok(file) = File::open(&path) else { continue };
+                    let Ok(file) = File::open(self.site.model_dir().join(&file.name)) else { continue };
                     posix_fadvise(file.as_fd(), 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
                     self.figures.evictions += 1;
                 }
-                Ok(agent)
             }
             Action::Remove => {
                 self.finish_readers()?;
-                let ended = agent.interrupt()?;
-                self.record_end(&ended.log);
-                ended.expect_status(exit::OK)?;
+                self.take_agent()?.interrupt()?.expect_status(exit::OK)?;
                 self.wait_processes_ended()?;
-                std::fs::remove_dir_all(self.site.model_dir()).context("remove the model")?;
+                fs::remove_dir_all(self.site.model_dir()).context("remove the model")?;
                 self.figures.removals += 1;
-                self.start()
             }
+            Action::ReloadIfComplete if self.count(ALL_COMPLETE) > 0 => self.reload()?,
+            Action::ReloadIfComplete => {}
             Action::Replace => {
-                let old = self.rng.usize(..self.files.len());
-                let seed = self.rng.u64(..);
+                let (old, seed) = (self.rng.usize(..self.files.len()), self.rng.u64(..));
                 let file = &mut self.files[old];
                 file.content = Content::Synthetic(seed);
                 self.site.origin().server().put(&file.key(), Object::synthetic(seed, file.size));
                 self.figures.replacements += 1;
                 // Readers of the old version end before an agent loads the new one.
                 self.finish_readers()?;
-                self.replace_agent(agent)
+                self.take_agent()?.hand_over()?;
+            }
+            Action::Network(is_up) => self.site.origin().server().set_refusing(!is_up)?,
+            Action::StartService => {
+                let log = self.containers.as_mut().context("the plan has no containers")?.start_service()?;
+                self.logs.push(EventLog::read_from(log));
+            }
+            Action::StopContainer(grace_period) => {
+                self.readers.iter_mut().for_each(|(_, may_fail)| *may_fail |= !self.has_outer_keeper);
+                let is_killed = containers::stop(&mut self.take_agent()?, grace_period)?;
+                self.figures.stops += 1;
+                self.figures.agent_kills += u64::from(is_killed);
+            }
+            Action::Reset => {
+                self.readers.clear();
+                if self.agent.is_some() {
+                    self.kill()?;
+                }
+                self.containers.as_mut().context("the plan has no containers")?.reset(&self.site)?;
             }
         }
+        Ok(())
     }
 
-    /// Stops the agent with SIGTERM, and starts the next one, which takes over its readers.
-    fn replace_agent(&mut self, mut agent: Agent) -> anyhow::Result<Agent> {
-        agent.hand_over()?;
-        self.record_end(&agent.log().snapshot());
-        self.start()
+    fn agent(&mut self) -> anyhow::Result<&mut Agent> {
+        self.agent.as_mut().context("no agent runs")
     }
 
-    fn record_end(&mut self, log: &[Event]) {
-        self.figures.reported_failures += log.iter().filter(|event| is_fetch_failure(event)).count() as u64;
-        self.logs.push(text(log));
+    fn take_agent(&mut self) -> anyhow::Result<Agent> {
+        self.agent.take().context("no agent runs")
     }
 
-    /// Keeps the number of running readers constant for some time.
-    fn run_readers_for(&mut self, time: Duration) -> anyhow::Result<()> {
-        let until = Instant::now() + time;
-        loop {
-            for mut reader in std::mem::take(&mut self.readers) {
-                if reader.process().is_running()? {
-                    self.readers.push(reader);
-                } else {
-                    self.record_outcome(reader)?;
-                }
-            }
-            while self.readers.len() < self.plan.readers {
-                let kinds: Vec<_> = KINDS.into_iter().filter(|kind| !SLOW_KINDS.contains(kind)).collect();
-                let kind = self.rng.choice(kinds).unwrap_or("pread");
-                let reading = ReaderCommand::new(self.reader, kind).scratch(&self.site.scratch_dir());
-                let reading = reading.seed(self.rng.u64(..)).ops(READS);
-                self.readers.push(reading.spawn(&self.targets())?);
-            }
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+    /// Number of events with this name in the log of the running agent.
+    fn count(&self, name: &str) -> usize {
+        self.agent.as_ref().map_or(0, |agent| named(&agent.log().snapshot(), name).count())
+    }
+
+    fn start(&mut self) -> anyhow::Result<()> {
+        let mut command = self.site.agent();
+        if let Some((threads, connections)) = self.plan.connections {
+            command = command.option("--threads", threads.to_string());
+            command = command.option("--connections", connections.to_string());
+        }
+        if let Some(containers) = &self.containers {
+            command = containers.supervised(command);
+            self.has_outer_keeper = containers.has_service();
+        }
+        self.figures.agents += 1;
+        self.logs.push(self.agent.insert(command.spawn()?).log().clone());
+        Ok(())
+    }
+
+    /// Waits until the files are visible. An agent that exits before must log the reason, and another one starts. After
+    /// several of them, the faults of the server are removed.
+    fn await_files(&mut self) -> anyhow::Result<()> {
+        for attempt in 1..=MAX_ATTEMPTS {
+            if self.agent()?.wait_for(FILES_VISIBLE).is_ok() {
                 return Ok(());
             }
-            // The plan contains a time, not an event, so there is nothing to wait for.
-            std::thread::sleep(left.min(POLL_INTERVAL));
+            let ended = self.take_agent()?.wait()?;
+            ensure!(!self.plan.faults.is_empty(), "an agent exited without a fault");
+            ensure!(ended.status.code().is_some_and(|code| code > exit::INTERNAL), "{}", ended.status);
+            ensure!(ended.log.iter().any(Event::is_error), "an agent exited without an error in its log");
+            self.figures.reported_failures += 1;
+            if attempt == MAX_ATTEMPTS {
+                self.site.origin().server().faults().clear();
+            }
+            self.start()?;
         }
+        self.agent()?.wait_for(FILES_VISIBLE).map(drop)
     }
 
-    fn targets(&self) -> Vec<Target> {
-        self.files.iter().map(|file| file.target(&self.site.model_dir())).collect()
+    /// Kills the agent, or its whole container.
+    fn kill(&mut self) -> anyhow::Result<()> {
+        let mut agent = self.take_agent()?;
+        self.figures.agent_kills += 1;
+        agent.process().signal(Signal::SIGKILL)?;
+        agent.process().wait(TIMEOUT).map(drop)
+    }
+
+    fn kill_keeper(&mut self) -> anyhow::Result<()> {
+        let before = self.count(KEEPER_RESTARTED);
+        // A keeper exits by itself when the load is complete.
+        let keeper = checks::processes_of(&self.site.model_dir())?.into_iter().find(|(_, is)| *is);
+        if keeper.is_none_or(|(keeper, _)| kill(keeper, Signal::SIGKILL).is_err()) {
+            return Ok(());
+        }
+        self.figures.keeper_kills += 1;
+        // Agent and keeper must not be killed together, which is the documented limit.
+        eventually(|| {
+            let is_over = self.count(ALL_COMPLETE) > 0 || self.count(KEEPER_RESTARTED) > before;
+            ensure!(is_over, "the agent did not start a new keeper");
+            Ok(())
+        })
+    }
+
+    fn wait_sent(&mut self, bytes: u64) -> anyhow::Result<()> {
+        self.renew_readers()?;
+        self.await_files()?;
+        let (goal, deadline) = (self.site.origin().bytes_sent() + bytes, Instant::now() + TIMEOUT);
+        while let Err(late) = self.site.origin().wait_sent(goal, POLL_INTERVAL) {
+            if self.count(ALL_COMPLETE) > 0 {
+                // Readers start only when the files exist.
+                return self.reload().and_then(|()| self.await_files()).and_then(|()| self.wait_sent(bytes));
+            }
+            ensure!(Instant::now() < deadline, late);
+        }
+        Ok(())
+    }
+
+    /// Checks the readers that have ended, and starts others. With containers, they start only while the link exists.
+    fn renew_readers(&mut self) -> anyhow::Result<()> {
+        for (mut reader, may_fail) in std::mem::take(&mut self.readers) {
+            if reader.process().is_running()? {
+                self.readers.push((reader, may_fail));
+            } else {
+                self.check_reader(reader, may_fail)?;
+            }
+        }
+        let link = self.containers.as_ref().map(|containers| containers.link(&self.site)).transpose()?;
+        let directory = link.clone().unwrap_or_else(|| self.site.model_dir());
+        let targets: Vec<_> = self.files.iter().map(|file| file.target(&directory)).collect();
+        while self.readers.len() < self.plan.readers.count && link.as_ref().is_none_or(|link| link.exists()) {
+            let kind = self.rng.choice(&self.plan.readers.kinds).context("the plan has no kind of reader")?;
+            let command = ReaderCommand::new(self.reader, kind).scratch(&self.site.scratch_dir());
+            let command = command.seed(self.rng.u64(..)).ops(self.plan.readers.reads);
+            self.readers.push((command.spawn(&targets)?, false));
+        }
+        Ok(())
     }
 
     fn finish_readers(&mut self) -> anyhow::Result<()> {
-        std::mem::take(&mut self.readers).into_iter().try_for_each(|reader| self.record_outcome(reader))
+        let readers = std::mem::take(&mut self.readers);
+        readers.into_iter().try_for_each(|(reader, may_fail)| self.check_reader(reader, may_fail))
     }
 
-    fn record_outcome(&mut self, reader: Reader) -> anyhow::Result<()> {
+    fn check_reader(&mut self, reader: Reader, may_fail: bool) -> anyhow::Result<()> {
         let name = reader.name().to_owned();
         match reader.wait(TIMEOUT)? {
             Outcome::Correct => self.figures.readers_correct += 1,
-            Outcome::Errno(_) if self.plan.allows_errno() => self.figures.readers_with_errno += 1,
+            Outcome::Errno(_) if may_fail || self.plan.allows_errno() => self.figures.readers_with_errno += 1,
+            Outcome::Failed(_) if may_fail => self.figures.readers_with_errno += 1,
+            // A file that no process holds any more is emptied.
+            Outcome::WrongByte(report) if may_fail && report.contains("the end of the file") => {}
             other => bail!("{name}: {other:?}"),
         }
         Ok(())
     }
 
-    fn clear_faults(&mut self) {
-        let faults = self.site.origin().server().faults();
-        faults.clear();
-    }
-
     /// Waits until the load is complete. If data could not be fetched, removes the faults and starts a new agent.
-    fn wait_complete(&mut self, mut agent: Agent) -> anyhow::Result<Agent> {
+    fn wait_complete(&mut self) -> anyhow::Result<()> {
         for _ in 0..MAX_ATTEMPTS {
-            let ended = agent.log().wait_for("the end of the load", TIMEOUT, |event| {
-                event.name() == ALL_COMPLETE || is_fetch_failure(event)
-            });
-            if ended?.name() == ALL_COMPLETE {
-                return Ok(agent);
+            let log = self.agent()?.log().clone();
+            let is_end = |event: &Event| event.name() == ALL_COMPLETE || is_fetch_failure(event);
+            if log.wait_for("the end of the load", TIMEOUT, is_end)?.name() == ALL_COMPLETE {
+                return Ok(());
             }
-            let log = agent.log().snapshot();
-            ensure!(self.plan.allows_errno(), "data failed without a fault:\n{}", tail(&text(&log)));
-            for event in log.iter().filter(|event| FETCH_FAILURES.contains(&event.name())) {
+            ensure!(self.plan.allows_errno(), "data failed without a fault");
+            for event in log.snapshot().iter().filter(|event| FETCH_FAILURES.contains(&event.name())) {
                 ensure!(event.field("cause").is_some(), "a failure without a cause: {}", event.line());
             }
-            self.clear_faults();
+            self.site.origin().server().faults().clear();
             self.finish_readers()?;
-            agent = self.replace_agent(agent)?;
+            self.take_agent()?.hand_over()?;
+            self.start()?;
+            self.await_files()?;
         }
-        bail!("the load does not complete:\n{}", tail(&text(&agent.log().snapshot())))
+        bail!("the load does not complete")
     }
 
-    fn check_memory(&mut self, agent: &mut Agent) -> anyhow::Result<()> {
-        let peak = checks::peak_kib(agent.process().pid()?);
-        self.figures.peak_kib = self.figures.peak_kib.max(peak);
-        ensure!(peak <= checks::MAX_RSS_KIB, "an agent's memory reached {peak} KiB");
-        Ok(())
+    /// Verifies a complete model, removes it, and starts an agent that loads it again.
+    fn reload(&mut self) -> anyhow::Result<()> {
+        self.finish_load()?;
+        self.figures.removals += 1;
+        if let Some(containers) = &self.containers {
+            fs::remove_file(containers.link(&self.site)?)?;
+            eventually(|| Ok(fs::remove_dir_all(self.site.model_dir())?))?;
+            fs::create_dir(self.site.model_dir())?;
+        } else {
+            // The state of the model directory stays.
+            self.site.targets().iter().try_for_each(|target| fs::remove_file(target.path()))?;
+        }
+        self.start()
     }
 
-    /// Makes the checks that `super` lists, after the load is complete.
-    fn check_invariants(&mut self, mut agent: Agent) -> anyhow::Result<()> {
-        self.check_memory(&mut agent)?;
-        let pid = agent.process().pid()?;
-        eventually(|| {
-            ensure!(checks::fanotify_marks(pid)? == 0, "complete files still have fanotify marks");
-            Ok(())
-        })?;
-        // 96 for event loop, log, probes and lock; one for each connection; two for each file, one of them for the
-        // keeper.
-        let most = 96 + self.plan.threads * (self.plan.connections + 8) + 2 * self.files.len() as u64;
-        let now = eventually(|| {
-            let now = checks::open_descriptors(pid)?;
-            ensure!(now <= most, "the agent has {now} descriptors after a complete load, more than {most}");
-            Ok(now)
-        })?;
-        self.figures.descriptors = self.figures.descriptors.max(now);
+    /// Makes the checks of a complete load, and stops its agent.
+    fn finish_load(&mut self) -> anyhow::Result<()> {
+        self.finish_readers()?;
+        self.check_memory()?;
+        self.check_descriptors()?;
         for file in &self.files {
             file.target(&self.site.model_dir()).verify_file(file.size)?;
         }
         // An earlier version is deleted when the new one is recorded, which is after the load.
         let incoming = self.site.model_dir().join(".ossc/incoming");
         eventually(|| {
-            let left = std::fs::read_dir(&incoming).context("list the incoming files")?.count();
+            let left = fs::read_dir(&incoming).context("list the incoming files")?.count();
             ensure!(left == 0, "{left} files are left in .ossc/incoming");
             Ok(())
         })?;
-        let ended = agent.terminate()?;
-        self.record_end(&ended.log);
-        ended.expect_status(exit::OK)?;
+        self.figures.loads += 1;
+        if self.plan.in_containers {
+            containers::stop(&mut self.take_agent()?, GRACE_PERIOD)?;
+        } else {
+            self.take_agent()?.terminate()?.expect_status(exit::OK)?;
+        }
         self.wait_processes_ended()
+    }
+
+    fn check_memory(&mut self) -> anyhow::Result<()> {
+        let Some(agent) = self.agent.as_mut().filter(|_| !self.plan.in_containers) else { return Ok(()) };
+        let peak = checks::peak_kib(agent.process().pid()?);
+        self.figures.peak_kib = self.figures.peak_kib.max(peak);
+        ensure!(peak <= checks::MAX_RSS_KIB, "an agent's memory reached {peak} KiB");
+        Ok(())
+    }
+
+    fn check_descriptors(&mut self) -> anyhow::Result<()> {
+        let (Some((threads, connections)), false) = (self.plan.connections, self.plan.in_containers) else {
+            return Ok(());
+        };
+        let pid = self.agent()?.process().pid()?;
+        // 96 for event loop, log, probes and lock; one for each connection; two for each file, one of them for the
+        // keeper.
+        let most = 96 + threads * (connections + 8) + 2 * self.files.len() as u64;
+        let now = eventually(|| {
+            ensure!(checks::fanotify_marks(pid)? == 0, "complete files still have fanotify marks");
+            let now = checks::open_descriptors(pid)?;
+            ensure!(now <= most, "the agent has {now} descriptors after a complete load, more than {most}");
+            Ok(now)
+        })?;
+        self.figures.descriptors = self.figures.descriptors.max(now);
+        Ok(())
     }
 
     fn wait_processes_ended(&self) -> anyhow::Result<()> {
@@ -316,14 +396,21 @@ impl SoakStep<'_> {
             Ok(())
         })
     }
+
+    /// The last actions and logs, for an error message.
+    fn history(&self) -> String {
+        let (actions, logs, lines) = SHOWN;
+        let actions = last(&self.plan.actions[..self.begun], actions);
+        let logs = last(&self.logs, logs).iter().map(|log| text(last(&log.snapshot(), lines)));
+        let logs = logs.collect::<Vec<_>>().join("\n--- next log\n");
+        format!("after {} actions, of which the last were {actions:?}; the last logs:\n{logs}\n", self.begun)
+    }
 }
 
 fn is_fetch_failure(event: &Event) -> bool {
     FETCH_FAILURES.contains(&event.name()) && event.is_error()
 }
 
-/// The last lines of a log.
-fn tail(log: &str) -> String {
-    let lines: Vec<_> = log.lines().collect();
-    lines[lines.len().saturating_sub(40)..].join("\n")
+fn last<T>(items: &[T], count: usize) -> &[T] {
+    &items[items.len().saturating_sub(count)..]
 }
