@@ -9,10 +9,11 @@ use anyhow::{Context, Result};
 use crate::arch::Arch;
 use crate::cmd;
 
-/// Builds these programs in the debug profile.
+/// Builds these programs and the end-to-end tests in the debug profile. Without a test, cargo would select other features
+/// of the dependencies than for [`tests`], and compile everything above them a second time.
 pub(crate) fn debug(programs: &[&str]) -> Result<()> {
     let programs = programs.iter().flat_map(|program| ["--bin", program]);
-    cmd::run(cmd::cargo(&["build"]).args(WORKSPACE_PACKAGES).args(programs))
+    cmd::run(cmd::cargo(&["build", "--test=main"]).args(WORKSPACE_PACKAGES).args(programs))
 }
 
 /// Builds the programs of the demo in the debug profile. The test server is not optimised, which saves a quarter of a
