@@ -12,6 +12,7 @@ mod connections;
 mod container;
 mod crash_storm;
 mod demand_first;
+mod distant;
 mod doctor;
 mod download;
 mod downloads;

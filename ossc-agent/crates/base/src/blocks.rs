@@ -65,6 +65,9 @@ pub struct Layout {
 }
 
 impl Layout {
+    /// Bytes of a slice, the smallest part of a block that a reader can get before the rest. A block has at most 128.
+    pub const SLICE_BYTES: u64 = BlockSize::MIN_ALLOWED.0 as u64;
+
     /// The layout, unless the file has more than `u32::MAX` blocks (8 PiB at the smallest size).
     #[must_use]
     pub fn new(size: u64, block_size: BlockSize) -> Option<Self> {
@@ -115,6 +118,26 @@ impl Layout {
         // Both are at most `self.blocks`, which is a u32.
         let cast = |block: u64| u32::try_from(block).unwrap_or(self.blocks);
         cast(first)..cast(end)
+    }
+
+    /// The slices of a block that hold any byte of `range`, one bit for each.
+    #[must_use]
+    pub fn slices_of(self, block: BlockIndex, range: ByteRange) -> u128 {
+        let whole = self.range_of(block);
+        let (start, end) = (range.start().max(whole.start()), range.end().min(whole.end()));
+        if start >= end {
+            return 0;
+        }
+        let slice = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
+        u128::MAX << slice(start) & u128::MAX >> (u64::from(u128::BITS) - 1 - slice(end - 1))
+    }
+
+    /// The bytes of adjacent slices of a block.
+    #[must_use]
+    pub fn range_of_slices(self, block: BlockIndex, slices: Range<u32>) -> ByteRange {
+        let whole = self.range_of(block);
+        let at = |slice: u32| (whole.start() + u64::from(slice) * Self::SLICE_BYTES).min(whole.end());
+        ByteRange::new(at(slices.start), at(slices.end))
     }
 }
 
@@ -180,6 +203,23 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn slices_and_bytes_agree() {
+        let (slice, block) = (Layout::SLICE_BYTES, BlockSize::MAX.bytes());
+        let layout = Layout::new(block + slice + 1, BlockSize::MAX).unwrap();
+        for (start, end, slices) in [
+            (0, u64::MAX, [u128::MAX, 0b11]),
+            (slice - 1, slice + 1, [0b11, 0]),
+            (slice, 2 * slice, [0b10, 0]),
+            (block - 1, block + 1, [1 << 127, 1]),
+            (5, 5, [0, 0]),
+        ] {
+            let range = ByteRange::new(start, end);
+            assert_eq!([0, 1].map(|block| layout.slices_of(BlockIndex(block), range)), slices, "{range}");
+        }
+        assert_eq!(layout.range_of_slices(BlockIndex(1), 1..9), ByteRange::new(block + slice, layout.size()));
     }
 
     #[test]

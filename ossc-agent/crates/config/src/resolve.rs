@@ -339,11 +339,13 @@ fn config_warnings(env: &Environment, unknown: &[String]) -> Vec<String> {
 
 fn fetch(settings: &Flags) -> Result<ossc_fetch::Config, Error> {
     let mut config = ossc_fetch::Config { nics: settings.sources.clone(), ..ossc_fetch::Config::default() };
+    config.has_copy = settings.copy_dir.is_some();
     if let Some(threads) = settings.prefetch.vcpus {
         config.threads = bounded_count("threads", threads, MAX_THREADS)?;
     }
     if let Some(connections) = settings.prefetch.workers {
         config.connections_per_thread = bounded_count("connections", connections, MAX_CONNECTIONS)?;
+        config.max_connections = config.threads.saturating_mul(config.connections_per_thread);
     }
     if let Some(tries) = settings.request_tries {
         config.tries = bounded_count("request tries", tries, MAX_ATTEMPTS)?;

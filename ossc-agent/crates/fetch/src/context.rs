@@ -2,10 +2,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, mpsc};
 
+use super::buffers::Buffers;
+use super::checksums::Checksums;
+use super::connections::Connections;
 use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
 use super::queue::Queue;
@@ -16,13 +20,17 @@ use super::stall_detector::StallDetector;
 use super::sync::Lock;
 use super::write_slots::WriteSlots;
 use super::{Config, Event, FetchCallback};
-use ossc_base::FileId;
-use ossc_flow::ConcurrencyLimit;
+use ossc_base::{BlockSize, FileId};
 use ossc_peer::Peers;
-use ossc_store::Store;
+use ossc_store::{File, Store};
+use ossc_sys::process;
 
-/// Maximum of connections that have a chunk of 2 MiB in their buffer, so that the agent stays below 128 MiB.
-const MAX_LARGE_BUFFERS: usize = 16;
+/// Connections take at most one in this many of the free descriptors. The gate leaves them as many.
+const DESCRIPTOR_RATIO: u64 = 8;
+/// A block that a near store sends within this time is never fetched in parts.
+const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
+/// Smallest size of the parts into which a long read is divided.
+const MIN_PART_BYTES: u64 = 512 << 10;
 
 /// State that all connections share.
 pub(super) struct FetchContext {
@@ -31,7 +39,12 @@ pub(super) struct FetchContext {
     pub(super) write_slots: WriteSlots,
     pub(super) nics: NicBalancer,
     pub(super) stall_detector: StallDetector,
-    pub(super) concurrency: ConcurrencyLimit,
+    pub(super) connections: Connections,
+    /// Number of active connections while blocks are shared with peers.
+    pub(super) connections_with_peers: u32,
+    /// A request was sent to the object store.
+    pub(super) has_begun: AtomicBool,
+    pub(super) checksums: Checksums,
     pub(super) rate_limiter: RateLimiter,
     pub(super) origin_rate_limiter: ClusterRateLimiter,
     pub(super) events: mpsc::UnboundedSender<Event>,
@@ -42,11 +55,10 @@ pub(super) struct FetchContext {
     pub(super) last_failure: Lock<String>,
     /// One permit, so that the ready files of complete files are written one by one.
     pub(super) ready_file_permit: Semaphore,
-    /// Permits to receive chunks of 2 MiB, which bound the memory of all connections.
-    pub(super) large_buffers: Semaphore,
+    pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// Maximum of bytes per request.
-    pub(super) max_request_bytes: u64,
+    /// Peers and copies write a block before it is checked, so no reader may have a part of it.
+    has_unchecked_sources: bool,
 }
 
 impl FetchContext {
@@ -82,13 +94,21 @@ impl FetchContext {
             .filter(|file| file.is_unproven())
             .for_each(|file| queue.begin_eviction(file.id()));
         let write_slots = WriteSlots::new(store.files().len(), config.threads.get());
+        let limit = process::raise_nofile_limit().unwrap_or(0);
+        let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);
+        let by_descriptors = u32::try_from(free / DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
+        let max = config.max_connections.get().min(by_descriptors.max(connections.get()));
         Self {
+            checksums: Checksums::new(store.files().len()),
+            has_unchecked_sources: peers.is_some() || config.has_copy,
             store,
             queue,
             write_slots,
             nics: NicBalancer::new(config.nics.len(), Instant::now()),
             stall_detector: StallDetector::new(retry.stall_timeout),
-            concurrency: ConcurrencyLimit::new(connections.get(), config.threads.get()),
+            connections: Connections::new(max, config.threads.get(), config.is_paused),
+            connections_with_peers: connections.get(),
+            has_begun: AtomicBool::new(false),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
             origin_rate_limiter: ClusterRateLimiter::new(
                 config.origin_max_rate,
@@ -101,8 +121,27 @@ impl FetchContext {
             last_failure: Lock::new("nothing arrives".to_owned()),
             peers,
             ready_file_permit: Semaphore::new(1),
-            large_buffers: Semaphore::new(MAX_LARGE_BUFFERS),
-            max_request_bytes: config.max_request_bytes,
+            buffers: Buffers::default(),
+        }
+    }
+
+    /// Size of the parts in which readers of this file get their bytes. `None` if whole blocks do: the store is near, and
+    /// a block is small or arrives soon.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+    pub(super) fn part_bytes(&self, file: &File) -> Option<u64> {
+        let (is_distant, latency, speed) =
+            self.connections.with(|path| (path.is_distant(), path.latency(), path.speed().unwrap_or(0.0)));
+        let block = file.layout().block_size();
+        let is_slow =
+            block > BlockSize::MIN_AUTOMATIC && block.bytes() as f64 > speed * MAX_BLOCK_TIME.as_secs_f64();
+        let part_bytes = MIN_PART_BYTES.max((speed * latency.as_secs_f64()) as u64);
+        ((is_distant || is_slow) && !self.has_unchecked_sources).then_some(part_bytes)
+    }
+
+    /// Lets the readers of a file continue whose bytes have arrived before the rest of their blocks.
+    pub(super) fn release_readers_of_parts(&self, file: &File) {
+        if file.ready().has_slices() {
+            self.queue.release_covered(file.id(), |range| file.ready().covers(range));
         }
     }
 

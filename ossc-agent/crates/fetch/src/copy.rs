@@ -81,7 +81,7 @@ impl ModelCopy {
 impl Drop for ModelCopy {
     /// When no thread uses the copy any more, the object store may replace damaged blocks.
     fn drop(&mut self) {
-        self.shared.concurrency.resume();
+        self.shared.connections.resume();
     }
 }
 

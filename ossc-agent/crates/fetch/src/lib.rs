@@ -1,19 +1,23 @@
 //! Fetches blocks from object stores and peers into the model files, by priority. The gate requests ranges for held
 //! readers, and the agent plans the order and starts the background. Worker threads take extents from one queue and
 //! write them from the connections directly into the files. Each block is fetched once, however many readers wait for
-//! it.
+//! it. Where a block takes long, a reader gets its own part of it first (`parts`).
 //!
 //! Failures are retried while readers wait, up to the reader timeout. A permanent failure reaches exactly the readers
 //! that wait for the block, as an errno, and the log once with its cause. The gate decides which readers are held, the
 //! store which blocks are ready.
 
 mod block_checks;
+mod buffers;
+mod checksums;
+mod connections;
 mod context;
 mod copy;
 mod error;
 mod file_sink;
 mod introspect;
 mod nic_balancer;
+mod parts;
 mod peer_source;
 mod progress;
 mod queue;
@@ -60,14 +64,13 @@ mod primitives {
 
 /// Default maximum of threads: at 100 Gbit/s, 16 threads move less than 1 GB/s each.
 const MAX_THREADS: u32 = 16;
-/// Default connections per thread: enough to fill a link whose connections are slow, few enough that the connection of
-/// a demand has a fair share of it.
+/// Default connections per thread while blocks are shared with peers: enough to fill a link between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
-/// Default maximum of connections. Each has a chunk of 256 KiB in a buffer, and the agent must stay below 128 MiB.
-const MAX_CONNECTIONS: u32 = 96;
-/// Default maximum of bytes per request. At this size the number of requests per second is no cost, and a broken
-/// request is resumed anyway.
-const MAX_REQUEST_BYTES: u64 = 32 << 20;
+/// Their default maximum for all threads.
+const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
+/// Default maximum of connections to the object store: the 1000 that AWS's own client takes for 400 Gbit/s (`aws-c-s3`,
+/// `s3_client.c`), and the spare ones.
+const MAX_CONNECTIONS: u32 = 1024;
 
 /// Default number of tries per request, about 25 s with the backoff between them.
 const TRIES: u32 = 8;
@@ -83,12 +86,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 pub struct Config {
     /// Worker threads.
     pub threads: NonZeroU32,
-    /// Maximum of connections per thread; how many are active at once depends on the throughput.
+    /// Connections per thread while blocks are shared with peers.
     pub connections_per_thread: NonZeroU32,
+    /// Maximum of connections to the object store; how many are active at once depends on the path.
+    pub max_connections: NonZeroU32,
     /// NICs to connect through; if empty, the routing table decides.
     pub nics: Vec<Nic>,
-    /// Maximum of bytes per request, rounded down to whole blocks, but at least one block.
-    pub max_request_bytes: u64,
     /// Tries of a request that makes no progress, including the first one.
     pub tries: NonZeroU32,
     /// After the last try, how long only demands fetch from the file.
@@ -102,25 +105,44 @@ pub struct Config {
     /// Fetch nothing from the object store until [`Fetcher::resume`], or until a copy of the model has no more blocks
     /// to give ([`Fetcher::fill_from`]). For a start from such a copy without the object store, and without peers.
     pub is_paused: bool,
+    /// [`Fetcher::fill_from`] may be called.
+    pub has_copy: bool,
+}
+
+impl Config {
+    /// Connections that a load begins with.
+    #[must_use]
+    pub fn initial_connections(&self) -> u32 {
+        connections::controller(self.max_connections.get(), self.threads.get()).limit()
+    }
+
+    /// Connections that a load of large objects begins with if the store does not answer at once.
+    #[must_use]
+    pub fn distant_connections(&self) -> u32 {
+        let mut controller = connections::controller(self.max_connections.get(), self.threads.get());
+        controller.on_late_first_response(u64::MAX);
+        controller.limit()
+    }
 }
 
 impl Default for Config {
     fn default() -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = u32::try_from(cpus).unwrap_or(MAX_THREADS).clamp(1, MAX_THREADS);
-        let connections = CONNECTIONS_PER_THREAD.min(MAX_CONNECTIONS / threads);
+        let connections = CONNECTIONS_PER_THREAD.min(MAX_CONNECTIONS_WITH_PEERS / threads);
         let positive = |number| NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN);
         Self {
             threads: positive(threads),
             connections_per_thread: positive(connections),
+            max_connections: positive(MAX_CONNECTIONS),
             nics: Vec::new(),
-            max_request_bytes: MAX_REQUEST_BYTES,
             tries: positive(TRIES),
             retry_pause: RETRY_PAUSE,
             reader_timeout: Some(READER_TIMEOUT),
             bandwidth_limit: None,
             origin_max_rate: None,
             is_paused: false,
+            has_copy: false,
         }
     }
 }
@@ -198,21 +220,13 @@ impl Fetcher {
         events: UnboundedSender<Event>,
     ) -> Result<Self, StartError> {
         let shared = Arc::new(FetchContext::new(config, store, retry, peers, events));
-        if config.is_paused {
-            shared.concurrency.pause();
-        }
-        let threads = WorkerThreads::start(
-            &shared,
-            connect,
-            config.threads.get(),
-            config.connections_per_thread.get(),
-        )?;
+        let threads = WorkerThreads::start(&shared, connect, config.threads.get())?;
         Ok(Self { shared, threads: Arc::new(threads) })
     }
 
     /// Ends a pause ([`Config::is_paused`]).
     pub fn resume(&self) {
-        self.shared.concurrency.resume();
+        self.shared.connections.resume();
     }
 
     /// Fetches `range`, which a reader waits for, before everything else, then calls `done`. Calls it at once if the
@@ -234,15 +248,23 @@ impl Fetcher {
     }
 
     fn request(&self, file: FileId, range: ByteRange, priority: Priority, done: FetchCallback) {
-        if self.shared.store.file(file).is_some_and(|file| file.ready().covers(range)) {
+        let stored = self.shared.store.file(file);
+        if stored.is_some_and(|file| file.ready().covers(range)) {
             return done(Ok(()));
+        }
+        if let Some(stored) = stored.filter(|_| priority == Priority::Demand)
+            && let Some(part_bytes) = self.shared.part_bytes(stored)
+        {
+            self.shared.queue.request_parts(file, range, part_bytes);
         }
         let is_ready = |block| self.is_ready(file, block);
         self.shared.queue.request(file, range, priority, is_ready, done);
+        // Its parts may have arrived meanwhile.
+        stored.into_iter().for_each(|stored| self.shared.release_readers_of_parts(stored));
         if priority != Priority::Demand {
             return;
         }
-        if let (Some(peers), Some(stored)) = (&self.shared.peers, self.shared.store.file(file)) {
+        if let (Some(peers), Some(stored)) = (&self.shared.peers, stored) {
             peers.prioritize(file, &stored.layout().blocks_of(range));
         }
         self.shared.rate_limiter.recheck_priority();
@@ -336,7 +358,7 @@ impl Fetcher {
     /// Connections to the object store, in total and for each NIC.
     #[must_use]
     pub fn connection_stats(&self) -> ConnectionStats {
-        let (active, max) = self.shared.concurrency.current_and_max();
+        let (active, max) = self.shared.connections.active_and_max();
         ConnectionStats { active, max, nics: self.shared.nics.stats() }
     }
 

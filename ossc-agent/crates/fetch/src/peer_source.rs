@@ -56,7 +56,7 @@ pub(super) async fn fetch_from_peers(
             FetchSource::Origin(lease) => return PeerFetch::ReadOrigin(Some(lease)),
         };
         // A peer that sends slowly is given up, so no progress of small chunks has to be seen.
-        let _large_buffer = transfer.choose_chunk_size(true);
+        transfer.choose_chunk_size(true);
         let checks = BlockChecks::new(body.block_crc64(), body.expected_hash());
         match transfer.receive(&mut *body, Sender::Peer(checks)).await {
             Ok(ControlFlow::Continue | ControlFlow::Break) => {

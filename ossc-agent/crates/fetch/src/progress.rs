@@ -100,8 +100,12 @@ pub struct PriorityStats {
 
 impl FetchStats {
     pub(super) fn count_started(&mut self, priority: Priority, blocks: u32) {
-        self.started[priority as usize] += u64::from(blocks);
+        self.count_blocks(priority, blocks);
         self.requests += 1;
+    }
+
+    pub(super) fn count_blocks(&mut self, priority: Priority, blocks: u32) {
+        self.started[priority as usize] += u64::from(blocks);
     }
 
     /// Statistics of each priority, with these numbers of `queued` blocks.

@@ -5,6 +5,8 @@
 //! A failed extent fails its waiters, a failed file also rejects later requests, and a closed queue rejects all.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU32;
+use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
 use super::FetchCallback;
@@ -14,6 +16,7 @@ use super::scheduler::{BlockPicker, BlockScheduler};
 use super::sync::{Lock, Signal};
 use super::waiters::Waiters;
 use crate::introspect::{BlockSources, BlockState};
+use crate::parts::{Part, Parts};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Priority};
 use ossc_peer::{PeerMode, Peers};
 
@@ -22,6 +25,8 @@ use ossc_peer::{PeerMode, Peers};
 mod invalidation;
 #[path = "queue/outage.rs"]
 mod outage;
+#[path = "queue/parts.rs"]
+mod parts;
 
 /// How often one idle connection, on behalf of all, checks which blocks peers have, unless peers wake it before.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,6 +35,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Work {
     Fetch(Extent, Priority),
+    Part(Part),
     /// Every block is ready: verify the file and record it as complete.
     Finalize(FileId),
     /// No work yet, but the first peer has joined or the last one has left, which may change the number of active
@@ -49,6 +55,7 @@ pub(super) enum ControlFlow {
 struct State {
     scheduler: BlockScheduler,
     waiters: Waiters,
+    parts: Parts,
     /// Files that have all blocks and wait to be finalized.
     full: VecDeque<FileId>,
     /// Files whose checksum was wrong once.
@@ -91,6 +98,10 @@ pub(super) struct Queue {
     full_signal: Signal,
     /// Wakes connections that wait before they send a failed request again, when a new reader waits.
     reader_signal: Signal,
+    /// Wakes spare connections when a reader waits for a part.
+    part_signal: Signal,
+    /// Connections that wait for work: active ones, and spare ones that are open.
+    idle: AtomicU32,
     peers: Option<Peers>,
 }
 
@@ -100,6 +111,7 @@ impl Queue {
         let state = State {
             scheduler,
             waiters: Waiters::default(),
+            parts: Parts::default(),
             full,
             mismatched: Vec::new(),
             counts: FetchStats::default(),
@@ -112,6 +124,8 @@ impl Queue {
             signal: Signal::default(),
             full_signal: Signal::default(),
             reader_signal: Signal::default(),
+            part_signal: Signal::default(),
+            idle: AtomicU32::new(0),
             peers,
         }
     }
@@ -156,7 +170,7 @@ impl Queue {
             if priority == Priority::Demand {
                 state.scheduler.add_reader(file, blocks.clone(), Instant::now());
             }
-            state.waiters.add(file, blocks.clone(), missing, priority, done);
+            state.waiters.add(file, (range, blocks.clone()), missing, priority, done);
             state.scheduler.request(file, blocks, priority);
             None
         });
@@ -219,6 +233,17 @@ impl Queue {
         self.state.with(|state| !state.scheduler.has_missing())
     }
 
+    /// About how many bytes are neither ready nor in flight.
+    pub(super) fn missing_bytes(&self) -> u64 {
+        self.state.with(|state| state.scheduler.missing_bytes())
+    }
+
+    /// Sets the number of connections that share the work.
+    pub(super) fn set_connections(&self, connections: u32) {
+        let connections = NonZeroU32::new(connections).unwrap_or(NonZeroU32::MIN);
+        self.state.with(|state| state.scheduler.set_connections(connections));
+    }
+
     /// Wakes an idle connection: when peers announce blocks, or in place of a connection that becomes inactive.
     pub(super) fn wake(&self) {
         self.signal.notify_one();
@@ -243,6 +268,7 @@ impl Queue {
         slot: impl Fn() -> usize,
         had_no_peers: bool,
     ) -> Work {
+        let _idle = parts::Idle::new(self);
         let mut idle_poller = IdlePoller { queue: self, is_active: false };
         let try_next = || self.try_next(request_bytes, slot(), had_no_peers, &mut idle_poller.is_active);
         let work = self.signal.wait_until(try_next).await;
@@ -272,6 +298,10 @@ impl Queue {
             }
             if mode.is_some_and(|(_, mode)| (mode == PeerMode::NoPeers) != had_no_peers) {
                 return Ok(Work::Recheck);
+            }
+            if let Some(part) = state.parts.next(request_bytes) {
+                state.counts.requests += 1;
+                return Ok(Work::Part(part));
             }
             let next = match mode {
                 Some((peers, PeerMode::Sharing)) => state.scheduler.next_shared(now, peers),
@@ -348,6 +378,7 @@ impl Queue {
                 state.full.push_back(file);
             }
             let bytes = state.scheduler.layout(file).map_or(0, |layout| layout.range_of(block).len());
+            state.parts.block_ready(file, block, bytes);
             if !is_copied {
                 state.counts.bytes_fetched += bytes;
             } else if pending.is_some() {
@@ -362,7 +393,7 @@ impl Queue {
             (done, flow, is_full)
         });
         if is_full {
-            // The connection that fetched the last block may become inactive now (`adaptive_concurrency`), and all
+            // The connection that fetched the last block may become inactive now (`connections`), and all
             // active ones may wait for a stalled file.
             self.signal.notify_one();
             self.full_signal.notify_one();

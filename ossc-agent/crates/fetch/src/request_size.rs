@@ -1,14 +1,25 @@
-//! Chooses the size of requests by the measured throughput of their connection. Each request should take
-//! `TARGET_REQUEST_TIME`. Longer requests would delay demands, and shorter ones would be more, which matters because
-//! OSS counts requests. The module also detects stragglers: requests that are so much slower than those through another
+//! Chooses the size of requests by the measured speed of their connection. Each body should take the time that the controller
+//! of the connections names. The module also detects stragglers: requests that are so much slower than those through another
 //! NIC that they should continue there. It does no I/O and reads no clock.
 
 use std::time::Duration;
 
-/// How long one request should keep its connection busy. A new demand finds a free connection after at most about this
-/// time (or that of one block). At 100 Gbit/s with extents of 32 MiB, only some 400 requests per second are sent, far
-/// below the limit of OSS: 10 000 for an account (2 000 for sequential keys).
-const TARGET_REQUEST_TIME: Duration = Duration::from_millis(100);
+use ossc_flow::ConnectionController;
+
+/// Highest speed that sizes are made for, in bytes per second: 32 MiB in 100 ms. At this size the number of requests per
+/// second is no cost.
+const MAX_SPEED: f64 = (320 << 20) as f64;
+/// Speed from which a connection fills a large buffer within 100 ms.
+const FAST_SPEED: f64 = (20 << 20) as f64;
+/// A request is at most this many times as large as what the speed was measured on: a short body may be in the kernel's
+/// buffer before it is timed.
+const MAX_GROWTH: f64 = 16.0;
+/// Highest speed that a connection is taken to have before it is measured.
+const MAX_FIRST_SPEED: f64 = (80 << 20) as f64;
+/// Blocks of a first request before the random factor, after which about half of them have one block and the others two.
+const MIN_FIRST_BLOCKS: f64 = 1.75;
+/// Latency from which the gaps between requests matter.
+const MIN_LATENCY: Duration = Duration::from_millis(5);
 
 /// Conditions under which a request is a straggler and continues through another NIC. A limit that all NICs share slows
 /// all of them down, so that no request is a straggler.
@@ -52,26 +63,45 @@ impl StragglerThreshold {
     }
 }
 
-/// Moving average of a connection's throughput, including the latency of its responses.
+/// Moving average of the speed of a connection's bodies.
 #[derive(Debug, Default)]
 pub(super) struct RequestSizer {
-    /// Bytes in `TARGET_REQUEST_TIME`; 0 before the first measurement.
-    request_bytes: u64,
+    bytes: f64,
+    seconds: f64,
 }
 
 impl RequestSizer {
-    /// Size of the next request in bytes; 0 for a new connection, which begins with the smallest size, one block.
-    pub(super) fn next_request_bytes(&self) -> u64 {
-        self.request_bytes
+    /// Size of the next request in bytes; 0 stands for the smallest size, one block of `block` bytes. `random` is from 0 to 1: requests of
+    /// one size that share a link would end together, and leave it idle for a latency.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+    pub(super) fn next_request_bytes(&self, path: &ConnectionController, block: u64, random: f64) -> u64 {
+        let has_gaps = path.latency() >= MIN_LATENCY;
+        let seconds = path.request_time().as_secs_f64();
+        let bytes = match self.speed() {
+            Some(speed) => (speed.min(MAX_SPEED) * seconds).min(self.bytes * MAX_GROWTH),
+            None if has_gaps => {
+                let speed = path.speed_of_new_connection().unwrap_or(0.0).min(MAX_FIRST_SPEED);
+                (speed * seconds).max(block as f64 * MIN_FIRST_BLOCKS)
+            }
+            None => 0.0,
+        };
+        (if has_gaps { bytes * (0.6 + random) } else { bytes }) as u64
     }
 
-    /// Records a request that received `bytes` in `elapsed`. It has half the weight, so that one unusual request does
+    /// Whether the connection fills a large buffer soon.
+    pub(super) fn is_fast(&self) -> bool {
+        self.speed().is_some_and(|speed| speed >= FAST_SPEED)
+    }
+
+    fn speed(&self) -> Option<f64> {
+        (self.seconds > 0.0).then(|| self.bytes / self.seconds)
+    }
+
+    /// Records a body that took `time` for `bytes`. Earlier ones keep half their weight, so that one unusual request does
     /// not decide.
-    pub(super) fn record(&mut self, bytes: u64, elapsed: Duration) {
-        let latest = u128::from(bytes) * TARGET_REQUEST_TIME.as_nanos() / elapsed.as_nanos().max(1);
-        let latest = u64::try_from(latest).unwrap_or(u64::MAX);
-        self.request_bytes =
-            if self.request_bytes == 0 { latest } else { self.request_bytes / 2 + latest / 2 };
+    pub(super) fn record(&mut self, bytes: u64, time: Duration) {
+        (self.bytes, self.seconds) =
+            (self.bytes / 2.0 + bytes as f64, self.seconds / 2.0 + time.as_secs_f64());
     }
 }
 
@@ -107,13 +137,16 @@ mod tests {
 
     #[test]
     fn follows_the_measured_speed() {
-        let mut sizer = RequestSizer::default();
-        assert_eq!(sizer.next_request_bytes(), 0);
+        let (mut sizer, mut path) = (RequestSizer::default(), ConnectionController::new(8, 1));
+        assert_eq!(sizer.next_request_bytes(&path, 1, 0.0), 0);
         sizer.record(4 << 20, Duration::from_millis(200));
-        assert_eq!(sizer.next_request_bytes(), 2 << 20);
+        assert_eq!(sizer.next_request_bytes(&path, 1, 0.0), 2 << 20);
         sizer.record(4 << 20, Duration::from_millis(100));
-        assert_eq!(sizer.next_request_bytes(), 3 << 20);
-        sizer.record(u64::MAX, Duration::ZERO);
-        assert!(sizer.next_request_bytes() > 1 << 60);
+        assert_eq!(sizer.next_request_bytes(&path, 1, 0.0), 3 << 20);
+        path.on_response(Duration::from_millis(300), true);
+        assert_eq!([0.0, 1.0].map(|random| sizer.next_request_bytes(&path, 1, random) >> 20), [10, 28]);
+        let mut sizer = RequestSizer::default();
+        sizer.record(64 << 10, Duration::from_micros(1));
+        assert_eq!(sizer.next_request_bytes(&path, 1, 0.4), 1 << 20, "a short body proves no speed");
     }
 }

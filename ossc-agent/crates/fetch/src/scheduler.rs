@@ -17,6 +17,7 @@
 //! of the readers that wait for a block.
 
 mod file_blocks;
+mod reads;
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
@@ -59,6 +60,10 @@ pub(super) struct BlockScheduler {
     first_missing_file: usize,
     /// Blocks of all files that can be handed out.
     missing: u64,
+    /// Bytes and blocks of all files.
+    size: (u64, u64),
+    /// Size of the request that a connection last had room for.
+    request_bytes: u64,
 }
 
 impl BlockScheduler {
@@ -75,6 +80,8 @@ impl BlockScheduler {
             last_whole_file: None,
             first_missing_file: 0,
             missing: 0,
+            size: (0, 0),
+            request_bytes: 0,
         }
     }
 
@@ -82,7 +89,18 @@ impl BlockScheduler {
     pub(super) fn add_file(&mut self, layout: Layout, is_ready: impl Fn(BlockIndex) -> bool) {
         let file = FileBlocks::new(layout, is_ready);
         self.missing += u64::from(file.missing());
+        self.size =
+            (self.size.0.saturating_add(layout.size()), self.size.1 + u64::from(layout.block_count()));
         self.files.push(file);
+    }
+
+    pub(super) fn set_connections(&mut self, connections: NonZeroU32) {
+        self.connections = connections;
+    }
+
+    /// About how many bytes can be handed out.
+    pub(super) fn missing_bytes(&self) -> u64 {
+        self.missing.saturating_mul(self.size.0 / self.size.1.max(1))
     }
 
     /// Queues blocks for a held reader (Demand), or after the ranges that are already planned (Planned). Background
@@ -92,27 +110,9 @@ impl BlockScheduler {
         let request = RangeRequest { file, blocks };
         match priority {
             Priority::Demand if requested.is_single_range(&request.blocks) => self.ranges.push_back(request),
-            Priority::Demand => {
-                if self.last_whole_file.replace(file.index()) != Some(file.index()) {
-                    self.slots.clear();
-                }
-                let at = self.whole_files.iter().rposition(|other| !self.is_needed_before(file, other.file));
-                self.whole_files.insert(at.map_or(0, |at| at + 1), request);
-            }
+            Priority::Demand => self.request_whole_file(request),
             Priority::Planned => self.planned.push_back(request),
             Priority::Background => {}
-        }
-    }
-
-    /// Whether readers that wait for whole files need `file` before `other`.
-    fn is_needed_before(&self, file: FileId, other: FileId) -> bool {
-        let (Some(this), Some(that)) = (self.files.get(file.index()), self.files.get(other.index())) else {
-            return false;
-        };
-        if file < other {
-            this.is_needed_before_next(that)
-        } else {
-            file > other && !that.is_needed_before_next(this)
         }
     }
 
@@ -196,6 +196,7 @@ impl BlockScheduler {
 
     /// Hands out the next extent that a reader waits for.
     pub(super) fn next_demand(&mut self, request_bytes: u64, now: Instant) -> Option<(Extent, Priority)> {
+        self.request_bytes = request_bytes;
         for queue in [&mut self.ranges, &mut self.whole_files] {
             // A reader waits for the last byte of its range, so every connection takes a share of it.
             if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Demand, |file, left| {

@@ -52,6 +52,19 @@ pub(super) trait Body {
     /// CRC-64 of the whole object, if the response has it.
     fn object_crc64(&self) -> Option<u64>;
 
+    /// Whether the origin has no checksum if the response has none.
+    fn has_checksums(&self) -> bool {
+        false
+    }
+
+    /// Announces that no call will ask for more bytes at once.
+    fn limit_pieces(&mut self, _bytes: usize) {}
+
+    /// As `fill`, but may wait for fewer bytes, at least one.
+    async fn fill_some(&mut self, max: usize) -> Result<(), RequestError> {
+        self.fill(max).await
+    }
+
     /// Waits until `next` can return `max` bytes at once. May be dropped and called again.
     async fn fill(&mut self, max: usize) -> Result<(), RequestError>;
 
@@ -95,6 +108,18 @@ impl Source for ossc_origin::Connection {
 impl Body for ossc_origin::Body<'_> {
     fn object_crc64(&self) -> Option<u64> {
         Self::object_crc64(self)
+    }
+
+    fn has_checksums(&self) -> bool {
+        Self::has_checksums(self)
+    }
+
+    fn limit_pieces(&mut self, bytes: usize) {
+        Self::limit_pieces(self, bytes);
+    }
+
+    async fn fill_some(&mut self, max: usize) -> Result<(), RequestError> {
+        Self::fill_some(self, max).await.map_err(RequestError::from)
     }
 
     async fn fill(&mut self, max: usize) -> Result<(), RequestError> {

@@ -121,11 +121,6 @@ impl StallDetector {
         }
     }
 
-    /// Average time until a response arrives.
-    pub(super) fn ewma_latency(&self) -> Duration {
-        self.state.with(|state| state.ewma_latency)
-    }
-
     /// Records the latency of a response on an existing connection.
     pub(super) fn record_latency(&self, latency: Duration) {
         self.state.with(|state| {

@@ -3,8 +3,10 @@
 mod fake;
 mod in_memory;
 mod interleaving;
+mod parts;
 mod queue;
 mod reader_timeout;
+mod simulation;
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -66,6 +68,7 @@ impl Load {
         let config = Config {
             threads: NonZeroU32::new(threads).unwrap(),
             connections_per_thread: NonZeroU32::new(connections).unwrap(),
+            max_connections: NonZeroU32::new(threads * connections).unwrap(),
             ..Config::default()
         };
         let (sender, events) = unbounded_channel();

@@ -3,14 +3,19 @@
 //! broken body, the next try requests the next missing byte and continues the checksum of the partial block. `worker`
 //! decides whether to retry.
 
+mod error;
+
 use std::error::Error;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
+pub(super) use self::error::TransferError;
+use self::error::{LostBytes, ShortBody};
 use super::block_checks::BlockChecks;
+use super::buffers::{CHUNK_SIZE, Chunks, MIN_CHUNK_SIZE};
+use super::connections::RequestMeter;
 use super::context::FetchContext;
 use super::file_sink::FileSink;
 use super::nic_balancer::RxSnapshot;
@@ -24,82 +29,37 @@ use ossc_store::File;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::ALIGNMENT;
 
-/// Bytes that a slow connection receives and writes at once, so that its progress is seen in time.
-const MIN_CHUNK_SIZE: u64 = 128 << 10;
-
-/// The same for a fast connection without a large buffer, and for bytes that are received straight into a file.
-const CHUNK_SIZE: u64 = 256 << 10;
-
-/// The same for a fast connection with a large buffer. The page cache then consists of huge pages, which cost less than
-/// others. In memory, the kernel would also zero the rest of a huge page that is not written at once.
-pub(super) const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
-
 /// Bytes that are added to the checksum at once, while they are in the processor's cache.
 const CHECKSUM_BYTES: usize = 256 << 10;
 
 /// Number of stalled requests in a row that counts as a failure.
 const MAX_CONSECUTIVE_STALLS: u32 = 6;
 
-/// Why a try ended early.
-#[derive(Debug)]
-pub(super) enum TransferError {
-    Source(RequestError),
-    /// The request stalled while others make progress; `silent` if its NIC receives nothing.
-    Stalled {
-        silent: bool,
-    },
-    /// The request is far slower than those through another NIC.
-    Straggler,
-    /// Endgame: all missing blocks are in flight, and this request would finish sooner through another NIC.
-    EndgameStraggler {
-        nic: usize,
-    },
-    Write(ossc_store::Error),
-}
-
-impl From<RequestError> for TransferError {
-    fn from(error: RequestError) -> Self {
-        Self::Source(error)
-    }
-}
-
-/// A body that ends before its range, although the response promised the whole range.
-#[derive(Debug, thiserror::Error)]
-#[error("the response body ended at byte {at} of the object, {missing} bytes too early")]
-struct ShortBody {
-    at: u64,
-    missing: u64,
-}
-
-/// Received bytes that the file does not have.
-#[derive(Debug, thiserror::Error)]
-#[error("the file has lost bytes, because another program has shortened it")]
-struct LostBytes;
-
 /// The sender of a body.
-pub(super) enum Sender {
+pub(super) enum Sender<'a> {
     /// The object store. Its request is abandoned if it stalls or is far slower than others.
-    Origin(OriginRequest),
+    Origin(OriginRequest<'a>),
     /// A peer. The body limits its time itself, and its block is compared with what it should be.
     Peer(BlockChecks),
 }
 
 /// A request to the object store whose body is received.
-pub(super) struct OriginRequest {
+pub(super) struct OriginRequest<'a> {
     nic: usize,
     timeout: Timeout,
     sent_at: Instant,
     /// Offset of its first byte.
     start: u64,
     rx_before: RxSnapshot,
+    meter: RequestMeter<'a>,
 }
 
 pub(super) struct Transfer<'a> {
     shared: &'a FetchContext,
     file: &'a File,
     layout: Layout,
-    /// Maximum of bytes received and written at once: a power of two that divides a block.
-    chunk_size: u64,
+    /// Their size divides a block.
+    chunks: Chunks<'a>,
     /// Blocks that are not committed yet.
     remaining: Extent,
     /// Offset of the next missing byte: in the first block of `remaining`, or at the end.
@@ -113,6 +73,8 @@ pub(super) struct Transfer<'a> {
     allowed: usize,
     /// How long chunks have waited for write slots.
     contention: Duration,
+    /// How long the last request waited for its response; zero if none came.
+    latency: Duration,
     /// Stalled requests since the last chunk arrived.
     consecutive_stalls: u32,
     /// No byte has arrived since the last request failed, which may have been that of another transfer.
@@ -127,7 +89,7 @@ impl<'a> Transfer<'a> {
             shared,
             file,
             layout,
-            chunk_size: MIN_CHUNK_SIZE,
+            chunks: Chunks::UNBUFFERED,
             remaining: extent,
             position: range.start(),
             end: range.end(),
@@ -135,22 +97,17 @@ impl<'a> Transfer<'a> {
             crc64: Crc64::new(file.object().polynomial),
             allowed: 0,
             contention: Duration::ZERO,
+            latency: Duration::ZERO,
             consecutive_stalls: 0,
             is_failing: true,
         }
     }
 
-    /// Chooses the size of the next chunks. The permit must be held while they are received.
-    pub(super) fn choose_chunk_size(&mut self, is_fast: bool) -> Option<SemaphorePermit<'a>> {
-        // A slow connection would hold a large buffer for long.
-        let large_buffer = is_fast.then(|| self.shared.large_buffers.try_acquire().ok()).flatten();
-        let chunk_size = match &large_buffer {
-            Some(_) => MAX_CHUNK_SIZE,
-            None if is_fast => CHUNK_SIZE,
-            None => MIN_CHUNK_SIZE,
-        };
-        self.chunk_size = chunk_size.min(self.layout.block_size().bytes());
-        large_buffer
+    /// Chooses the size of the next chunks.
+    pub(super) fn choose_chunk_size(&mut self, is_fast: bool) {
+        self.chunks = Chunks::UNBUFFERED;
+        self.chunks = self.shared.buffers.acquire(is_fast);
+        self.chunks.size = self.chunks.size.min(self.layout.block_size().bytes());
     }
 
     /// Restarts the first remaining block, so that it does not mix the bytes of two senders.
@@ -167,7 +124,9 @@ impl<'a> Transfer<'a> {
         nic: usize,
         is_new_connection: bool,
     ) -> Result<ControlFlow, TransferError> {
-        let FetchContext { stall_detector, nics, .. } = self.shared;
+        let FetchContext { stall_detector, nics, connections, .. } = self.shared;
+        let mut meter = RequestMeter::start(connections, is_new_connection);
+        self.latency = Duration::ZERO;
         let (sent_at, rx_before) = (Instant::now(), nics.snapshot());
         let response_timeout = stall_detector.timeout(self.consecutive_stalls, is_new_connection);
         let mut body = {
@@ -185,16 +144,18 @@ impl<'a> Transfer<'a> {
                 }
             }
         };
+        meter.on_response();
+        self.latency = sent_at.elapsed();
         nics.on_bytes(nic, 0, Instant::now());
         if !is_new_connection {
-            stall_detector.record_latency(sent_at.elapsed());
+            stall_detector.record_latency(self.latency);
         }
         let timeout = stall_detector.timeout(self.consecutive_stalls, true);
-        let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before };
+        let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before, meter };
         let result = self.receive(&mut body, Sender::Origin(request)).await;
         if result.is_err() {
             // The received bytes of an unwritten chunk are lost. The next try uses small chunks, to lose fewer.
-            self.chunk_size = MIN_CHUNK_SIZE;
+            self.chunks.size = MIN_CHUNK_SIZE;
         }
         result
     }
@@ -203,11 +164,10 @@ impl<'a> Transfer<'a> {
     pub(super) async fn receive(
         &mut self,
         body: &mut impl Body,
-        mut sender: Sender,
+        mut sender: Sender<'_>,
     ) -> Result<ControlFlow, TransferError> {
-        if let Some(crc64) = body.object_crc64() {
-            self.file.set_object_crc64(crc64);
-        }
+        self.shared.checksums.on_response(self.file, body);
+        body.limit_pieces(usize::try_from(self.chunks.size).unwrap_or(usize::MAX));
         self.allowed = 0;
         while self.position < self.end {
             if body.is_plain() && self.file.takes_from_sockets() {
@@ -231,7 +191,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Fails if a request, whose bytes have arrived up to `offset`, should continue through another NIC.
-    fn check_speed(&self, request: &OriginRequest, offset: u64) -> Result<(), TransferError> {
+    fn check_speed(&self, request: &OriginRequest<'_>, offset: u64) -> Result<(), TransferError> {
         let (received, left) = (offset - request.start, self.end.saturating_sub(offset));
         let elapsed = request.sent_at.elapsed();
         // Every candidate of `SLOW_NIC` is one of `ENDGAME` too.
@@ -251,9 +211,11 @@ impl<'a> Transfer<'a> {
     }
 
     /// Counts received bytes for the NIC of a request.
-    fn count_bytes(&self, sender: &Sender, bytes: usize) {
+    fn count_bytes(&self, sender: &Sender<'_>, bytes: usize) {
         if let Sender::Origin(request) = sender {
-            self.shared.nics.on_bytes(request.nic, bytes as u64, Instant::now());
+            let now = Instant::now();
+            self.shared.nics.on_bytes(request.nic, bytes as u64, now);
+            request.meter.on_bytes(bytes as u64, now);
         }
     }
 
@@ -268,12 +230,12 @@ impl<'a> Transfer<'a> {
     async fn receive_into_file(
         &mut self,
         body: &mut impl Body,
-        sender: &mut Sender,
+        sender: &mut Sender<'_>,
     ) -> Result<(), TransferError> {
         // After the bytes that arrived with the head, the next ones end at a page. See `ossc_sys::file::AlignedBuffer`.
         let is_aligned = self.position.is_multiple_of(ALIGNMENT as u64);
         let max =
-            self.next_chunk(if is_aligned { self.chunk_size.min(CHUNK_SIZE) } else { ALIGNMENT as u64 });
+            self.next_chunk(if is_aligned { self.chunks.size.min(CHUNK_SIZE) } else { ALIGNMENT as u64 });
         // Fewer bytes may arrive than are allowed. The rest is for the next ones.
         if self.allowed < max {
             self.acquire_bandwidth(max - self.allowed, sender).await;
@@ -306,9 +268,13 @@ impl<'a> Transfer<'a> {
     async fn receive_chunk(
         &mut self,
         body: &mut impl Body,
-        sender: &mut Sender,
+        sender: &mut Sender<'_>,
     ) -> Result<(), TransferError> {
-        let max = self.next_chunk(self.chunk_size);
+        let mut max = self.next_chunk(self.chunks.size);
+        if !self.chunks.has_buffer() {
+            self.wait(body, async |body| body.fill_some(max).await, sender).await?;
+            max = body.received().len().clamp(1, max);
+        }
         let mut crc64 = self.crc64;
         let mut checked = 0;
         loop {
@@ -327,7 +293,7 @@ impl<'a> Transfer<'a> {
         // Before the write, which evicts these bytes from the processor's cache.
         crc64.update(bytes.get(checked..).unwrap_or_default());
         self.check(sender, bytes, bytes.len(), crc64.value())?;
-        let permit = if self.file.has_parallel_writes() {
+        let permit = if self.file.has_parallel_writes() || !self.chunks.has_buffer() {
             None
         } else {
             self.shared.write_slots.acquire(self.remaining.file, &mut self.contention).await
@@ -343,7 +309,7 @@ impl<'a> Transfer<'a> {
     /// the comparison needs them, and up to their end the block has the checksum `crc64`.
     fn check(
         &self,
-        sender: &mut Sender,
+        sender: &mut Sender<'_>,
         bytes: &[u8],
         count: usize,
         crc64: u64,
@@ -355,7 +321,7 @@ impl<'a> Transfer<'a> {
             .map_or(Ok(()), |corruption| Err(RequestError::from(corruption).into()))
     }
 
-    async fn acquire_bandwidth(&self, bytes: usize, sender: &Sender) {
+    async fn acquire_bandwidth(&self, bytes: usize, sender: &Sender<'_>) {
         let is_awaited = || self.is_awaited();
         self.shared.rate_limiter.acquire(bytes as u64, is_awaited).await;
         if let Sender::Origin(_) = sender {
@@ -374,7 +340,7 @@ impl<'a> Transfer<'a> {
         &self,
         body: &mut B,
         mut receive: impl AsyncFnMut(&mut B) -> Result<T, RequestError>,
-        sender: &Sender,
+        sender: &Sender<'_>,
     ) -> Result<T, TransferError> {
         let Sender::Origin(request) = sender else { return Ok(receive(body).await?) };
         let mut wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
@@ -399,7 +365,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Commits the first remaining block, which is written, so that readers can have it.
-    fn commit(&mut self, sender: &Sender) -> ControlFlow {
+    fn commit(&mut self, sender: &Sender<'_>) -> ControlFlow {
         let block = self.block();
         if !self.file.commit_if_current(self.generation, block, self.crc64.value()) {
             // The file was evicted, or its bytes were lost, since the transfer began.
@@ -411,7 +377,9 @@ impl<'a> Transfer<'a> {
         }
         self.crc64 = Crc64::new(self.file.object().polynomial);
         self.remaining.blocks.start += 1;
-        self.shared.queue.block_ready(self.remaining.file, block)
+        let flow = self.shared.queue.block_ready(self.remaining.file, block);
+        self.shared.release_readers_of_parts(self.file);
+        flow
     }
 
     /// Blocks that are not committed yet.
@@ -422,6 +390,11 @@ impl<'a> Transfer<'a> {
     /// Offset of the next missing byte.
     pub(super) fn position(&self) -> u64 {
         self.position
+    }
+
+    /// How long the last request waited for its response; zero if none came.
+    pub(super) fn latency(&self) -> Duration {
+        self.latency
     }
 
     /// Counts a stalled request. False if `MAX_CONSECUTIVE_STALLS` is reached, which is a failure.

@@ -7,10 +7,11 @@ use std::ops::Range;
 use std::time::Instant;
 
 use super::FetchCallback;
-use ossc_base::{BlockIndex, FileId, Priority};
+use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
 
 /// One held reader, or one request of the agent.
 struct Waiter {
+    range: ByteRange,
     blocks: Range<u32>,
     /// Number of these blocks that are not ready; never 0 in the list.
     missing: u32,
@@ -27,11 +28,11 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    /// Adds a waiter for blocks of which `missing` (at least 1) are not ready.
+    /// Adds a waiter for a range and its blocks, of which `missing` (at least 1) are not ready.
     pub(super) fn add(
         &mut self,
         file: FileId,
-        blocks: Range<u32>,
+        (range, blocks): (ByteRange, Range<u32>),
         missing: u32,
         priority: Priority,
         callback: FetchCallback,
@@ -40,7 +41,7 @@ impl Waiters {
             self.by_file.resize_with(file.index() + 1, Vec::new);
         }
         let since = Instant::now();
-        self.by_file[file.index()].push(Waiter { blocks, missing, priority, since, callback });
+        self.by_file[file.index()].push(Waiter { range, blocks, missing, priority, since, callback });
     }
 
     /// Called when a block is ready. Returns the callbacks of the waiters that missed only this block.
@@ -52,6 +53,15 @@ impl Waiters {
             waiter.missing = waiter.missing.saturating_sub(1);
             waiter.missing == 0
         })
+    }
+
+    /// Called when parts of blocks have arrived. Returns the callbacks of the waiters whose ranges are covered.
+    pub(super) fn take_covered(
+        &mut self,
+        file: FileId,
+        covers: impl Fn(ByteRange) -> bool,
+    ) -> Vec<FetchCallback> {
+        self.remove_if(file, |waiter| covers(waiter.range))
     }
 
     /// Called when a block has failed. Returns the callbacks of exactly the waiters that need it.
@@ -139,7 +149,8 @@ mod tests {
             let sender = self.sender.clone();
             let callback: FetchCallback =
                 Box::new(move |_: Result<(), FetchError>| sender.send(name).unwrap());
-            self.waiters.add(FileId(file), blocks, missing, Priority::Demand, callback);
+            let range = ByteRange::new(blocks.start.into(), blocks.end.into());
+            self.waiters.add(FileId(file), (range, blocks), missing, Priority::Demand, callback);
         }
 
         /// Runs the callbacks, and returns the names of the readers that they notify.

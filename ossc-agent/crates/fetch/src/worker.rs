@@ -5,13 +5,19 @@
 //! and their readers go on waiting (`reader_timeout`). If the object store refuses a block, its waiters get an error at
 //! once, and those of the whole file if its object was replaced. The next free connection finalizes a full file.
 
+mod finalize;
+mod part;
+
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
+use tokio::task::spawn_local;
+use tokio::time::timeout;
 
 use super::Event;
+use super::connections::Role;
 use super::context::{FetchContext, ShutdownPhase};
 use super::error::{Cause, FetchError};
 use super::nic_balancer;
@@ -20,18 +26,22 @@ use super::queue::Work;
 use super::request_size::RequestSizer;
 use super::retry::Retry;
 use super::source::{RequestError, RetryAction, Source};
-use super::transfer::{MAX_CHUNK_SIZE, Transfer, TransferError};
+use super::transfer::{Transfer, TransferError};
 use ossc_base::{ByteRange, Extent, FileId, Polynomial, Priority, error_chain};
-use ossc_store::{File, FinalizeOutcome};
-
-/// Wait before the origin is asked again for a checksum that it did not return.
-const CRC64_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+use ossc_flow::ConnectionController;
+use ossc_store::File;
 
 /// Longest wait before a request is sent again that a reader waits for, so that it notices the end of an outage.
 const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How often an inactive connection checks whether there are peers to fetch from.
-const PEER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often an inactive connection checks whether there are peers to fetch from, or whether throttling has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Resolution of tokio's timers.
+const TICK: Duration = Duration::from_millis(1);
+
+/// A connection without work is closed after this time, so that a complete load keeps no sockets.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates a connection through the NIC of this number.
 pub(super) type Connector<S> = Arc<dyn Fn(usize) -> S + Send + Sync>;
@@ -57,6 +67,8 @@ pub(super) struct Worker<S> {
     nic: usize,
     /// Nothing was received from the source yet, so it may have to connect first.
     is_new_connection: bool,
+    /// The connection counts for its NIC.
+    is_active: bool,
     /// Number of this connection among all, from 0.
     number: u32,
     /// Number of its thread, from 0.
@@ -65,7 +77,7 @@ pub(super) struct Worker<S> {
     phase: watch::Receiver<ShutdownPhase>,
 }
 
-impl<S: Source> Worker<S> {
+impl<S: Source + 'static> Worker<S> {
     pub(super) fn new(
         shared: Arc<FetchContext>,
         connector: Connector<S>,
@@ -79,6 +91,7 @@ impl<S: Source> Worker<S> {
             connector,
             nic,
             is_new_connection: true,
+            is_active: true,
             // The lowest numbers, which are active when few connections are, are spread over the threads.
             number: nth * threads + thread,
             thread,
@@ -90,44 +103,93 @@ impl<S: Source> Worker<S> {
     /// Runs until the queue is closed.
     pub(super) async fn run(mut self) {
         loop {
-            // With peers, `peer` limits how many connections read the origin; the others fetch from peers.
-            let has_no_peers = self.shared.queue.has_no_peers();
-            if has_no_peers {
-                let is_inactive = !self.shared.concurrency.is_active(self.number);
-                if is_inactive {
-                    // Another connection takes over the remaining work.
-                    self.shared.queue.wake();
-                    self.shared.nics.release(self.nic);
-                }
-                let (must_recheck, full_file) = tokio::select! {
-                    biased;
-                    () = self.shared.concurrency.wait_active(self.number) => (false, None),
-                    file = self.shared.queue.next_full_file(), if is_inactive => (true, Some(file)),
-                    // Peers may join.
-                    () = tokio::time::sleep(PEER_POLL_INTERVAL), if self.shared.peers.is_some() => (true, None),
-                    // The queue then returns `Work::Shutdown`.
-                    _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => (false, None),
-                };
-                if is_inactive {
-                    self.shared.nics.reattach(self.nic);
-                }
+            let idle_timeout = if self.is_new_connection { Duration::MAX } else { IDLE_TIMEOUT };
+            // Only a task with a request needs the memory of these futures.
+            match timeout(idle_timeout, self.next_work()).await {
+                Ok(Work::Fetch(extent, priority)) => Box::pin(self.fetch(extent, priority)).await,
+                Ok(Work::Part(part)) => Box::pin(self.fetch_part(part)).await,
                 // May ask the object store for a checksum, also through another NIC.
-                if let Some(file) = full_file {
-                    self.finalize(file).await;
-                }
-                if must_recheck {
-                    continue;
+                Ok(Work::Finalize(file)) => Box::pin(self.finalize(file)).await,
+                Ok(Work::Recheck) => {}
+                Ok(Work::Shutdown) => return,
+                Err(_) => self.connect(self.nic),
+            }
+        }
+    }
+
+    /// Waits for the next work that the role of this connection allows. Cancel safe.
+    async fn next_work(&mut self) -> Work {
+        let FetchContext { queue, connections, nics, write_slots, .. } = &*self.shared;
+        loop {
+            let has_no_peers = queue.has_no_peers();
+            // With peers, `peer` limits how many connections read the origin; the others fetch from peers.
+            let role = match has_no_peers {
+                true => connections.role(self.number),
+                false if self.number < self.shared.connections_with_peers => Role::Active,
+                false => Role::Inactive,
+            };
+            let is_active = role == Role::Active;
+            if is_active != std::mem::replace(&mut self.is_active, is_active) {
+                if is_active {
+                    nics.reattach(self.nic);
+                } else {
+                    // Another connection takes over the remaining work.
+                    queue.wake();
+                    nics.release(self.nic);
                 }
             }
-            let request_bytes = self.request_sizer.next_request_bytes().min(self.shared.max_request_bytes);
             // All connections of a thread write to the same file, because they never write at the same time.
-            let slot = || (self.thread % self.shared.write_slots.parallel_files()) as usize;
-            match self.shared.queue.next(request_bytes, slot, has_no_peers).await {
-                Work::Fetch(extent, priority) => self.fetch(extent, priority).await,
-                Work::Finalize(file) => self.finalize(file).await,
-                Work::Recheck => {}
-                Work::Shutdown => return,
+            let slot = || (self.thread % write_slots.parallel_files()) as usize;
+            if is_active {
+                let block =
+                    self.shared.store.files().first().map_or(0, |file| file.layout().block_size().bytes());
+                let bytes = connections
+                    .with(|path| self.request_sizer.next_request_bytes(path, block, fastrand::f64()));
+                return queue.next(bytes, slot, has_no_peers).await;
             }
+            let takes_parts =
+                role == Role::Spare && !connections.with(|path| path.is_backing_off(Instant::now()));
+            // Peers may join or leave, and throttling ends.
+            let polls = self.shared.peers.is_some() || role == Role::Spare && !takes_parts;
+            tokio::select! {
+                biased;
+                () = connections.role_changed(self.number, role), if has_no_peers => {}
+                file = queue.next_full_file() => return Work::Finalize(file),
+                part = queue.next_awaited_part(!self.is_new_connection), if takes_parts => return Work::Part(part),
+                () = tokio::time::sleep(POLL_INTERVAL), if polls => {}
+                _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => return Work::Shutdown,
+            }
+        }
+    }
+
+    /// Tells the controller of a request for the object store, and starts what goes with the first one of the load and of
+    /// a file.
+    fn begin_request(&self, file: &Arc<File>, bytes: u64) {
+        let remaining = self.shared.queue.missing_bytes();
+        self.shared.connections.with(|path| path.on_request(bytes, remaining));
+        if !self.shared.has_begun.swap(true, Ordering::Relaxed) {
+            let shared = Arc::clone(&self.shared);
+            spawn_local(async move {
+                // Time in which this thread is busy or gets no processor says nothing about the store.
+                let mut waited = Duration::ZERO;
+                while waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
+                    let began = Instant::now();
+                    tokio::time::sleep(TICK).await;
+                    waited += began.elapsed().min(2 * TICK);
+                }
+                let files = shared.store.files();
+                let size =
+                    files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
+                shared.connections.with(|path| path.on_late_first_response(size));
+            });
+        }
+        if file.object().polynomial == Polynomial::Nvme
+            && bytes < file.layout().size()
+            && self.shared.checksums.is_first_question(file)
+        {
+            let (shared, file, source) =
+                (Arc::clone(&self.shared), Arc::clone(file), (self.connector)(self.nic));
+            spawn_local(async move { shared.checksums.ask(&file, source).await });
         }
     }
 
@@ -145,8 +207,8 @@ impl<S: Source> Worker<S> {
                 return shared.fail_extent(file, &transfer, cause);
             }
         };
-        let is_fast = self.request_sizer.next_request_bytes() >= MAX_CHUNK_SIZE;
-        let _large_buffer = transfer.choose_chunk_size(is_fast);
+        transfer.choose_chunk_size(self.request_sizer.is_fast());
+        self.begin_request(file, file.layout().range_of_blocks(transfer.remaining().blocks.clone()).len());
         let nic = shared.nics.rebalance(self.nic, Instant::now());
         if nic != self.nic {
             self.connect(nic);
@@ -162,8 +224,7 @@ impl<S: Source> Worker<S> {
             let result = transfer.fetch(&mut self.source, self.nic, self.is_new_connection).await;
             let elapsed = started.elapsed();
             let bytes = transfer.position() - from;
-            self.request_sizer.record(bytes, elapsed);
-            shared.concurrency.on_bytes(bytes, shared.stall_detector.ewma_latency(), Instant::now());
+            self.request_sizer.record(bytes, elapsed.saturating_sub(transfer.latency()));
             shared.write_slots.record_contention(elapsed, transfer.take_contention());
             self.is_new_connection &= transfer.position() == from;
             if result.is_ok() && shared.nics.on_success(self.nic) {
@@ -221,9 +282,14 @@ impl<S: Source> Worker<S> {
                 retry.progressed();
             }
             let wait = match error.action {
-                RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
+                RetryAction::TryAgain => {
+                    if tries > 1 && self.is_new_connection {
+                        shared.connections.with(|path| path.on_refused(Instant::now()));
+                    }
+                    retry.after_failure(fastrand::f64())
+                }
                 RetryAction::SlowDown => {
-                    shared.concurrency.on_throttled(Instant::now());
+                    shared.connections.with(|path| path.on_throttled(Instant::now()));
                     retry.after_throttled(fastrand::f64())
                 }
                 RetryAction::GiveUp => None,
@@ -247,6 +313,10 @@ impl<S: Source> Worker<S> {
             };
             if !self.wait_before_retry(file, &transfer, &error, wait).await {
                 return;
+            }
+            // The store may take no more connections than the others.
+            if shared.connections.is_surplus(self.number) && shared.queue.has_no_peers() {
+                return shared.queue.give_back(transfer.remaining());
             }
         }
     }
@@ -301,137 +371,6 @@ impl<S: Source> Worker<S> {
         }
         self.shared.queue.count_retry(error.action == RetryAction::SlowDown);
         true
-    }
-
-    /// Asks the origin for the checksum of the whole object, if no response had it. S3 never sends it with the bytes, and
-    /// peers are not trusted for it. False if the file has failed or will be finalized later.
-    async fn fetch_crc64(&mut self, file: &File) -> bool {
-        let mut retry = Retry::new(self.shared.retry_policy);
-        while file.object_crc64().is_none() && file.layout().size() > 0 {
-            let error = match self.source.object_crc64(file.object()).await {
-                Ok(Some(crc64)) => {
-                    file.set_object_crc64(crc64);
-                    continue;
-                }
-                Ok(None) => return true,
-                Err(error) => error,
-            };
-            let wait = match error.action {
-                RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
-                RetryAction::SlowDown => retry.after_throttled(fastrand::f64()),
-                // Some caches in front of a store refuse each HEAD.
-                RetryAction::GiveUp if file.object().polynomial == Polynomial::Nvme => return true,
-                RetryAction::GiveUp => None,
-                RetryAction::GiveUpFile => {
-                    let object = file.object();
-                    let (key, etag) = (object.key.clone(), object.etag.clone());
-                    self.shared.fail_file(file.id(), Cause::Changed { key, etag, source: error.cause });
-                    return false;
-                }
-            };
-            let Some(wait) = wait else {
-                let cause = error_chain(&*error.cause);
-                tracing::warn!(
-                    event = "checksum_unavailable",
-                    object = file.object().key,
-                    cause,
-                    "cannot get the checksum of the object from the object store; the file stays incomplete, retrying later"
-                );
-                let (shared, id) = (Arc::clone(&self.shared), file.id());
-                tokio::task::spawn_local(async move {
-                    tokio::time::sleep(CRC64_RETRY_INTERVAL).await;
-                    shared.queue.retry_finalize(id);
-                });
-                return false;
-            };
-            self.reconnect(Some(nic_balancer::NicFailure::Broken));
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => return false,
-            }
-        }
-        true
-    }
-
-    /// Verifies a full file. Readers could already read each block, because it arrived over a checked request. So a
-    /// mismatch is a fault of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
-    /// fetched once more, and fails permanently after a second mismatch.
-    async fn finalize(&mut self, id: FileId) {
-        let Some(file) = self.shared.store.file(id).cloned() else { return };
-        let is_asked_for = self.shared.peers.is_some() || file.object().polynomial == Polynomial::Nvme;
-        if is_asked_for && !self.fetch_crc64(&file).await {
-            return;
-        }
-        verify_and_finalize(&self.shared, file).await;
-    }
-}
-
-/// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails.
-async fn verify_and_finalize(shared: &Arc<FetchContext>, file: Arc<File>) {
-    let id = file.id();
-    let full_file = Arc::clone(&file);
-    let key = file.object().key.clone();
-    match spawn_blocking(move || full_file.finalize()).await {
-        Ok(Ok(outcome @ (FinalizeOutcome::Verified | FinalizeOutcome::Unverified))) => {
-            tracing::debug!(
-                event = "file_finalized",
-                object = key,
-                verified = outcome == FinalizeOutcome::Verified,
-                "all blocks of the file are ready, and its checksum matches if the object store has one"
-            );
-            shared.send_event(Event::Complete(id));
-            shared.notify_completion(id);
-            // In a task of its own, because a virus scanner may delay the write. Readers and this connection continue.
-            tokio::task::spawn_local(write_ready_file(Arc::clone(shared), file));
-        }
-        Ok(Ok(FinalizeOutcome::Mismatch { expected, found })) => {
-            let suspects = match &shared.peers {
-                Some(peers) => peers.suspect_blocks(id).await,
-                None => Vec::new(),
-            };
-            if !suspects.is_empty() {
-                tracing::error!(
-                    event = "checksum_mismatched",
-                    object = key,
-                    expected,
-                    found,
-                    blocks = suspects.len(),
-                    "CRC-64 is wrong; fetching the suspect blocks, which peers sent, again from the object store"
-                );
-                return shared.queue.invalidate(&file, Some(&suspects));
-            }
-            let is_first_mismatch = shared.queue.record_mismatch(id);
-            let failure = FetchError::new(Cause::Checksum { key: key.clone(), expected, found });
-            let has_failed = !is_first_mismatch && shared.queue.fail_file(id, &failure);
-            shared.queue.invalidate(&file, None);
-            if has_failed {
-                shared.report_failed_file(id, failure);
-            } else {
-                tracing::error!(
-                    event = "checksum_mismatched",
-                    object = key,
-                    expected,
-                    found,
-                    "CRC-64 is wrong; fetching the whole file again"
-                );
-            }
-        }
-        Ok(Err(error)) => shared.fail_file(id, Cause::Finalize { key, source: error.into() }),
-        Err(error) => shared.fail_file(id, Cause::Finalize { key, source: error.into() }),
-    }
-}
-
-/// Writes the ready file of a complete file, one at a time. After a failure, the next checkpoint writes it.
-async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
-    let Ok(_permit) = shared.ready_file_permit.acquire().await else { return };
-    let object = file.object().key.clone();
-    if let Ok(Err(error)) = spawn_blocking(move || file.flush_record()).await {
-        tracing::warn!(
-            event = "progress_save_failed",
-            object,
-            %error,
-            "cannot write a ready file; the next checkpoint retries"
-        );
     }
 }
 

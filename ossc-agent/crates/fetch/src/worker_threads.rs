@@ -1,5 +1,5 @@
 //! Thread pool that runs the connections of a load. Each thread has its own single-threaded runtime and its own
-//! connections, with one task per connection (`worker`). This module starts and ends the threads.
+//! connections, with one task per connection (`worker`), which starts when it is first needed. This module starts and ends the threads.
 //!
 //! On drain, every task ends at its next block. At the deadline, the remaining tasks are aborted, which loses only
 //! partial blocks. If a task panics, the others continue, and the panic is logged. Readers of the blocks that it was
@@ -40,7 +40,6 @@ impl WorkerThreads {
         shared: &Arc<FetchContext>,
         connector: &Connector<S>,
         threads: u32,
-        connections: u32,
     ) -> Result<Self, StartError> {
         let (phase, _) = watch::channel(ShutdownPhase::Running);
         let (alive, ended) = channel();
@@ -56,7 +55,7 @@ impl WorkerThreads {
                 phase: started.phase.subscribe(),
                 _alive: alive.clone(),
             };
-            let run = move || thread.run(&runtime, connections);
+            let run = move || thread.run(&runtime);
             let handle = privileges::spawn(&format!("ossc-fetch-{number}"), privileges::FETCH, run);
             let handle = handle.map_err(fail)?;
             started.with_handles(|threads| threads.handles.push(handle));
@@ -121,36 +120,10 @@ struct WorkerThread<S> {
 }
 
 impl<S: Source + 'static> WorkerThread<S> {
-    fn run(self, runtime: &Runtime, connections: u32) {
+    fn run(self, runtime: &Runtime) {
         LocalSet::new().block_on(runtime, async {
             // In a task of its own, so that it is polled when a connection ends, and not whenever bytes arrive.
-            let supervisor = spawn_local(async move {
-                let mut tasks = JoinSet::new();
-                for nth in 0..connections {
-                    let (shared, connector) = (Arc::clone(&self.shared), Arc::clone(&self.connector));
-                    let position = Position { nth, thread: self.number, threads: self.threads };
-                    tasks.spawn_local(Worker::new(shared, connector, position, self.phase.clone()).run());
-                }
-                let mut phase = self.phase.clone();
-                if let (0, Some(timeout)) = (self.number, self.shared.retry_policy.reader_timeout) {
-                    spawn_local(reader_timeout::watch(Arc::clone(&self.shared), timeout));
-                }
-                let all = async {
-                    while let Some(ended) = tasks.join_next().await {
-                        if let Err(error) = ended {
-                            tracing::error!(
-                                event = "connection_panicked",
-                                %error,
-                                "the task of a connection panicked; restart the agent to fetch its blocks"
-                            );
-                        }
-                    }
-                };
-                tokio::select! {
-                    () = all => {}
-                    _ = phase.wait_for(|phase| *phase == ShutdownPhase::Halted) => {}
-                }
-            });
+            let supervisor = spawn_local(self.supervise());
             if let Err(error) = supervisor.await {
                 tracing::error!(
                     event = "fetch_thread_panicked",
@@ -159,5 +132,42 @@ impl<S: Source + 'static> WorkerThread<S> {
                 );
             }
         });
+    }
+
+    /// Starts the tasks of this thread's connections as the limit grows, and waits for their end.
+    async fn supervise(self) {
+        let (shared, mut phase) = (&self.shared, self.phase.clone());
+        if let (0, Some(timeout)) = (self.number, shared.retry_policy.reader_timeout) {
+            spawn_local(reader_timeout::watch(Arc::clone(shared), timeout));
+        }
+        let for_peers = if shared.peers.is_some() { shared.connections_with_peers } else { 0 };
+        let (mut tasks, mut nth, mut limit) = (JoinSet::new(), 0, 0);
+        loop {
+            tokio::select! {
+                biased;
+                _ = phase.wait_for(|phase| *phase == ShutdownPhase::Halted) => return,
+                (active, with_spare) = shared.connections.next_limit(limit) => {
+                    limit = active;
+                    if self.number == 0 {
+                        shared.queue.set_connections(active.max(shared.connections_with_peers));
+                    }
+                    while nth * self.threads + self.number < with_spare.max(for_peers) {
+                        let position = Position { nth, thread: self.number, threads: self.threads };
+                        let (shared, connector) = (Arc::clone(shared), Arc::clone(&self.connector));
+                        tasks.spawn_local(Worker::new(shared, connector, position, self.phase.clone()).run());
+                        nth += 1;
+                    }
+                }
+                ended = tasks.join_next() => match ended {
+                    None => return,
+                    Some(Ok(())) => {}
+                    Some(Err(error)) => tracing::error!(
+                        event = "connection_panicked",
+                        %error,
+                        "the task of a connection panicked; restart the agent to fetch its blocks"
+                    ),
+                },
+            }
+        }
     }
 }

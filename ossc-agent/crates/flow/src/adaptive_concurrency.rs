@@ -1,28 +1,27 @@
-//! Adapts the number of active connections to the measured throughput and latency. A load begins with few connections
-//! and doubles them while that increases the throughput. A path whose connections are slow needs many, but on a full
-//! path more connections only increase the latency. Every few seconds, the controller tries a few more. It reduces the
-//! number when the store throttles requests, and when the latency rises without more throughput. `fetch` limits its
-//! connections with it, and `warm` the threads that read from a disk.
+//! Adapts the number of concurrent reads from a disk to the measured throughput. `warm` begins with few reads and doubles
+//! them while that increases the throughput. A slow disk needs many, but on a full one more reads only increase the latency.
+//! Every few seconds, the controller tries a few more. It reduces the number when the latency rises without more throughput.
 
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use ossc_base::lock;
 
-/// Initial limit, unless there are more threads or fewer connections. High latency does not reduce the limit below it.
+/// Initial limit, unless there are more threads or fewer reads. High latency does not reduce the limit below it.
 const INITIAL_LIMIT: u32 = 8;
-/// How long the throughput is measured: several extents of each connection.
+/// How long the throughput is measured: several reads of each thread.
 const PERIOD: Duration = Duration::from_millis(300);
-/// After this time without a gain, or after throttling, the controller tries a few more connections.
+/// After this time without a gain, the controller tries a few more reads.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum gain in throughput, in percent, for which more connections are kept.
+/// Minimum gain in throughput, in percent, for which more reads are kept.
 const MIN_GAIN_PERCENT: u64 = 10;
 /// A latency of this many times the shortest one means that requests are queued.
 const QUEUEING_FACTOR: u32 = 4;
 
-/// Limit for the number of active connections.
+/// Limit for the number of active reads.
 #[derive(Debug)]
 pub struct ConcurrencyLimit {
-    state: watch::Sender<State>,
+    state: Mutex<State>,
     initial: u32,
     max: u32,
 }
@@ -38,16 +37,14 @@ struct State {
     best_throughput: u64,
     /// Limit in the best period.
     best_limit: u32,
-    /// When more connections may be tried again.
+    /// When more reads may be tried again.
     next_probe_at: Option<Instant>,
     /// Shortest average latency of a period.
     min_latency: Option<Duration>,
-    /// When throttling last reduced the limit.
-    last_throttled: Option<Instant>,
 }
 
 impl ConcurrencyLimit {
-    /// Limit for up to `max` connections on `threads` threads.
+    /// Limit for up to `max` reads on `threads` threads.
     #[must_use]
     pub fn new(max: u32, threads: u32) -> Self {
         let initial = INITIAL_LIMIT.max(threads).min(max);
@@ -59,37 +56,18 @@ impl ConcurrencyLimit {
             best_limit: initial,
             next_probe_at: None,
             min_latency: None,
-            last_throttled: None,
         };
-        Self { state: watch::Sender::new(state), initial, max }
+        Self { state: Mutex::new(state), initial, max }
     }
 
     /// The current limit and its maximum.
     pub fn current_and_max(&self) -> (u32, u32) {
-        (self.state.borrow().limit, self.max)
+        (lock(&self.state).limit, self.max)
     }
 
-    /// Makes all connections inactive until [`Self::resume`].
-    pub fn pause(&self) {
-        self.update(|state| state.limit = 0);
-    }
-
-    /// Ends a pause, if there is one.
-    pub fn resume(&self) {
-        self.update(|state| state.limit = if state.limit == 0 { self.initial } else { state.limit });
-    }
-
-    /// Whether the connection with this number, from 0, is active.
+    /// Whether the thread with this number, from 0, is active.
     pub fn is_active(&self, number: u32) -> bool {
-        number < self.state.borrow().limit
-    }
-
-    /// Waits until the connection with this number, from 0, is active.
-    pub async fn wait_active(&self, number: u32) {
-        if self.state.subscribe().wait_for(|state| number < state.limit).await.is_err() {
-            // Cannot happen while `self` exists, because it owns the sender.
-            std::future::pending().await
-        }
+        number < lock(&self.state).limit
     }
 
     /// Records a finished request. `latency`: the current average time until a response arrives, or zero if it is not
@@ -111,20 +89,6 @@ impl ConcurrencyLimit {
         });
     }
 
-    /// Reduces the limit, because the origin throttles requests.
-    pub fn on_throttled(&self, now: Instant) {
-        self.update(|state| {
-            // Many connections are throttled at the same time, which reduces the limit only once.
-            if state.last_throttled.is_none_or(|last| last + PERIOD <= now) {
-                (state.began, state.bytes) = (Some(now), 0);
-                state.best_limit = state.limit;
-                state.next_probe_at = Some(now + PROBE_INTERVAL);
-                state.last_throttled = Some(now);
-                state.limit = (state.limit * 3 / 4).max(1);
-            }
-        });
-    }
-
     /// Returns the next limit after a period with this throughput.
     fn decide(&self, state: &mut State, throughput: u64, latency: Duration, now: Instant) -> u32 {
         let limit = state.limit;
@@ -134,12 +98,12 @@ impl ConcurrencyLimit {
         if throughput > state.best_throughput + state.best_throughput / 100 * MIN_GAIN_PERCENT {
             let was_raised = limit > state.best_limit || state.best_throughput == 0;
             (state.best_throughput, state.best_limit) = (throughput, limit);
-            // A gain without more connections means that the path has changed. The next probe tries more connections.
+            // A gain without more reads means that the path has changed. The next probe tries more reads.
             let is_doubled = was_raised && state.next_probe_at.is_none();
             return if is_doubled { (limit * 2).min(self.max) } else { limit };
         }
         if limit > state.best_limit {
-            // The additional connections brought no gain.
+            // The additional reads brought no gain.
             state.next_probe_at = Some(now + PROBE_INTERVAL);
             return state.best_limit;
         }
@@ -157,15 +121,17 @@ impl ConcurrencyLimit {
     }
 
     fn update(&self, change: impl FnOnce(&mut State)) {
-        self.state.send_if_modified(|state| {
-            let before = state.limit;
-            change(state);
-            let now = state.limit;
-            if now != before {
-                tracing::debug!(event = "concurrency_changed", before, now, "concurrency limit changed");
-            }
-            now != before
-        });
+        let state = &mut *lock(&self.state);
+        let before = state.limit;
+        change(state);
+        if state.limit != before {
+            tracing::debug!(
+                event = "concurrency_changed",
+                before,
+                now = state.limit,
+                "concurrency limit changed"
+            );
+        }
     }
 }
 
@@ -242,13 +208,8 @@ mod tests {
     }
 
     #[test]
-    fn limit_falls_when_throttled_and_when_latency_rises() {
+    fn limit_falls_when_latency_rises() {
         let mut now = Instant::now();
-        let concurrency = after_first_response(64, 16, now);
-        concurrency.on_throttled(now);
-        concurrency.on_throttled(now);
-        assert_eq!(concurrency.current_and_max().0, 12, "two responses at once reduce the limit once");
-        assert_eq!(load(&concurrency, &mut now, 1_000_000, u64::MAX, 3), [12, 12, 12]);
         let concurrency = after_first_response(64, 8, now);
         load(&concurrency, &mut now, 1_000_000, u64::MAX, 3);
         assert_eq!(concurrency.current_and_max().0, 64);
@@ -277,17 +238,5 @@ mod tests {
             concurrency.on_bytes(u64::from(limit) << 20, Duration::from_millis(latency), now);
             assert_eq!(concurrency.current_and_max().0, limit, "a latency of {latency} ms is not high");
         }
-    }
-
-    #[tokio::test]
-    async fn connections_over_the_limit_wait() {
-        let concurrency = ConcurrencyLimit::new(64, 1);
-        concurrency.wait_active(7).await;
-        let mut eighth = std::pin::pin!(concurrency.wait_active(8));
-        let pending =
-            std::future::poll_fn(|cx| std::task::Poll::Ready(eighth.as_mut().poll(cx).is_pending()));
-        assert!(pending.await);
-        concurrency.update(|state| state.limit = 9);
-        eighth.await;
     }
 }

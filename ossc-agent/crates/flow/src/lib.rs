@@ -2,8 +2,10 @@
 
 mod adaptive_concurrency;
 mod circuit_breaker;
+mod connection_controller;
 mod token_bucket;
 
 pub use adaptive_concurrency::ConcurrencyLimit;
 pub use circuit_breaker::CircuitBreaker;
+pub use connection_controller::ConnectionController;
 pub use token_bucket::{TokenBucket, transfer_time};

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use ossc_base::Backoff;
-use ossc_flow::{CircuitBreaker, ConcurrencyLimit, TokenBucket};
+use ossc_flow::{CircuitBreaker, ConcurrencyLimit, ConnectionController, TokenBucket};
 
 const STEP: Duration = Duration::from_secs(1);
 
@@ -107,14 +107,29 @@ fn a_concurrency_limit_stays_within_its_bounds() {
     for max in [1, 3, 40] {
         for_all_sequences(&events, 5, &mut |sequence| {
             let (limit, mut now) = (ConcurrencyLimit::new(max, 2), Instant::now());
+            let mut controller = ConnectionController::new(max, 2);
+            controller.on_request(1 << 20, u64::MAX);
             for event in sequence {
                 now += STEP;
                 match event {
-                    Some((bytes, latency)) => limit.on_bytes(bytes << 20, *latency * STEP / 100, now),
-                    None => limit.on_throttled(now),
+                    Some((bytes, latency)) => {
+                        limit.on_bytes(bytes << 20, *latency * STEP / 100, now);
+                        controller.on_response(*latency * STEP / 100, false);
+                        for began in [now - STEP, now - STEP / 2] {
+                            controller.on_bytes(
+                                bytes << 24,
+                                STEP,
+                                began,
+                                controller.limit(),
+                                began + STEP / 2,
+                            );
+                        }
+                    }
+                    None => controller.on_throttled(now),
                 }
-                let (current, _) = limit.current_and_max();
-                assert!((1..=max).contains(&current), "{current} of {max}: {sequence:?}");
+                for current in [limit.current_and_max().0, controller.limit()] {
+                    assert!((1..=max).contains(&current), "{current} of {max}: {sequence:?}");
+                }
             }
         });
     }

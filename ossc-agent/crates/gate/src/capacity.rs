@@ -9,6 +9,8 @@ use ossc_sys::process;
 /// Descriptors reserved for the rest of the agent: connections of all workers, logs, status sockets, state files, and
 /// one batch of events beyond the limit (`Group::read`).
 const RESERVED_DESCRIPTORS: usize = 1024 + MAX_BATCH_EVENTS;
+/// From this many free descriptors on, that many more are reserved: connections take an eighth of them, up to 1024.
+const MORE_RESERVED: (usize, usize) = (4096, 512);
 /// With fewer than this, a few dozen reader threads would wait for each other.
 const MIN_READERS: usize = 64;
 
@@ -39,7 +41,9 @@ impl Capacity {
 
 fn from_limits(limit: u64, open: usize) -> Option<Capacity> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let readers = limit.checked_sub(open)?.checked_sub(RESERVED_DESCRIPTORS)?;
+    let free = limit.checked_sub(open)?;
+    let more = if free >= MORE_RESERVED.0 { MORE_RESERVED.1 } else { 0 };
+    let readers = free.checked_sub(RESERVED_DESCRIPTORS + more)?;
     (readers >= MIN_READERS).then_some(Capacity(readers))
 }
 
@@ -51,7 +55,7 @@ mod tests {
     fn the_reserve_is_never_given_to_readers() {
         let least = u64::try_from(RESERVED_DESCRIPTORS + MIN_READERS).unwrap();
         for (limit, open, readers) in [
-            (20_000, 100, Some(20_000 - 100 - RESERVED_DESCRIPTORS)),
+            (20_000, 100, Some(20_000 - 100 - RESERVED_DESCRIPTORS - MORE_RESERVED.1)),
             (least, 0, Some(MIN_READERS)),
             (least, 1, None),
             (1024, 10, None),

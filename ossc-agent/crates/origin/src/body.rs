@@ -47,6 +47,7 @@ pub struct Body<'a> {
     /// Present if the body arrives in chunks, until the last one has ended.
     chunks: Option<ChunkedDecoder>,
     crc64: Option<u64>,
+    has_checksums: bool,
     pieces: PieceBuffer,
     /// Bytes that were not received yet.
     remaining: u64,
@@ -82,6 +83,7 @@ impl<'a> Body<'a> {
             keep_alive: head.keep_alive,
             chunks: head.is_chunked().then(ChunkedDecoder::default),
             crc64: head.crc64,
+            has_checksums: head.is_whole_requested,
             remaining: length,
             pieces: PieceBuffer::default(),
             min_rate: MinRateCheck::new(request_timeout * 3 / 2),
@@ -91,7 +93,13 @@ impl<'a> Body<'a> {
 }
 
 impl Body<'_> {
-    /// `x-oss-hash-crc64ecma` of the whole object, if the response had it.
+    /// Whether the request has asked for the checksum of the object, so that a HEAD would not tell more.
+    #[must_use]
+    pub fn has_checksums(&self) -> bool {
+        self.has_checksums
+    }
+
+    /// CRC-64 of the whole object, if the response had it.
     #[must_use]
     pub fn object_crc64(&self) -> Option<u64> {
         self.crc64
@@ -126,6 +134,21 @@ impl Body<'_> {
             self.keep_alive = keep_alive && matches!(finished, Ok(Ok(())));
         }
         Ok(())
+    }
+
+    /// Waits for the first of the bytes that [`Self::fill`] would wait for, and receives those at hand. A consumer that takes
+    /// them at once holds no buffer while it waits.
+    pub async fn fill_some(&mut self, max: usize) -> Result<(), Error> {
+        let wanted = self.pieces.missing(max, self.remaining);
+        if wanted == 0 || !self.pieces.received().is_empty() {
+            return Ok(());
+        }
+        self.receive(wanted).await.map_err(|error| self.fail(error))
+    }
+
+    /// Announces that no call will ask for more bytes at once, so that a small buffer may do.
+    pub fn limit_pieces(&mut self, bytes: usize) {
+        self.pieces.limit_pieces(bytes);
     }
 
     /// Whether [`Self::receive_into`] is possible.

@@ -8,34 +8,36 @@ use std::ops::{Deref, DerefMut};
 
 use ossc_sys::file::AlignedBuffer;
 
-/// Size of a buffer, bytes: the largest piece that a caller can get. Pages that no piece reaches are never touched and
-/// take no memory.
-pub(super) const BUFFER_BYTES: usize = 2 << 20;
-/// Idle buffers that a thread keeps; any more are freed.
-const MAX_IDLE_BUFFERS: usize = 2;
+/// Size of a large buffer, bytes: the largest piece that a caller can get.
+pub(super) const LARGE_BYTES: usize = 2 << 20;
+/// Size of a small buffer, bytes. The sizes are kept apart, because a buffer keeps the memory of its largest piece.
+pub(super) const SMALL_BYTES: usize = 256 << 10;
+/// Idle buffers that a thread keeps, small and large ones; any more are freed.
+const MAX_IDLE_BUFFERS: [usize; 2] = [8, 2];
 
 thread_local! {
-    static IDLE: RefCell<Vec<AlignedBuffer>> = const { RefCell::new(Vec::new()) };
+    static IDLE: RefCell<[Vec<AlignedBuffer>; 2]> = const { RefCell::new([Vec::new(), Vec::new()]) };
 }
 
 /// One buffer; returns to its thread's pool when dropped.
 pub(super) struct PooledBuffer(AlignedBuffer);
 
 impl PooledBuffer {
-    /// The buffer that was returned last, or a new one.
-    pub(super) fn acquire() -> Self {
-        let hot = IDLE.with_borrow_mut(Vec::pop);
-        Self(hot.unwrap_or_else(|| AlignedBuffer::new(BUFFER_BYTES)))
+    /// The buffer of this size, [`SMALL_BYTES`] or [`LARGE_BYTES`], that was returned last, or a new one.
+    pub(super) fn acquire(bytes: usize) -> Self {
+        let hot = IDLE.with_borrow_mut(|idle| idle[usize::from(bytes > SMALL_BYTES)].pop());
+        Self(hot.unwrap_or_else(|| AlignedBuffer::new(bytes)))
     }
 }
 
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let bytes = std::mem::take(&mut self.0);
+        let size = usize::from(bytes.len() > SMALL_BYTES);
         // A thread that is ending has no pool any more.
         let kept = IDLE.try_with(|idle| {
-            let mut idle = idle.borrow_mut();
-            if idle.len() < MAX_IDLE_BUFFERS {
+            let idle = &mut idle.borrow_mut()[size];
+            if idle.len() < MAX_IDLE_BUFFERS[size] {
                 idle.push(bytes);
             }
         });
@@ -63,11 +65,12 @@ mod tests {
 
     #[test]
     fn pool_reuses_the_last_released_buffer_first() {
-        let (mut first, second) = (PooledBuffer::acquire(), PooledBuffer::acquire());
+        let (mut first, second) = (PooledBuffer::acquire(LARGE_BYTES), PooledBuffer::acquire(LARGE_BYTES));
         first[0] = 7;
-        assert_eq!((first.len(), second[0]), (BUFFER_BYTES, 0));
+        assert_eq!((first.len(), second[0]), (LARGE_BYTES, 0));
         drop(second);
         drop(first);
-        assert_eq!(PooledBuffer::acquire()[0], 7);
+        assert_eq!(PooledBuffer::acquire(SMALL_BYTES).len(), SMALL_BYTES);
+        assert_eq!(PooledBuffer::acquire(LARGE_BYTES)[0], 7);
     }
 }

@@ -33,7 +33,7 @@ use ossc_telemetry::metrics;
 /// Largest response body, bytes: 1000 keys of 1024 bytes, percent-encoded, with their metadata, are under 5 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Header that asks S3 for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).
-const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
+pub(super) const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 /// How often a request is sent again because a hub had reached its limit.
 const MAX_WAITS: u32 = 3;
 /// Replaces the proxy's address in messages, because it may contain a password.
@@ -63,8 +63,8 @@ pub(super) struct ClientInner {
     is_requester_pays: bool,
     /// Sign with V1 even if the region is known.
     pub(super) is_signature_v1: bool,
-    /// Whether a HEAD asks for the checksums of the object.
-    asks_for_checksum: AtomicBool,
+    /// Whether a HEAD, and a GET of a whole object, ask for its checksums.
+    pub(super) asks_for_checksum: AtomicBool,
     pub(super) clock: ServerClock,
     pub(super) credentials: CredentialCache,
     pub(super) dialer: Dialer,

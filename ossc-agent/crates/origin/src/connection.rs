@@ -5,15 +5,18 @@
 //! meanwhile, clock skew, a wrong region, expired keys. After any other failure the connection is closed, and the next
 //! `get` opens a new one.
 
-use std::borrow::Cow;
+mod signed_head;
+
 use std::fmt;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
 use zeroize::Zeroizing;
 
+use self::signed_head::SignedHead;
 use super::authority::Authority;
 use super::body::{Body, Response};
 use super::chunked::ChunkedDecoder;
@@ -23,18 +26,13 @@ use super::dial::Stream;
 use super::dialect::Dialect;
 use super::error::Error;
 use super::hub::Route;
-use super::object_headers;
-use super::proxy::Proxy;
 use super::request_observer::{Operation, RequestInfo};
 use super::response::{self, MAX_HEAD, ResponseHead};
 use super::timeout::with_timeout;
-use super::user_agent::AGENT;
-use ossc_base::{ByteRange, ETag, Nic, Object, Polynomial, Priority};
+use ossc_base::{ByteRange, Nic, Object, Polynomial, Priority};
 
 /// Longest error document that is read, bytes; OSS's are about 1 KiB.
 const MAX_ERROR_BODY: u64 = 64 << 10;
-/// How long a signature is reused. OSS and S3 accept one for 15 minutes (`RequestTimeTooSkewed`).
-const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// One HTTP/1.1 connection, owned by one task.
 pub struct Connection {
@@ -46,23 +44,12 @@ pub struct Connection {
     idle: Option<Stream>,
     /// The server of `idle`.
     server: Option<Authority>,
-    /// Request head for the last object, up to the value of the `Range` header.
+    /// Request head for the last object, up to the `Range` header.
     signed_head: Option<SignedHead>,
+    /// The current request asks for the whole object and its checksums.
+    is_whole: bool,
     /// Priority and attempt number of the next request, for the audit log.
     audit_context: (Option<Priority>, u32),
-}
-
-/// A signed request head for one version of an object, valid for any range of it.
-struct SignedHead {
-    key: String,
-    etag: ETag,
-    credentials: Option<Arc<Credentials>>,
-    clock_offset: i64,
-    /// Where a hub has the file.
-    route: Option<Arc<Route>>,
-    signed_at: Instant,
-    /// Everything before the `Range` header's value. Contains the security token.
-    text: Zeroizing<String>,
 }
 
 /// Why an exchange failed.
@@ -84,6 +71,7 @@ impl Client {
             idle: None,
             server: None,
             signed_head: None,
+            is_whole: false,
             audit_context: (None, 1),
         }
     }
@@ -111,16 +99,26 @@ impl Connection {
         }
         self.client.discover_once().await;
         let mut recovery = AuthRecovery::default();
+        let wants_checksum =
+            range.len() == object.size && self.client.asks_for_checksum.load(Ordering::Relaxed);
+        self.is_whole = wants_checksum;
         loop {
             match self.attempt(&target, object, range, &mut recovery).await {
                 Ok(mut response) => {
-                    // The header with a checksum has a CRC-64/XZ.
-                    response.head.crc64.take_if(|_| object.polynomial != Polynomial::Xz);
+                    if object.polynomial == Polynomial::Nvme {
+                        response.head.crc64 = response.head.crc64_nvme();
+                    }
+                    if wants_checksum && !self.is_whole {
+                        self.client.asks_for_checksum.store(false, Ordering::Relaxed);
+                    }
                     return Ok(self.body(target, response, range));
                 }
                 Err(error) => {
                     if recovery.recover(&self.client, &error).await {
                         self.signed_head = None;
+                    } else if self.is_whole && error.service().is_some_and(|service| service.status == 400) {
+                        // Some stores refuse the question for checksums.
+                        self.is_whole = false;
                     } else {
                         self.recover_etag(&target, object, error, recovery.last_credentials.clone()).await?;
                     }
@@ -129,7 +127,7 @@ impl Connection {
         }
     }
 
-    /// Checksum of the whole object, if the store has one. S3 sends it only for a HEAD.
+    /// Checksum of the whole object, if the store has one. S3 sends it for a HEAD, and with a whole object.
     pub async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, Error> {
         if self.sources.source_of(object).endpoint.provider.dialect == Dialect::HuggingFace {
             return Ok(None);
@@ -138,6 +136,9 @@ impl Connection {
             return Ok(self.get(object, ByteRange::new(0, 1)).await?.object_crc64());
         }
         let client = self.sources.source_of(object);
+        if !client.asks_for_checksum.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         let current = client.head(&object.key).await?;
         if current.etag != object.etag {
             return Err(client.changed(object, &current.etag));
@@ -165,7 +166,8 @@ impl Connection {
         if self.signed_head.as_ref().is_none_or(|sent| sent.etag.as_str() == current.etag.as_str()) {
             return Err(error);
         }
-        self.signed_head = Some(SignedHead::new(&self.client, target, &current, credentials, None)?);
+        self.signed_head =
+            Some(SignedHead::new(&self.client, target, &current, credentials, None, self.is_whole)?);
         Ok(())
     }
 
@@ -191,6 +193,7 @@ impl Connection {
             attempt,
         };
         let mut response = self.exchange(target, &request, info).await?;
+        response.head.is_whole_requested = self.is_whole;
         response.observed.on_response(response.head.status, response.head.request_id());
         if (200..300).contains(&response.head.status) {
             let pin = route.as_ref().map(|route| &*route.pin);
@@ -246,13 +249,15 @@ impl Connection {
         recovery.last_credentials.clone_from(&credentials);
         let clock_offset = self.client.clock.offset_seconds();
         let signed_head = match self.signed_head.take() {
-            Some(last) if last.is_valid_for(object, credentials.as_ref(), clock_offset, route.as_ref()) => {
+            Some(last)
+                if last.is_whole == self.is_whole
+                    && last.is_valid_for(object, credentials.as_ref(), clock_offset, route.as_ref()) =>
+            {
                 last
             }
-            _ => SignedHead::new(&self.client, target, object, credentials, route)?,
+            _ => SignedHead::new(&self.client, target, object, credentials, route, self.is_whole)?,
         };
-        let last = range.end().saturating_sub(1);
-        let request = Zeroizing::new(format!("{}{}-{last}\r\n\r\n", *signed_head.text, range.start()));
+        let request = signed_head.request(range);
         self.signed_head = Some(signed_head);
         Ok(request)
     }
@@ -385,73 +390,6 @@ impl ExchangeError {
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection").field("nic", &self.nic).finish_non_exhaustive()
-    }
-}
-
-impl SignedHead {
-    fn new(
-        client: &ClientInner,
-        target: &str,
-        object: &Object,
-        credentials: Option<Arc<Credentials>>,
-        route: Option<Arc<Route>>,
-    ) -> Result<Self, Error> {
-        let etag = object_headers::parse_etag(object.etag.as_str())
-            .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
-        let headers: &[_] = match client.endpoint.provider.dialect {
-            Dialect::Oss => &[("x-oss-range-behavior", "standard")],
-            _ => &[],
-        };
-        let clock_offset = client.clock.offset_seconds();
-        // A token must not leave the hub, and a signed address needs none.
-        let signing = credentials.as_deref().filter(|_| route.as_ref().is_none_or(|route| route.is_at_hub));
-        let headers = client.signed_headers("GET", &object.key, &[], headers, signing)?;
-        let (to, path) = match &route {
-            Some(route) => (&route.server, Cow::Borrowed(route.target())),
-            None => (client.endpoint.authority(), client.endpoint.path(&client.bucket, &object.key).into()),
-        };
-        // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file.
-        let if_match = if route.is_some() { String::new() } else { format!("if-match: {etag}\r\n") };
-        let (path, host) = (to.request_target(&path), to.host_header());
-        let mut text = Zeroizing::new(format!(
-            "GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: {AGENT}\r\naccept-encoding: identity\r\n{if_match}"
-        ));
-        let headers = headers.iter().map(|(name, value)| (*name, value.as_str()));
-        let proxy_authorization = to.forward_proxy().and_then(Proxy::authorization);
-        let proxy_authorization = proxy_authorization.map(|value| ("proxy-authorization", value));
-        for (name, value) in headers.chain(proxy_authorization) {
-            text.push_str(&format!("{name}: {value}\r\n"));
-        }
-        text.push_str("range: bytes=");
-        Ok(Self {
-            key: object.key.clone(),
-            etag,
-            credentials,
-            clock_offset,
-            route,
-            signed_at: Instant::now(),
-            text,
-        })
-    }
-
-    fn is_valid_for(
-        &self,
-        object: &Object,
-        credentials: Option<&Arc<Credentials>>,
-        clock_offset: i64,
-        route: Option<&Arc<Route>>,
-    ) -> bool {
-        let same_key = match (&self.credentials, credentials) {
-            (Some(own), Some(current)) => Arc::ptr_eq(own, current),
-            (own, current) => own.is_none() && current.is_none(),
-        };
-        let same_route = self.route.as_ref().map(Arc::as_ptr) == route.map(Arc::as_ptr);
-        same_key
-            && same_route
-            && self.key == object.key
-            && self.etag == object.etag
-            && self.clock_offset == clock_offset
-            && self.signed_at.elapsed() < SIGNATURE_TTL
     }
 }
 

@@ -13,6 +13,9 @@ use ossc_base::{ETag, Object, Polynomial, SourceId};
 /// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
 /// copied objects. The second one is that of COS (tencentcloud.com "CRC64 Check").
 pub(super) const CRC64_HEADERS: [&str; 2] = ["x-oss-hash-crc64ecma", "x-cos-hash-crc64ecma"];
+/// Headers of S3 with the CRC-64/NVME of an object, and with what it is the checksum of.
+pub(super) const NVME_HEADER: &str = "x-amz-checksum-crc64nvme";
+pub(super) const CHECKSUM_TYPE_HEADER: &str = "x-amz-checksum-type";
 /// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS and Google Cloud Storage.
 pub(super) const REQUEST_ID_HEADERS: [&str; 7] = [
     "x-oss-request-id",
@@ -71,7 +74,7 @@ pub(super) fn from_head(
         .ok_or("no usable Last-Modified")?;
     let crc64 = match polynomial {
         Polynomial::Xz => response.any_header(&CRC64_HEADERS).and_then(|text| text.parse().ok()),
-        Polynomial::Nvme => crc64_nvme(response),
+        Polynomial::Nvme => crc64_nvme(response.header(NVME_HEADER), response.header(CHECKSUM_TYPE_HEADER)),
     };
     let crc64 = crc64.filter(|_| !is_symlink(response));
     Ok(Object {
@@ -88,10 +91,8 @@ pub(super) fn from_head(
 
 /// The CRC-64/NVME of the whole object, big endian (docs.aws.amazon.com "Checking object integrity"). A composite
 /// checksum is that of the checksums of parts.
-fn crc64_nvme(response: &Response) -> Option<u64> {
-    let is_of_object = response.header("x-amz-checksum-type") == Some("FULL_OBJECT");
-    let bytes =
-        STANDARD.decode(response.header("x-amz-checksum-crc64nvme")?).ok().filter(|_| is_of_object)?;
+pub(super) fn crc64_nvme(value: Option<&str>, kind: Option<&str>) -> Option<u64> {
+    let bytes = STANDARD.decode(value?).ok().filter(|_| kind == Some("FULL_OBJECT"))?;
     bytes.try_into().ok().map(u64::from_be_bytes)
 }
 

@@ -4,9 +4,12 @@
 //! the buffer when the next piece is requested.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
+use std::task::Poll;
 
-use super::buffer_pool::{BUFFER_BYTES, PooledBuffer};
+use super::buffer_pool::{LARGE_BYTES, PooledBuffer, SMALL_BYTES};
 use super::chunked::ChunkedDecoder;
 use super::dial::Stream;
 use ossc_sys::file::ALIGNMENT;
@@ -19,18 +22,30 @@ pub struct PieceBuffer {
     /// Bytes in the buffer that were not lent yet: `start..end`.
     start: usize,
     end: usize,
+    /// The next buffer is a small one.
+    is_small: bool,
 }
 
 impl PieceBuffer {
-    /// Number of bytes to receive before [`Self::lend`] returns `max` bytes: fewer if the buffer (2 MiB) has no more room,
+    /// Announces that no piece will be larger, so that a small buffer may do.
+    pub(super) fn limit_pieces(&mut self, bytes: usize) {
+        self.is_small = bytes <= SMALL_BYTES;
+    }
+
+    fn capacity(&self) -> usize {
+        let next = if self.is_small { SMALL_BYTES } else { LARGE_BYTES };
+        self.buffer.as_ref().map_or(next, |buffer| buffer.len())
+    }
+
+    /// Number of bytes to receive before [`Self::lend`] returns `max` bytes: fewer if the buffer has no more room,
     /// or if the body ends before, of which `remaining` bytes were not received yet.
     pub fn missing(&mut self, max: usize, remaining: u64) -> usize {
         if self.start == self.end {
-            *self = Self::default();
+            (self.buffer, self.start, self.end) = (None, 0, 0);
         }
         let received = self.end - self.start;
         let available = usize::try_from(remaining).unwrap_or(usize::MAX).saturating_add(received);
-        let room = BUFFER_BYTES - self.start;
+        let room = self.capacity() - self.start;
         max.max(1).min(room).min(available).saturating_sub(received)
     }
 
@@ -45,9 +60,21 @@ impl PieceBuffer {
         let to_page_end = self.end.next_multiple_of(ALIGNMENT) - self.end;
         let is_aligned = to_page_end == 0 || !stream.is_plain();
         let wanted = if is_aligned { wanted } else { wanted.min(to_page_end) };
-        let count = stream.receive(self.room(wanted)).await?;
-        self.end += count;
-        Ok(count)
+        loop {
+            let at_hand = {
+                let mut receive = pin!(stream.receive(self.room(wanted)));
+                poll_fn(|cx| Poll::Ready(receive.as_mut().poll(cx))).await
+            };
+            if let Poll::Ready(count) = at_hand {
+                let count = count?;
+                self.end += count;
+                return Ok(count);
+            }
+            if self.end == 0 {
+                self.buffer = None;
+            }
+            stream.io.socket().readable().await?;
+        }
     }
 
     /// The same for a body that arrives in chunks.
@@ -63,7 +90,8 @@ impl PieceBuffer {
     }
 
     fn room(&mut self, wanted: usize) -> &mut [u8] {
-        let buffer = self.buffer.get_or_insert_with(PooledBuffer::acquire);
+        let capacity = self.capacity();
+        let buffer = self.buffer.get_or_insert_with(|| PooledBuffer::acquire(capacity));
         buffer.get_mut(self.end..self.end + wanted).unwrap_or_default()
     }
 

@@ -1,14 +1,14 @@
 //! Parses and validates the head of a response on the data path. It is strict on purpose: a response is used only if it
 //! is a 206 with a known length and exactly the requested range, of an object with the size and ETag that were listed.
 //! A server that ignores `Range` answers 200 with the whole object, whose first bytes in the wrong place would be
-//! silent corruption. Pure.
+//! silent corruption. Only a request for a whole object, and one to a hub, may get a 200. Pure.
 
 use std::sync::OnceLock;
 
 use super::error::{Error, ErrorResponse, ServiceError};
 use super::object_headers::{
-    self, CRC64_HEADERS, EC_HEADERS, OBJECT_TYPE_HEADER, REGION_HEADER, REQUEST_ID_HEADERS, RETRY_HEADERS,
-    SYMLINK,
+    self, CHECKSUM_TYPE_HEADER, CRC64_HEADERS, EC_HEADERS, NVME_HEADER, OBJECT_TYPE_HEADER, REGION_HEADER,
+    REQUEST_ID_HEADERS, RETRY_HEADERS, SYMLINK,
 };
 use super::provider::Provider;
 use super::proxy::Proxy;
@@ -31,6 +31,10 @@ pub(super) struct ResponseHead {
     pub(super) content_length: Option<u64>,
     /// CRC-64/XZ of the whole object; None for a symbolic link, whose checksum is not that of the bytes.
     pub(super) crc64: Option<u64>,
+    /// The request was for the whole object and its checksums, without `Range`.
+    pub(super) is_whole_requested: bool,
+    nvme: Option<String>,
+    checksum_type: Option<String>,
     /// Whether the server accepts another request on this connection.
     pub(super) keep_alive: bool,
     /// `Transfer-Encoding`.
@@ -117,12 +121,20 @@ impl ResponseHead {
             "content-encoding" => self.is_encoded = !value.eq_ignore_ascii_case("identity"),
             name if EC_HEADERS.contains(&name) => self.ec = Some(value.to_owned()),
             name if RETRY_HEADERS.contains(&name) => self.retry_after = Some(value.to_owned()),
+            NVME_HEADER => self.nvme = Some(value.to_owned()),
+            CHECKSUM_TYPE_HEADER => self.checksum_type = Some(value.to_owned()),
             REGION_HEADER => self.region = Some(value.to_owned()),
             name if CRC64_HEADERS.contains(&name) => self.crc64 = value.parse().ok(),
             name if REQUEST_ID_HEADERS.contains(&name) => self.request_id = Some(value.to_owned()),
             _ => {}
         }
         Ok(())
+    }
+
+    /// CRC-64/NVME of the whole object. With a range, it might be that of a part.
+    pub(super) fn crc64_nvme(&self) -> Option<u64> {
+        object_headers::crc64_nvme(self.nvme.as_deref(), self.checksum_type.as_deref())
+            .filter(|_| self.is_whole_requested)
     }
 
     /// The id that the store gave the request.
@@ -187,8 +199,9 @@ impl ResponseHead {
         if self.status == 200 && self.is_unpacked {
             return Err(Error::Unpacked { target: target.to_owned() });
         }
-        let is_whole =
-            pin.is_some() && self.status == 200 && object.size <= MAX_WHOLE_FILE && !self.is_encoded;
+        let ignores_range = pin.is_some() && object.size <= MAX_WHOLE_FILE && !self.is_encoded;
+        let is_as_stored = !self.is_encoded || self.content_length.is_some();
+        let is_whole = self.status == 200 && (ignores_range || self.is_whole_requested && is_as_stored);
         if self.status != 206 && !is_whole {
             return refuse(format!("status {} to a range request instead of 206", self.status));
         }

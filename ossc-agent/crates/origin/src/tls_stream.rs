@@ -22,7 +22,7 @@ use rustls::{ClientConfig, CommonState, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-use super::buffer_pool::PooledBuffer;
+use super::buffer_pool::{PooledBuffer, SMALL_BYTES};
 use super::stream::reattach;
 use ossc_sys::file::ALIGNMENT;
 
@@ -40,6 +40,7 @@ const MAX_RECORD: usize = 5 + (16 << 10) + 2048;
 const MAX_PENDING: usize = 64 << 10;
 /// Most bytes that are encrypted at once.
 const MAX_ENCRYPTED: usize = 64 << 10;
+const _: () = assert!(MAX_PENDING + MAX_RECEIVED <= SMALL_BYTES);
 
 /// An open TLS connection.
 pub struct TlsStream {
@@ -165,7 +166,7 @@ impl Records {
         if self.is_closed || (room.remaining() == 0 && !self.session.common().is_handshaking()) {
             return Ok(());
         }
-        let mut buffer = PooledBuffer::acquire();
+        let mut buffer = PooledBuffer::acquire(SMALL_BYTES);
         loop {
             // The received bytes begin at a page, because the kernel copies faster to an aligned address.
             let free_start = self.pending.len().next_multiple_of(ALIGNMENT);

@@ -49,7 +49,7 @@ pub(super) fn compute(pieces: &[Piece<'_>], on_read: impl Fn(usize, u64) + Sync)
 }
 
 /// The checksum of a piece, read through `buffer`.
-fn piece_crc64((file, range, polynomial): Piece<'_>, buffer: &mut [u8]) -> io::Result<u64> {
+pub(super) fn piece_crc64((file, range, polynomial): Piece<'_>, buffer: &mut [u8]) -> io::Result<u64> {
     let mut crc64 = Crc64::new(polynomial);
     let mut at = range.start();
     while at < range.end() {

@@ -6,7 +6,7 @@
 //! agent's own gate never holds an operation of this module. After a failed write the block is not ready, and `fetch`
 //! fetches it again or gives up; nothing is retried here.
 //!
-//! Each part of the state has a module: `blocks` (which are ready), `write` and `receive` (their bytes), `journal` and `on_disk`
+//! Each part of the state has a module: `blocks` (which are ready), `write`, `receive` and `parts` (their bytes), `journal` and `on_disk`
 //! (what the next run finds), `compare` (files of other programs) and `evict`.
 
 mod blocks;
@@ -15,6 +15,7 @@ mod evict;
 mod journal;
 mod on_disk;
 mod parallel_writer;
+mod parts;
 mod receive;
 mod write;
 

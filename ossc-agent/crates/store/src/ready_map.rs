@@ -1,12 +1,15 @@
 //! Bitmap of the ready blocks of one file, in memory.
 //!
 //! `File::commit` sets a bit with Release, after the block's bytes are in the file. A thread that loads the bit with
-//! Acquire may let readers access the bytes. The gate calls `covers` for each held call, so queries take no lock.
-//! `ready_file` is the form on disk.
+//! Acquire may let readers access the bytes. The gate calls `covers` for each held call, so ready blocks are found without a
+//! lock. `ready_file` is the form on disk. It does not have the slices that have arrived before the rest of their blocks.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 // From the parent module, so that `tests/interleaving` can compile this file with the atomics of loom.
 use super::atomic::{AtomicU32, AtomicU64, Ordering};
-use ossc_base::{BlockIndex, ByteRange, Layout};
+use ossc_base::{BlockIndex, ByteRange, Layout, lock};
 
 const WORD_BITS: u32 = u64::BITS;
 
@@ -17,6 +20,8 @@ pub struct ReadyMap {
     words: Box<[AtomicU64]>,
     /// Number of set bits. Raised after the bit, so a full count means that every bit is set.
     count: AtomicU32,
+    /// Slices that are in the file, of blocks that are not ready.
+    slices: Mutex<BTreeMap<BlockIndex, u128>>,
 }
 
 fn word_and_bit(block: u32) -> (usize, u64) {
@@ -27,7 +32,7 @@ impl ReadyMap {
     /// A map without ready blocks.
     pub(super) fn new(layout: Layout) -> Self {
         let words = (0..layout.block_count().div_ceil(WORD_BITS)).map(|_| AtomicU64::new(0)).collect();
-        Self { layout, words, count: AtomicU32::new(0) }
+        Self { layout, words, count: AtomicU32::new(0), slices: Mutex::default() }
     }
 
     /// Marks a block as ready; `true` if it was not ready before.
@@ -41,7 +46,30 @@ impl ReadyMap {
         if newly {
             self.count.fetch_add(1, Ordering::Release);
         }
+        self.clear_slices(block);
         newly
+    }
+
+    /// Marks slices of a block that is not ready as present.
+    pub(super) fn set_slices(&self, block: BlockIndex, slices: u128) {
+        *lock(&self.slices).entry(block).or_default() |= slices;
+    }
+
+    /// Forgets the slices of a block.
+    pub(super) fn clear_slices(&self, block: BlockIndex) {
+        lock(&self.slices).remove(&block);
+    }
+
+    /// The slices that are present of a block that is not ready; `None` if no part of it was written by itself.
+    #[must_use]
+    pub fn slices(&self, block: BlockIndex) -> Option<u128> {
+        lock(&self.slices).get(&block).copied()
+    }
+
+    /// Whether any block is present in part.
+    #[must_use]
+    pub fn has_slices(&self) -> bool {
+        !lock(&self.slices).is_empty()
     }
 
     /// Marks a block as not ready. Must not be called while the block is being set.
@@ -57,6 +85,7 @@ impl ReadyMap {
 
     /// Marks every block as not ready. Must not be called while blocks are being set.
     pub(super) fn clear(&self) {
+        lock(&self.slices).clear();
         self.count.store(0, Ordering::Release);
         for word in &self.words {
             word.store(0, Ordering::Release);
@@ -80,7 +109,18 @@ impl ReadyMap {
     #[must_use]
     pub fn covers(&self, range: ByteRange) -> bool {
         let blocks = self.layout.blocks_of(range);
-        self.is_full() || self.first_missing(blocks.start).is_none_or(|missing| missing >= blocks.end)
+        let mut from = blocks.start;
+        while !self.is_full()
+            && let Some(block) = self.first_missing(from).filter(|block| *block < blocks.end).map(BlockIndex)
+        {
+            let absent = self.layout.slices_of(block, range) & !self.slices(block).unwrap_or(0);
+            // A block that has just become ready has no slices any more.
+            if absent != 0 && !self.is_ready(block) {
+                return false;
+            }
+            from = block.0 + 1;
+        }
+        true
     }
 
     /// Number of ready blocks.

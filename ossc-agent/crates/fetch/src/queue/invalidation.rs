@@ -46,6 +46,7 @@ impl Queue {
             let is_first_failure = state.scheduler.failure(file).is_none();
             state.scheduler.set_state(file, FileState::Failed(failure.clone()));
             state.scheduler.drop_demands(file);
+            state.parts.drop_file(file);
             (is_first_failure, state.waiters.fail_file(file))
         });
         run_callbacks(done, &Err(failure.clone()));

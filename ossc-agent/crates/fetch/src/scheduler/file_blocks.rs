@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use crate::progress::FileState;
-use ossc_base::{BlockIndex, Layout, Priority};
+use ossc_base::{BlockIndex, ByteRange, Layout, Priority};
 
 /// Longest demand of a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes a whole tensor
 /// (hundreds of MiB). They map whole files.
@@ -15,6 +15,8 @@ const SINGLE_RANGE: u64 = 32 << 20;
 /// A reader that has read more than this from the start of a file, without a gap, reads the whole file: headers are
 /// shorter.
 const MAX_HEADER: u64 = 12 << 20;
+/// Longest read that is no piece of a stream wherever it is: programs that read a whole file take 32 KiB or more at a time.
+const SHORT_READ: u64 = 16 << 10;
 /// Whole files that readers ask for within this time count as asked for at once. The threads of a loader start one after
 /// the other, in any order, and the loader uses the files in the order of their names.
 const SAME_MOMENT: Duration = Duration::from_millis(200);
@@ -245,10 +247,31 @@ impl FileBlocks {
     /// Whether a reader that waits for these blocks needs a part of the file, such as a header or a tensor. Otherwise it
     /// maps the file, or reads all of it.
     pub(super) fn is_single_range(&self, blocks: &Range<u32>) -> bool {
-        let is_next_piece = blocks.end <= self.read_up_to
-            && u64::from(blocks.end) > MAX_HEADER.div_ceil(self.layout.block_size().bytes())
-            && self.layout.size() > SINGLE_RANGE;
-        self.bytes(blocks) <= SINGLE_RANGE && !is_next_piece
+        self.bytes(blocks) <= SINGLE_RANGE && !self.is_next_piece(blocks)
+    }
+
+    /// The same for a reader that [`Self::add_reader`] has not recorded yet. False unless the file is being fetched.
+    pub(super) fn is_single_read(&self, range: ByteRange) -> bool {
+        let blocks = self.layout.blocks_of(range);
+        let is_next_piece =
+            self.is_behind_header(&blocks) && self.pending(self.read_up_to..blocks.start) == 0;
+        let is_single = self.bytes(&blocks) <= SINGLE_RANGE && (!is_next_piece || range.len() <= SHORT_READ);
+        is_single && !self.is_paused() && self.failing_since(blocks).is_none()
+    }
+
+    /// Whether a reader of these blocks has read all blocks before them, which are more than a header.
+    pub(super) fn is_next_piece(&self, blocks: &Range<u32>) -> bool {
+        blocks.end <= self.read_up_to && self.is_behind_header(blocks)
+    }
+
+    fn is_behind_header(&self, blocks: &Range<u32>) -> bool {
+        u64::from(blocks.end) > MAX_HEADER.div_ceil(self.layout.block_size().bytes())
+            && self.layout.size() > SINGLE_RANGE
+    }
+
+    /// Whether a reader has asked for the whole file, and blocks of it are missing.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.asked_at.is_some() && self.missing() > 0
     }
 
     /// Whether readers that wait for the whole file need it before `other`, which has a higher number.

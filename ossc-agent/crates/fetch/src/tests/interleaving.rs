@@ -69,7 +69,7 @@ impl Load {
                 match self.queue.next(0, || 0, true).await {
                     Work::Fetch(extent, _) => self.fetch(extent.blocks),
                     Work::Finalize(_) => finalize(&self),
-                    Work::Recheck => {}
+                    Work::Recheck | Work::Part(_) => {}
                     Work::Shutdown => return,
                 }
             }
@@ -198,7 +198,7 @@ fn full_file_is_finalized_when_its_worker_becomes_inactive() {
                 move || match future::block_on(load.queue.next(0, || 0, true)) {
                     Work::Fetch(extent, _) => load.fetch(extent.blocks),
                     Work::Finalize(_) => load.queue.close(),
-                    Work::Recheck | Work::Shutdown => {}
+                    Work::Recheck | Work::Part(_) | Work::Shutdown => {}
                 }
             });
             let active = thread::spawn({

@@ -29,7 +29,7 @@ fn consume(queue: &Queue, ready: &[AtomicBool]) {
                     }
                     tokio::task::yield_now().await;
                 }
-                Work::Finalize(_) | Work::Recheck => {}
+                Work::Finalize(_) | Work::Recheck | Work::Part(_) => {}
                 Work::Shutdown => return,
             }
         }

@@ -99,12 +99,17 @@ impl File {
     }
 
     /// Commits a block whose first byte was written in this generation or later. False if blocks were invalidated
-    /// since: then a part of the block may be missing, and it has to be fetched again.
+    /// since: then a part of the block may be missing, and it has to be fetched again. The same if a part with other
+    /// bytes was written over it ([`Self::write_part`]).
     #[must_use]
     pub fn commit_if_current(&self, generation: u32, block: BlockIndex, crc64: u64) -> bool {
         let _writing = self.blocks.lock_shared();
         let is_current = self.generation() == generation;
         if is_current && !self.blocks.ready.is_ready(block) {
+            if self.blocks.ready.slices(block).is_some() && self.read_crc64(block).ok() != Some(crc64) {
+                self.blocks.ready.clear_slices(block);
+                return false;
+            }
             self.commit(block, crc64);
         }
         is_current

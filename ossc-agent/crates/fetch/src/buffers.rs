@@ -1,0 +1,57 @@
+//! Bounds the memory of all connections: only so many may collect bytes in a buffer. The others write what has arrived at
+//! once, so that they hold no buffer while they wait. `origin` has the buffers themselves.
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Bytes that a slow connection receives and writes at once, so that its progress is seen in time.
+pub(super) const MIN_CHUNK_SIZE: u64 = 128 << 10;
+
+/// The same for a fast connection without a large buffer, and for bytes that are received straight into a file.
+pub(super) const CHUNK_SIZE: u64 = 256 << 10;
+
+/// The same for a fast connection with a large buffer. The page cache then consists of huge pages, which cost less than
+/// others. In memory, the kernel would also zero the rest of a huge page that is not written at once.
+const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
+
+/// Numbers of large and of small buffers: 32 and 24 MiB, of the 128 MiB that the agent may take.
+const BUFFERS: (usize, usize) = (16, 96);
+
+/// Permits to hold a buffer.
+pub(super) struct Buffers {
+    large: Semaphore,
+    small: Semaphore,
+}
+
+/// How a request receives its bytes.
+pub(super) struct Chunks<'a> {
+    /// Maximum of bytes received and written at once, a power of two.
+    pub(super) size: u64,
+    permit: Option<SemaphorePermit<'a>>,
+}
+
+impl Default for Buffers {
+    fn default() -> Self {
+        Self { large: Semaphore::new(BUFFERS.0), small: Semaphore::new(BUFFERS.1) }
+    }
+}
+
+impl Buffers {
+    /// The largest chunks for which there is memory. A slow connection would hold a large buffer for long.
+    pub(super) fn acquire(&self, is_fast: bool) -> Chunks<'_> {
+        if is_fast && let Ok(permit) = self.large.try_acquire() {
+            return Chunks { size: MAX_CHUNK_SIZE, permit: Some(permit) };
+        }
+        let size = if is_fast { CHUNK_SIZE } else { MIN_CHUNK_SIZE };
+        Chunks { size, permit: self.small.try_acquire().ok() }
+    }
+}
+
+impl Chunks<'_> {
+    /// Small chunks without a buffer.
+    pub(super) const UNBUFFERED: Self = Self { size: MIN_CHUNK_SIZE, permit: None };
+
+    /// Whether the request may wait while it has bytes in a buffer.
+    pub(super) fn has_buffer(&self) -> bool {
+        self.permit.is_some()
+    }
+}

@@ -1,0 +1,68 @@
+//! Tracks for which files the origin was asked for the checksum of the whole object. S3 sends it with a whole object and
+//! for a HEAD, but never with a range. `worker` sends that HEAD beside the first range, so that the end of the load does not
+//! wait for it.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use tokio::sync::Semaphore;
+
+use super::source::{Body, Source};
+use ossc_store::File;
+
+/// Most requests for checksums beside those of the connections. Further files get theirs when they are full.
+const MAX_REQUESTS: usize = 32;
+
+const UNKNOWN: u8 = 0;
+const ASKED: u8 = 1;
+const ANSWERED: u8 = 2;
+
+/// State of the checksum of each file.
+pub(super) struct Checksums {
+    states: Vec<AtomicU8>,
+    requests: Semaphore,
+}
+
+impl Checksums {
+    pub(super) fn new(files: usize) -> Self {
+        let states = (0..files).map(|_| AtomicU8::new(UNKNOWN)).collect();
+        Self { states, requests: Semaphore::new(MAX_REQUESTS) }
+    }
+
+    /// Whether the file has its checksum, or the origin has said that it has none.
+    pub(super) fn is_answered(&self, file: &File) -> bool {
+        let is_answered = |state: &AtomicU8| state.load(Ordering::Acquire) == ANSWERED;
+        file.object_crc64().is_some() || self.states.get(file.id().index()).is_some_and(is_answered)
+    }
+
+    /// Takes the checksum from a response.
+    pub(super) fn on_response(&self, file: &File, body: &impl Body) {
+        if body.object_crc64().is_some() || body.has_checksums() {
+            self.answer(file, body.object_crc64());
+        }
+    }
+
+    /// True once for a file without an answer: the caller is to [`Self::ask`].
+    pub(super) fn is_first_question(&self, file: &File) -> bool {
+        !self.is_answered(file) && self.advance(file, ASKED) == UNKNOWN
+    }
+
+    /// Asks once. After an error, `worker` asks again when the file is full, and reports the error then.
+    pub(super) async fn ask(&self, file: &File, mut source: impl Source) {
+        if let Ok(_permit) = self.requests.try_acquire()
+            && let Ok(crc64) = source.object_crc64(file.object()).await
+        {
+            self.answer(file, crc64);
+        }
+    }
+
+    /// Records the answer of the origin.
+    pub(super) fn answer(&self, file: &File, crc64: Option<u64>) {
+        crc64.into_iter().for_each(|crc64| file.set_object_crc64(crc64));
+        self.advance(file, ANSWERED);
+    }
+
+    /// Returns the state before.
+    fn advance(&self, file: &File, to: u8) -> u8 {
+        self.states.get(file.id().index()).map_or(ANSWERED, |state| state.fetch_max(to, Ordering::AcqRel))
+    }
+}

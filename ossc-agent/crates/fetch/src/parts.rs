@@ -1,0 +1,161 @@
+//! Blocks that are fetched in parts, so that a reader gets its own bytes first. It does no I/O: `queue` calls it under its
+//! lock.
+//!
+//! A missing block is split. The slices that readers wait for go first, over several connections if they are many, and the
+//! rest follows. Slices that are already a part of a longer request are requested a second time (hedging), within a budget.
+
+use ossc_base::{BlockIndex, ByteRange, FileId, Layout};
+
+/// Most bytes that may be hedged in a row. One read takes at most a quarter of what is left, so that short ones find some.
+const HEDGE_BURST: u64 = 16 << 20;
+/// One byte in this many may be hedged in the long run.
+const HEDGE_RATIO: u64 = 100;
+
+/// Adjacent slices of a block, fetched with one request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Part {
+    pub(super) file: FileId,
+    pub(super) block: BlockIndex,
+    pub(super) range: ByteRange,
+    /// A reader waits for it.
+    pub(super) is_awaited: bool,
+}
+
+/// A block with parts. The sets of slices have one bit for each.
+#[derive(Debug)]
+struct SplitBlock {
+    file: FileId,
+    block: BlockIndex,
+    layout: Layout,
+    /// The scheduler has handed out the block for these parts, and not to a connection.
+    is_claimed: bool,
+    /// Slices that readers have asked for.
+    asked: u128,
+    /// Those of them that are not handed out yet.
+    awaited: u128,
+    /// Other slices that are not handed out yet.
+    rest: u128,
+    /// Most bytes of a part that a reader waits for.
+    part_bytes: u64,
+    /// Parts in flight.
+    running: u32,
+}
+
+/// All blocks with parts, in the order of their first readers.
+#[derive(Debug, Default)]
+pub(super) struct Parts {
+    blocks: Vec<SplitBlock>,
+    /// Bytes of the budget for hedging that are used.
+    hedged: u64,
+}
+
+impl Parts {
+    /// Queues the slices of a block that hold `range`. `is_claimed`: the block was missing and is to be fetched in parts.
+    /// Otherwise it is in flight.
+    pub(super) fn request(
+        &mut self,
+        (file, block, layout): (FileId, BlockIndex, Layout),
+        range: ByteRange,
+        part_bytes: u64,
+        is_claimed: bool,
+    ) {
+        let at = self.position(file, block).unwrap_or_else(|| {
+            let (is_claimed, asked, awaited, rest, running) = (false, 0, 0, 0, 0);
+            self.blocks.push(SplitBlock {
+                file,
+                block,
+                layout,
+                is_claimed,
+                asked,
+                awaited,
+                rest,
+                part_bytes,
+                running,
+            });
+            self.blocks.len() - 1
+        });
+        let Some(split) = self.blocks.get_mut(at) else { return };
+        if is_claimed {
+            (split.is_claimed, split.rest) =
+                (true, layout.slices_of(block, layout.range_of(block)) & !split.asked);
+        }
+        let mut slices = layout.slices_of(block, range) & !split.asked;
+        let twice = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
+        // A reader gains nothing from some of its bytes.
+        if twice.max(range.len()) <= (HEDGE_BURST - self.hedged) / 4 {
+            self.hedged += twice;
+        } else {
+            slices &= split.rest;
+        }
+        split.asked |= slices;
+        split.awaited |= slices;
+        split.rest &= !slices;
+        if split.is_idle() {
+            self.blocks.remove(at);
+        }
+    }
+
+    /// Whether a reader waits for a part that is not handed out.
+    pub(super) fn has_awaited(&self) -> bool {
+        self.blocks.iter().any(|split| split.awaited != 0)
+    }
+
+    /// Hands out the next part that a reader waits for.
+    pub(super) fn next_awaited(&mut self) -> Option<Part> {
+        let split = self.blocks.iter_mut().find(|split| split.awaited != 0)?;
+        Some(split.take(true, split.part_bytes))
+    }
+
+    /// Hands out the next part of any kind, of about `request_bytes` bytes if no reader waits for it.
+    pub(super) fn next(&mut self, request_bytes: u64) -> Option<Part> {
+        self.next_awaited().or_else(|| {
+            let split = self.blocks.iter_mut().find(|split| split.rest != 0)?;
+            Some(split.take(false, request_bytes.max(2 * split.part_bytes)))
+        })
+    }
+
+    /// Records the end of a part. After a failure, no more parts of its block are handed out. True if the block was claimed
+    /// and will not become ready by parts.
+    pub(super) fn end(&mut self, part: &Part, is_complete: bool) -> bool {
+        let Some(at) = self.position(part.file, part.block) else { return false };
+        let Some(split) = self.blocks.get_mut(at) else { return false };
+        split.running = split.running.saturating_sub(1);
+        if !is_complete {
+            (split.awaited, split.rest) = (0, 0);
+        }
+        split.is_idle() && self.blocks.remove(at).is_claimed
+    }
+
+    /// Forgets a block of `bytes` bytes that is ready.
+    pub(super) fn block_ready(&mut self, file: FileId, block: BlockIndex, bytes: u64) {
+        self.hedged = self.hedged.saturating_sub(bytes / HEDGE_RATIO);
+        self.blocks.retain(|split| (split.file, split.block) != (file, block));
+    }
+
+    /// Forgets the blocks of a file that has failed.
+    pub(super) fn drop_file(&mut self, file: FileId) {
+        self.blocks.retain(|split| split.file != file);
+    }
+
+    fn position(&self, file: FileId, block: BlockIndex) -> Option<usize> {
+        self.blocks.iter().position(|split| (split.file, split.block) == (file, block))
+    }
+}
+
+impl SplitBlock {
+    fn is_idle(&self) -> bool {
+        self.running == 0 && self.awaited == 0 && self.rest == 0
+    }
+
+    /// Hands out the first run of the awaited slices or of the rest, of which there must be some.
+    fn take(&mut self, is_awaited: bool, max_bytes: u64) -> Part {
+        let slices = if is_awaited { &mut self.awaited } else { &mut self.rest };
+        let first = slices.trailing_zeros();
+        let max = u32::try_from(max_bytes / Layout::SLICE_BYTES).unwrap_or(u32::MAX).max(1);
+        let count = (*slices >> first).trailing_ones().min(max);
+        let range = self.layout.range_of_slices(self.block, first..first + count);
+        *slices &= !self.layout.slices_of(self.block, range);
+        self.running += 1;
+        Part { file: self.file, block: self.block, range, is_awaited }
+    }
+}

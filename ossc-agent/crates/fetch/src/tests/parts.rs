@@ -1,0 +1,134 @@
+//! Tests of blocks that are fetched in parts: large ones, whose speed is not known yet.
+
+use super::*;
+
+const LARGE: u64 = 4 << 20;
+const SLICE: u64 = ossc_base::Layout::SLICE_BYTES;
+
+/// A load of one file of large blocks, with 8 active connections and spare ones if `connections` allows.
+fn start(connections: u32, blocks: u64, origin: Arc<Origin>) -> Load {
+    let dir = TempDir::new().unwrap();
+    let config =
+        ossc_store::Config { model_dir: dir.path().join("model"), block_size: BlockSize::new(LARGE) };
+    let store = Store::open(&config, vec![object("part-0", blocks * LARGE - 5)]).unwrap();
+    let mut load = Load::start_on(Arc::new(store), 1, connections, origin, FAST_RETRY);
+    load.dir = Some(dir);
+    load
+}
+
+/// Checks that the file becomes complete with the right bytes.
+fn complete(mut load: Load, blocks: u64) -> Vec<Request> {
+    load.fetcher.start_background();
+    assert!(matches!(load.event(), Event::Complete(FileId(0))));
+    load.check_bytes(0, ByteRange::new(0, blocks * LARGE - 5));
+    load.origin.requests()
+}
+
+#[test]
+fn a_reader_gets_its_slices_before_the_rest_and_no_byte_comes_twice() {
+    let (release, held) = hold();
+    let wanted = ByteRange::new(LARGE - SLICE, LARGE + SLICE);
+    let origin = Origin::new(70_001, move |request| {
+        let is_wanted = wanted.start() <= request.range.start() && request.range.end() <= wanted.end();
+        if is_wanted { Reply::default() } else { held.clone() }
+    });
+    let load = start(2, 2, origin);
+    assert_eq!(load.demand(0, LARGE - 9, LARGE + 9).recv().unwrap(), Ok(()));
+    load.check_bytes(0, wanted);
+    let ready = load.store.files()[0].ready();
+    assert!(ready.covers(wanted) && !ready.covers(ByteRange::new(LARGE, wanted.end() + 1)));
+    assert_eq!(ready.count(), 0);
+    release.send(true).unwrap();
+    let requested: u64 = complete(load, 2).iter().map(|request| request.range.len()).sum();
+    assert_eq!(requested, 2 * LARGE - 5);
+}
+
+#[test]
+fn a_long_read_is_spread_over_idle_connections() {
+    let (release, held) = hold();
+    let load = start(8, 1, Origin::new(1 << 20, move |_| held.clone()));
+    let reader = load.demand(0, 0, LARGE);
+    let requests = load.origin.await_requests(8);
+    assert!(requests.iter().all(|request| request.range.len() <= LARGE / 8), "{requests:?}");
+    release.send(true).unwrap();
+    assert_eq!(reader.recv().unwrap(), Ok(()));
+    assert_eq!(complete(load, 1).len(), 8);
+}
+
+#[test]
+fn bytes_of_a_running_request_are_hedged_and_a_wrong_hedge_does_not_stay() {
+    for corrupt in [false, true] {
+        let (release, held) = hold();
+        let origin = Origin::new(1 << 20, move |request| match request.range.len() {
+            SLICE => Reply { corrupt, ..Reply::default() },
+            _ => held.clone(),
+        });
+        let load = start(64, 2, origin);
+        load.fetcher.start_background();
+        load.origin.await_requests(2);
+        assert_eq!(load.demand(0, LARGE - 9, LARGE).recv().unwrap(), Ok(()));
+        release.send(true).unwrap();
+        assert_eq!(complete(load, 2).len(), 3);
+    }
+}
+
+#[test]
+fn a_spare_connection_serves_a_reader_while_all_others_are_busy() {
+    let (_release, held) = hold();
+    let origin = Origin::new(1 << 20, move |request| match request.range.len() {
+        SLICE => Reply::default(),
+        _ => held.clone(),
+    });
+    // No response comes, so the load goes to 32 connections.
+    let load = start(64, 40, origin);
+    load.fetcher.start_background();
+    load.origin.await_requests(32);
+    assert_eq!(load.demand(0, 39 * LARGE, 39 * LARGE + 9).recv().unwrap(), Ok(()));
+    load.check_bytes(0, ByteRange::new(39 * LARGE, 39 * LARGE + 9));
+}
+
+#[test]
+fn after_a_failed_part_the_whole_block_is_fetched() {
+    for (fault, result) in [(None, Ok(())), (Some(RetryAction::GiveUp), Err(Errno::EIO))] {
+        let origin = Origin::new(1 << 20, move |request| Reply {
+            fault: if request.number == 0 { Some(RetryAction::TryAgain) } else { fault },
+            ..Reply::default()
+        });
+        let load = start(1, 2, origin);
+        assert_eq!(load.demand(0, SLICE, SLICE + 1).recv().unwrap(), result);
+        let ranges: Vec<_> = load.origin.requests().iter().map(|request| request.range).collect();
+        assert_eq!(ranges, [ByteRange::new(SLICE, 2 * SLICE), ByteRange::new(0, LARGE)]);
+    }
+}
+
+#[test]
+fn hedging_has_a_budget_that_ready_blocks_refill() {
+    let layout = ossc_base::Layout::new(1 << 40, BlockSize::MAX).unwrap();
+    let mut parts = crate::parts::Parts::default();
+    let hedge = |parts: &mut crate::parts::Parts, block: u32, bytes: u64| {
+        let (block, start) = (BlockIndex(block), u64::from(block) << 24);
+        parts.request((FileId(0), block, layout), ByteRange::new(start, start + bytes), u64::MAX, false);
+        parts.next(0).is_some()
+    };
+    assert!(!hedge(&mut parts, 0, 5 << 20), "a long read");
+    assert_eq!((1..999).take_while(|block| hedge(&mut parts, *block, 1)).count(), 125);
+    parts.block_ready(FileId(0), BlockIndex(1), 16 << 20);
+    assert!(hedge(&mut parts, 1000, 1) && !hedge(&mut parts, 1001, 1));
+}
+
+#[test]
+fn the_oldest_stream_gets_all_connections_while_its_reader_keeps_up() {
+    let mut scheduler = crate::scheduler::BlockScheduler::new(NonZeroU32::new(4).unwrap());
+    let now = std::time::Instant::now();
+    for _ in 0..2 {
+        let layout = ossc_base::Layout::new(100 * BLOCK, BlockSize::MIN_AUTOMATIC).unwrap();
+        scheduler.add_file(layout, |block| block.0 < 10);
+    }
+    for file in [0, 1, 0].map(FileId) {
+        scheduler.add_reader(file, 10..11, now);
+        scheduler.request(file, 10..11, Priority::Demand);
+    }
+    let files: Vec<_> =
+        std::iter::from_fn(|| scheduler.next(0, 0, now)).map(|(extent, _)| extent.file.0).collect();
+    assert_eq!(files, [0, 0, 0, 0, 0, 0, 0, 0, 0, 1], "two requests ahead for each connection");
+}

@@ -1,0 +1,340 @@
+//! Chooses the number of connections to a store, and the duration of their requests.
+//!
+//! The latency and the speed of a body are measured apart, so that a measurement takes 100 ms however long the requests are.
+//! The controller adds connections while the throughput grows with them. When it does not, the link is full, and some
+//! more connections remain than fill it: they use the link while others wait for a response. Later probes, with more and
+//! with fewer connections in turn, follow a path that changes. Throttling reduces the number. It does no I/O and reads no
+//! clock. `fetch` reports the requests, and its `simulation` runs the controller over many paths.
+
+mod measurement;
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+use self::measurement::{Latency, Sample, Window};
+
+/// Connections at the start, unless there are more threads. A near store needs no more.
+const INITIAL_LIMIT: u32 = 8;
+/// Connections after a late first response. Each step of growth would cost such a path four latencies.
+const DISTANT_LIMIT: u32 = 32;
+/// The same for small objects: as many as request this many bytes at once, up to four times `DISTANT_LIMIT`.
+const DISTANT_BYTES: u64 = 32 << 20;
+/// Duration of a measurement that may add connections.
+const WINDOW: Duration = Duration::from_millis(100);
+/// Shortest duration of a measurement that ends the growth. It lasts at least four latencies, for TCP's slow start.
+const LONG_WINDOW: Duration = Duration::from_millis(300);
+/// Shortest time between two probes, and from throttling to the next probe.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The same in latencies, because a probe lasts about ten of them.
+const PROBE_INTERVAL_LATENCIES: u32 = 100;
+/// A step of growth loses up to four latencies. At this latency it triples the connections, and at five times as much it
+/// may go from `DISTANT_LIMIT` to nearly 1000. Chosen in the simulation.
+const STEP_LATENCY: Duration = Duration::from_millis(35);
+/// A large step adds no more connections than would load the rest in this time.
+const STEP_LOAD_TIME: Duration = Duration::from_secs(30);
+/// Fewer connections are tried only if the load lasts this much longer.
+const MIN_LOAD_TIME_TO_SHRINK: Duration = Duration::from_secs(60);
+/// How long a probe has an effect, in requests of one connection.
+const PROBE_REQUESTS: f64 = 4.0;
+/// Growth goes on if the throughput has gained this share of what the new connections could add.
+const LINEAR_GAIN: f64 = 0.6;
+/// A smaller ratio of two throughputs is noise.
+const MIN_GAIN: f64 = 1.1;
+/// Connections that are kept for each one that the link needs. Also the step of a later probe.
+const HEADROOM: f64 = 1.75;
+/// The same if the link may need fewer. Also the step of growth after throttling.
+const SMALL_STEP: f64 = 1.25;
+/// Bytes per second of a connection below which more are never tried: less than the lowest limit that OSS lets a user set
+/// for a request (`x-oss-traffic-limit`, 100 KiB/s).
+const MIN_SPEED: f64 = 65_536.0;
+/// Shortest duration of a request. At 100 Gbit/s with 32 MiB each, some 400 requests per second are sent, far below the
+/// limit of OSS: 10 000 for an account (2 000 for sequential keys).
+const MIN_REQUEST_TIME: Duration = Duration::from_millis(100);
+/// Duration of a request in latencies, and its maximum. Longer ones would blur the order in which blocks arrive.
+const REQUEST_TIME: (u32, Duration) = (6, Duration::from_secs(2));
+/// The same if all connections together do not fill the link, so that each latency is lost.
+const LONG_REQUEST_TIME: (u32, Duration) = (100, Duration::from_secs(20));
+/// With a lower maximum of connections, requests are never that long, because readers wait for their end.
+const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
+
+/// Controller for the connections of one load.
+#[derive(Debug)]
+pub struct ConnectionController {
+    limit: u32,
+    initial: u32,
+    max: u32,
+    phase: Phase,
+    window: Option<Window>,
+    latency: Latency,
+    /// Bytes and seconds of recent bodies; older ones count less.
+    recent: (f64, f64),
+    /// Moving average of the size of requests.
+    request_bytes: f64,
+    /// Bytes of the load that are not requested yet.
+    remaining: u64,
+    /// The limit was raised for a late first response, and no quick one has followed.
+    is_presumed_distant: bool,
+    /// The last probe has shown that more connections bring no more throughput.
+    is_link_full: bool,
+    was_throttled: bool,
+    last_reduced: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    /// Measures the throughput, from this time on, before a probe.
+    Steady { until: Option<Instant>, next: Probe },
+    /// Compares more connections with `base`, and returns to `fallback` if they bring nothing.
+    Growing { base: Sample, fallback: u32, is_confirming: bool },
+    /// Compares fewer connections with `base`, which was measured with the limit `before`.
+    Shrinking { base: Sample, before: u32 },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Probe {
+    First,
+    More,
+    Fewer,
+}
+
+impl ConnectionController {
+    /// How long the first response may take before [`Self::on_late_first_response`] is due: three latencies, for TCP, TLS and
+    /// the request, of a store in the same data center.
+    pub const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(25);
+
+    /// Controller for up to `max` connections on `threads` threads.
+    #[must_use]
+    pub fn new(max: u32, threads: u32) -> Self {
+        let initial = INITIAL_LIMIT.max(threads).min(max);
+        Self {
+            limit: initial,
+            initial,
+            max,
+            phase: Phase::Steady { until: None, next: Probe::First },
+            window: None,
+            latency: Latency::default(),
+            recent: (0.0, 0.0),
+            request_bytes: 0.0,
+            remaining: 0,
+            is_presumed_distant: false,
+            is_link_full: false,
+            was_throttled: false,
+            last_reduced: None,
+        }
+    }
+
+    /// Number of connections to use.
+    #[must_use]
+    pub fn limit(&self) -> u32 {
+        self.limit
+    }
+
+    /// Average time from a request to its response; zero before the first one.
+    #[must_use]
+    pub fn latency(&self) -> Duration {
+        self.latency.average()
+    }
+
+    /// Whether the store is known to answer each request late.
+    #[must_use]
+    pub fn is_distant(&self) -> bool {
+        self.latency.is_distant()
+    }
+
+    /// Bytes per second of one body; `None` before the first bytes.
+    #[must_use]
+    pub fn speed(&self) -> Option<f64> {
+        (self.recent.1 > 0.0).then(|| self.recent.0 / self.recent.1)
+    }
+
+    /// The same for a connection that is added now, if it has to share the link with the others.
+    #[must_use]
+    pub fn speed_of_new_connection(&self) -> Option<f64> {
+        match self.phase {
+            Phase::Growing { base, .. } => Some(base.speed * base.connections / f64::from(self.limit)),
+            _ => self.speed(),
+        }
+    }
+
+    /// How long the body of a request should take.
+    #[must_use]
+    pub fn request_time(&self) -> Duration {
+        let is_long = self.limit == self.max && self.max >= MIN_LIMIT_FOR_LONG_REQUESTS && !self.is_link_full;
+        let (latencies, longest) = if is_long { LONG_REQUEST_TIME } else { REQUEST_TIME };
+        self.latency().saturating_mul(latencies).clamp(MIN_REQUEST_TIME, longest)
+    }
+
+    /// Whether the store has asked for fewer requests, or refused connections, a moment ago.
+    #[must_use]
+    pub fn is_backing_off(&self, now: Instant) -> bool {
+        self.last_reduced.is_some_and(|at| now < at + PROBE_INTERVAL)
+    }
+
+    /// Records a request for `bytes`. The load has `remaining` more.
+    pub fn on_request(&mut self, bytes: u64, remaining: u64) {
+        let weight = if self.request_bytes > 0.0 { 1.0 / f64::from(self.limit) } else { 1.0 };
+        self.request_bytes += (bytes as f64 - self.request_bytes) * weight;
+        self.remaining = remaining;
+    }
+
+    /// Raises the limit, unless the first request has a response by now. `object_bytes` is the average size of an object.
+    pub fn on_late_first_response(&mut self, object_bytes: u64) {
+        if self.latency.is_unknown() && self.last_reduced.is_none() {
+            let for_objects = u32::try_from(DISTANT_BYTES / object_bytes.max(1)).unwrap_or(u32::MAX);
+            self.limit = for_objects.clamp(DISTANT_LIMIT, 4 * DISTANT_LIMIT).clamp(self.initial, self.max);
+            self.is_presumed_distant = true;
+        }
+    }
+
+    /// Records a response that took `latency`, which includes the time to connect if `is_new_connection`.
+    pub fn on_response(&mut self, latency: Duration, is_new_connection: bool) {
+        let is_quick = is_new_connection && latency < Self::FIRST_RESPONSE_TIMEOUT;
+        let latency = self.latency.record(latency, is_new_connection);
+        if let (Some(window), false) = (&mut self.window, is_new_connection) {
+            window.add_response(latency);
+        }
+        if (is_quick || self.latency.is_near()) && std::mem::take(&mut self.is_presumed_distant) {
+            // Only the first responses were late.
+            self.enter(self.initial.min(self.limit), Phase::Steady { until: None, next: Probe::First });
+        }
+    }
+
+    /// Records `bytes` that arrived since `began`, in bodies that took `time` for them. `busy` is the number of open
+    /// connections that have a request.
+    pub fn on_bytes(&mut self, bytes: u64, time: Duration, began: Instant, busy: u32, now: Instant) {
+        self.recent = (self.recent.0 * 0.95 + bytes as f64, self.recent.1 * 0.95 + time.as_secs_f64());
+        let duration = match self.phase {
+            Phase::Steady { until: Some(until), .. } if now < until => return,
+            Phase::Steady { next: Probe::First, .. } | Phase::Growing { is_confirming: false, .. } => WINDOW,
+            _ => LONG_WINDOW.max(self.latency().saturating_mul(4)),
+        };
+        // Connections are still being opened or closed, or there is not enough work for all.
+        if busy.abs_diff(self.limit) > self.limit / 4 {
+            self.window = None;
+            return;
+        }
+        let window = self.window.get_or_insert_with(|| Window::new(now));
+        window.add_bytes(bytes, time, began);
+        if let Some(sample) = window.sample(duration, busy, now) {
+            self.decide(sample, now);
+        }
+    }
+
+    /// Reduces the limit, because the store throttles requests. It grows in small steps from then on.
+    pub fn on_throttled(&mut self, now: Instant) {
+        self.was_throttled = true;
+        self.reduce(1, now);
+    }
+
+    /// Reduces the limit towards the initial one, because new connections fail again and again.
+    pub fn on_refused(&mut self, now: Instant) {
+        if self.limit > self.initial {
+            self.reduce(self.initial, now);
+        }
+    }
+
+    fn reduce(&mut self, min: u32, now: Instant) {
+        // Many connections fail at the same time, which reduces the limit only once.
+        if self.last_reduced.is_none_or(|last| last + LONG_WINDOW <= now) {
+            (self.last_reduced, self.is_presumed_distant) = (Some(now), false);
+            let phase = Phase::Steady { until: Some(now + PROBE_INTERVAL), next: Probe::More };
+            self.enter((self.limit * 3 / 4).max(min), phase);
+        }
+    }
+
+    /// Chooses the next limit after a measurement.
+    fn decide(&mut self, sample: Sample, now: Instant) {
+        let limit = self.limit;
+        match self.phase {
+            Phase::Steady { next: next @ (Probe::More | Probe::Fewer), .. }
+                if !self.is_worth(next, sample) =>
+            {
+                self.settle(limit, Probe::More, now);
+            }
+            Phase::Steady { next: Probe::Fewer, .. } if limit > self.initial && self.is_link_full => {
+                self.enter((limit / 2).max(self.initial), Phase::Shrinking { base: sample, before: limit });
+            }
+            Phase::Steady { next: Probe::First, .. } => self.grow(sample, self.step(sample), SMALL_STEP, now),
+            Phase::Steady { .. } => self.grow(sample, HEADROOM, 1.0, now),
+            Phase::Growing { base, fallback, is_confirming } => {
+                let gain = sample.gain_over(base, self.request_bytes, self.latency());
+                let added = sample.connections / base.connections - 1.0;
+                if (gain >= MIN_GAIN || limit == self.max) && gain - 1.0 >= LINEAR_GAIN * added {
+                    self.is_link_full = false;
+                    self.grow(sample, self.step(sample), HEADROOM, now);
+                } else if is_confirming {
+                    self.is_link_full = true;
+                    let kept = if gain >= MIN_GAIN { count(base.connections * gain * HEADROOM) } else { 0 };
+                    self.settle(kept.max(fallback).min(limit), Probe::Fewer, now);
+                } else {
+                    self.enter(limit, Phase::Growing { base, fallback, is_confirming: true });
+                }
+            }
+            Phase::Shrinking { base, before } => {
+                let gain = base.gain_over(sample, self.request_bytes, self.latency());
+                let (kept, next) = if gain >= MIN_GAIN {
+                    (gain * HEADROOM, Probe::More)
+                } else {
+                    (SMALL_STEP, Probe::Fewer)
+                };
+                let kept = count(sample.connections * kept).min(before);
+                self.settle(kept, if kept < before { next } else { Probe::More }, now);
+            }
+        }
+    }
+
+    /// Whether enough of the load is left for a probe. One with fewer connections loses some latencies, and gains no time.
+    fn is_worth(&self, probe: Probe, sample: Sample) -> bool {
+        let min = match probe {
+            Probe::Fewer => MIN_LOAD_TIME_TO_SHRINK,
+            _ => self.latency().saturating_mul(PROBE_INTERVAL_LATENCIES / 2),
+        };
+        // Its requests must be over before the last ones begin.
+        self.seconds_left(sample) > min.as_secs_f64().max(PROBE_REQUESTS * self.request_bytes / sample.speed)
+    }
+
+    /// Factor by which the connections grow at once. It is 2 unless steps take long, much is left to load, and connections
+    /// are so fast that a reader can bear to share the link with more.
+    fn step(&self, sample: Sample) -> f64 {
+        let by_latency = 2.0 + self.latency().div_duration_f64(STEP_LATENCY).powi(2);
+        let by_load = self.seconds_left(sample) / STEP_LOAD_TIME.as_secs_f64();
+        by_latency.min(by_load).min(sample.speed / (2.0 * MIN_SPEED)).max(2.0)
+    }
+
+    fn seconds_left(&self, sample: Sample) -> f64 {
+        self.remaining as f64 / sample.throughput(self.request_bytes, self.latency())
+    }
+
+    /// Tries `step` times as many connections. Without a gain, `kept` times as many remain.
+    fn grow(&mut self, base: Sample, step: f64, kept: f64, now: Instant) {
+        let limit = f64::from(self.limit);
+        if base.speed < MIN_SPEED {
+            return self.settle((self.limit / 2).max(self.initial).min(self.limit), Probe::More, now);
+        }
+        // The load would be over before new connections are open.
+        let is_too_late = self.seconds_left(base) < 3.0 * self.latency().as_secs_f64();
+        if self.limit == self.max || is_too_late {
+            return self.settle(self.limit, Probe::Fewer, now);
+        }
+        let (step, kept) = if self.was_throttled { (SMALL_STEP, 1.0) } else { (step, kept) };
+        let phase = Phase::Growing { base, fallback: count(limit * kept), is_confirming: false };
+        self.enter(count(limit * step), phase);
+    }
+
+    fn settle(&mut self, limit: u32, next: Probe, now: Instant) {
+        let interval = self.latency().saturating_mul(PROBE_INTERVAL_LATENCIES);
+        let until = Some(now + interval.clamp(PROBE_INTERVAL, 6 * PROBE_INTERVAL));
+        self.enter(limit, Phase::Steady { until, next });
+    }
+
+    fn enter(&mut self, limit: u32, phase: Phase) {
+        (self.limit, self.phase, self.window) = (limit.clamp(1, self.max), phase, None);
+    }
+}
+
+/// Rounds a number of connections up.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+fn count(connections: f64) -> u32 {
+    connections.ceil() as u32
+}

@@ -1,0 +1,121 @@
+//! Measurements of a path: its latency, and the speed of bodies. `connection_controller` decides by them.
+
+use std::time::{Duration, Instant};
+
+/// A store is near if a response takes less. One on the same machine or switch answers within a millisecond.
+const NEAR: Duration = Duration::from_millis(5);
+/// A store is distant if no response takes less. From this latency on, requests are longer than those to a near one.
+const DISTANT: Duration = Duration::from_millis(20);
+/// Responses on open connections that show whether the store is distant, or what the latency of a window is.
+const MIN_RESPONSES: u32 = 8;
+/// Round trips of the first request of a connection: TCP, TLS 1.3 and the request itself.
+const FIRST_ROUND_TRIPS: u32 = 3;
+/// Bytes that a window needs of each connection, unless each has had a response: the smallest amount that is reported.
+const MIN_BYTES: u64 = 128 << 10;
+
+/// Time from a request to its response.
+#[derive(Debug, Default)]
+pub(super) struct Latency {
+    average: Option<Duration>,
+    min: Option<Duration>,
+    /// Responses on open connections.
+    responses: u32,
+}
+
+impl Latency {
+    /// Records a response, and returns the time that it counts with: the slow tail says nothing about the path.
+    pub(super) fn record(&mut self, latency: Duration, is_new_connection: bool) -> Duration {
+        self.min = Some(self.min.map_or(latency, |min| min.min(latency)));
+        if is_new_connection {
+            return *self.average.get_or_insert(latency / FIRST_ROUND_TRIPS);
+        }
+        let average = self.average.unwrap_or(latency);
+        let counted = latency.min(average.saturating_mul(4).saturating_add(NEAR));
+        self.responses = self.responses.saturating_add(1);
+        let weight = self.responses.min(MIN_RESPONSES);
+        self.average = Some(average - average / weight + counted / weight);
+        counted
+    }
+
+    pub(super) fn average(&self) -> Duration {
+        self.average.unwrap_or_default()
+    }
+
+    pub(super) fn is_unknown(&self) -> bool {
+        self.average.is_none()
+    }
+
+    pub(super) fn is_near(&self) -> bool {
+        self.min.is_some_and(|min| min < NEAR)
+    }
+
+    /// False until enough responses have arrived, and if they scatter as they do when only this machine is busy.
+    pub(super) fn is_distant(&self) -> bool {
+        self.responses >= MIN_RESPONSES && self.min.is_some_and(|min| min >= DISTANT.max(self.average() / 4))
+    }
+}
+
+/// A measurement in progress, during which the number of connections stays the same.
+#[derive(Debug)]
+pub(super) struct Window {
+    began: Instant,
+    bytes: u64,
+    /// Time that the bodies took for `bytes`, all together.
+    body_time: Duration,
+    responses: u32,
+    /// Time that these responses took, all together.
+    response_time: Duration,
+}
+
+impl Window {
+    pub(super) fn new(began: Instant) -> Self {
+        Self { began, bytes: 0, body_time: Duration::ZERO, responses: 0, response_time: Duration::ZERO }
+    }
+
+    pub(super) fn add_response(&mut self, latency: Duration) {
+        self.responses = self.responses.saturating_add(1);
+        self.response_time = self.response_time.saturating_add(latency);
+    }
+
+    /// Adds bytes, unless some of them arrived before the window.
+    pub(super) fn add_bytes(&mut self, bytes: u64, time: Duration, began: Instant) {
+        if began >= self.began {
+            self.bytes = self.bytes.saturating_add(bytes);
+            self.body_time = self.body_time.saturating_add(time);
+        }
+    }
+
+    /// The result, if the window has lasted for `duration` and all `connections` have had their share in it.
+    pub(super) fn sample(&self, duration: Duration, connections: u32, now: Instant) -> Option<Sample> {
+        let has_all = self.bytes >= u64::from(connections) * MIN_BYTES || self.responses >= connections;
+        let is_complete = now >= self.began + duration && has_all && self.bytes > 0;
+        (is_complete && !self.body_time.is_zero()).then(|| Sample {
+            connections: f64::from(connections),
+            speed: self.bytes as f64 / self.body_time.as_secs_f64(),
+            latency: (self.responses >= MIN_RESPONSES).then(|| self.response_time / self.responses),
+        })
+    }
+}
+
+/// Result of a measurement.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sample {
+    pub(super) connections: f64,
+    /// Bytes per second of one body.
+    pub(super) speed: f64,
+    /// `None` if too few responses arrived.
+    latency: Option<Duration>,
+}
+
+impl Sample {
+    /// Bytes per second of all connections, if their requests have this size and latency.
+    pub(super) fn throughput(self, request_bytes: f64, latency: Duration) -> f64 {
+        self.connections / (1.0 / self.speed + latency.as_secs_f64() / request_bytes.max(1.0))
+    }
+
+    /// Ratio of the throughputs for requests of one size. `latency` applies to both, unless each has its own.
+    pub(super) fn gain_over(self, other: Self, request_bytes: f64, latency: Duration) -> f64 {
+        let (own, others) = self.latency.zip(other.latency).unwrap_or((latency, latency));
+        self.throughput(request_bytes, own) / other.throughput(request_bytes, others)
+    }
+}

@@ -1,0 +1,114 @@
+//! Signed head of a GET, which `connection` reuses for the ranges of an object.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use zeroize::Zeroizing;
+
+use crate::client::{CHECKSUM_MODE, ClientInner};
+use crate::credentials::Credentials;
+use crate::dialect::Dialect;
+use crate::error::Error;
+use crate::hub::Route;
+use crate::object_headers;
+use crate::proxy::Proxy;
+use crate::user_agent::AGENT;
+use ossc_base::{ByteRange, ETag, Object};
+
+/// How long a signature is reused. OSS and S3 accept one for 15 minutes (`RequestTimeTooSkewed`).
+const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);
+
+/// A signed request head for one version of an object, valid for any range of it.
+pub(super) struct SignedHead {
+    key: String,
+    pub(super) etag: ETag,
+    credentials: Option<Arc<Credentials>>,
+    clock_offset: i64,
+    /// Where a hub has the file.
+    pub(super) route: Option<Arc<Route>>,
+    /// It asks for the whole object and its checksums.
+    pub(super) is_whole: bool,
+    signed_at: Instant,
+    /// Everything before the `Range` header. Contains the security token.
+    text: Zeroizing<String>,
+}
+
+impl SignedHead {
+    pub(super) fn new(
+        client: &ClientInner,
+        target: &str,
+        object: &Object,
+        credentials: Option<Arc<Credentials>>,
+        route: Option<Arc<Route>>,
+        is_whole: bool,
+    ) -> Result<Self, Error> {
+        let etag = object_headers::parse_etag(object.etag.as_str())
+            .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
+        let headers: &[_] = match client.endpoint.provider.dialect {
+            Dialect::Oss => &[("x-oss-range-behavior", "standard")],
+            _ if is_whole => &[CHECKSUM_MODE],
+            _ => &[],
+        };
+        let clock_offset = client.clock.offset_seconds();
+        // A token must not leave the hub, and a signed address needs none.
+        let signing = credentials.as_deref().filter(|_| route.as_ref().is_none_or(|route| route.is_at_hub));
+        let headers = client.signed_headers("GET", &object.key, &[], headers, signing)?;
+        let (to, path) = match &route {
+            Some(route) => (&route.server, Cow::Borrowed(route.target())),
+            None => (client.endpoint.authority(), client.endpoint.path(&client.bucket, &object.key).into()),
+        };
+        // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file.
+        let if_match = if route.is_some() { String::new() } else { format!("if-match: {etag}\r\n") };
+        let (path, host) = (to.request_target(&path), to.host_header());
+        let mut text = Zeroizing::new(format!(
+            "GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: {AGENT}\r\naccept-encoding: identity\r\n{if_match}"
+        ));
+        let headers = headers.iter().map(|(name, value)| (*name, value.as_str()));
+        let proxy_authorization = to.forward_proxy().and_then(Proxy::authorization);
+        let proxy_authorization = proxy_authorization.map(|value| ("proxy-authorization", value));
+        for (name, value) in headers.chain(proxy_authorization) {
+            text.push_str(&format!("{name}: {value}\r\n"));
+        }
+        Ok(Self {
+            key: object.key.clone(),
+            etag,
+            credentials,
+            clock_offset,
+            route,
+            is_whole,
+            signed_at: Instant::now(),
+            text,
+        })
+    }
+
+    /// The request for a range. S3 sends checksums only without `Range` (docs.aws.amazon.com "Checking object integrity").
+    pub(super) fn request(&self, range: ByteRange) -> Zeroizing<String> {
+        let (text, first, last) = (&*self.text, range.start(), range.end().saturating_sub(1));
+        Zeroizing::new(if self.is_whole {
+            format!("{text}\r\n")
+        } else {
+            format!("{text}range: bytes={first}-{last}\r\n\r\n")
+        })
+    }
+
+    pub(super) fn is_valid_for(
+        &self,
+        object: &Object,
+        credentials: Option<&Arc<Credentials>>,
+        clock_offset: i64,
+        route: Option<&Arc<Route>>,
+    ) -> bool {
+        let same_key = match (&self.credentials, credentials) {
+            (Some(own), Some(current)) => Arc::ptr_eq(own, current),
+            (own, current) => own.is_none() && current.is_none(),
+        };
+        let same_route = self.route.as_ref().map(Arc::as_ptr) == route.map(Arc::as_ptr);
+        same_key
+            && same_route
+            && self.key == object.key
+            && self.etag == object.etag
+            && self.clock_offset == clock_offset
+            && self.signed_at.elapsed() < SIGNATURE_TTL
+    }
+}
