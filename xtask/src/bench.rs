@@ -1,7 +1,7 @@
 //! `cargo xtask bench`: how long users wait for a model, with the agent and without.
 //!
-//! `comparison` measures the agent and other tools, and writes docs/bench/README.md. `quotes` copies a part of its table
-//! into the READMEs.
+//! `comparison` measures the agent and other tools, with a near and a distant store. From its `results`, `page` writes
+//! docs/bench/README.md and `quotes` the figures of the READMEs.
 //!
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
 //! (`--loads`), with several NICs (`nics`), in memory (`places`), and how fast a complete model is read (`warm`).
@@ -12,19 +12,22 @@
 mod agent;
 mod bar_chart;
 mod baseline;
+mod columns;
 mod comparison;
 mod contenders;
-// The emulated links of the end-to-end tests.
 mod engines;
+// The emulated links of the end-to-end tests.
 #[path = "../../tests/e2e/src/links.rs"]
 #[expect(unreachable_pub, dead_code, reason = "a module of the end-to-end tests, used as it is")]
 mod links;
 mod machine;
 mod memory;
 mod nics;
+mod page;
 mod places;
 mod quotes;
 mod reader;
+mod results;
 mod slow_disk;
 mod table;
 mod tmpfs;
@@ -48,15 +51,24 @@ const PREFIX: &str = "synthetic/";
 /// (`fetch::request_size`).
 const STALLS: &str = "stall=10000,op=get,probability=0.01,seed=7";
 
+/// Rounds of the measurements that no README quotes.
+const ROUNDS: u32 = 3;
+
 /// Buffers of the baseline program in the comparison of loads.
 const BUFFER_KIB: u32 = 256;
 
 /// Options of `cargo xtask bench`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Measure only the columns of the table whose headings contain this text, such as vLLM, and only print the report
+    /// Measure only the columns whose names begin so, such as near, distant or distant-cdn; the others keep their figures
     #[arg(value_name = "COLUMN", conflicts_with_all = ["loads", "nics", "places", "warm"])]
-    only: Option<String>,
+    columns: Vec<String>,
+    /// Run only these tools, and only print the report
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["loads", "nics", "places", "warm"])]
+    tool: Vec<contenders::Tool>,
+    /// Measure nothing; write the page and the figures of the READMEs again from docs/bench/results.json
+    #[arg(long, exclusive = true)]
+    rewrite: bool,
     /// Load small models once, and only print the report
     #[arg(long, conflicts_with_all = ["nics", "places", "warm"])]
     quick: bool,
@@ -73,12 +85,12 @@ pub(crate) struct Args {
     /// without it; installs the emulator; writes docs/bench/warm.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places"])]
     warm: bool,
-    /// Number of connections of each contender
+    /// Number of connections of each contender of --loads and --places
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
-    rounds: u32,
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools, else 3]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
+    rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -105,6 +117,10 @@ impl Workload {
 
 /// Installs and builds everything, runs the selected measurement, and prints or writes the report.
 pub(crate) fn bench(args: &Args) -> Result<()> {
+    if args.rewrite {
+        return quotes::publish(&cmd::root(), &results::Results::read(&cmd::root())?);
+    }
+    let columns = comparison::select(&args.columns)?;
     cmd::require_root("bench")?;
     setup::tests()?;
     build::build()?;
@@ -112,7 +128,9 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     let directory = args.dir.clone().unwrap_or_else(|| cmd::root().join("target/bench"));
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let scratch = tempfile::Builder::new().prefix("run-").tempdir_in(&directory)?;
-    let (rounds, machine) = (args.rounds as usize, machine::describe(scratch.path())?);
+    let load = machine::load_average()?;
+    let (rounds, machine) =
+        (args.rounds.unwrap_or(ROUNDS) as usize, machine::describe(scratch.path(), &load)?);
     let (page, report) = if let Some(others) = &args.loads {
         (None, loads(args, others, &machine, scratch.path()))
     } else if args.nics {
@@ -123,8 +141,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         setup::slow_disk()?;
         (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))
     } else {
-        let report = comparison::report(args, &machine, scratch.path());
-        ((!args.quick && args.only.is_none()).then_some(quotes::PAGE), report)
+        (None, comparison::report(args, &columns, &load, scratch.path()))
     };
     scratch.close().context("cannot remove the files of the bench")?;
     let report = report?;
@@ -132,7 +149,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     let Some(page) = page else { return Ok(()) };
     fs::write(cmd::root().join(page), &report).with_context(|| format!("cannot write {page}"))?;
     eprintln!("written to {page}");
-    if page == quotes::PAGE { quotes::update(&cmd::root(), &report) } else { Ok(()) }
+    Ok(())
 }
 
 /// Compiles a C or Go program of xtask/bench. Returns the path of the executable.
@@ -187,7 +204,7 @@ fn loads(args: &Args, others: &[PathBuf], machine: &str, scratch: &Path) -> Resu
     contenders.extend(others);
 
     let mut samples: Vec<Vec<Sample>> = vec![Vec::new(); contenders.len()];
-    for round in 0..=args.rounds as usize {
+    for round in 0..=args.rounds.unwrap_or(ROUNDS) as usize {
         // Each round starts with another contender, so that no contender always runs first.
         for contender in (round..round + contenders.len()).map(|turn| turn % contenders.len()) {
             let _memory = reset_page_cache(workload.bytes())?;

@@ -48,6 +48,12 @@ pub(crate) struct Args {
     /// Speed of the server's link in Mbit/s
     #[arg(long, default_value_t = 100)]
     origin: u32,
+    /// Time before each response of the server in milliseconds, as of a distant store
+    #[arg(long, default_value_t = 0, conflicts_with = "write")]
+    latency: u32,
+    /// Maximum speed of each connection to the server in Mbit/s; 0 = limited only by the links
+    #[arg(long, default_value_t = 0, conflicts_with = "write")]
+    origin_connection: u32,
     /// Maximum speed at which a node receives data in Mbit/s; 0 = limited only by its link
     #[arg(long, default_value_t = 66)]
     sink: u32,

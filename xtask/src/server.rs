@@ -13,6 +13,8 @@ use serde::Deserialize;
 use crate::cmd::{self, ChildGuard};
 
 pub(crate) const BUCKET: &str = "models";
+/// The bucket of a server that stands for a hub.
+pub(crate) const REPOSITORY: &str = "bench/model";
 /// Test credentials, with which the server verifies every signature.
 pub(crate) const KEY_ID: &str = "local-test-key";
 pub(crate) const KEY_SECRET: &str = "local-test-secret";
@@ -41,6 +43,15 @@ pub(crate) fn parse_log(log: &str) -> Result<Vec<Request>> {
     requests.context("cannot parse the request log of the test server")
 }
 
+/// Store that the server stands for.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    #[default]
+    Oss,
+    S3,
+    HuggingFace,
+}
+
 /// Settings of the server.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Settings {
@@ -52,8 +63,9 @@ pub(crate) struct Settings {
     pub(crate) rate: Option<u64>,
     /// Limit for each connection, in bytes per second.
     pub(crate) connection_rate: Option<u64>,
-    /// Whether the server stands for Amazon S3 instead of OSS.
-    pub(crate) s3: bool,
+    /// Time before each response in milliseconds. A new connection waits twice as long before its first request.
+    pub(crate) latency_ms: u32,
+    pub(crate) dialect: Dialect,
     /// Whether unsigned requests are allowed.
     pub(crate) public: bool,
     /// With a path, the server uses TLS and writes the certificate of its certificate authority there.
@@ -72,7 +84,7 @@ pub(crate) struct Settings {
 #[derive(Debug)]
 pub(crate) struct Server {
     endpoint: String,
-    s3: bool,
+    dialect: Dialect,
     ca_file: Option<PathBuf>,
     _process: ChildGuard,
 }
@@ -96,7 +108,13 @@ impl Server {
             None => cmd::die_with_parent(program),
         };
         let listen = settings.listen.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0)));
-        command.args(["--listen", &listen.to_string(), "--bucket", BUCKET, "--region", REGION]);
+        let (dialect, bucket) = match settings.dialect {
+            Dialect::Oss => ("oss", BUCKET),
+            Dialect::S3 => ("s3", BUCKET),
+            Dialect::HuggingFace => ("hugging-face", REPOSITORY),
+        };
+        command.args(["--listen", &listen.to_string(), "--dialect", dialect, "--bucket", bucket]);
+        command.args(["--region", REGION, "--latency", &settings.latency_ms.to_string()]);
         command.args(["--access-key", &format!("{KEY_ID}:{KEY_SECRET}")]);
         if let Some(directory) = &settings.directory {
             command.arg("--dir").arg(directory);
@@ -118,9 +136,6 @@ impl Server {
         for fault in &settings.faults {
             command.args(["--fault", fault]);
         }
-        if settings.s3 {
-            command.args(["--dialect", "s3"]);
-        }
         if settings.public {
             command.arg("--public");
         }
@@ -135,7 +150,7 @@ impl Server {
             bail!("the test server did not start: it printed {line:?} instead of `{GREETING}...`");
         };
         let (endpoint, ca_file) = (endpoint.to_owned(), settings.tls.clone());
-        Ok(Self { endpoint, s3: settings.s3, ca_file, _process: process })
+        Ok(Self { endpoint, dialect: settings.dialect, ca_file, _process: process })
     }
 
     /// `http://127.0.0.1:port`.
@@ -148,19 +163,18 @@ impl Server {
         self.ca_file.as_deref()
     }
 
-    /// Whether the server stands for Amazon S3.
-    pub(crate) fn is_s3(&self) -> bool {
-        self.s3
+    pub(crate) fn dialect(&self) -> Dialect {
+        self.dialect
     }
 
     /// URL of the objects below `prefix`.
     pub(crate) fn url(&self, prefix: &str) -> String {
-        format!("{}://{BUCKET}/{prefix}", if self.s3 { "s3" } else { "oss" })
+        format!("{}://{BUCKET}/{prefix}", if self.dialect == Dialect::S3 { "s3" } else { "oss" })
     }
 
     /// Environment variables with which the agent loads the objects below `prefix`.
     pub(crate) fn environment(&self, prefix: &str) -> [(&'static str, String); 5] {
-        let [endpoint, region, id, secret, path] = if self.s3 {
+        let [endpoint, region, id, secret, path] = if self.dialect == Dialect::S3 {
             ["AWS_ENDPOINT_URL", "AWS_REGION", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "OSSC_FROM"]
         } else {
             ["OSS_ENDPOINT", "OSS_REGION", "OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_PATH"]

@@ -185,7 +185,7 @@ fn is_stored(service: &Service, object: &Object) -> bool {
 }
 
 /// Id of a file in the listing: SHA-256 of the content for all files of ModelScope, and for stored ones of Hugging Face.
-fn file_id(service: &Service, object: &Object) -> String {
+pub(crate) fn file_id(service: &Service, object: &Object) -> String {
     object.file_id(service.config.dialect == Dialect::ModelScope || is_stored(service, object))
 }
 

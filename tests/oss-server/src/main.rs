@@ -107,6 +107,9 @@ fn main() -> Result<()> {
             server.put(&key, object.clone());
         }
     }
+    if arguments.dialect.is_hub() {
+        server.compute_file_ids();
+    }
     for rule in arguments.fault {
         server.faults().add(rule);
     }

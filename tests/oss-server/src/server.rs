@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::connection;
 use crate::distance::Distance;
 use crate::faults::Faults;
+use crate::hub;
 use crate::log::Log;
 use crate::metadata::Metadata;
 use crate::objects::Object;
@@ -99,6 +100,13 @@ impl Server {
     /// Adds all files below a folder. Their keys are `prefix` and the relative path. Returns the number of files.
     pub fn put_dir(&self, prefix: &str, dir: &Path) -> Result<usize> {
         self.service.objects.add_dir(prefix, dir, self.service.config.dialect)
+    }
+
+    /// Computes the ids that a hub lists its files with, so that no request waits for them.
+    pub fn compute_file_ids(&self) {
+        for object in self.service.objects.read().values() {
+            hub::file_id(&self.service, object);
+        }
     }
 
     /// Removes an object. Returns false if it does not exist.

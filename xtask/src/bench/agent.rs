@@ -32,7 +32,8 @@ pub(super) struct Agent {
 pub(super) struct Options<'a> {
     /// Program to run. The default is the release build of this source tree.
     pub(super) program: Option<&'a Path>,
-    pub(super) connections: u32,
+    /// Most connections. The default is that of the agent.
+    pub(super) connections: Option<u32>,
     /// Source addresses of the connections, comma-separated. Empty for the default.
     pub(super) sources: &'a str,
     /// Whether the agent keeps running when all files are complete.
@@ -64,7 +65,6 @@ impl Agent {
         let Options { program, connections, sources, keeps_running } = options;
         let model_dir = work.join("models");
         fs::create_dir_all(&model_dir)?;
-        let threads = threads(connections)?;
         let release = cmd::root().join("target/release/ossc-agent");
         let mut command = cmd::die_with_parent(program.unwrap_or(&release));
         command
@@ -73,9 +73,16 @@ impl Agent {
             .arg(&model_dir)
             .arg("--state-dir")
             .arg(work.join("state"))
-            .args(["--threads", &threads.to_string()])
-            .args(["--connections", &(connections / threads).to_string()])
             .envs(server.environment(PREFIX));
+        if let Some(connections) = connections {
+            let threads = threads(connections)?;
+            command.args([
+                "--threads",
+                &threads.to_string(),
+                "--connections",
+                &(connections / threads).to_string(),
+            ]);
+        }
         if !sources.is_empty() {
             command.env("HTTP_SOURCE_IP", sources);
         }
@@ -140,7 +147,8 @@ impl Load {
         scratch: &Path,
     ) -> Result<Self> {
         let work = tempfile::tempdir_in(scratch)?;
-        let options = Options { program, connections: workload.connections, sources, keeps_running: false };
+        let options =
+            Options { program, connections: Some(workload.connections), sources, keeps_running: false };
         let agent = Agent::start(server, options, work.path())?;
         Ok(Self { agent, work })
     }
@@ -162,19 +170,23 @@ impl Load {
     }
 }
 
-/// CPU time in seconds and maximum resident set size in bytes of a running process (proc_pid_stat(5),
-/// proc_pid_status(5)).
+/// CPU time in seconds and maximum resident set size in bytes of a running process (proc_pid_stat(5)).
 pub(super) fn resource_usage(pid: u32) -> Result<(f64, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("the process has ended")?;
     // The second field is the name, which may contain spaces. User and system time are the 14th and 15th field.
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields).split_ascii_whitespace();
     let ticks: f64 = fields.skip(11).take(2).filter_map(|field| field.parse::<f64>().ok()).sum();
     let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.context("the length of a clock tick is unknown")?;
+    Ok((ticks / ticks_per_second as f64, peak_memory(pid)?))
+}
+
+/// Maximum resident set size in bytes of a running process (proc_pid_status(5)).
+pub(super) fn peak_memory(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("the process has ended")?;
     let peak =
         status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")?.trim().parse().ok());
     let peak: u64 = peak.context("the maximum memory of the process is unknown")?;
-    Ok((ticks / ticks_per_second as f64, peak << 10))
+    Ok(peak << 10)
 }
 
 /// Number of fetch threads: at most one per processor, so that each thread has the same number of connections.

@@ -1,201 +1,231 @@
-//! Bench: seconds until a model can be used, with the agent and with other tools. This is the table of
-//! docs/bench/README.md.
+//! Bench: seconds until a model can be used, with the agent and with other tools.
 //!
-//! Each row is a contender (`contenders`), and each column a program that uses the model: one that reads it once, or an
-//! inference server behind a slower link (`engines`). The time runs from the start of the contender until the program
-//! is done. The contenders take turns.
+//! It measures the selected `columns`, in which the tools of `contenders` take turns. After each column, `quotes` writes
+//! the results and all pages that follow from them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use jiff::Timestamp;
 
-use super::contenders::{CONTENDERS, Run};
+use super::columns::{COLUMNS, Column, Goal, describe_files};
+use super::contenders::{Run, Timing, Tool};
 use super::engines::Engine;
 use super::memory::MemoryReserve;
-use super::reader::Reader;
-use super::table::{median, sorted};
+use super::quotes::{self, MIN_ROUNDS};
+use super::reader::{self, Reader};
+use super::results::{Cell, Measured, Results};
 use super::tmpfs::Tmpfs;
-use super::{Args, PREFIX, Workload, compile, places, reset_page_cache};
-use crate::server::{Server, Settings};
-use crate::setup;
+use super::{Args, PREFIX, Workload, compile, machine, page, places};
+use crate::server::{Dialect, Server, Settings};
+use crate::{cmd, setup};
 
-/// Number and size of the files that are read, and how: from OSS over http and https, and from S3.
-const MODELS: [(u32, u64, &str); 5] = [
-    (1, 1536 << 20, "http"),
-    (1, 1536 << 20, "https"),
-    (8, 192 << 20, "http"),
-    (8, 192 << 20, "https"),
-    (8, 192 << 20, "S3 over http"),
-];
-/// Speeds of the links of llama.cpp and vLLM in bytes per second. That of vLLM transfers its model in 20 s.
-const LINKS: [u64; 2] = [250_000_000, 27_500_000];
+/// `--quick` divides the size of the models by this.
+const QUICK_DIVISOR: u64 = 8;
+/// A tool that takes this many times as long as the fastest one is so far behind that more rounds tell nothing.
+const FAR_BEHIND: f64 = 2.0;
 
-/// A column of the table.
-struct Column {
-    heading: String,
-    server: Server,
+/// What all columns share.
+struct Comparison<'a> {
+    args: &'a Args,
+    reader: Reader,
+    /// Folder of the Python packages with tools.
+    packages: PathBuf,
+    /// Directories on the disk and in memory.
+    disk: &'a Path,
+    memory: Tmpfs,
+}
+
+/// The model of a column.
+struct Model {
+    /// Names of the files.
     files: Vec<String>,
     bytes: u64,
-    /// The inference server that uses the model, and the speed of the link. Without one, a program reads it.
-    engine: Option<(Engine, u64)>,
+    /// Short description for the heading.
+    size: String,
+    engine: Option<Engine>,
 }
 
-/// Runs the measurement and returns the page.
-pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<String> {
-    let selected = |heading: &str| args.only.as_ref().is_none_or(|only| heading.contains(only));
-    let tools = setup::contenders()?;
-    let reader = Reader::compile()?;
+/// The columns whose names begin with one of `names`, or all.
+pub(super) fn select(names: &[String]) -> Result<Vec<&'static Column>> {
+    let matches = |column: &Column, name: &String| column.name.starts_with(&name.to_lowercase());
+    for name in names {
+        let known = COLUMNS.each_ref().map(|column| column.name).join(", ");
+        ensure!(
+            COLUMNS.iter().any(|column| matches(column, name)),
+            "no column begins with `{name}`; there are {known}"
+        );
+    }
+    Ok(COLUMNS
+        .iter()
+        .filter(|column| names.is_empty() || names.iter().any(|name| matches(column, name)))
+        .collect())
+}
+
+/// Measures these columns and returns their tables. `load` is the load average before the command.
+pub(super) fn report(args: &Args, columns: &[&Column], load: &str, scratch: &Path) -> Result<String> {
+    let packages = setup::contenders()?;
     compile("like_ossutil.go")?;
     let memory = Tmpfs::mount(scratch.join("memory"), places::OPTIONS)?;
-    let mut columns = Vec::new();
-    for (files, file_bytes, protocol) in MODELS {
-        let file_bytes = if args.quick { file_bytes / 8 } else { file_bytes };
-        let workload = Workload { files, file_bytes, connections: args.connections };
-        let objects = workload.objects();
-        let names = objects.iter().map(|(key, _)| key.replace(PREFIX, "")).collect();
-        let read = if files == 1 { "file is read" } else { "files are read" };
-        let heading = format!("{files} {read} ({}, {protocol})", gigabytes(workload.bytes()));
-        if selected(&heading) {
-            let tls = (protocol == "https").then(|| scratch.join(format!("ca-{files}.pem")));
-            let s3 = protocol.starts_with("S3");
-            let settings = Settings { synthetic: objects, public: true, tls, s3, ..Settings::default() };
-            columns.push(Column::new(heading, &settings, names, workload.bytes(), None)?);
+    let comparison = Comparison { args, reader: Reader::compile()?, packages, disk: scratch, memory };
+    let machine = machine::hardware(scratch)?;
+    let mut measured = Results::default();
+    for column in columns {
+        let began = Instant::now();
+        let result = comparison.measure(column, load)?;
+        eprintln!("{} took {} s", column.name, began.elapsed().as_secs());
+        if !args.quick && args.tool.is_empty() {
+            let mut all = Results::read(&cmd::root())?;
+            all.insert(&machine, result.clone());
+            quotes::publish(&cmd::root(), &all)?;
+            eprintln!("written to {}", page::PAGE);
         }
+        measured.insert(&machine, result);
     }
-    for (name, rate) in ["llama.cpp", "vLLM"].into_iter().zip(LINKS) {
-        if !selected(name) {
-            continue;
-        }
-        let engine = if name == "vLLM" { Engine::vllm()? } else { Engine::llama(scratch.join("bucket"))? };
-        let heading =
-            format!("{name} answers ({}, {} Mbit/s)", gigabytes(engine.bytes), rate * 8 / 1_000_000);
-        let directory = Some(engine.bucket.clone());
-        let settings = Settings { directory, public: true, rate: Some(rate), ..Settings::default() };
-        let (files, bytes) = (engine.files.clone(), engine.bytes);
-        columns.push(Column::new(heading, &settings, files, bytes, Some((engine, rate)))?);
-    }
-    let mut cells = Vec::new();
-    for column in &columns {
-        let rounds = if args.quick || column.engine.is_some() { 1 } else { args.rounds as usize };
-        cells.push(column.measure(rounds, args.connections, &reader, &tools, (scratch, memory.path()))?);
-    }
-    Ok(text(args.rounds, machine, &columns, &cells))
+    Ok(page::tables(&measured))
 }
 
-impl Column {
-    fn new(
-        heading: String,
-        settings: &Settings,
-        files: Vec<String>,
-        bytes: u64,
-        engine: Option<(Engine, u64)>,
-    ) -> Result<Self> {
-        Ok(Self { heading, server: Server::start(settings)?, files, bytes, engine })
-    }
-
-    /// Returns the median of each contender in seconds, or `None` if it does not take part or fails. `places` are
-    /// directories on the disk and in memory.
-    fn measure(
-        &self,
-        rounds: usize,
-        connections: u32,
-        reader: &Reader,
-        tools: &Path,
-        places: (&Path, &Path),
-    ) -> Result<Vec<Option<f64>>> {
-        let engine = self.engine.as_ref().map(|(engine, _)| engine);
-        let user = |directory: &Path| {
-            let files: Vec<_> = self.files.iter().map(|file| directory.join(file)).collect();
-            engine.map_or_else(|| reader.command("once", &files), |engine| engine.command(directory))
-        };
-        if let Some(engine) = engine {
-            engine.read_into_page_cache()?;
-            // The warm-up: it also reads the programs of the server from the disk.
-            super::reader::run(&mut user(&engine.bucket.join(PREFIX)))?;
-        }
-        let mut samples = vec![Vec::new(); CONTENDERS.len()];
-        for round in 0..rounds {
-            for number in (round..round + CONTENDERS.len()).map(|turn| turn % CONTENDERS.len()) {
-                let contender = &CONTENDERS[number];
-                if !contender.takes_part(engine.is_some(), self.server.is_s3()) {
-                    continue;
-                }
-                // Without a page cache, an inference server would read its programs from the disk again.
-                let _memory = match engine {
-                    Some(_) => MemoryReserve::fill(self.bytes)?,
-                    None => reset_page_cache(self.bytes)?,
-                };
-                let (work, memory) = (tempfile::tempdir_in(places.0)?, tempfile::tempdir_in(places.1)?);
-                let run = Run {
-                    server: &self.server,
-                    files: &self.files,
-                    file_bytes: self.bytes / self.files.len() as u64,
-                    connections,
-                    user: &user,
-                    engine_files: engine.map(|engine| engine.bucket.join(PREFIX)),
-                    tools,
-                    work: work.path(),
-                    memory: memory.path(),
-                };
-                let began = Timestamp::now().as_duration().as_secs_f64();
-                let done = contender.run(&run).and_then(|done| {
-                    let read = done.bytes.unwrap_or(self.bytes);
-                    ensure!(read == self.bytes, "{read} bytes were read instead of {}", self.bytes);
-                    Ok(done.ended - began)
-                });
-                match done {
-                    Ok(seconds) => {
-                        eprintln!("{}, {}: {seconds:.2} s", self.heading, contender.name);
-                        samples[number].push(seconds);
-                    }
-                    Err(error) => eprintln!("{}, {} failed: {error:#}", self.heading, contender.name),
-                }
-                work.close()?;
-                memory.close()?;
+impl Comparison<'_> {
+    fn measure(&self, column: &Column, load: &str) -> Result<Measured> {
+        let model = self.model(column.goal)?;
+        let is_selected = |tool: &&Tool| self.args.tool.is_empty() || self.args.tool.contains(tool);
+        let cell = |&tool| Cell { tool, seconds: Vec::new(), memory_mib: None };
+        let mut cells: Vec<Cell> = column.tools.iter().filter(is_selected).map(cell).collect();
+        let mut servers: Vec<Server> = Vec::new();
+        for dialect in cells.iter().map(|cell| cell.tool.dialect()) {
+            if servers.iter().all(|server| server.dialect() != dialect) {
+                servers.push(self.server(column, &model, dialect)?);
             }
         }
-        let median = |samples: Vec<f64>| (!samples.is_empty()).then(|| median(&sorted(samples.into_iter())));
-        Ok(samples.into_iter().map(median).collect())
+        let run = |tool: Tool, is_checked| {
+            let server = servers.iter().find(|server| server.dialect() == tool.dialect());
+            self.run(column, &model, server.ok_or_else(|| anyhow::anyhow!("no server"))?, tool, is_checked)
+        };
+        // The first run after a pause is slower, unless a link sets the pace.
+        if let Some(first) = cells.first().filter(|_| column.path.link_rate == 0) {
+            run(first.tool, false)?;
+        }
+        let rounds =
+            self.args.rounds.map_or(if self.args.quick { 1 } else { MIN_ROUNDS }, |rounds| rounds as usize);
+        let mut remaining: Vec<usize> = (0..cells.len()).collect();
+        for round in 0..rounds {
+            // Each round begins with another tool.
+            for turn in round..round + remaining.len() {
+                let cell = &mut cells[remaining[turn % remaining.len()]];
+                let name = format!("{}, round {}, {}", column.name, round + 1, cell.tool.name());
+                match run(cell.tool, round == 0) {
+                    Ok(Timing { seconds, max_rss }) => {
+                        eprintln!("{name}: {seconds:.2} s");
+                        cell.seconds.push((seconds * 1e3).round() / 1e3);
+                        cell.memory_mib = cell.memory_mib.max(max_rss.map(|bytes| bytes.div_ceil(1 << 20)));
+                    }
+                    Err(error) => {
+                        eprintln!("{name} failed: {error:#}");
+                        cell.seconds.clear();
+                    }
+                }
+            }
+            let loaders = cells.iter().filter(|cell| cell.tool != Tool::Cached);
+            let fastest = loaders.map(Cell::median).fold(f64::INFINITY, f64::min);
+            remaining.retain(|&index| {
+                let cell = &cells[index];
+                let is_kept =
+                    round > 0 || self.args.rounds.is_some() || quotes::is_quoted(column.name, cell.tool);
+                !cell.seconds.is_empty() && (is_kept || cell.median() <= FAR_BEHIND * fastest)
+            });
+        }
+        let link = column.path.link_rate;
+        Ok(Measured {
+            name: column.name.to_owned(),
+            setting: format!("{}, {}", model.size, column.path.describe()),
+            link_seconds: (link > 0).then(|| (model.bytes * 1000 / link) as f64 / 1e3),
+            date: machine::today(),
+            load: load.to_owned(),
+            cells,
+        })
+    }
+
+    fn model(&self, goal: Goal) -> Result<Model> {
+        let engine = match goal {
+            Goal::Read(files, bytes) | Goal::Loaded(files, bytes) => {
+                let file_bytes = if self.args.quick { bytes / QUICK_DIVISOR } else { bytes };
+                let workload = Workload { files, file_bytes, connections: 0 };
+                let names = workload.objects().iter().map(|(key, _)| key.replace(PREFIX, "")).collect();
+                let size = describe_files(files, file_bytes);
+                return Ok(Model { files: names, bytes: workload.bytes(), size, engine: None });
+            }
+            Goal::LlamaAnswers => Engine::llama(self.disk.join("bucket"))?,
+            Goal::VllmAnswers => Engine::vllm()?,
+        };
+        engine.read_into_page_cache()?;
+        // The warm-up: it also reads the programs of the engine from the disk.
+        reader::run(&mut engine.command(&engine.bucket.join(PREFIX)))?;
+        let size = format!("{:.1} GB", engine.bytes as f64 / 1e9);
+        Ok(Model { files: engine.files.clone(), bytes: engine.bytes, size, engine: Some(engine) })
+    }
+
+    fn server(&self, column: &Column, model: &Model, dialect: Dialect) -> Result<Server> {
+        let tls = column.path.tls.then(|| self.disk.join(format!("ca-{dialect:?}.pem")));
+        let mut settings = Settings { dialect, tls, ..column.path.settings() };
+        if let Some(engine) = &model.engine {
+            settings.directory = Some(engine.bucket.clone());
+        } else {
+            // A repository has no other files than those of the model.
+            let prefix = if dialect == Dialect::HuggingFace { "" } else { PREFIX };
+            let object = |file| (format!("{prefix}{file}"), model.file_bytes());
+            settings.synthetic = model.files.iter().map(object).collect();
+        }
+        Server::start(&settings)
+    }
+
+    /// Runs a tool once, in empty directories. With `is_checked`, files that no program reads are read afterwards.
+    fn run(
+        &self,
+        column: &Column,
+        model: &Model,
+        server: &Server,
+        tool: Tool,
+        is_checked: bool,
+    ) -> Result<Timing> {
+        let read = |directory: &Path| {
+            let files: Vec<_> = model.files.iter().map(|file| directory.join(file)).collect();
+            self.reader.command("once", &files)
+        };
+        let user = |directory: &Path| {
+            model.engine.as_ref().map_or_else(|| read(directory), |engine| engine.command(directory))
+        };
+        let is_load = matches!(column.goal, Goal::Loaded(..));
+        let place = if is_load || tool == Tool::AgentInMemory { self.memory.path() } else { self.disk };
+        let work = tempfile::tempdir_in(place)?;
+        // The files of earlier runs are gone. The page cache stays, so that no tool reads its programs from the disk.
+        cmd::run_quietly(&mut Command::new("sync"))?;
+        let _reserve = MemoryReserve::fill(model.bytes)?;
+        let run = Run {
+            server,
+            files: &model.files,
+            file_bytes: model.file_bytes(),
+            packages: &self.packages,
+            work: work.path(),
+        };
+        let (timing, done) = if is_load {
+            let timing = run.load(tool)?;
+            (timing, is_checked.then(|| reader::run(&mut read(&run.model_dir()))).transpose()?)
+        } else {
+            let cached = model.engine.as_ref().map(|engine| engine.bucket.join(PREFIX));
+            let (timing, done) = run.load_and_use(tool, &user, cached.as_deref())?;
+            (timing, Some(done))
+        };
+        let bytes = done.and_then(|done| done.bytes).unwrap_or(model.bytes);
+        ensure!(bytes == model.bytes, "{bytes} bytes were read instead of {}", model.bytes);
+        work.close()?;
+        Ok(timing)
     }
 }
 
-fn gigabytes(bytes: u64) -> String {
-    format!("{:.1} GB", bytes as f64 / 1e9)
-}
-
-fn text(rounds: u32, machine: &str, columns: &[Column], cells: &[Vec<Option<f64>>]) -> String {
-    let cell = |seconds: Option<f64>| seconds.map_or(" - |".to_owned(), |seconds| format!(" {seconds:.1} |"));
-    let headings: String = columns.iter().map(|column| format!(" {} |", column.heading)).collect();
-    let row = |(number, name): (usize, &str)| {
-        let cells: String = cells.iter().map(|column| cell(column.get(number).copied().flatten())).collect();
-        format!("| {name} |{cells}\n")
-    };
-    let rows: String = CONTENDERS.iter().map(|contender| contender.name).enumerate().map(row).collect();
-    let links: String = columns
-        .iter()
-        .map(|column| cell(column.engine.as_ref().map(|(_, rate)| column.bytes as f64 / *rate as f64)))
-        .collect();
-    format!(
-        "# How long until a model can be used?\n\n\
-         | seconds until |{headings}\n|---|{}\n{rows}| the link alone |{links}\n\n\
-         Written by `cargo xtask bench`. Each time runs from the start of the tool. A download is complete before the \
-         program starts; with the others it starts as soon as the files can be opened.\n\n\
-         - **Files are read** once, in order, from a server on the same machine. Medians of {rounds} rounds that take \
-         turns, without anything in the page cache. The two processors are the limit, not the network.\n\
-         - **llama.cpp and vLLM** start and answer a request, vLLM with `--enforce-eager`. The server limits the link. One \
-         round, after a warm-up, with the programs in the page cache.\n\
-         - **In memory**: the model directory is a tmpfs ([a model in memory](../configuration.md#a-model-in-memory)).\n\
-         - **The core of the OSS Connector** loads into the memory of one process. Other processes cannot use the bytes, \
-         and its files cannot be mapped.\n\
-         - **run:ai's streamer** does the same, and reads only from S3.\n\
-         - **Like ossutil** is a [program](../../xtask/bench/like_ossutil.go) that reads as `ossutil cp -r` does with its \
-         defaults. No package registry has ossutil.\n\
-         - [contenders.rs](../../xtask/src/bench/contenders.rs) has the commands. ossfs is missing, because neither \
-         Debian nor PyPI has it.\n\n\
-         {machine}\n\
-         Other measurements: [several NICs](nics.md), [disk and memory](places.md), [warm starts](warm.md), \
-         [many nodes](cluster.md).\n",
-        "---|".repeat(columns.len()),
-    )
+impl Model {
+    /// Size of each file, if they are synthetic.
+    fn file_bytes(&self) -> u64 {
+        self.bytes / self.files.len().max(1) as u64
+    }
 }

@@ -1,48 +1,98 @@
-//! Starts each contender of the comparison, and the program that uses its files. The server allows unsigned reads, so
-//! only the agent and the connector's core, which require credentials, get some. Part sizes divide the sizes of the
-//! objects, because OSS answers a range that ends behind the end of an object with the whole object.
+//! Starts each tool of the comparison with its defaults, and times it. The server allows unsigned reads, so only tools
+//! that sign by default get credentials.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use super::PREFIX;
-use super::agent::{Agent, Options};
+use super::agent::{self, Agent, Options};
 use super::reader::{self, Done};
 use crate::cmd::{self, ChildGuard};
-use crate::server::{BUCKET, KEY_ID, KEY_SECRET, Server};
+use crate::server::{BUCKET, Dialect, KEY_ID, KEY_SECRET, REPOSITORY, Server};
+use crate::toolchain;
 
 /// How long to wait until the files appear.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(2);
+/// Interval of the checks whether the files have appeared, or whether a download has ended.
+const POLL: Duration = Duration::from_millis(5);
 /// Host name for the connector's core, which only supports the bucket in the host name.
 const HOST: &str = "localhost";
 
-/// One contender.
-pub(super) struct Contender {
-    pub(super) name: &'static str,
-    method: AccessMethod,
-    /// Whether inference servers are started with it. They take long, so not every contender is.
-    serves_engines: bool,
-}
-
-enum AccessMethod {
-    /// The agent, with the model on a disk.
+/// A way to get a model, in the order of the rows of the tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Tool {
     Agent,
     AgentInMemory,
-    /// A program that exits when all files are complete.
-    Download(fn(&Run<'_>, &Path) -> Command),
-    /// The same, for a program that does not speak S3.
-    PlainDownload(fn(&Run<'_>, &Path) -> Command),
-    /// A program that provides the files in a mounted directory while it runs.
-    Mount(fn(&Run<'_>, &Path) -> Command),
+    AgentDownload,
+    S5cmd,
+    Crt,
+    HfTransfer,
+    HfDownload,
+    LikeOssutil,
+    Aria2,
+    Rclone,
+    S3fs,
     Connector,
     Streamer,
     /// Nothing is loaded: the files are there.
     Cached,
+}
+
+impl Tool {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Agent => "ossc-agent",
+            Self::AgentInMemory => "ossc-agent, in memory",
+            Self::AgentDownload => "ossc-agent download",
+            Self::S5cmd => "s5cmd",
+            Self::Crt => "AWS CRT",
+            Self::HfTransfer => "hf_transfer",
+            Self::HfDownload => "hf download",
+            Self::LikeOssutil => "like ossutil",
+            Self::Aria2 => "aria2",
+            Self::Rclone => "rclone",
+            Self::S3fs => "s3fs",
+            Self::Connector => "OSS Connector's core",
+            Self::Streamer => "run:ai's streamer",
+            Self::Cached => "files in the page cache",
+        }
+    }
+
+    /// The name, and how a program gets at the files.
+    pub(super) fn label(self) -> String {
+        let method = match self {
+            Self::Agent | Self::AgentInMemory | Self::Connector | Self::Streamer | Self::Cached => "",
+            Self::Rclone | Self::S3fs => "mount, ",
+            _ => "download first, ",
+        };
+        format!("{method}{}", self.name())
+    }
+
+    /// Protocol of its server.
+    pub(super) fn dialect(self) -> Dialect {
+        match self {
+            Self::LikeOssutil | Self::Connector => Dialect::Oss,
+            Self::HfDownload => Dialect::HuggingFace,
+            _ => Dialect::S3,
+        }
+    }
+}
+
+/// Result of a run.
+pub(super) struct Timing {
+    /// From the start of the tool.
+    pub(super) seconds: f64,
+    /// Largest resident set of the tool in bytes, if it was measured.
+    pub(super) max_rss: Option<u64>,
 }
 
 /// Everything that a run needs.
@@ -50,171 +100,159 @@ pub(super) struct Run<'a> {
     pub(super) server: &'a Server,
     /// Names of the objects below [`PREFIX`], which are also those of the files.
     pub(super) files: &'a [String],
-    /// Size of each file, if a program reads them that is no inference server.
+    /// Size of each file, if they are synthetic.
     pub(super) file_bytes: u64,
-    pub(super) connections: u32,
-    /// Command of the program that uses the files in a directory.
-    pub(super) user: &'a dyn Fn(&Path) -> Command,
-    /// Whether that program is an inference server, and the directory with its model.
-    pub(super) engine_files: Option<PathBuf>,
-    /// Folder of the Python packages with contenders.
-    pub(super) tools: &'a Path,
-    /// Empty directory on the disk, and one in memory.
+    /// Folder of the Python packages with tools.
+    pub(super) packages: &'a Path,
+    /// Empty directory for the files and the state of the tool.
     pub(super) work: &'a Path,
-    pub(super) memory: &'a Path,
-}
-
-pub(super) const CONTENDERS: [Contender; 11] = [
-    Contender { name: "ossc-agent", method: AccessMethod::Agent, serves_engines: true },
-    Contender { name: "ossc-agent, in memory", method: AccessMethod::AgentInMemory, serves_engines: true },
-    Contender {
-        name: "download first, ossc-agent",
-        method: AccessMethod::Download(ossc_agent),
-        serves_engines: false,
-    },
-    Contender { name: "download first, s5cmd", method: AccessMethod::Download(s5cmd), serves_engines: true },
-    Contender {
-        name: "download first, like ossutil",
-        method: AccessMethod::PlainDownload(like_ossutil),
-        serves_engines: false,
-    },
-    Contender {
-        name: "download first, aria2",
-        method: AccessMethod::PlainDownload(aria2),
-        serves_engines: false,
-    },
-    Contender { name: "mount, rclone", method: AccessMethod::Mount(rclone), serves_engines: true },
-    Contender { name: "mount, s3fs", method: AccessMethod::Mount(s3fs), serves_engines: false },
-    Contender { name: "OSS Connector's core", method: AccessMethod::Connector, serves_engines: false },
-    Contender { name: "run:ai's streamer", method: AccessMethod::Streamer, serves_engines: false },
-    Contender { name: "files in the page cache", method: AccessMethod::Cached, serves_engines: true },
-];
-
-fn ossc_agent(run: &Run<'_>, files: &Path) -> Command {
-    let mut command = tool(&cmd::root().join("target/release/ossc-agent"), run);
-    command.arg("download").arg(run.server.url(PREFIX)).arg(files);
-    if let Some(ca_file) = run.server.ca_file() {
-        command.arg("--ca-file").arg(ca_file);
-    }
-    command.envs(run.server.environment(PREFIX));
-    command
-}
-
-fn s5cmd(run: &Run<'_>, files: &Path) -> Command {
-    let mut command = tool(&run.tools.join("s5cmd/bin/s5cmd"), run);
-    command.args(["--no-sign-request", "--endpoint-url", run.server.endpoint(), "cp"]);
-    // The models of inference servers are loaded in one request per file: their sizes are not multiples of a part.
-    let part = if run.engine_files.is_some() { "5000" } else { "64" };
-    command.args(["--concurrency", &run.connections.to_string(), "--part-size", part]);
-    command.arg(format!("s3://{BUCKET}/{PREFIX}*")).arg(format!("{}/", files.display()));
-    command
-}
-
-fn like_ossutil(run: &Run<'_>, files: &Path) -> Command {
-    let mut command = tool(&cmd::root().join("target/bench/like_ossutil"), run);
-    command.arg(format!("{}/{BUCKET}/{PREFIX}", run.server.endpoint())).arg(files);
-    command.args(run.files.iter().map(|file| format!("{file}={}", run.file_bytes)));
-    command
-}
-
-fn aria2(run: &Run<'_>, files: &Path) -> Command {
-    let mut command = tool(Path::new("aria2c"), run);
-    command.args(["--quiet", "--no-conf", "--file-allocation=falloc", "--force-sequential=true"]);
-    let connections = run.connections;
-    command.arg(format!("--max-connection-per-server={connections}")).arg(format!("--split={connections}"));
-    command.arg(format!("--max-concurrent-downloads={connections}")).arg("--dir").arg(files);
-    if let Some(ca_file) = run.server.ca_file() {
-        command.arg("--ca-certificate").arg(ca_file);
-    }
-    command.args(run.files.iter().map(|file| format!("{}/{BUCKET}/{PREFIX}{file}", run.server.endpoint())));
-    command
-}
-
-fn rclone(run: &Run<'_>, files: &Path) -> Command {
-    let remote = format!(
-        ":s3,provider=Other,list_version=2,env_auth=false,endpoint='{}':{BUCKET}/{PREFIX}",
-        run.server.endpoint()
-    );
-    let mut command = tool(Path::new("rclone"), run);
-    command.args(["--config", "/dev/null", "mount", "--read-only", "--vfs-cache-mode", "full"]);
-    command.arg("--cache-dir").arg(run.work.join("cache"));
-    command.args(["--vfs-read-chunk-size", "64M", "--vfs-read-chunk-size-limit", "64M"]);
-    command.arg(remote).arg(files);
-    command
-}
-
-fn s3fs(run: &Run<'_>, files: &Path) -> Command {
-    let mut command = tool(Path::new("s3fs"), run);
-    command.arg(format!("{BUCKET}:/{}", PREFIX.trim_end_matches('/'))).arg(files).args(["-f", "-o"]);
-    let url = run.server.endpoint();
-    command.arg(format!("ro,url={url},use_path_request_style,public_bucket=1,listobjectsv2,dbglevel=err"));
-    command
-}
-
-/// A command that trusts the server's certificate authority: Go and OpenSSL, and s3fs. Go's S3 library fails if
-/// AWS_CA_BUNDLE is set, because rclone uses its own HTTP client.
-fn tool(program: &Path, run: &Run<'_>) -> Command {
-    let mut command = cmd::die_with_parent(program);
-    command.env_remove("AWS_CA_BUNDLE").stdin(Stdio::null());
-    if let Some(ca_file) = run.server.ca_file() {
-        command.env("SSL_CERT_FILE", ca_file).env("CURL_CA_BUNDLE", ca_file);
-    }
-    command
-}
-
-impl Contender {
-    /// Whether it takes part in a column of the table.
-    pub(super) fn takes_part(&self, has_engine: bool, is_s3: bool) -> bool {
-        match self.method {
-            _ if has_engine => self.serves_engines,
-            AccessMethod::Connector | AccessMethod::PlainDownload(_) => !is_s3,
-            AccessMethod::Streamer => is_s3,
-            AccessMethod::Cached => false,
-            _ => true,
-        }
-    }
-
-    /// Loads all files while or before a program uses them. Returns what that program printed.
-    pub(super) fn run(&self, run: &Run<'_>) -> Result<Done> {
-        let files = run.work.join("models");
-        match self.method {
-            AccessMethod::Agent => run.with_agent(run.work),
-            AccessMethod::AgentInMemory => run.with_agent(run.memory),
-            AccessMethod::Download(program) | AccessMethod::PlainDownload(program) => {
-                fs::create_dir(&files)?;
-                cmd::output(&mut program(run, &files))?;
-                reader::run(&mut (run.user)(&files))
-            }
-            AccessMethod::Mount(program) => {
-                fs::create_dir(&files)?;
-                let _daemon = ChildGuard::spawn(&mut program(run, &files))?;
-                let done = run.wait_for_files(&files).and_then(|()| reader::run(&mut (run.user)(&files)));
-                cmd::run_quietly(Command::new("umount").arg("--lazy").arg(&files))?;
-                done
-            }
-            AccessMethod::Connector => run.connector(),
-            AccessMethod::Streamer => run.streamer(),
-            AccessMethod::Cached => {
-                let files = run.engine_files.as_deref().context("there are no files")?;
-                reader::run(&mut (run.user)(files))
-            }
-        }
-    }
 }
 
 impl Run<'_> {
-    fn with_agent(&self, work: &Path) -> Result<Done> {
-        let options =
-            Options { program: None, connections: self.connections, sources: "", keeps_running: true };
-        let _agent = Agent::start(self.server, options, work)?;
-        let files = work.join("models");
-        self.wait_for_files(&files)?;
-        reader::run(&mut (self.user)(&files))
+    /// Where the files appear.
+    pub(super) fn model_dir(&self) -> PathBuf {
+        self.work.join("models")
+    }
+
+    /// Times the agent or a download until all files are complete.
+    pub(super) fn load(&self, tool: Tool) -> Result<Timing> {
+        if matches!(tool, Tool::Agent | Tool::AgentInMemory) {
+            let sample = self.agent()?.wait_complete()?;
+            return Ok(Timing { seconds: sample.seconds, max_rss: sample.max_rss });
+        }
+        let (mut command, began) = (self.transfer(tool)?, Instant::now());
+        let mut process = ChildGuard::spawn(command.stdout(Stdio::null()))?;
+        let mut max_rss = None;
+        loop {
+            max_rss = max_rss.max(agent::peak_memory(process.child().id()).ok());
+            if let Some(status) = process.child().try_wait()? {
+                cmd::check_status(status, &command)?;
+                return Ok(Timing { seconds: began.elapsed().as_secs_f64(), max_rss });
+            }
+            sleep(POLL);
+        }
+    }
+
+    /// Times a tool until a program is done with the files. `user` returns the command of that program for a directory, and
+    /// `cached` is a directory that has the files already.
+    pub(super) fn load_and_use(
+        &self,
+        tool: Tool,
+        user: &dyn Fn(&Path) -> Command,
+        cached: Option<&Path>,
+    ) -> Result<(Timing, Done)> {
+        let files = self.model_dir();
+        let use_files = || self.wait_for_files(&files).and_then(|()| reader::run(&mut user(&files)));
+        let began = Timestamp::now().as_duration().as_secs_f64();
+        let done = match tool {
+            Tool::Agent | Tool::AgentInMemory => {
+                let _agent = self.agent()?;
+                use_files()
+            }
+            Tool::Rclone | Tool::S3fs => {
+                let _daemon = ChildGuard::spawn(&mut self.transfer(tool)?)?;
+                let done = use_files();
+                cmd::run_quietly(Command::new("umount").arg("--lazy").arg(&files))?;
+                done
+            }
+            Tool::Connector => self.connector(),
+            Tool::Streamer => self.streamer(),
+            Tool::Cached => reader::run(&mut user(cached.context("there are no files")?)),
+            _ => self.load(tool).and_then(|_| use_files()),
+        }?;
+        Ok((Timing { seconds: done.ended - began, max_rss: None }, done))
+    }
+
+    fn agent(&self) -> Result<Agent> {
+        let options = Options { program: None, connections: None, sources: "", keeps_running: true };
+        Agent::start(self.server, options, self.work)
+    }
+
+    /// Command of a download into the model directory, or of a mount there. Creates the directory.
+    fn transfer(&self, tool: Tool) -> Result<Command> {
+        let (files, endpoint) = (self.model_dir(), self.server.endpoint());
+        fs::create_dir(&files)?;
+        let folder = format!("{endpoint}/{BUCKET}/{PREFIX}");
+        let ca_file = self.server.ca_file();
+        let mut command;
+        match tool {
+            Tool::AgentDownload => {
+                command = self.command(cmd::root().join("target/release/ossc-agent"));
+                command.arg("download").arg(self.server.url(PREFIX)).arg(files);
+                command.args(ca_file.iter().flat_map(|file| [Path::new("--ca-file"), file]));
+            }
+            Tool::S5cmd => {
+                command = self.command(self.packages.join("s5cmd/bin/s5cmd"));
+                command.args(["--endpoint-url", endpoint, "cp", &format!("s3://{BUCKET}/{PREFIX}*")]);
+                command.arg(format!("{}/", files.display()));
+            }
+            Tool::Crt | Tool::HfTransfer => {
+                command = self.command(toolchain::venv_python()?);
+                command.env("PYTHONPATH", self.packages).arg(cmd::root().join("xtask/bench/libraries.py"));
+                command.args([if tool == Tool::Crt { "crt" } else { "hf_transfer" }, &folder]);
+                command.arg(files).args(self.files);
+            }
+            Tool::HfDownload => {
+                command = self.command(toolchain::venv_python()?.with_file_name("hf"));
+                command
+                    .env("HF_ENDPOINT", endpoint)
+                    .env("HF_HOME", self.work.join("hf"))
+                    .env_remove("HF_TOKEN");
+                command.env("HF_HUB_DISABLE_TELEMETRY", "1").env("HF_HUB_DISABLE_UPDATE_CHECK", "1");
+                command.args(["download", "--quiet", REPOSITORY, "--local-dir"]).arg(files);
+            }
+            Tool::LikeOssutil => {
+                command = self.command(cmd::root().join("target/bench/like_ossutil"));
+                command.arg(folder).arg(files);
+                command.args(self.files.iter().map(|file| format!("{file}={}", self.file_bytes)));
+            }
+            Tool::Aria2 => {
+                command = self.command("aria2c");
+                // Without `--force-sequential`, the addresses would be mirrors of one file.
+                command.args(["--quiet", "--no-conf", "--force-sequential=true", "--dir"]).arg(files);
+                command.args(self.files.iter().map(|file| format!("{folder}{file}")));
+            }
+            Tool::Rclone => {
+                command = self.command("rclone");
+                command.args(["--config", "/dev/null", "mount", "--read-only"]);
+                let remote =
+                    format!(":s3,provider=Other,list_version=2,env_auth=false,endpoint='{endpoint}'");
+                command.arg(format!("{remote}:{BUCKET}/{PREFIX}")).arg(files);
+            }
+            Tool::S3fs => {
+                command = self.command("s3fs");
+                command
+                    .arg(format!("{BUCKET}:/{}", PREFIX.trim_end_matches('/')))
+                    .arg(files)
+                    .args(["-f", "-o"]);
+                command.arg(format!(
+                    "ro,url={endpoint},use_path_request_style,public_bucket=1,listobjectsv2,dbglevel=err"
+                ));
+                command.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
+            }
+            _ => bail!("{} is neither a download nor a mount", tool.name()),
+        }
+        Ok(command)
+    }
+
+    /// A command that knows the server and trusts its certificate authority: Go and OpenSSL, and s3fs. Go's S3 library fails
+    /// if AWS_CA_BUNDLE is set, because rclone uses its own HTTP client.
+    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = cmd::die_with_parent(program);
+        command
+            .envs(self.server.environment(PREFIX))
+            .env("AWS_EC2_METADATA_DISABLED", "true")
+            .env("no_proxy", "*");
+        command.env_remove("AWS_CA_BUNDLE").stdin(Stdio::null());
+        if let Some(ca_file) = self.server.ca_file() {
+            command.env("SSL_CERT_FILE", ca_file).env("CURL_CA_BUNDLE", ca_file);
+        }
+        command
     }
 
     /// Runs the connector's core in a new mount namespace, in which the host name of the bucket has a loopback address.
     fn connector(&self) -> Result<Done> {
-        let package = self.tools.join("osstorchconnector/_oss_connector");
+        let package = self.packages.join("osstorchconnector/_oss_connector");
         let core = fs::read_dir(&package).context("the connector is not installed")?;
         let core = core.filter_map(Result::ok).map(|entry| entry.path());
         let core = core.filter(|path| path.extension().is_some_and(|end| end == "so")).min();
@@ -233,7 +271,7 @@ impl Run<'_> {
             .split_once(':')
             .zip(endpoint.rsplit(':').next())
             .map_or(("http", ""), |((scheme, _), port)| (scheme, port));
-        let mut command = tool(Path::new("unshare"), self);
+        let mut command = self.command("unshare");
         command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(hosts);
         command.arg("python3").arg(cmd::root().join("xtask/bench/connector.py")).arg(core);
         command.arg(format!("{scheme}://{HOST}:{port}")).arg(file("keys.json", keys)?);
@@ -243,11 +281,10 @@ impl Run<'_> {
 
     /// Runs run:ai's streamer.
     fn streamer(&self) -> Result<Done> {
-        let mut command = tool(Path::new("python3"), self);
-        command.arg(cmd::root().join("xtask/bench/streamer.py")).arg(self.tools).arg(BUCKET);
+        let mut command = self.command("python3");
+        command.arg(cmd::root().join("xtask/bench/streamer.py")).arg(self.packages).arg(BUCKET);
         command.args(self.files.iter().map(|file| format!("{PREFIX}{file}={}", self.file_bytes)));
-        command.envs(self.server.environment(PREFIX)).env("RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING", "0");
-        reader::run(command.env("RUNAI_STREAMER_CONCURRENCY", self.connections.to_string()))
+        reader::run(command.env("RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING", "0"))
     }
 
     /// Waits until all files exist.
@@ -257,7 +294,7 @@ impl Run<'_> {
             if began.elapsed() > TIMEOUT {
                 bail!("the files did not appear within {TIMEOUT:?}");
             }
-            std::thread::sleep(POLL);
+            sleep(POLL);
         }
         Ok(())
     }

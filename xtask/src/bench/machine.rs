@@ -11,25 +11,39 @@ use jiff::Timestamp;
 
 use crate::cmd;
 
-/// Returns a Markdown list. `directory` is where the bench writes its files. Call this before the first run, because it
-/// contains the load average.
-pub(super) fn describe(directory: &Path) -> Result<String> {
+/// Returns a Markdown list. `directory` is where the bench writes its files, and `load` is from [`load_average`].
+pub(super) fn describe(directory: &Path, load: &str) -> Result<String> {
+    Ok(format!(
+        "{}- load average before the first run: {load} (near 0 on an idle machine; other work distorts every figure)\n\
+         - date: {}\n",
+        hardware(directory)?,
+        today()
+    ))
+}
+
+/// Load average of the last minute. Call this before the first run.
+pub(super) fn load_average() -> Result<String> {
+    let load = fs::read_to_string("/proc/loadavg").context("cannot read the load average")?;
+    Ok(load.split(' ').next().unwrap_or("unknown").to_owned())
+}
+
+pub(super) fn today() -> String {
+    Timestamp::now().strftime("%Y-%m-%d").to_string()
+}
+
+/// The part of the list that is the same in each run.
+pub(super) fn hardware(directory: &Path) -> Result<String> {
     let processor = field("/proc/cpuinfo", "model name")?;
     let threads = thread::available_parallelism().context("cannot count processors")?;
     let memory = field("/proc/meminfo", "MemTotal")?;
     let kernel =
         fs::read_to_string("/proc/sys/kernel/osrelease").context("cannot read the kernel's version")?;
-    let load = fs::read_to_string("/proc/loadavg").context("cannot read the load average")?;
-    let load = load.split(' ').next().unwrap_or("unknown");
     let file_system = cmd::output(Command::new("findmnt").args(["-no", "FSTYPE", "-T"]).arg(directory))?;
     Ok(format!(
         "- processor: {processor}, {threads} hardware threads\n- memory: {memory}\n- kernel: Linux {}\n\
-         - file system: {}\n\
-         - load average before the first run: {load} (near 0 on an idle machine; other work distorts every figure)\n\
-         - date: {}\n",
+         - file system: {}\n",
         kernel.trim(),
         file_system.trim(),
-        Timestamp::now().strftime("%Y-%m-%d"),
     ))
 }
 

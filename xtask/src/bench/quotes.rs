@@ -1,6 +1,6 @@
-//! The figures of the READMEs: a picture of a part of the table of docs/bench/README.md.
+//! The figures of the READMEs: a picture of some results of the comparison.
 //!
-//! `cargo xtask bench` draws it, and a test compares it with the page.
+//! `cargo xtask bench` draws it, and a test compares it and the page with the results.
 
 use std::fs;
 use std::path::Path;
@@ -8,125 +8,139 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::bar_chart::{self, Group};
+use super::contenders::Tool;
+use super::page::{self, PAGE};
+use super::results::Results;
 
-/// The page with the table.
-pub(super) const PAGE: &str = "docs/bench/README.md";
+/// Rounds that each figure of a README is the median of, at least.
+pub(super) const MIN_ROUNDS: usize = 5;
+
 const BEGIN: &str = "<!-- figures: cargo xtask bench -->\n";
 const END: &str = "<!-- end of figures -->\n";
 
-/// The part of the table that a README quotes: rows and columns of the page, by the beginning of their names, with
-/// their names in the README. The rest of a column's name, its size and speed, is the page's.
-struct Quote {
-    file: &'static str,
-    picture: &'static str,
-    seconds: &'static str,
-    columns: [(&'static str, &'static str); 3],
-    rows: [(&'static str, &'static str); 3],
-}
+/// A text in the language of each README.
+type Translated = [&'static str; 2];
 
-const QUOTES: [Quote; 2] = [
-    Quote {
-        file: "README.md",
-        picture: "docs/bench/seconds.svg",
-        seconds: "s",
-        columns: [
-            ("8 files are read", "Until a model is read"),
-            ("llama.cpp answers", "Until llama.cpp answers"),
-            ("vLLM answers", "Until vLLM answers"),
-        ],
-        rows: [
-            ("ossc-agent", "with ossc"),
-            ("download first, s5cmd", "download first (s5cmd)"),
-            ("mount, rclone", "mount (rclone)"),
-        ],
-    },
-    Quote {
-        file: "README.zh-CN.md",
-        picture: "docs/bench/seconds.zh-CN.svg",
-        seconds: "秒",
-        columns: [
-            ("8 files are read", "读完整个模型"),
-            ("llama.cpp answers", "llama.cpp 开始应答"),
-            ("vLLM answers", "vLLM 开始应答"),
-        ],
-        rows: [
-            ("ossc-agent", "使用 ossc"),
-            ("download first, s5cmd", "先下载再启动（s5cmd）"),
-            ("mount, rclone", "挂载（rclone）"),
-        ],
-    },
+const READMES: Translated = ["README.md", "README.zh-CN.md"];
+const PICTURES: Translated = ["docs/bench/seconds.svg", "docs/bench/seconds.zh-CN.svg"];
+const SECONDS: Translated = ["s", "秒"];
+const CAPTION: Translated = [
+    "Medians of at least 5 rounds, each tool with its defaults, on one machine with the test server. In brackets: the model, and a \
+     distant store's latency and its speed for one connection / for all.",
+    "至少 5 轮的中位数，各工具均使用默认设置，与测试服务器共用一台机器。括号内为模型大小，以及远端存储的延迟和单连接 / 总带宽。",
 ];
 
-/// Writes the figures of `page` into the READMEs and their pictures.
-pub(super) fn update(root: &Path, page: &str) -> Result<()> {
-    for quote in QUOTES {
-        let path = root.join(quote.file);
-        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", quote.file))?;
-        let (before, _, after) = split(&text).with_context(|| format!("{} has no figures", quote.file))?;
-        let figures = quote.figures(page).context("the page lacks figures that the READMEs quote")?;
-        fs::write(root.join(quote.picture), bar_chart::svg(&figures, quote.seconds))?;
-        fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", quote.image(&figures)))?;
-        eprintln!("figures written to {} and {}", quote.file, quote.picture);
+const AGENT: Translated = ["with ossc", "使用 ossc"];
+const USES: &[(Tool, Translated)] = &[
+    (Tool::Agent, AGENT),
+    (Tool::S5cmd, ["download first (s5cmd)", "先下载再启动（s5cmd）"]),
+    (Tool::Crt, ["download first (AWS CRT)", "先下载再启动（AWS CRT）"]),
+];
+const LOADS: &[(Tool, Translated)] = &[
+    (Tool::AgentInMemory, AGENT),
+    (Tool::S5cmd, ["s5cmd"; 2]),
+    (Tool::Crt, ["AWS CRT"; 2]),
+    (Tool::HfTransfer, ["hf_transfer"; 2]),
+];
+const LOADED: Translated = ["Until a model is loaded", "加载完整个模型"];
+
+/// A column that the READMEs quote, its title there, and the tools to quote if they take part.
+struct Quote(&'static str, Translated, &'static [(Tool, Translated)]);
+
+const QUOTES: [Quote; 4] = [
+    Quote("near-files", ["Until a model is read", "读完整个模型"], USES),
+    Quote("distant-30ms", LOADED, LOADS),
+    Quote("distant-cdn", LOADED, LOADS),
+    Quote("llama", ["Until llama.cpp answers", "llama.cpp 开始应答"], USES),
+];
+
+/// Whether the READMEs quote this tool in this column, once it has enough rounds.
+pub(super) fn is_quoted(column: &str, tool: Tool) -> bool {
+    QUOTES
+        .iter()
+        .any(|Quote(name, _, tools)| *name == column && tools.iter().any(|(quoted, _)| *quoted == tool))
+}
+
+/// Writes the results, the page, the figures of the READMEs and their pictures.
+pub(super) fn publish(root: &Path, results: &Results) -> Result<()> {
+    results.write(root)?;
+    for (file, text) in documents(root, results)? {
+        match text {
+            Some(text) => fs::write(root.join(file), text),
+            None if root.join(file).exists() => fs::remove_file(root.join(file)),
+            None => Ok(()),
+        }
+        .with_context(|| format!("cannot update {file}"))?;
     }
     Ok(())
 }
 
-/// The text before, between and after the markers.
-fn split(text: &str) -> Option<(&str, &str, &str)> {
-    let (before, rest) = text.split_once(BEGIN)?;
-    let (figures, after) = rest.split_once(END)?;
-    Some((before, figures, after))
+/// Each file that follows from the results, and its text. `None` is a picture that has nothing to show.
+fn documents(root: &Path, results: &Results) -> Result<Vec<(&'static str, Option<String>)>> {
+    let mut documents = vec![(PAGE, Some(page::text(results)))];
+    for (language, (readme, picture)) in READMES.into_iter().zip(PICTURES).enumerate() {
+        let text = fs::read_to_string(root.join(readme)).with_context(|| format!("cannot read {readme}"))?;
+        let around =
+            text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
+        let (before, after) = around.with_context(|| format!("{readme} has no place for figures"))?;
+        let groups = groups(results, language);
+        let image = if groups.is_empty() { String::new() } else { image(&groups, language) };
+        documents.push((readme, Some(format!("{before}{BEGIN}{image}{END}{after}"))));
+        documents.push((picture, (!groups.is_empty()).then(|| bar_chart::svg(&groups, SECONDS[language]))));
+    }
+    Ok(documents)
 }
 
-impl Quote {
-    /// The quoted part of the first table of `page`: a group for each column.
-    fn figures(&self, page: &str) -> Option<Vec<Group>> {
-        let cells =
-            |line: &'_ str| -> Vec<String> { line.split('|').map(|cell| cell.trim().to_owned()).collect() };
-        let lines: Vec<_> = page.lines().filter(|line| line.starts_with('|')).map(cells).collect();
-        let headings = lines.first()?;
-        let group = |(name, own): (&str, &str)| {
-            let column = headings.iter().position(|heading| heading.starts_with(name))?;
-            let value = |(name, own)| {
-                let row = lines.iter().find(|line| line.get(1).is_some_and(|cell| cell == name))?;
-                Some((own, row.get(column)?.parse().ok()?))
-            };
-            let title = format!("{own}{}", headings[column].trim_start_matches(name));
-            Some(Group { title, bars: self.rows.into_iter().map(value).collect::<Option<_>>()? })
-        };
-        self.columns.into_iter().map(group).collect()
-    }
+/// A group of bars for each quoted column in which all quoted tools have enough rounds.
+fn groups(results: &Results, language: usize) -> Vec<Group> {
+    let group = |Quote(name, title, tools): &Quote| {
+        let column = results.column(name)?;
+        let cells = tools.iter().filter_map(|(tool, name)| Some((name[language], column.cell(*tool)?)));
+        let bars =
+            cells.map(|(name, cell)| (cell.seconds.len() >= MIN_ROUNDS).then(|| (name, cell.median())));
+        Some(Group {
+            title: format!("{} ({})", title[language], column.setting),
+            bars: bars.collect::<Option<_>>()?,
+        })
+    };
+    QUOTES.iter().filter_map(group).collect()
+}
 
-    /// The picture in the README, with all figures for readers who do not see it.
-    fn image(&self, figures: &[Group]) -> String {
-        let bar = |(name, value): &(&str, f64)| format!("{name} {value:.1} {}", self.seconds);
-        let group = |Group { title, bars }: &Group| {
-            format!("{title}: {}", bars.iter().map(bar).collect::<Vec<_>>().join(", "))
-        };
-        let text = figures.iter().map(group).collect::<Vec<_>>().join("; ");
-        format!("![{text}]({})\n", self.picture)
-    }
+/// The picture in a README, with all figures for readers who do not see it.
+fn image(groups: &[Group], language: usize) -> String {
+    let bar = |(name, value): &(&str, f64)| format!("{name} {value:.1} {}", SECONDS[language]);
+    let group = |Group { title, bars }: &Group| {
+        format!("{title}: {}", bars.iter().map(bar).collect::<Vec<_>>().join(", "))
+    };
+    let text = groups.iter().map(group).collect::<Vec<_>>().join("; ");
+    format!("![{text}]({})\n\n{}\n", PICTURES[language], CAPTION[language])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::results::tests::measured;
     use crate::cmd;
 
     #[test]
-    fn the_readmes_have_the_figures_of_the_page() {
-        let read = |file: &str| fs::read_to_string(cmd::root().join(file)).unwrap();
-        let page = read(PAGE);
-        for quote in QUOTES {
-            let readme = read(quote.file);
-            let (_, image, _) = split(&readme).unwrap_or_else(|| panic!("{} has no figures", quote.file));
-            let figures = quote.figures(&page).unwrap();
-            assert_eq!(image, quote.image(&figures), "run `cargo xtask bench`");
+    fn the_page_and_the_readmes_have_the_figures_of_the_results() {
+        let root = cmd::root();
+        for (file, text) in documents(&root, &Results::read(&root).unwrap()).unwrap() {
             assert_eq!(
-                read(quote.picture),
-                bar_chart::svg(&figures, quote.seconds),
-                "run `cargo xtask bench`"
+                fs::read_to_string(root.join(file)).ok(),
+                text,
+                "{file}: run `cargo xtask bench --rewrite`"
             );
         }
+    }
+
+    #[test]
+    fn only_medians_of_enough_rounds_are_quoted() {
+        let five = [5.0, 1.0, 2.0, 90.0, 3.0];
+        let mut results = Results::default();
+        results.insert("", measured("near-files", &[(Tool::Agent, &five), (Tool::S5cmd, &five[1..])]));
+        results.insert("", measured("llama", &[(Tool::Agent, &five), (Tool::Rclone, &[1.0])]));
+        let quoted: Vec<_> = groups(&results, 0).into_iter().map(|group| (group.title, group.bars)).collect();
+        assert_eq!(quoted, [("Until llama.cpp answers (1 x 1 MiB)".to_owned(), vec![("with ossc", 3.0)])]);
     }
 }

@@ -84,7 +84,8 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
 fn load(bucket: &Path, directory: &Path) -> Result<()> {
     let settings = Settings { directory: Some(bucket.to_owned()), public: true, ..Settings::default() };
     let server = Server::start(&settings)?;
-    let options = Options { program: None, connections: CONNECTIONS, sources: "", keeps_running: false };
+    let options =
+        Options { program: None, connections: Some(CONNECTIONS), sources: "", keeps_running: false };
     let mut agent = Agent::start(&server, options, directory)?;
     agent.wait_complete()?;
     agent.wait_exit()

@@ -55,6 +55,8 @@ impl ScenarioRun<'_> {
         let log = scratch.join("requests.log");
         let server = Server::start(&Settings {
             synthetic: (0..FILES).map(|file| (format!("{PREFIX}part-{file}.bin"), size)).collect(),
+            latency_ms: args.latency,
+            connection_rate: Some(u64::from(args.origin_connection) * 1_000_000 / 8),
             log: Some(log.clone()),
             listen: Some(SocketAddr::new(Network::ORIGIN.into(), SERVER_PORT)),
             network_namespace: Some(network.origin()),
