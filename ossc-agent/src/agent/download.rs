@@ -111,7 +111,7 @@ async fn start(config: &mut Config, options: DownloadOptions) -> Result<Start, E
     }
     config.hub_cache.iter().try_for_each(hub_cache::create_folders)?;
     let client = ossc_origin::Client::new(config.oss.clone())?.with_sources(&config.more_sources)?;
-    let mut listing = client.list_with_excluded().await?;
+    let mut listing = client.list_and_connect(listing::initial_connections(config)).await?;
     let hub = HubFiles::select(config, &client, &mut listing).await?;
     let ossc_origin::Listing { objects, excluded, .. } = listing;
     if options.names_folder && !is_hub {

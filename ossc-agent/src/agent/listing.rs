@@ -6,6 +6,7 @@
 mod checksums;
 
 use std::fs::File;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -151,10 +152,16 @@ fn copy_dir(config: &Config) -> Option<&PathBuf> {
     config.copy_dir.as_ref().filter(|copy_dir| copy_dir.exists() && !is_on_disk())
 }
 
+/// Number of connections with which a load begins, from a near store and from a distant one.
+pub(super) fn initial_connections(config: &Config) -> RangeInclusive<u32> {
+    let most = config.fetch.threads.saturating_mul(config.fetch.connections_per_thread).get();
+    most.min(8)..=most.min(32)
+}
+
 /// Lists the objects in the bucket, or in the repository of a hub.
 async fn list(config: &Config, client: &ossc_origin::Client) -> Result<Listing, Error> {
     let started = Instant::now();
-    let mut listing = client.list_with_excluded().await?;
+    let mut listing = client.list_and_connect(initial_connections(config)).await?;
     let hub = HubFiles::select(config, client, &mut listing).await?;
     let ossc_origin::Listing { objects, excluded, .. } = listing;
     tracing::info!(

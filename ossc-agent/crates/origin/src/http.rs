@@ -1,5 +1,5 @@
-//! Sends one small HTTP request and reads its whole response: listings, metadata, credentials. Each request dials a
-//! connection of its own, bounded in time and size; TLS sessions are resumed. Object data does not come through here
+//! Sends one small HTTP request and reads its whole response: listings, metadata, credentials. Each request is bounded in
+//! time and size, and leaves its connection in the dialer's pool for the next one. Object data does not come through here
 //! (see `connection`). Failures are plain I/O errors, and the callers add the object.
 
 use std::io;
@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{ACCEPT_ENCODING, HOST, HeaderMap, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::header::{
+    ACCEPT_ENCODING, CONNECTION, HOST, HeaderMap, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT,
+};
 use hyper::http::response::Parts;
-use hyper::{Method, Request as HttpRequest};
+use hyper::{Method, Request as HttpRequest, Version};
 use hyper_util::rt::TokioIo;
 use zeroize::Zeroizing;
 
@@ -70,16 +72,32 @@ impl Response {
     }
 }
 
-/// Sends `request` on a new connection and reads the whole response.
+/// Sends `request` on an idle connection, or else on a new one, and reads the whole response.
 pub(super) async fn exchange(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::Result<Response> {
     let mut observed = dialer.observer.start(request.info);
     let work = async {
-        let built = build_request(&request)?;
-        let (stream, nic) = dialer.connect_from_next_source(request.authority).await?;
-        observed.on_connected(stream.local_address(), nic);
-        round_trip(stream, built, limits.max_body_bytes).await
+        let (to, source) = (request.authority, dialer.next_source());
+        let mut idle = dialer.pool.take(to, source);
+        loop {
+            let (built, was_idle) = (build_request(&request)?, idle.is_some());
+            let stream = match idle.take() {
+                Some(stream) => stream,
+                None => dialer.connect_anew(to, None, source).await?,
+            };
+            observed.on_connected(stream.local_address(), source);
+            match round_trip(stream, built, limits.max_body_bytes).await {
+                Ok((head, body, kept)) => {
+                    kept.into_iter().for_each(|stream| dialer.pool.put(to, source, stream));
+                    return Ok((head, body));
+                }
+                // The server may just have closed the idle connection (RFC 9112, 9.3.1).
+                Err(error) if was_idle && error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(error) => return Err(error),
+            }
+        }
     };
-    match with_timeout(limits.timeout, work).await {
+    // On the heap, because the future of each request for bytes contains several of these.
+    match with_timeout(limits.timeout, Box::pin(work)).await {
         Ok((head, body)) => {
             let mut response =
                 Response { status: head.status.as_u16(), headers: head.headers, body, observed };
@@ -113,31 +131,55 @@ fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> 
     builder.body(Full::new(request.body.clone())).map_err(io::Error::other)
 }
 
+/// Returns the response, and the connection if it can take another request. `ConnectionAborted` means that the connection
+/// ended without a response.
 async fn round_trip(
-    stream: Stream,
+    Stream { io, remote, .. }: Stream,
     request: HttpRequest<Full<Bytes>>,
     body_limit: usize,
-) -> io::Result<(Parts, Zeroizing<Vec<u8>>)> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream.io)).await.map_err(io::Error::other)?;
-    let exchange = async {
-        let response = sender.send_request(request).await.map_err(|error| {
-            if !error.is_parse() {
-                return io::Error::other(error);
+) -> io::Result<(Parts, Zeroizing<Vec<u8>>, Option<Stream>)> {
+    let (mut sender, mut connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
+    let (head, body) = {
+        let mut exchange = pin!(async {
+            let response = sender.send_request(request);
+            let response = match &remote {
+                Some(remote) => remote.watch(response, Result::is_ok).await,
+                None => response.await,
+            };
+            let (head, body) = response.map_err(missing_response)?.into_parts();
+            let body = Limited::new(body, body_limit).collect().await.map_err(io::Error::other)?.to_bytes();
+            io::Result::Ok((head, Zeroizing::new(Vec::from(body))))
+        });
+        // Polling the connection drives the exchange, which also reports its failure.
+        tokio::select! {
+            biased;
+            result = &mut exchange => result?,
+            _ = &mut connection => {
+                // A request that was not sent yet fails only when the connection is dropped.
+                drop(connection);
+                return exchange.await.map(|(head, body)| (head, body, None));
             }
-            io::Error::other(
-                "the answer is not HTTP; if the server uses TLS, write https:// before its name in the endpoint",
-            )
-        })?;
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, body_limit).collect().await.map_err(io::Error::other)?.to_bytes();
-        Ok((head, Zeroizing::new(body.into())))
+        }
     };
-    let mut exchange = pin!(exchange);
-    // Polling the connection drives the exchange, which also reports its failure.
-    tokio::select! {
-        biased;
-        result = &mut exchange => result,
-        _ = connection => exchange.await,
+    let closes = head
+        .headers
+        .get(CONNECTION)
+        .is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+    let rest = connection.into_parts();
+    // The retry after an error should be free to reach another server.
+    let is_error = head.status.is_client_error() || head.status.is_server_error();
+    let is_reusable = head.version == Version::HTTP_11 && !closes && !is_error && rest.read_buf.is_empty();
+    let mut stream = Stream::new(rest.io.into_inner());
+    stream.remote = remote;
+    Ok((head, body, is_reusable.then_some(stream)))
+}
+
+fn missing_response(error: hyper::Error) -> io::Error {
+    if !error.is_parse() {
+        return io::Error::new(io::ErrorKind::ConnectionAborted, error);
     }
+    io::Error::other(
+        "the answer is not HTTP; if the server uses TLS, write https:// before its name in the endpoint",
+    )
 }

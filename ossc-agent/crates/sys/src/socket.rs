@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-pub use happy_eyeballs::HappyEyeballs;
+pub use happy_eyeballs::{HappyEyeballs, Remote};
 use ossc_base::Nic;
 
 /// Length of an int socket option.

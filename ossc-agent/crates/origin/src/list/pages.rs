@@ -4,7 +4,9 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::Method;
 use tokio::task::JoinSet;
@@ -23,6 +25,8 @@ const MAX_OBJECTS: usize = 200_000;
 const MAX_PAGES: usize = 10_000;
 /// Symbolic links that are resolved at the same time.
 const SYMLINK_CONCURRENCY: usize = 32;
+/// A store whose listing takes longer counts as distant. Those in the same data centre list a model in a few milliseconds.
+const DISTANT_FROM: Duration = Duration::from_millis(25);
 
 /// The objects of a model.
 #[derive(Debug, Clone)]
@@ -45,7 +49,13 @@ impl Client {
 
     /// Like [`Client::list`], with the objects that patterns leave out.
     pub async fn list_with_excluded(&self) -> Result<Listing, Error> {
-        let listing = self.list_with_archived().await?;
+        self.list_and_connect(0..=0).await
+    }
+
+    /// Like [`Client::list_with_excluded`], for a load. Meanwhile it opens connections to each source, so that the first
+    /// requests for bytes need not wait for handshakes: the fewest of `connections` at once, and the most to a distant store.
+    pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing, Error> {
+        let listing = self.list_sources(connections).await?;
         let archived = &listing.archived;
         if !archived.is_empty() {
             let keys: Vec<String> = archived.iter().map(|object| sanitize_for_log(&object.key)).collect();
@@ -61,12 +71,24 @@ impl Client {
 
     /// Like [`Client::list`], but returns archived objects separately instead of logging them.
     pub async fn list_with_archived(&self) -> Result<Listing, Error> {
-        let mut all = self.inner.list().await?;
+        self.list_sources(0..=0).await
+    }
+
+    /// Lists all sources at the same time. Of several errors, that of the first source is returned.
+    async fn list_sources(&self, connections: RangeInclusive<u32>) -> Result<Listing, Error> {
+        let (near, distant) = connections.into_inner();
+        let mut others = JoinSet::new();
+        for (index, source) in (1..).zip(self.more.iter().cloned()) {
+            others.spawn(async move { (index, source.list(near, distant).await) });
+        }
+        let mut all = self.inner.list(near, distant).await?;
         if self.more.is_empty() {
             return Ok(all);
         }
-        for (index, source) in (1..).zip(self.more.iter()) {
-            let mut listing = source.list().await?;
+        let mut others = others.join_all().await;
+        others.sort_by_key(|(index, _)| *index);
+        for (index, listing) in others {
+            let mut listing = listing?;
             let lists = [&mut listing.objects, &mut listing.archived, &mut listing.excluded];
             lists.into_iter().flatten().for_each(|object| object.source = SourceId(index));
             all.objects.append(&mut listing.objects);
@@ -88,10 +110,29 @@ impl Client {
 }
 
 impl ClientInner {
-    /// The objects of this source.
-    async fn list(self: &Arc<Self>) -> Result<Listing, Error> {
+    /// Starts to open connections to the endpoint.
+    fn connect_ahead(self: &Arc<Self>, connections: u32) {
+        for _ in 0..connections {
+            let (client, to) = (Arc::clone(self), self.endpoint.authority().clone());
+            tokio::spawn(async move { client.dialer.connect_ahead(&to).await });
+        }
+    }
+
+    /// The objects of this source. Meanwhile, so many connections to a `near` or a `distant` store are opened.
+    async fn list(self: &Arc<Self>, near: u32, distant: u32) -> Result<Listing, Error> {
+        let assumed = self.endpoint.authority();
+        self.connect_ahead(near);
+        // The end of the listing cancels this task.
+        let (mut timer, client) = (JoinSet::new(), Arc::clone(self));
+        timer.spawn(async move {
+            tokio::time::sleep(DISTANT_FROM).await;
+            client.connect_ahead(distant.saturating_sub(near));
+        });
         if self.discover_region_and_style().await {
             self.discovery.set(()).unwrap_or_default();
+        }
+        if self.endpoint.authority() != assumed {
+            self.connect_ahead(distant);
         }
         let prefix = self.prefix.as_str();
         let (listed, excluded) = if self.hub.is_some() || prefix.is_empty() || prefix.ends_with('/') {

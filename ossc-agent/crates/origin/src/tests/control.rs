@@ -217,6 +217,20 @@ async fn transient_errors_are_retried() {
 }
 
 #[tokio::test]
+async fn requests_share_a_connection_until_the_server_closes_it() {
+    let server = MockServer::start(|seen| match seen.request_index {
+        2 => MockResponse::SendAndClose(Vec::new()),
+        _ => page(&["x"], None),
+    });
+    let client = Client::new(config(&server.url, "")).unwrap();
+    for _ in 0..3 {
+        assert_eq!(names(&client.list().await.unwrap()), ["x"]);
+    }
+    let connections: Vec<_> = server.requests().iter().map(|seen| seen.connection).collect();
+    assert_eq!(connections, [0, 0, 0, 1]);
+}
+
+#[tokio::test]
 async fn permanent_errors_are_not_retried() {
     let server = MockServer::start(|_| MockResponse::Send(error_reply(403, "AccessDenied", "")));
     let error = list(&server, "m/").await.unwrap_err();

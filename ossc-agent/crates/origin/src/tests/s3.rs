@@ -75,7 +75,7 @@ async fn a_listing_that_goes_in_circles_continues_with_version_1() {
         if has(seen, "marker=m%2Fb") {
             page(&["m/c"], "")
         } else {
-            let next = format!("<NextContinuationToken>{}</NextContinuationToken>", seen.connection);
+            let next = format!("<NextContinuationToken>{}</NextContinuationToken>", seen.request_index);
             page(&["m/a", "m/b"], &next)
         }
     });
@@ -108,8 +108,8 @@ async fn the_region_comes_from_an_unsigned_request_or_from_an_error() {
 
 #[tokio::test]
 async fn a_wrong_region_is_corrected_once() {
-    let server = MockServer::start(|seen| match seen.connection {
-        0 => MockResponse::Send(NO_REGION.as_bytes().to_vec()),
+    let server = MockServer::start(|seen| match (seen.connection, seen.request_index) {
+        (0, 0) => MockResponse::Send(NO_REGION.as_bytes().to_vec()),
         _ => error(400, "AuthorizationHeaderMalformed", "<Region>elsewhere</Region>"),
     });
     let error = Client::new(Config { region: None, ..s3(&server) }).unwrap().list().await.unwrap_err();

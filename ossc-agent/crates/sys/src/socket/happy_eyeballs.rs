@@ -3,12 +3,13 @@
 //!
 //! The next address is tried 250 ms after the one before, or as soon as that fails, and the first connection wins. What
 //! worked is remembered and tried first. Addresses that work take turns, which spreads connections over the servers.
+//! An address that takes a connection and then leaves a request unanswered is tried last, until it answers one.
 
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::net::{TcpSocket, TcpStream};
@@ -28,8 +29,95 @@ const MEMORY: Duration = Duration::from_secs(600);
 pub struct HappyEyeballs {
     /// Counts connections, so that successive ones start at different addresses.
     turn: AtomicUsize,
-    /// Whether each address answered in time, and when that was.
-    outcomes: Mutex<HashMap<SocketAddr, (bool, Instant)>>,
+    outcomes: Arc<Outcomes>,
+}
+
+/// What an address did.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    /// It answered a request.
+    Answered,
+    /// It took a connection in time.
+    Connected,
+    /// It did not.
+    Unreachable,
+    /// It took a connection, but did not answer on it. This is the worst, because only a timeout reveals it.
+    Silent,
+}
+
+/// The outcome of each address, and when that was.
+#[derive(Debug, Default)]
+struct Outcomes(Mutex<HashMap<SocketAddr, (Outcome, Instant)>>);
+
+impl Outcomes {
+    fn get(&self, address: SocketAddr) -> Option<(Outcome, Instant)> {
+        lock(&self.0).get(&address).copied().filter(|(_, at)| at.elapsed() < MEMORY)
+    }
+
+    fn record(&self, address: SocketAddr, outcome: Outcome) {
+        let mut outcomes = lock(&self.0);
+        outcomes.retain(|_, (_, at)| at.elapsed() < MEMORY);
+        match (outcomes.get(&address).map(|(known, _)| known), outcome) {
+            // Attempts to connect say nothing about answers.
+            (Some(Outcome::Silent), Outcome::Connected | Outcome::Unreachable)
+            | (Some(Outcome::Answered), Outcome::Connected) => {}
+            _ => drop(outcomes.insert(address, (outcome, Instant::now()))),
+        }
+    }
+}
+
+/// The address of a connection. The dialer learns through it whether that address answers.
+#[derive(Debug)]
+pub struct Remote {
+    address: SocketAddr,
+    outcomes: Arc<Outcomes>,
+}
+
+impl Remote {
+    /// The address.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Waits for a `response` of the address; `is_answer` says whether the result shows that the address works. If the caller
+    /// gives up by dropping the future, and the address has answered nobody meanwhile, it counts as silent.
+    pub async fn watch<T>(&self, response: impl Future<Output = T>, is_answer: impl FnOnce(&T) -> bool) -> T {
+        let mut wait = Wait { remote: self, since: Some(Instant::now()) };
+        let result = response.await;
+        wait.since.take();
+        if is_answer(&result) {
+            self.outcomes.record(self.address, Outcome::Answered);
+        }
+        result
+    }
+
+    /// Has the address count as silent, because its connection is of no use, such as after a failed TLS handshake.
+    pub fn record_unusable(&self) {
+        self.outcomes.record(self.address, Outcome::Silent);
+    }
+
+    /// Whether the address has left a request unanswered, on any connection, and has answered none since.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        matches!(self.outcomes.get(self.address), Some((Outcome::Silent, _)))
+    }
+}
+
+/// A wait for a response, which records a silence if it is dropped before its end.
+struct Wait<'a> {
+    remote: &'a Remote,
+    /// None after the end.
+    since: Option<Instant>,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        let (Some(since), Remote { address, outcomes }) = (self.since, self.remote) else { return };
+        if !matches!(outcomes.get(*address), Some((Outcome::Answered, at)) if at >= since) {
+            outcomes.record(*address, Outcome::Silent);
+        }
+    }
 }
 
 impl HappyEyeballs {
@@ -40,7 +128,7 @@ impl HappyEyeballs {
         addresses: &[SocketAddr],
         source: Option<&Nic>,
         limit: Duration,
-    ) -> io::Result<(TcpStream, SocketAddr)> {
+    ) -> io::Result<(TcpStream, Remote)> {
         let deadline = Instant::now() + limit;
         let order = self.order(addresses, source);
         let mut waiting = order.iter().copied();
@@ -63,17 +151,19 @@ impl HappyEyeballs {
                 if waiting.len() > 0 { deadline.min(Instant::now() + ATTEMPT_DELAY) } else { deadline };
             match timeout_at(next_at, attempts.join_next()).await {
                 Ok(Some(Ok((address, Ok(stream))))) => {
-                    self.record(address, true);
-                    return Ok((stream, address));
+                    self.outcomes.record(address, Outcome::Connected);
+                    return Ok((stream, Remote { address, outcomes: Arc::clone(&self.outcomes) }));
                 }
                 Ok(Some(Ok((address, Err(error))))) => {
-                    self.record(address, false);
+                    self.outcomes.record(address, Outcome::Unreachable);
                     failures.push((address, error));
                 }
                 Ok(_) => break,
                 Err(_) => {
                     // It may still win.
-                    latest.into_iter().for_each(|address| self.record(address, false));
+                    latest
+                        .into_iter()
+                        .for_each(|address| self.outcomes.record(address, Outcome::Unreachable));
                     if Instant::now() >= deadline {
                         break;
                     }
@@ -83,15 +173,8 @@ impl HappyEyeballs {
         Err(failure(&order, failures, limit))
     }
 
-    /// Remembers whether an address works. For callers whose connection fails afterwards, such as in the TLS handshake.
-    pub fn record(&self, address: SocketAddr, works: bool) {
-        let mut outcomes = lock(&self.outcomes);
-        outcomes.retain(|_, (_, at)| at.elapsed() < MEMORY);
-        outcomes.insert(address, (works, Instant::now()));
-    }
-
-    /// The addresses that `source` can reach: first those that work and their family, last those that do not. Otherwise
-    /// the families alternate, beginning with the one that the resolver prefers.
+    /// The addresses that `source` can reach: first those that work and their family, last the unreachable and the silent
+    /// ones. Otherwise the families alternate, beginning with the one that the resolver prefers.
     fn order(&self, addresses: &[SocketAddr], source: Option<&Nic>) -> Vec<SocketAddr> {
         let usable = |address: &&SocketAddr| source.is_none_or(|source| source.can_connect_to(address.ip()));
         let usable: Vec<SocketAddr> = addresses.iter().filter(usable).copied().collect();
@@ -105,15 +188,14 @@ impl HappyEyeballs {
             family.rotate_left(start);
             order.extend((0..).zip(family.iter().copied()));
         }
-        let outcomes = lock(&self.outcomes);
-        let works = |address: &SocketAddr| {
-            outcomes.get(address).filter(|(_, at)| at.elapsed() < MEMORY).map(|(works, _)| *works)
-        };
-        let family_works = |is_ipv4| {
-            usable.iter().any(|address| address.is_ipv4() == is_ipv4 && works(address) == Some(true))
-        };
-        order.sort_by_key(|(place, address): &(usize, SocketAddr)| match works(address) {
-            Some(false) => (2, *place),
+        let outcome = |address: &SocketAddr| self.outcomes.get(*address).map(|(outcome, _)| outcome);
+        let works = |address| matches!(outcome(address), Some(Outcome::Answered | Outcome::Connected));
+        let family_works =
+            |is_ipv4| usable.iter().any(|address| address.is_ipv4() == is_ipv4 && works(address));
+        // Each key is computed once, because other threads record outcomes meanwhile.
+        order.sort_by_cached_key(|(place, address): &(usize, SocketAddr)| match outcome(address) {
+            Some(Outcome::Silent) => (3, *place),
+            Some(Outcome::Unreachable) => (2, *place),
             None if !family_works(address.is_ipv4()) => (1, *place),
             _ => (0, *place),
         });
@@ -165,11 +247,38 @@ mod tests {
     fn what_worked_comes_first_and_what_failed_last() {
         let found = parse(&["[::1]:80", "[::2]:80", "10.0.0.1:80", "10.0.0.2:80"]);
         let dialer = HappyEyeballs::default();
-        dialer.record(found[0], false);
-        dialer.record(found[2], true);
+        dialer.outcomes.record(found[0], Outcome::Unreachable);
+        dialer.outcomes.record(found[2], Outcome::Connected);
         let orders = [(); 2].map(|()| dialer.order(&found, None));
         assert_eq!(orders[0], parse(&["10.0.0.1:80", "10.0.0.2:80", "[::2]:80", "[::1]:80"]));
         assert_eq!(orders[1], parse(&["10.0.0.2:80", "10.0.0.1:80", "[::2]:80", "[::1]:80"]));
+    }
+
+    #[tokio::test]
+    async fn a_silent_address_is_last_until_it_answers() {
+        let servers = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let [silent, other] = [0, 1].map(|index| servers[index].local_addr().unwrap());
+        let dialer = HappyEyeballs::default();
+        let connect = async || dialer.connect(&[silent], None, Duration::from_secs(60)).await.unwrap().1;
+        let remote = connect().await;
+        let answer = || remote.watch(async {}, |()| true);
+        let give_up = async |has_other_answer: bool| {
+            let unanswered = async {
+                if has_other_answer {
+                    answer().await;
+                }
+                std::future::pending::<()>().await;
+            };
+            timeout_at(Instant::now(), remote.watch(unanswered, |()| true)).await.unwrap_err();
+        };
+        give_up(true).await;
+        assert!(!remote.is_silent(), "one slow request among answered ones");
+        give_up(false).await;
+        assert!(connect().await.is_silent(), "a connection is no answer");
+        dialer.outcomes.record(other, Outcome::Unreachable);
+        assert_eq!([(); 2].map(|()| dialer.order(&[silent, other], None)), [[other, silent]; 2]);
+        answer().await;
+        assert_eq!(dialer.order(&[silent, other], None), [silent, other]);
     }
 
     #[tokio::test]
@@ -182,8 +291,8 @@ mod tests {
         let dialer = HappyEyeballs::default();
         let works = server.local_addr().unwrap();
         let limit = Duration::from_secs(60);
-        let (stream, address) = dialer.connect(&[refusing, works], None, limit).await.unwrap();
-        assert_eq!((stream.peer_addr().unwrap(), address), (works, works));
+        let (stream, remote) = dialer.connect(&[refusing, works], None, limit).await.unwrap();
+        assert_eq!((stream.peer_addr().unwrap(), remote.address()), (works, works));
         assert_eq!(dialer.order(&[refusing, works], None), [works, refusing]);
         let error = dialer.connect(&[refusing], None, limit).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);

@@ -80,15 +80,15 @@ async fn round_trip(
     let authority = head.uri.authority().ok_or("the address of the collector has no host")?.clone();
     let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
     let found = tokio::net::lookup_host((host, authority.port_u16().unwrap_or(DEFAULT_PORT))).await?;
-    let (stream, _) = dialer.connect(&found.collect::<Vec<_>>(), None, limit).await?;
+    let (stream, remote) = dialer.connect(&found.collect::<Vec<_>>(), None, limit).await?;
     let mut target = Parts::default();
     target.path_and_query = head.uri.path_and_query().cloned();
     head.uri = Uri::from_parts(target)?;
     head.headers.insert(HOST, HeaderValue::from_str(authority.as_str())?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let exchange = async {
-        let (head, body) =
-            sender.send_request(Request::from_parts(head, Full::new(body))).await?.into_parts();
+        let response = sender.send_request(Request::from_parts(head, Full::new(body)));
+        let (head, body) = remote.watch(response, Result::is_ok).await?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
         Ok(Response::from_parts(head, body))
     };

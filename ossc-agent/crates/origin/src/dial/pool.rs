@@ -1,0 +1,101 @@
+//! Pool of idle connections, which saves later requests the round trips of a new one. The dialer fills it while the listing
+//! runs, and control requests leave their connections here. A connection of the data path stays with its worker.
+
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::stream::{Stream, try_receive};
+use crate::authority::Authority;
+use ossc_base::{Nic, lock};
+use ossc_sys::socket::Remote;
+
+/// How long a connection stays in the pool. S3 ends those without a request after 20 s ("RequestTimeout").
+const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
+
+/// Idle connections, the latest last. There are no more than were opened ahead or were in use at the same time.
+#[derive(Default)]
+pub(crate) struct ConnectionPool(Arc<Mutex<Vec<IdleConnection>>>);
+
+struct IdleConnection {
+    to: Authority,
+    source: Option<Nic>,
+    stream: Stream,
+    until: Instant,
+}
+
+impl ConnectionPool {
+    /// Keeps a connection on which no response is outstanding. A task of the calling runtime closes it in time.
+    pub(crate) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream) {
+        let until = Instant::now() + MAX_IDLE_TIME;
+        lock(&self.0).push(IdleConnection { to: to.clone(), source: source.cloned(), stream, until });
+        let pool = Arc::downgrade(&self.0);
+        tokio::spawn(async move {
+            tokio::time::sleep_until(until).await;
+            pool.upgrade().iter().for_each(|pool| lock(pool).retain(|idle| idle.until > until));
+        });
+    }
+
+    /// A connection to this server from this source, for the calling runtime. Connections that the server has closed, and
+    /// those to a silent address, are dropped.
+    pub(crate) fn take(&self, to: &Authority, source: Option<&Nic>) -> Option<Stream> {
+        loop {
+            let IdleConnection { mut stream, until, .. } = {
+                let mut pool = lock(&self.0);
+                let index = pool.iter().rposition(|idle| idle.to == *to && idle.source.as_ref() == source)?;
+                pool.remove(index)
+            };
+            let is_open = try_receive(&mut stream.io, &mut [0])
+                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+            if is_open
+                && Instant::now() < until
+                && !stream.remote.as_ref().is_some_and(Remote::is_silent)
+                && let Ok(io) = stream.io.reattach()
+            {
+                stream.io = io;
+                return Some(stream);
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for ConnectionPool {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ConnectionPool").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::dial::Dialer;
+
+    #[tokio::test]
+    async fn only_open_and_recent_connections_of_the_same_route_are_used() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let to = Authority::parse(&format!("http://{}", server.local_addr().unwrap())).unwrap();
+        let dialer = Dialer::new(None, Vec::new(), Arc::default());
+        let mut accepted = Vec::new();
+        for _ in 0..3 {
+            dialer.connect_ahead(&to).await;
+            accepted.push(server.accept().unwrap());
+        }
+        let pool = &dialer.pool;
+        assert!(pool.take(&Authority { tls: true, ..to.clone() }, None).is_none());
+        assert!(pool.take(&to, Some(&"127.0.0.7".parse().unwrap())).is_none());
+
+        let latest = pool.take(&to, None).unwrap();
+        drop(accepted.pop());
+        latest.io.socket().readable().await.unwrap();
+        pool.put(&to, None, latest);
+        assert_eq!(pool.take(&to, None).unwrap().local_address(), Some(accepted[1].1));
+
+        tokio::time::pause();
+        tokio::time::sleep(2 * MAX_IDLE_TIME).await;
+        assert!(lock(&pool.0).is_empty());
+    }
+}

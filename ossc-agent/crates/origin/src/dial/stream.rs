@@ -1,0 +1,192 @@
+//! Open connection that sends requests and receives heads and large bodies with few wake-ups. The dialer creates those to
+//! a store, and `peer` those between nodes.
+
+use std::error::Error;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use nix::sys::socket::{MsgFlags, recv};
+use tokio::io::{AsyncWriteExt as _, Interest};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::sink::Sink;
+use crate::stream::MaybeTlsStream;
+use ossc_sys::socket::Remote;
+
+/// Smallest low watermark (SO_RCVLOWAT) that is worth its system call, bytes. For less, any byte ends the wait.
+const MIN_LOW_WATERMARK: usize = 128 << 10;
+
+/// Longest wait for a whole piece; then the bytes at hand are received.
+const PIECE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// An open connection, from which heads and large bodies are received.
+pub struct Stream {
+    /// The connection itself.
+    pub io: MaybeTlsStream,
+    /// The address that the dialer chose, which learns whether requests are answered.
+    pub(crate) remote: Option<Remote>,
+    /// Bytes that arrived with the last head and belong to what follows it.
+    pub(crate) received: BytesMut,
+    /// Lower bound for the bytes in the kernel's receive buffer: its last known fill, less what was received since.
+    unread_bytes: usize,
+    /// Highest known fill of the kernel's receive buffer, which therefore has room for as much.
+    max_unread_bytes: usize,
+}
+
+impl Stream {
+    /// A new connection.
+    #[must_use]
+    pub fn new(io: MaybeTlsStream) -> Self {
+        Self { io, remote: None, received: BytesMut::new(), unread_bytes: 0, max_unread_bytes: 0 }
+    }
+
+    /// Whether a kept-alive connection can be used again. It is useless if the other end closed it or sent bytes without a
+    /// request.
+    pub async fn is_reusable(&mut self) -> bool {
+        self.received.is_empty() && self.io.is_silent().await
+    }
+
+    /// Sends a request, and receives the head of its response as [`MaybeTlsStream::receive_head`] does.
+    ///
+    /// # Errors
+    /// Those of [`MaybeTlsStream::receive_head`].
+    pub async fn round_trip<H, E: Into<Box<dyn Error + Send + Sync>>>(
+        &mut self,
+        request: [&[u8]; 2],
+        room: usize,
+        parse: impl Fn(&[u8]) -> Result<Option<(H, usize)>, E>,
+    ) -> io::Result<Option<H>> {
+        self.received.clear();
+        // A single byte wakes the reader again.
+        ossc_sys::socket::set_low_watermark(self.io.socket(), 1)?;
+        for part in request {
+            self.io.write_all(part).await?;
+        }
+        self.io.flush().await?;
+        let head = self.io.receive_head(&mut self.received, room, parse);
+        match &self.remote {
+            Some(remote) => remote.watch(head, |head| matches!(head, Ok(Some(_)))).await,
+            None => head.await,
+        }
+    }
+
+    /// Waits until enough can be received: `bytes`, or half of what the kernel's buffer is known to have room for. This
+    /// is one wake-up per piece instead of one per packet. Waiting for more would stall a sender whose window is still
+    /// small. After a short time, any number of bytes is enough.
+    ///
+    /// # Errors
+    /// Those of the socket.
+    pub async fn wait_readable(&mut self, bytes: usize) -> io::Result<()> {
+        timeout(PIECE_TIMEOUT, self.wait_for_piece(bytes)).await.unwrap_or(Ok(()))
+    }
+
+    async fn wait_for_piece(&mut self, bytes: usize) -> io::Result<()> {
+        // Under TLS, more bytes arrive than are wanted.
+        let bytes = bytes.saturating_sub(self.buffered());
+        if self.unread_bytes >= bytes {
+            return Ok(());
+        }
+        let socket = self.io.socket();
+        self.unread_bytes = ossc_sys::socket::readable_bytes(socket)?;
+        if self.unread_bytes >= bytes {
+            return Ok(());
+        }
+        let unread = self.unread_bytes;
+        self.max_unread_bytes = unread.max(self.max_unread_bytes);
+        let low_watermark = bytes.min(self.max_unread_bytes / 2);
+        if low_watermark < MIN_LOW_WATERMARK {
+            // Any byte ends the wait, so that `max_unread_bytes` can grow.
+            return if unread > 0 { Ok(()) } else { wait_low_watermark(socket, 1).await };
+        }
+        if unread >= low_watermark { Ok(()) } else { wait_low_watermark(socket, low_watermark).await }
+    }
+
+    /// Number of bytes that have arrived and were not returned yet.
+    pub(crate) fn unread_bytes(&self) -> usize {
+        self.buffered() + ossc_sys::socket::readable_bytes(self.io.socket()).unwrap_or(0)
+    }
+
+    /// Number of bytes that have arrived, were not returned yet, and are not in the kernel's buffer any more.
+    fn buffered(&self) -> usize {
+        let tls = if let MaybeTlsStream::Tls(stream) = &self.io { stream.buffered() } else { 0 };
+        self.received.len() + tls
+    }
+
+    /// Local address of the connection.
+    pub(crate) fn local_address(&self) -> Option<SocketAddr> {
+        self.io.socket().local_addr().ok()
+    }
+
+    /// Whether the received bytes are those of the body, without encryption.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        matches!(self.io, MaybeTlsStream::Plain(_))
+    }
+
+    /// Receives the bytes at hand, and waits only if there are none; 0 at the end.
+    pub(crate) async fn receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
+        if !self.received.is_empty() {
+            let count = self.received.len().min(room.len());
+            self.received.copy_to_slice(room.get_mut(..count).unwrap_or_default());
+            return Ok(count);
+        }
+        self.receive_with(|io| try_receive(io, room)).await
+    }
+
+    /// Has `sink` take at most `max` of the bytes at hand, and waits only if there are none; 0 at the end. Only for a
+    /// stream that [`Self::is_plain`].
+    ///
+    /// # Errors
+    /// Those of the socket and of the sink.
+    pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> io::Result<usize> {
+        if !self.received.is_empty() {
+            let bytes = self.received.split_to(self.received.len().min(max));
+            return sink.write(&bytes).map(|()| bytes.len());
+        }
+        self.receive_with(|io| sink.receive(io.socket().as_fd(), max)).await
+    }
+
+    /// Has `receive` take the bytes at hand, and waits only if there are none.
+    async fn receive_with(
+        &mut self,
+        mut receive: impl FnMut(&mut MaybeTlsStream) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        loop {
+            // Calls recv(2) first, because tokio's readiness ignores bytes that arrived before its last event.
+            match receive(&mut self.io) {
+                Ok(count) => {
+                    // Under TLS, more bytes than these have left the kernel's buffer.
+                    self.unread_bytes =
+                        if self.is_plain() { self.unread_bytes.saturating_sub(count) } else { 0 };
+                    return Ok(count);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    wait_low_watermark(self.io.socket(), 1).await?;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Receives the bytes at hand without waiting: `WouldBlock` if there are none, 0 at the end.
+pub(super) fn try_receive(io: &mut MaybeTlsStream, room: &mut [u8]) -> io::Result<usize> {
+    match io {
+        MaybeTlsStream::Plain(socket) => Ok(recv(socket.as_raw_fd(), room, MsgFlags::MSG_DONTWAIT)?),
+        MaybeTlsStream::Tls(stream) => stream.try_receive(room),
+    }
+}
+
+/// Waits until `bytes` can be received, the kernel's buffer is full, or the connection has ended.
+async fn wait_low_watermark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
+    // Clear the readiness of the last event; then the new watermark makes the kernel check its buffer again.
+    let clear_readiness = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
+    socket.try_io(Interest::READABLE, clear_readiness).unwrap_or_default();
+    ossc_sys::socket::set_low_watermark(socket, bytes)?;
+    socket.readable().await
+}
