@@ -192,11 +192,19 @@ impl AgentCommand {
         self
     }
 
-    /// Adds a COMMAND that runs Python with these arguments as the ordinary user.
-    pub fn engine<T: AsRef<OsStr>>(mut self, arguments: impl IntoIterator<Item = T>) -> anyhow::Result<Self> {
+    /// Lets the ordinary user run the Python of the tests in the COMMAND.
+    #[must_use]
+    pub fn with_python(mut self) -> Self {
         self.has_engine = true;
+        self
+    }
+
+    /// Adds a COMMAND that runs Python with these arguments as the ordinary user.
+    pub fn engine<T: AsRef<OsStr>>(self, arguments: impl IntoIterator<Item = T>) -> anyhow::Result<Self> {
         let program = user::SETPRIV.map(OsString::from).into_iter().chain([python::interpreter()?]);
-        Ok(self.command(program.chain(arguments.into_iter().map(|word| word.as_ref().to_owned()))))
+        Ok(self
+            .with_python()
+            .command(program.chain(arguments.into_iter().map(|word| word.as_ref().to_owned()))))
     }
 
     /// Starts the agent through another program, which changes its own limits or privileges and then executes the

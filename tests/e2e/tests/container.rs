@@ -113,7 +113,10 @@ fn a_model_in_memory_is_mounted_by_one_container_and_read_by_another() -> anyhow
         .wrapped_by(["unshare", "--mount", "--propagation", "slave"])
         .spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
-    let sums = format!("mount --bind -o ro {models}/model {volume} && cd {volume} && exec sha256sum *.bin");
+    let sums = format!(
+        "mount --bind -o ro {models}/model {volume} && cd {volume} && exec {} sha256sum *.bin",
+        e2e::user::SETPRIV.join(" ")
+    );
     let read = Command::new("unshare").args(["--mount", "sh", "-c", &sums]).output()?;
     ensure!(read.status.success(), "{}", String::from_utf8_lossy(&read.stderr));
     agent.wait_for(ALL_COMPLETE)?;

@@ -61,16 +61,24 @@ fn site_of(hub: Dialect) -> anyhow::Result<TestNode> {
     let mut files = shards(2, 20 * MIB + 3);
     files.push(ModelFile::synthetic("config.json", 700));
     files.push(ModelFile::synthetic("tokenizer/merges.txt", 3 * MIB));
-    from_store(hub, || TestNode::new(FileSystem::Ext4, Config::default(), files))
+    let site = from_store(hub, || TestNode::new(FileSystem::Ext4, Config::default(), files))?;
+    fs::create_dir(home(&site))?;
+    chown(home(&site), Some(NOBODY), Some(NOBODY))?;
+    Ok(site)
 }
 
 fn site() -> anyhow::Result<TestNode> {
     site_of(Dialect::HuggingFace)
 }
 
+/// The home directory of the user who runs the hub's client.
+fn home(site: &TestNode) -> PathBuf {
+    site.disk().path().join("home")
+}
+
 /// The cache of the hub's client.
 fn cache(site: &TestNode) -> PathBuf {
-    site.disk().path().join("hub")
+    home(site).join("hub")
 }
 
 /// The agent without a model directory.
@@ -80,9 +88,9 @@ fn agent(site: &TestNode) -> AgentCommand {
 
 /// Runs a program of the client, and returns what it prints.
 fn client(site: &TestNode, program: &str) -> anyhow::Result<String> {
-    let mut command = Command::new(python::interpreter()?);
+    let mut command = python::reader()?;
     command.args(["-c", program, REPOSITORY]).env_clear().envs(site.origin().environment());
-    command.env("HF_HUB_CACHE", cache(site)).env("HOME", site.state_dir()).env("HF_HUB_DISABLE_XET", "1");
+    command.env("HF_HUB_CACHE", cache(site)).env("HOME", home(site)).env("HF_HUB_DISABLE_XET", "1");
     let output = command.output().context("start the client")?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     ensure!(
@@ -171,9 +179,9 @@ fn the_command_names_the_model() -> anyhow::Result<()> {
     fs::write(&engine, format!("#!{interpreter}\n{FIND}"))?;
     fs::set_permissions(&engine, Permissions::from_mode(0o755))?;
     // As in the README.
-    let words = ["runuser", "-u", "root", "--", "env", "PATH=/usr/bin"].map(OsStr::new);
+    let words = ["runuser", "-u", "nobody", "--", "env", "PATH=/usr/bin"].map(OsStr::new);
     let command = words.into_iter().chain([engine.as_os_str(), "serve".as_ref(), REPOSITORY.as_ref()]);
-    let ended = agent(&site).env_remove("OSSC_FROM").command(command).run()?;
+    let ended = agent(&site).env_remove("OSSC_FROM").with_python().command(command).run()?;
     ended.expect_status(exit::OK)?;
     ended.expect_event("model_named_by_command", &["vllm org/name", "hf://org/name"])?;
     ensure!(ended.output.contains("models--org--name/snapshots/"), "{}", ended.output);
