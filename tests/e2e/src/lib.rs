@@ -29,5 +29,4 @@ pub mod status_client;
 pub mod sys;
 pub mod syscall_breakpoint;
 pub mod test_node;
-pub mod test_slots;
 pub mod user;

@@ -15,7 +15,6 @@ use e2e::origin::shards;
 use e2e::scratch::{FileSystem, Scratch, run, unshare_mount_namespace};
 use e2e::status_client::run_subcommand;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use oss_server::Config;
 
@@ -69,7 +68,6 @@ fn hide(site: &TestNode) -> anyhow::Result<String> {
 
 #[test]
 fn a_reader_that_starts_before_the_agent_finds_no_incomplete_file() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     empty_run()?;
     let agent = site.agent().spawn()?;
@@ -101,7 +99,6 @@ fn a_reader_that_starts_before_the_agent_finds_no_incomplete_file() -> anyhow::R
 /// `systemctl soft-reboot` ends all processes, but keeps `/run`.
 #[test]
 fn an_evicted_file_and_the_link_are_hidden_after_a_soft_reboot() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     empty_run()?;
     let agent = site.agent().spawn()?;
@@ -125,7 +122,6 @@ fn an_evicted_file_and_the_link_are_hidden_after_a_soft_reboot() -> anyhow::Resu
 
 #[test]
 fn files_that_an_agent_or_its_keeper_guards_stay_visible() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -147,7 +143,6 @@ fn files_that_an_agent_or_its_keeper_guards_stay_visible() -> anyhow::Result<()>
 
 #[test]
 fn hiding_goes_on_after_a_directory_that_is_gone_and_a_record_that_is_damaged() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let agent = site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -169,7 +164,6 @@ fn hiding_goes_on_after_a_directory_that_is_gone_and_a_record_that_is_damaged() 
 /// A container that was started too early has an empty directory in place of the link. The next one gets the model.
 #[test]
 fn the_link_replaces_an_empty_directory_and_goes_with_the_model() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     empty_run()?;
     let link = link_to(&site.model_dir())?;
@@ -192,7 +186,6 @@ fn the_link_replaces_an_empty_directory_and_goes_with_the_model() -> anyhow::Res
 /// The disk of a node that lost its power: a copy of the image, taken at one moment of the load.
 #[test]
 fn after_a_power_loss_no_incomplete_file_is_visible() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for file_system in [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs] {
         let outer = Scratch::mounted(FileSystem::Xfs, 8 << 30)?;
         let disk = Scratch::mounted_in(outer.path(), file_system, DISK_BYTES)?;
@@ -246,7 +239,6 @@ fn own_hosts_file(site: &TestNode) -> anyhow::Result<PathBuf> {
 
 #[test]
 fn a_service_waits_for_a_late_network() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let hosts = own_hosts_file(&site)?;
     let endpoint = site.origin().server().endpoint().replace("127.0.0.1", "late.test");
@@ -285,7 +277,6 @@ fn a_service_ends_at_once_when_waiting_cannot_help() -> anyhow::Result<()> {
 /// A service starts with the complete files of an earlier load if it cannot reach OSS.
 #[test]
 fn a_complete_model_needs_no_network_at_boot() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     let manager = FakeSystemd::start()?;

@@ -14,7 +14,6 @@ use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, run};
 use e2e::syscall_breakpoint::{held_reads, slow_reads, tracer};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Dialect, Operation};
 
@@ -48,7 +47,6 @@ fn node_with_changed_files(file_system: FileSystem, is_copy: bool) -> anyhow::Re
 
 #[test]
 fn files_are_visible_while_they_are_compared_once() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for (file_system, is_copy) in
         [(FileSystem::Ext4, true), (FileSystem::Ext4, false), (FileSystem::Tmpfs, false)]
     {
@@ -90,7 +88,6 @@ fn files_are_visible_while_they_are_compared_once() -> anyhow::Result<()> {
 
 #[test]
 fn a_large_file_with_other_bytes_is_set_aside_and_never_read_as_the_object() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = node_with_changed_files(FileSystem::Ext4, false)?;
     let edited = &site.targets()[1];
     File::options().write(true).open(edited.path())?.write_all_at(b"mine", SHARD / 2)?;

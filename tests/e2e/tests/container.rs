@@ -9,8 +9,8 @@ use e2e::eventually::eventually;
 use e2e::origin::shards;
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, run, unshare_mount_namespace};
+pub(crate) use e2e::soak::checks::child;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -25,18 +25,6 @@ pub(crate) fn agent_in_container(site: &TestNode) -> AgentCommand {
     site.agent().wrapped_by(apart).subcommand("supervise")
 }
 
-/// The child of a process with this name.
-pub(crate) fn child(parent: Pid, name: &str) -> anyhow::Result<Pid> {
-    let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
-    for pid in children.split_whitespace() {
-        let comm = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        if comm.trim() == name {
-            return Ok(Pid::from_raw(pid.parse()?));
-        }
-    }
-    bail!("process {parent} has no child {name}")
-}
-
 /// Process 1 of the container.
 pub(crate) fn init(agent: &mut Agent) -> anyhow::Result<Pid> {
     child(agent.process().pid()?, "ossc-supervisor")
@@ -44,7 +32,6 @@ pub(crate) fn init(agent: &mut Agent) -> anyhow::Result<Pid> {
 
 #[test]
 fn supervisor_restarts_a_killed_agent_and_keeps_its_readers() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = agent_in_container(&site).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -62,7 +49,6 @@ fn supervisor_restarts_a_killed_agent_and_keeps_its_readers() -> anyhow::Result<
 
 #[test]
 fn stopped_container_fails_readers_and_leaves_no_holes() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = agent_in_container(&site).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -84,7 +70,6 @@ fn stopped_container_fails_readers_and_leaves_no_holes() -> anyhow::Result<()> {
 
 #[test]
 fn supervisor_exits_when_the_agent_cannot_start() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     agent_in_container(&site).option("--oss-path", "nonsense").run()?.expect_status(exit::USAGE)
 }

@@ -9,7 +9,6 @@ use e2e::origin::shards;
 use e2e::reader::{Outcome, ReaderCommand};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::Config;
 
 use crate::{MIB, reader_command};
@@ -33,7 +32,6 @@ fn middle_page_of_the_last_file_is_fetched_first() -> anyhow::Result<()> {
 }
 
 fn check_fetched_first(range: fn(ReaderCommand) -> ReaderCommand) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, shards(4, SHARD))?;
     let agent = site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;

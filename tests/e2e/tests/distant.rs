@@ -12,7 +12,6 @@ use e2e::origin::{PREFIX, from_store, shards};
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Dialect, Distance, Entry, Object, Operation};
 
 use crate::{MIB, reader_command};
@@ -30,7 +29,6 @@ fn connections(entries: &[Entry], sent: u64) -> usize {
 
 #[test]
 fn slow_connections_grow_to_256_within_128_mib_over_https() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site =
         TestNode::on_disk(Scratch::directory()?, Config { tls: true, ..distant(30, 150_000) }, Vec::new())?;
     let server = site.origin().server();
@@ -51,7 +49,6 @@ fn slow_connections_grow_to_256_within_128_mib_over_https() -> anyhow::Result<()
 
 #[test]
 fn requests_are_long_against_the_latency_and_flags_limit_the_connections() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = TestNode::new(FileSystem::Ext4, distant(100, 2_000_000), shards(2, 16 * MIB))?;
     let start = site.agent().option("--threads", "2").option("--connections", "5");
     start.option("--block-size", "128K").arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
@@ -65,7 +62,6 @@ fn requests_are_long_against_the_latency_and_flags_limit_the_connections() -> an
 
 #[test]
 fn a_page_arrives_before_its_block_whether_that_is_in_flight_or_not() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     // A block takes 80 s.
     let site = TestNode::on_disk(Scratch::directory()?, distant(10, 200_000), shards(1, 1024 * MIB))?;
     let agent = site.agent().option("--block-size", "16M").option("--threads", "2");
@@ -86,7 +82,6 @@ fn a_page_arrives_before_its_block_whether_that_is_in_flight_or_not() -> anyhow:
 #[test]
 fn small_objects_of_s3_are_verified_with_one_request_each_and_many_at_once() -> anyhow::Result<()> {
     const OBJECTS: usize = 150;
-    let _turn = test_slots::acquire();
     from_store(Dialect::S3, || {
         let site = TestNode::new(FileSystem::Ext4, distant(200, 0), shards(OBJECTS, 20_000))?;
         let ended = site.agent().option("--log-level", "debug").arg("--exit-when-complete").run()?;

@@ -16,7 +16,6 @@ use e2e::process::Process;
 use e2e::python;
 use e2e::scratch::{FileSystem, Scratch, run, unshare_mount_namespace};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Fault, Operation, Rule};
 
@@ -77,7 +76,6 @@ fn directory_of(site: &TestNode, uid: u32) -> anyhow::Result<PathBuf> {
 
 #[test]
 pub(crate) fn in_a_container_without_privileges_only_the_directory_changes() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     unshare_mount_namespace()?;
     let site = TestNode::new(FileSystem::Ext4, Config::default(), model())?;
     let container = Container::new(site.origin())?;
@@ -153,7 +151,6 @@ fn a_killed_download_fetches_only_blocks_in_flight_again() -> anyhow::Result<()>
     const CONNECTIONS: u64 = 2;
     /// Larger than a block of this model, and what the server may have sent into the socket of a killed download.
     const IN_FLIGHT: u64 = 2 * MIB;
-    let _turn = test_slots::acquire();
     let config = Config { rate: 60_000_000, ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(4, 48 * MIB + 5))?;
     let (origin, dir) = (site.origin(), directory_of(&site, NOBODY)?);
@@ -223,7 +220,6 @@ fn too_little_space_is_an_error_before_the_first_byte() -> anyhow::Result<()> {
 
 #[test]
 fn peers_send_what_they_have() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, Config::default(), shards(2, 32 * MIB + 5))?;
     let key = cluster.model_dir(0).with_file_name("key");
     fs::write(&key, "a key that both nodes have\n")?;
@@ -249,7 +245,6 @@ fn inodes(origin: &Origin, dir: &Path) -> anyhow::Result<BTreeMap<String, u64>> 
 
 #[test]
 fn an_agent_goes_on_with_a_download_and_a_download_with_a_load() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = TestNode::new(FileSystem::Ext4, Config::default(), model())?;
     let (origin, dir) = (site.origin(), directory_of(&site, NOBODY)?);
     expect(&command(origin, &AS_NOBODY, &dir)?.output()?, exit::OK)?;
@@ -272,7 +267,6 @@ fn an_agent_goes_on_with_a_download_and_a_download_with_a_load() -> anyhow::Resu
 
 #[test]
 fn an_agent_resumes_the_download_of_another_user() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = TestNode::new(FileSystem::Ext4, Config { rate: 40_000_000, ..Config::default() }, model())?;
     let (origin, dir) = (site.origin(), directory_of(&site, NOBODY)?);
     let mut download = command(origin, &AS_NOBODY, &dir)?;

@@ -16,7 +16,6 @@ use e2e::origin::{ModelFile, shards};
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Operation};
 
@@ -48,7 +47,6 @@ fn check_resume(site: &TestNode, model_dir: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn a_power_loss_at_any_moment_shows_no_wrong_byte() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for file_system in [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs] {
         // Reflinks copy an image at one point in time.
         let outer = Scratch::mounted(FileSystem::Xfs, 8 << 30)?;
@@ -105,7 +103,6 @@ const FILE_SYSTEM_FAILURES: [FileSystemFailure; 4] = [
 /// After the file system is mounted again, from the same device in the same boot, another agent resumes the load.
 #[test]
 fn a_file_system_that_fails_under_a_load_shows_no_wrong_byte() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for failure in FILE_SYSTEM_FAILURES {
         let config = Config { rate: RATE, ..Config::default() };
         let disk = Scratch::mounted(failure.file_system, DISK_BYTES)?;
@@ -161,7 +158,6 @@ fn a_file_system_that_fails_under_a_load_shows_no_wrong_byte() -> anyhow::Result
 /// The agent ends before the disk has stored the model, unless it is to wait for that.
 #[test]
 fn a_power_loss_after_the_end_costs_only_what_was_not_stored() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for waits_for_disk in [false, true] {
         let disk = Scratch::mounted(FileSystem::Ext4, DISK_BYTES)?;
         let device = disk.device()?;
@@ -186,7 +182,6 @@ fn a_power_loss_after_the_end_costs_only_what_was_not_stored() -> anyhow::Result
 /// The agent reserves the space when it creates the files, so other programs can fill the disk afterwards.
 #[test]
 fn full_disk_does_not_stop_a_load() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let disk = Scratch::mounted(FileSystem::Ext4, 160 * MIB)?;
     let site = TestNode::on_disk(disk, Config { rate: RATE, ..Config::default() }, shards(2, SHARD))?;
     let agent = site.agent().spawn()?;
@@ -222,7 +217,6 @@ const CORRUPTIONS: [(&str, Corruption); 5] = [
 
 #[test]
 fn damaged_state_files_cause_a_refetch_and_no_wrong_byte() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for (name, damage) in CORRUPTIONS {
         let site =
             TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, shards(2, SHARD))?;

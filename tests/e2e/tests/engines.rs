@@ -15,7 +15,6 @@ use e2e::origin::{ModelFile, shards};
 use e2e::scratch::{FileSystem, Scratch, unshare_mount_namespace};
 use e2e::status_client;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Entry, Fault, Operation, Rule};
 use serde_json::json;
@@ -165,7 +164,6 @@ fn check_order(engine: &str, flags: &[&str]) -> anyhow::Result<()> {
 
 /// Checks that the engine prints each of these lines when at most this share of the model was sent, in percent.
 fn check_sent(engine: &str, flags: &[&str], lines: &[(&str, u64)]) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let agent = start(&site, engine, flags)?;
     for (line, most) in lines {
@@ -265,7 +263,6 @@ fn server_address(agent: &Agent) -> anyhow::Result<SocketAddr> {
 /// The server is silent while mmap(2) waits, so it should wait once.
 #[test]
 fn a_server_that_maps_its_shards_waits_for_the_first_one_only() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let folder = Scratch::directory()?;
     // Little is sent until Python has loaded its libraries.
     let config = Config { rate: RATE / 6, ..Config::default() };
@@ -292,7 +289,6 @@ fn a_server_that_maps_its_shards_waits_for_the_first_one_only() -> anyhow::Resul
 
 #[test]
 fn a_server_that_reads_its_shards_answers_while_it_waits() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let folder = Scratch::directory()?;
     let site = TestNode::new(FileSystem::Ext4, Config::default(), weights(&folder, 1, "safetensors")?)?;
     let stall = Rule::new(Fault::Stall { after: Some(SHARD / 2), time: None });
@@ -310,7 +306,6 @@ fn a_server_that_reads_its_shards_answers_while_it_waits() -> anyhow::Result<()>
 /// model before, and engines take half a minute until they read it.
 #[test]
 fn headers_and_weights_are_the_first_in_a_model_that_nobody_has_read() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for (copy, format) in [("metal/model.bin", "safetensors"), ("flax_model.msgpack", "gguf")] {
         let folder = Scratch::directory()?;
         let mut files = vec![ModelFile::synthetic(copy, SHARD)];
@@ -333,7 +328,6 @@ fn headers_and_weights_are_the_first_in_a_model_that_nobody_has_read() -> anyhow
 
 #[test]
 fn order_learned_in_memory_does_not_delay_a_load_on_a_disk() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let ended = start(&site, OPENED_BACKWARDS, &["--in-memory"])?.wait()?;
     ended.expect_status(exit::OK)?;

@@ -20,7 +20,6 @@ use e2e::status_client::{http_address, metrics, run_subcommand, status};
 use e2e::sys::Mapping;
 use e2e::syscall_breakpoint::{SyscallBreakpoint, SyscallDelay, count_syscalls};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::mman::MapFlags;
 use oss_server::{Config, Fault, Operation, Rule};
 use serde_json::Value;
@@ -253,7 +252,6 @@ fn memory_budget_evicts_the_least_recently_used_file() -> anyhow::Result<()> {
 
 #[test]
 fn readers_of_an_evicted_file_survive_an_agent_kill() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for was_complete_at_start in [false, true] {
         let site = site(FileSystem::Ext4, 2)?;
         let mut first = agent_command(&site).spawn()?;
@@ -291,7 +289,6 @@ const EVICTION_SYSCALLS: [&str; 6] =
 /// Kills an agent after each of these system calls. Readers start after the call and after the kill.
 #[test]
 fn agent_kill_during_eviction_shows_no_reader_a_hole() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for file_system in [FileSystem::Ext4, FileSystem::Tmpfs] {
         let site = site(file_system, 1)?;
         // Like the agents that are killed later, this agent starts with a complete model.

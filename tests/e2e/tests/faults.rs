@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, ensure};
 use e2e::origin::{self, from_store};
 use e2e::scratch::{FileSystem, Scratch};
-use e2e::test_slots;
 use oss_server::Dialect;
 
 use self::case::{ReadCounts, run};
@@ -35,7 +34,6 @@ const ROW_FILTER_VARIABLE: &str = "OSSC_FAULT_ROWS";
 
 #[test]
 pub(crate) fn origin_faults_never_cause_wrong_bytes() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let disk = Scratch::mounted(FileSystem::Ext4, DISK)?;
     let only = std::env::var(ROW_FILTER_VARIABLE).unwrap_or_default();
     let rows: Vec<Row> = rows().into_iter().filter(|row| row.to_string().contains(&only)).collect();

@@ -7,7 +7,6 @@ use e2e::origin::shards;
 use e2e::reader::{Outcome, Reader};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::Config;
 
 use crate::keeper::{expect_takeover_timeout, kill_agent, wait_keeper_exit};
@@ -55,7 +54,6 @@ impl GatedLoad {
 
 #[test]
 fn gate_mode_depends_on_the_file_system() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for (file_system, mode) in FILE_SYSTEMS.into_iter().zip(["pre-content", "open"]) {
         let scene = GatedLoad::start(file_system, &[])?;
         let event = scene.agent.wait_for(GATE_CHOSEN)?;
@@ -69,7 +67,6 @@ fn gate_mode_depends_on_the_file_system() -> anyhow::Result<()> {
 /// The kernel sends no event when mremap(2) grows a mapping.
 #[test]
 fn gate_holds_a_reader_that_grows_its_mapping() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for file_system in FILE_SYSTEMS {
         let scene = GatedLoad::start(file_system, &[])?;
         let reader = scene.held_reader("mremap")?;
@@ -80,7 +77,6 @@ fn gate_holds_a_reader_that_grows_its_mapping() -> anyhow::Result<()> {
 
 #[test]
 fn open_calls_are_held_while_no_agent_runs() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let mut scene = GatedLoad::start(FileSystem::Tmpfs, &[])?;
     let held = scene.held_reader("mmap-private")?;
     kill_agent(&mut scene.agent)?;
@@ -96,7 +92,6 @@ fn open_calls_are_held_while_no_agent_runs() -> anyhow::Result<()> {
 
 #[test]
 fn open_calls_fail_when_no_agent_takes_over() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let mut scene = GatedLoad::start(FileSystem::Tmpfs, &["--takeover-deadline", "1"])?;
     let reader = scene.held_reader("mmap-private")?;
     kill_agent(&mut scene.agent)?;
@@ -106,7 +101,6 @@ fn open_calls_fail_when_no_agent_takes_over() -> anyhow::Result<()> {
 
 #[test]
 fn open_calls_fail_when_the_objects_are_deleted() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let scene = GatedLoad::start(FileSystem::Tmpfs, &[])?;
     let reader = scene.held_reader("mmap-private")?;
     for file in scene.site.origin().files() {

@@ -12,7 +12,6 @@ use e2e::agent::Build;
 use e2e::origin::{ModelFile, Origin, shards};
 use e2e::python;
 use e2e::scratch::{FileSystem, Scratch, unshare_mount_namespace};
-use e2e::test_slots;
 use oss_server::Config;
 
 use crate::MIB;
@@ -54,7 +53,6 @@ fn run_nodes(disk: &Scratch, place: &str) -> anyhow::Result<Origin> {
 
 #[test]
 fn nodes_of_the_chart_share_blocks_and_pods_without_privileges_wait() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     unshare_mount_namespace()?;
     let disk = Scratch::mounted(FileSystem::Ext4, 1 << 30)?;
     let origin = run_nodes(&disk, "disk")?;
@@ -69,7 +67,6 @@ fn nodes_of_the_chart_share_blocks_and_pods_without_privileges_wait() -> anyhow:
 
 #[test]
 fn the_chart_keeps_a_model_in_memory_and_deletes_it_at_the_end() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     unshare_mount_namespace()?;
     run_nodes(&Scratch::mounted(FileSystem::Ext4, 1 << 30)?, "memory")?;
     Ok(())

@@ -15,7 +15,6 @@ use e2e::reader::{Outcome, Reader};
 use e2e::scratch::FileSystem;
 use e2e::syscall_breakpoint::SyscallBreakpoint;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oss_server::{Config, Fault, Object, Operation, Rule};
@@ -78,7 +77,6 @@ pub(crate) fn wait_keeper_exit_of(model_dir: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn keeper_holds_readers_until_the_next_agent_takes_over() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut first = site.agent().spawn()?;
     first.wait_for(FILES_VISIBLE)?;
@@ -104,7 +102,6 @@ fn keeper_holds_readers_until_the_next_agent_takes_over() -> anyhow::Result<()> 
 /// The agent waits for a new keeper that has stopped at its start.
 #[test]
 fn open_continues_while_the_keeper_is_replaced() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = TestNode::new(FileSystem::Tmpfs, Config::default(), shards(2, FILE))?;
     let stall = Rule::new(Fault::Stall { after: Some(0), time: None }).operation(Operation::Get);
     let stall = site.origin().server().faults().add(stall);
@@ -170,7 +167,6 @@ fn an_agent_that_stops_replaces_a_dead_keeper_first() -> anyhow::Result<()> {
 /// Standard error of agent and keeper is a log on a full disk.
 #[test]
 fn a_log_that_cannot_be_written_ends_neither_agent_nor_keeper() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut first = site.agent().wrapped_by(["sh", "-c", "exec \"$0\" \"$@\" 2> /dev/full"]).spawn()?;
     site.wait_sent_percent(10, TIMEOUT)?;
@@ -188,7 +184,6 @@ fn a_log_that_cannot_be_written_ends_neither_agent_nor_keeper() -> anyhow::Resul
 
 #[test]
 fn keeper_fails_readers_when_no_agent_takes_over() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = site.agent().option("--takeover-deadline", "1").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -232,7 +227,6 @@ pub(crate) fn expect_eio(open: &std::fs::File) -> anyhow::Result<()> {
 
 #[test]
 fn keeper_fails_readers_that_outlive_an_interrupted_agent() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let agent = site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -256,7 +250,6 @@ fn keeper_fails_readers_that_outlive_an_interrupted_agent() -> anyhow::Result<()
 
 #[test]
 fn keeper_restarts_after_sigkill() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut first = site.agent().spawn()?;
     first.wait_for(FILES_VISIBLE)?;
@@ -276,7 +269,6 @@ fn keeper_restarts_after_sigkill() -> anyhow::Result<()> {
 
 #[test]
 fn keeper_fails_readers_of_a_replaced_object() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut first = site.agent().spawn()?;
     first.wait_for(FILES_VISIBLE)?;
@@ -332,7 +324,6 @@ print(len(keeper.recv(64)))";
 
 #[test]
 fn keeper_rejects_a_second_agent() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let first = site.agent().spawn()?;
     first.wait_for(FILES_VISIBLE)?;
@@ -349,7 +340,6 @@ fn keeper_rejects_a_second_agent() -> anyhow::Result<()> {
 /// not held.
 #[test]
 fn killing_keeper_and_agent_together_releases_readers() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = kill_agent_and_keeper()?;
     // The next start hides incomplete files, even if OSS refuses its requests. A later agent resumes the load.
     site.agent().env("OSS_ACCESS_KEY_SECRET", "wrong").run()?.expect_status(exit::REFUSED)?;
@@ -362,7 +352,6 @@ fn killing_keeper_and_agent_together_releases_readers() -> anyhow::Result<()> {
 
 #[test]
 fn refused_start_hides_incomplete_files_after_keeper_and_agent_were_killed() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = kill_agent_and_keeper()?;
     let ended = site.agent().arg("--in-memory").run()?;
     ended.expect_status(exit::LOCAL)?;

@@ -16,7 +16,6 @@ use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::syscall_breakpoint::SyscallBreakpoint;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{
     AddressFamily, Backlog, MsgFlags, SockFlag, SockType, UnixAddr, accept, bind, listen, send, socket,
@@ -134,7 +133,6 @@ fn finish_load(node: &Node, mut agent: Agent) -> anyhow::Result<()> {
 
 #[test]
 fn readers_wait_while_the_container_of_the_agent_is_replaced() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         let node = Node::new()?;
         let service = node.keeper()?;
@@ -156,7 +154,6 @@ fn readers_wait_while_the_container_of_the_agent_is_replaced() -> anyhow::Result
 
 #[test]
 fn readers_fail_if_no_container_follows() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let node = Node::new()?;
     let service = node.keeper()?;
     let mut agent = node.agent("1")?;
@@ -200,7 +197,6 @@ fn a_keeper_without_an_agent_hands_over_to_its_successor() -> anyhow::Result<()>
 
 #[test]
 fn an_agent_bridges_an_update_of_the_keeper() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let node = Node::new()?;
     let service = node.keeper()?;
     let mut first = node.agent("120")?;
@@ -226,7 +222,6 @@ fn an_agent_bridges_an_update_of_the_keeper() -> anyhow::Result<()> {
 /// On a node that boots, the pods of agent and keeper start at the same time.
 #[test]
 fn a_service_that_starts_together_with_the_keeper_of_the_agent_is_found() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let node = Node::new()?;
     // The load cannot end meanwhile.
     node.0.origin().server().set_rate(100_000);
@@ -249,7 +244,6 @@ fn a_service_that_starts_together_with_the_keeper_of_the_agent_is_found() -> any
 /// The service answers with a message of protocol version 3.
 #[test]
 fn an_agent_keeps_its_own_keeper_beside_a_service_of_another_version() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let node = Node::new()?;
     let folder = node.1.path().join("ossc");
     std::fs::create_dir_all(&folder)?;

@@ -13,7 +13,6 @@ use e2e::origin::shards;
 use e2e::scratch::{FileSystem, run};
 use e2e::status_client::{http_address, metrics, run_subcommand, status};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Fault, Operation, Rule};
 
 use crate::MIB;
@@ -52,7 +51,6 @@ fn agent_loads_without_a_bpf_file_system_and_says_how_to_mount_one() -> anyhow::
 /// Loads a model with a new file system of this type at [`LOCKS`], and returns why the agent has no lock. One log line, the
 /// status, the metrics, the doctor and that file system agree, and nothing is left there after the load.
 fn load_with(file_system: &str) -> anyhow::Result<Option<String>> {
-    let _turn = test_slots::acquire();
     let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, MIB))?;
     // In the mount namespace of this test.
     run(Command::new("mount").args(["-t", file_system, file_system, LOCKS]))?;

@@ -20,7 +20,6 @@ use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Object};
 use serde_json::{Value, json};
@@ -75,7 +74,6 @@ fn order_in_the_bucket_helps_a_node_that_has_learned_nothing() -> anyhow::Result
 
 #[test]
 fn order_of_a_peer_is_taken_over() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, Config { rate: RATE, ..Config::default() }, shards(2, 16 * MIB + 5))?;
     let first = cluster.agent(0).spawn()?;
     first.wait_for(FILES_VISIBLE)?;
@@ -94,7 +92,6 @@ fn order_of_a_peer_is_taken_over() -> anyhow::Result<()> {
 
 /// Loads the model twice, with the same reader, and compares how often it had to wait. `between` runs between the loads.
 fn check_second_load_waits_less(between: fn(&TestNode) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let config = Config { rate: RATE, ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(usize::try_from(FILES)?, SIZE))?;
     let mut held = [0; 2];
@@ -119,7 +116,6 @@ fn check_second_load_waits_less(between: fn(&TestNode) -> anyhow::Result<()>) ->
 
 #[test]
 fn damaged_learned_order_changes_no_byte() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     // The reader is as fast as the load, so that the gate sees its accesses.
     let site =
         TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, shards(3, 16 * MIB + 5))?;
@@ -157,7 +153,6 @@ fn damaged_learned_order_changes_no_byte() -> anyhow::Result<()> {
 
 #[test]
 fn no_observe_disables_order_learning() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let config = Config { rate: RATE, ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(2, 16 * MIB + 5))?;
     for observed in [true, false] {
@@ -192,7 +187,6 @@ fn no_observe_disables_order_learning() -> anyhow::Result<()> {
 
 #[test]
 fn learned_order_is_that_of_the_command_and_its_children() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     // The gate sees no reads of a complete file, and the probes may be late on a busy machine.
     let config = Config { rate: RATE / 2, ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(1, SIZE))?;

@@ -12,7 +12,6 @@ use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::{ModelFile, shards};
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use oss_server::Config;
 
@@ -29,7 +28,6 @@ const FILES: u64 = 10_000;
 
 #[test]
 fn load_completes_with_less_memory_than_the_model() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cgroup = MemoryCgroup::with_limit(MEMORY_LIMIT)?;
     // On the machine's own disk: a loop device would cache every byte a second time.
     let site = TestNode::on_disk(Scratch::directory()?, Config::default(), shards(2, MODEL_BYTES / 2))?;
@@ -71,7 +69,6 @@ fn read_all_at_once(targets: &[Target], size: u64, readers: u64) -> anyhow::Resu
 
 /// Loads a model in one or two seconds while many readers read it at the same time.
 fn load_under_many_readers(prepare: impl FnOnce(AgentCommand) -> AgentCommand) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let (config, size) = (Config { rate: 40_000_000, ..Config::default() }, 48 * MIB);
     let site = TestNode::new(FileSystem::Ext4, config, shards(2, size))?;
     let agent = prepare(site.agent()).spawn()?;
@@ -94,7 +91,6 @@ fn low_descriptor_limit_delays_readers_without_errors() -> anyhow::Result<()> {
 
 #[test]
 fn ten_thousand_files_are_loaded() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let files =
         (0..FILES).map(|at| ModelFile::synthetic(&format!("{:02}/{at:05}.bin", at % 100), 3000 + at % 3000));
     let site = TestNode::new(FileSystem::Ext4, Config::default(), files.collect())?;

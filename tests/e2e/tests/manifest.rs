@@ -11,7 +11,6 @@ use e2e::events::named;
 use e2e::malicious_peer::{Attack, MaliciousPeer};
 use e2e::origin::shards;
 use e2e::scratch::Scratch;
-use e2e::test_slots;
 use serde_json::Value;
 
 use crate::MIB;
@@ -28,7 +27,6 @@ fn manifest(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<(Option<i32
 
 #[test]
 pub(crate) fn signed_manifest_rejects_forged_peer_blocks() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB + 9))?;
     let keys = Scratch::directory()?;
     let path = |name: &str| keys.path().join(name).display().to_string();

@@ -9,7 +9,6 @@ use e2e::origin::{PREFIX, shards};
 use e2e::scratch::{FileSystem, Scratch, unmount};
 use e2e::status_client::{http_address, metrics, run_subcommand, status};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Fault, Object, Operation, Rule};
 
 use crate::MIB;
@@ -22,7 +21,6 @@ const LIMIT_KIB: u64 = 128 << 10;
 
 #[test]
 fn agent_memory_stays_below_its_limit() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     // On the machine's own disk: a loop device would cache every byte a second time.
     let site = TestNode::on_disk(Scratch::directory()?, Config::default(), Vec::new())?;
     site.origin().server().put(&format!("{PREFIX}model.bin"), Object::tiled(1, MODEL));

@@ -13,7 +13,6 @@ use e2e::links::{Links, SERVER, address};
 use e2e::origin::shards;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Fault, Operation, Rule};
 
 use crate::MIB;
@@ -27,7 +26,6 @@ const NIC_RECOVERED: &str = "nic_recovered";
 
 /// Runs a test in a new thread, which may enter another network namespace.
 fn run_in_own_thread(test: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     std::thread::scope(|scope| scope.spawn(test).join()).map_err(|_| anyhow::anyhow!("the test panicked"))?
 }
 
@@ -128,7 +126,6 @@ fn slow_nic_is_abandoned_mid_load() -> anyhow::Result<()> {
 
 #[test]
 fn stalled_requests_alone_do_not_disable_a_nic() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     // Slow enough that the load continues long after the first requests have stalled.
     let config = Config { rate: 60_000_000, ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(2, 2 * SHARD))?;

@@ -10,7 +10,6 @@ use e2e::content::Content;
 use e2e::origin::{ModelFile, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::errno::Errno;
 use oss_server::{Config, Object};
 
@@ -35,7 +34,6 @@ fn agent_command(site: &TestNode) -> AgentCommand {
 
 #[test]
 pub(crate) fn changed_object_is_reloaded_without_disturbing_other_readers() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let agent = agent_command(&site).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -75,7 +73,6 @@ pub(crate) fn changed_object_is_reloaded_without_disturbing_other_readers() -> a
 
 #[test]
 fn deleted_object_is_dropped_from_the_load() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let agent = agent_command(&site).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -93,7 +90,6 @@ fn deleted_object_is_dropped_from_the_load() -> anyhow::Result<()> {
 
 #[test]
 fn command_keeps_running_when_an_object_changes() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let go = site.scratch_dir().join("go");
     let script = format!("until [ -e {} ]; do sleep 0.1; done; exit 17", go.display());

@@ -9,7 +9,6 @@ use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::origin::shards;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::Config;
 
 use crate::{MIB, reader_command};
@@ -21,7 +20,6 @@ const KINDS: [&str; 4] = ["pread", "mmap-shared", "io-uring", "sha256sum"];
 
 #[test]
 fn each_byte_is_fetched_by_one_request() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let files = shards(3, 64 * MIB + 77);
     let site = TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, files)?;
     let (targets, copies) = (site.targets(), site.scratch_dir());

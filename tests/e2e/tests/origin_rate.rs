@@ -9,7 +9,6 @@ use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, Build, exit};
 use e2e::cluster::Cluster;
 use e2e::origin::shards;
-use e2e::test_slots;
 use oss_server::{Config, Operation};
 
 use crate::MIB;
@@ -34,7 +33,6 @@ fn origin_rate_limit_is_shared_by_several_nodes() -> anyhow::Result<()> {
 }
 
 fn check_rate_limit(nodes: u8) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(nodes, Config::default(), shards(2, 12 * MIB + 3))?;
     let begin = (SystemTime::now() + HEAD_START).duration_since(UNIX_EPOCH)?.as_millis();
     let start = |node| {

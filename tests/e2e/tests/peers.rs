@@ -14,7 +14,6 @@ use e2e::malicious_peer::{Attack, MaliciousPeer};
 use e2e::origin::shards;
 use e2e::scratch::{Scratch, run};
 use e2e::status_client;
-use e2e::test_slots;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Operation};
 use serde_json::Value;
@@ -68,7 +67,6 @@ pub(crate) fn origin_config() -> Config {
 
 #[test]
 pub(crate) fn two_nodes_read_the_model_once() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, origin_config(), shards(3, 64 * MIB + 77))?;
     load_everywhere(&cluster, |node| cluster.agent(node))?;
     check_sent(&cluster, 110)
@@ -76,7 +74,6 @@ pub(crate) fn two_nodes_read_the_model_once() -> anyhow::Result<()> {
 
 #[test]
 pub(crate) fn eight_nodes_read_the_model_once() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(8, origin_config(), shards(2, 96 * MIB + 5))?;
     load_everywhere(&cluster, |node| cluster.agent(node))?;
     check_sent(&cluster, 110)
@@ -84,7 +81,6 @@ pub(crate) fn eight_nodes_read_the_model_once() -> anyhow::Result<()> {
 
 #[test]
 fn each_zone_reads_the_model_once() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(4, origin_config(), shards(2, 48 * MIB + 5))?;
     let zone = |node| if node % 2 == 0 { "even" } else { "odd" };
     load_everywhere(&cluster, |node| cluster.agent(node).option("--peers-zone", zone(node)))?;
@@ -208,7 +204,6 @@ fn compare(cluster: &Cluster, agents: &[Agent]) -> anyhow::Result<()> {
 
 #[test]
 fn peer_statistics_match_the_server_log() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(3, origin_config(), shards(2, 48 * MIB + 9))?;
     let logs = Scratch::directory()?;
     let log = |node: u8| logs.path().join(format!("audit-{node}"));
@@ -244,7 +239,6 @@ fn threads(pid: u64) -> anyhow::Result<Vec<String>> {
 
 #[test]
 fn peer_sharing_is_off_by_default() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     // The same load without peers, and with sharing but no other node. With one block per file and one connection, size
     // and order of the requests do not depend on timing.
     let mut asked = Vec::new();
@@ -280,7 +274,6 @@ fn run_peers_command(arguments: &[&str]) -> anyhow::Result<()> {
 
 #[test]
 fn certificates_let_nodes_in_and_keep_others_out() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let keys = Scratch::directory()?;
     let path = |name: &str| keys.path().join(name).display().to_string();
     run_peers_command(&["init-ca", "--cluster", "blue", "--dir", &path("ca")])?;
@@ -318,7 +311,6 @@ fn write_key(directory: &Scratch, name: &str, content: &str) -> anyhow::Result<P
 
 #[test]
 fn a_shared_key_lets_nodes_in_and_keeps_others_out() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let keys = Scratch::directory()?;
     let right = write_key(&keys, "right", "a key of more than sixteen bytes")?;
     let wrong = write_key(&keys, "wrong", "another key of more bytes")?;
@@ -345,7 +337,6 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 
 #[test]
 fn clocks_apart_are_named() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let files = Scratch::directory()?;
     let key = write_key(&files, "key", "a key of more than sixteen bytes")?;
     let (source, library) = (files.path().join("clock.c"), files.path().join("clock.so"));
@@ -370,7 +361,6 @@ fn peers_need_authentication_or_the_insecure_flag() -> anyhow::Result<()> {
 
 #[test]
 fn a_node_alone_reads_the_model_once() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
     let agent = cluster.agent(0).spawn()?;
     agent.wait_for(ALL_COMPLETE)?;
@@ -382,7 +372,6 @@ fn a_node_alone_reads_the_model_once() -> anyhow::Result<()> {
 /// When all nodes lose each other, they all read from OSS. They must not start with all connections at the same time.
 #[test]
 fn a_node_that_finds_nobody_begins_with_few_requests() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
     let agent = cluster.agent(0).option("--connections", "32").option("--block-size", "1M").spawn()?;
     agent.wait_for(ALL_COMPLETE)?;
@@ -397,7 +386,6 @@ fn a_node_that_finds_nobody_begins_with_few_requests() -> anyhow::Result<()> {
 
 #[test]
 fn nodes_that_know_one_other_find_all() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(4, origin_config(), shards(2, 64 * MIB))?;
     // All nodes know the first one, which knows no other node.
     let seed = cluster.address(0).to_string();
@@ -411,7 +399,6 @@ fn nodes_that_know_one_other_find_all() -> anyhow::Result<()> {
 
 /// Loads a model with a malicious peer, which must be quarantined. The server may send `percent` of the model.
 fn load_beside_malicious_peer(attack: Attack, percent: u64) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
     let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), attack)?;
     let agent = cluster.agent(0).option("--block-size", "2M").option("--peers-discovery", "list").spawn()?;
@@ -436,7 +423,6 @@ fn forged_peer_blocks_are_detected_and_refetched() -> anyhow::Result<()> {
 
 #[test]
 fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
     let start = |node| cluster.agent(node).option("--block-size", "2M").option("--peers-discovery", "list");
     let first = start(0).spawn()?;
@@ -461,7 +447,6 @@ fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()
 
 #[test]
 fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
     let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::SlowTrickle)?;
     let agent = cluster.agent(0).option("--block-size", "2M").option("--peers-discovery", "list").spawn()?;
@@ -475,7 +460,6 @@ fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
 
 #[test]
 fn a_load_goes_on_when_a_node_dies() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(4, origin_config(), shards(2, 96 * MIB))?;
     let mut agents: Vec<Agent> =
         cluster.nodes().map(|node| cluster.agent(node).spawn()).collect::<anyhow::Result<_>>()?;

@@ -5,14 +5,12 @@ use e2e::agent::{ALL_COMPLETE, Agent, exit};
 use e2e::cluster::Cluster;
 use e2e::origin::shards;
 use e2e::scratch::unshare_mount_namespace;
-use e2e::test_slots;
 
 use crate::MIB;
 use crate::peers::{PEER_STATS_REPORTED, origin_config};
 
 #[test]
 fn nodes_fill_each_others_memory() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     unshare_mount_namespace()?;
     let cluster = Cluster::new(2, origin_config(), shards(2, 32 * MIB + 77))?;
     let start = |node| cluster.agent(node).arg("--in-memory").spawn();

@@ -14,7 +14,6 @@ use e2e::origin::shards;
 use e2e::python;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use oss_server::Config;
 
@@ -49,7 +48,6 @@ fn kubernetes_manifests_are_valid() -> anyhow::Result<()> {
 
 #[test]
 fn single_reads_wait_in_a_pod() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let (site, folder) = (slow_site()?, Scratch::directory()?);
     let agent = in_pod(&site, &folder, "-")?.spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -82,7 +80,6 @@ fn check_growing_mapping(
 
 #[test]
 fn open_waits_without_the_capability_to_inspect_readers() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let (site, folder) = (slow_site()?, Scratch::directory()?);
     let agent = in_pod(&site, &folder, "SYS_PTRACE")?.spawn()?;
     check_growing_mapping(&site, &agent, ("open", "readers_hidden", "CAP_SYS_PTRACE"))?;
@@ -92,7 +89,6 @@ fn open_waits_without_the_capability_to_inspect_readers() -> anyhow::Result<()> 
 
 #[test]
 fn open_waits_for_readers_outside_of_the_pid_namespace() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = slow_site()?;
     let mut agent = container::agent_in_container(&site).spawn()?;
     check_growing_mapping(&site, &agent, ("pre-content", "reader_hidden", "hostPID"))?;

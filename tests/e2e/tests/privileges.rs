@@ -12,7 +12,6 @@ use e2e::eventually::eventually;
 use e2e::origin::shards;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::unistd::Pid;
 use oss_server::{Config, Fault, Operation, Rule};
 
@@ -80,7 +79,6 @@ fn check_thread_capabilities(pid: Pid) -> anyhow::Result<()> {
 
 #[test]
 fn unneeded_capabilities_are_dropped() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = site.agent().option("--log-level", "debug").spawn()?;
     agent.wait_for("capabilities_dropped")?;
@@ -171,7 +169,6 @@ fn walk(
 
 #[test]
 fn state_files_are_not_accessible_to_other_users() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let agent = site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -238,7 +235,6 @@ fn reader_of_another_user_cannot_tamper() -> anyhow::Result<()> {
 
 /// Runs every attempt as user 65534, through the program `wrapper` if there is one. Afterwards the user reads a file.
 fn check_tampering_fails(wrapper: &[&str]) -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;

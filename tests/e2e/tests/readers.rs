@@ -11,7 +11,6 @@ use e2e::agent::Build;
 use e2e::reader::{KINDS, Outcome, PROCESS_KINDS, SAFETENSORS};
 use e2e::reader_load::{ReaderLoad, ReaderLoadResult};
 use e2e::scratch::FileSystem;
-use e2e::test_slots;
 
 use crate::{MIB, READER};
 
@@ -80,7 +79,6 @@ enum Gate {
 
 /// Loads a model under readers of all kinds, and returns their outcomes.
 fn load_under_readers(file_system: FileSystem, gate: Gate) -> anyhow::Result<ReaderLoadResult> {
-    let _turn = test_slots::acquire();
     let seed = match std::env::var(SEED_VARIABLE) {
         Ok(text) => text.parse()?,
         Err(_) => 1,

@@ -9,7 +9,6 @@ use e2e::origin::{Origin, shards};
 use e2e::reader::Reader;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Operation, ReplyState};
 
 use crate::keeper::{expect_eio, expect_takeover_timeout, held_reader, keepers, site, wait_keeper_exit};
@@ -27,7 +26,6 @@ const AGENT_DETACHED: &str = "agent_detached";
 
 #[test]
 fn restart_fails_no_reader_and_refetches_nothing() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let config = Config { rate: RATE, ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(3, 64 * MIB + 77))?;
     let start = || site.agent().option("--threads", "1").option("--connections", "4").spawn();
@@ -89,7 +87,6 @@ fn check_no_refetch(origin: &Origin, answered: &mut [Vec<Range<u64>>]) -> anyhow
 
 #[test]
 fn readers_fail_at_the_restart_deadline() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = site.agent().option("--restart-deadline", "1").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -101,7 +98,6 @@ fn readers_fail_at_the_restart_deadline() -> anyhow::Result<()> {
 
 #[test]
 fn zero_restart_deadline_fails_readers_at_once() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = site.agent().option("--restart-deadline", "0").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;

@@ -12,7 +12,6 @@ use e2e::content::{Content, Target};
 use e2e::origin::{Origin, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Object, Operation};
 
 use crate::MIB;
@@ -26,7 +25,6 @@ const MAX_IN_FLIGHT: u64 = 48 * MIB;
 
 #[test]
 pub(crate) fn after_a_stop_only_what_is_missing_is_fetched() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let files = shards(2, 128 * MIB + 99);
     let site = TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, files)?;
 

@@ -10,7 +10,6 @@ use e2e::forward_proxy::{ForwardProxy, PASSWORD};
 use e2e::origin::{from_store, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, MetadataConfig, Operation};
 
 use crate::MIB;
@@ -111,7 +110,6 @@ fn without_key(start: AgentCommand) -> AgentCommand {
 
 #[test]
 fn secrets_of_every_credential_source_do_not_leak() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let proxy = ForwardProxy::start()?;
     for kind in &CREDENTIAL_SOURCES {
         load(kind, &proxy).context(kind.name)?;
@@ -121,7 +119,6 @@ fn secrets_of_every_credential_source_do_not_leak() -> anyhow::Result<()> {
 
 #[test]
 fn keys_of_s3_do_not_leak() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let proxy = ForwardProxy::start()?;
     from_store(Dialect::S3, || load(&CREDENTIAL_SOURCES[0], &proxy))
 }

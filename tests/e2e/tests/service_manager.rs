@@ -8,7 +8,6 @@ use anyhow::{bail, ensure};
 use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::fake_systemd::FakeSystemd;
 use e2e::syscall_breakpoint::failing_syscall;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 
 use crate::keeper::{held_reader, keepers, kill_agent, site, wait_keeper_exit};
@@ -25,7 +24,6 @@ fn has_line(messages: &[String], line: &str) -> bool {
 
 #[test]
 fn service_manager_receives_ready_watchdog_and_status() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let manager = FakeSystemd::start()?;
     let agent = site.agent().under_systemd(&manager).env("WATCHDOG_USEC", WATCHDOG).spawn()?;
@@ -65,7 +63,6 @@ fn fd_store_is_empty_after_a_failed_start() -> anyhow::Result<()> {
 
 #[test]
 fn fd_store_holds_readers_when_agent_and_keeper_are_killed() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let manager = FakeSystemd::start()?;
     let mut first = site.agent().under_systemd(&manager).spawn()?;
@@ -97,7 +94,6 @@ fn fd_store_holds_readers_when_agent_and_keeper_are_killed() -> anyhow::Result<(
 
 #[test]
 fn fd_store_does_not_grow_over_a_restart() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let manager = FakeSystemd::start()?;
     let mut first = site.agent().under_systemd(&manager).spawn()?;

@@ -13,7 +13,6 @@ use e2e::cluster::Cluster;
 use e2e::events::named;
 use e2e::origin::shards;
 use e2e::scratch::Scratch;
-use e2e::test_slots;
 use oss_server::Config;
 
 use crate::MIB;
@@ -93,7 +92,6 @@ fn invalid_requests() -> Vec<(String, u16)> {
 
 #[test]
 fn invalid_and_partial_requests_do_not_stop_peer_serving() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, Config::default(), shards(2, 24 * MIB + 5))?;
     let first = cluster.agent(0).spawn()?;
     first.wait_for(ALL_COMPLETE)?;
@@ -143,7 +141,6 @@ fn first_object_id(of: SocketAddr) -> anyhow::Result<String> {
 
 #[test]
 fn peer_that_reads_no_block_leaves_upload_slots_to_others() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, Config::default(), shards(2, 64 * MIB))?;
     // Blocks are larger than the buffers of a socket, so an upload that the peer does not read keeps its slot.
     let start = |node| cluster.agent(node).option("--block-size", "16M").option("--peers-discovery", "list");
@@ -224,7 +221,6 @@ fn start_recording_proxy(to: SocketAddr) -> anyhow::Result<(SocketAddr, Recorded
 
 #[test]
 fn replayed_psk_request_is_refused() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let keys = Scratch::directory()?;
     let key = keys.path().join("key");
     std::fs::write(&key, "a key of more than sixteen bytes")?;

@@ -12,7 +12,6 @@ use e2e::origin::shards;
 use e2e::reader::{Outcome, Reader};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oss_server::Config;
@@ -75,7 +74,6 @@ fn finish_load(site: &TestNode) -> anyhow::Result<()> {
 
 #[test]
 fn docker_stop_fails_readers_and_ends_in_time() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for process_1 in FIRST_PROCESSES {
         let site = site()?;
         let mut agent = in_container(&site, process_1).spawn()?;
@@ -92,7 +90,6 @@ fn docker_stop_fails_readers_and_ends_in_time() -> anyhow::Result<()> {
 
 #[test]
 fn an_eviction_behind_a_slow_link_shows_no_zeros() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = slow_site()?;
     let mut agent = in_container(&site, FIRST_PROCESSES[0]).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -109,7 +106,6 @@ fn an_eviction_behind_a_slow_link_shows_no_zeros() -> anyhow::Result<()> {
 /// The containers have the host's pid namespace. Without it, open(2) waits for the whole file.
 #[test]
 fn a_file_that_stays_open_ends_early_and_holds_nobody_up() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     // A shell with the name of the process that `docker run --init` starts.
     let tini = site.scratch_dir().join("tini");
@@ -136,7 +132,6 @@ fn a_file_that_stays_open_ends_early_and_holds_nobody_up() -> anyhow::Result<()>
 /// The supervisor ends the wait of the keeper for another agent.
 #[test]
 fn a_container_is_stopped_while_its_agent_is_dead() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let mut agent = in_container(&site, FIRST_PROCESSES[0]).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -152,7 +147,6 @@ fn a_container_is_stopped_while_its_agent_is_dead() -> anyhow::Result<()> {
 /// The program that the agent started ignores SIGTERM.
 #[test]
 fn a_command_that_does_not_end_leaves_no_zeros_to_other_readers() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = slow_site()?;
     let ignore = ["sh", "-c", "trap '' TERM; sleep 1000"];
     let mut agent = in_container(&site, FIRST_PROCESSES[0]).command(ignore).spawn()?;
@@ -166,7 +160,6 @@ fn a_command_that_does_not_end_leaves_no_zeros_to_other_readers() -> anyhow::Res
 
 #[test]
 fn a_machine_that_shuts_down_is_not_held_up() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site = site()?;
     let systemctl = site.scratch_dir().join("systemctl");
     std::fs::write(&systemctl, "#!/bin/sh\necho stopping\nexit 1\n")?;

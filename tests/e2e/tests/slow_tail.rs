@@ -12,7 +12,6 @@ use e2e::events::named;
 use e2e::origin::shards;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Fault, Operation, ReplyState, Rule};
 
 use crate::MIB;
@@ -24,7 +23,6 @@ const STALLED_REPLIES: u64 = 3;
 
 #[test]
 fn stalled_request_is_reissued_and_written_once() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let site =
         TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, shards(2, 128 * MIB))?;
     for after in [None, Some(MIB)] {

@@ -22,7 +22,6 @@ use e2e::process::Process;
 use e2e::scratch::FileSystem;
 use e2e::status_client::{self, exchange, http_address, metrics, render_page, run_subcommand, status};
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::{Config, Entry, Fault, Object, Operation, ReplyState, Rule, RuleHandle};
 use serde_json::Value;
 
@@ -245,7 +244,6 @@ fn check_dashboard_metrics(port: SocketAddr) -> anyhow::Result<()> {
 
 #[test]
 fn status_separates_bytes_from_peers() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cluster = Cluster::new(2, Config { rate: RATE, ..Config::default() }, shards(2, SHARD))?;
     let first = cluster.agent(0).spawn()?;
     first.wait_for(ALL_COMPLETE)?;

@@ -12,7 +12,6 @@ use e2e::page_cache::{cached_bytes, drop_cache};
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::status_client;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use oss_server::Config;
 
 use crate::MIB;
@@ -96,7 +95,6 @@ fn warm_command_reads_files_of_other_users() -> anyhow::Result<()> {
 
 #[test]
 fn warming_leaves_the_page_cache_of_other_programs_alone() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let cgroup = MemoryCgroup::with_limit(192 * MIB)?;
     let inside = || {
         let [shell, option, join] = cgroup.wrapper();

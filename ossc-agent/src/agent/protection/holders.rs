@@ -1,4 +1,4 @@
-//! The common interface of everything that holds the readers of incomplete files.
+//! The common interface of all holders of readers.
 //!
 //! | holder | holds readers | until |
 //! |---|---|---|

@@ -11,8 +11,8 @@ use e2e::doctor::DoctorReport;
 use e2e::origin::{ModelFile, Origin, from_store, shards};
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, Scratch};
+use e2e::status_client;
 use e2e::test_node::TestNode;
-use e2e::{status_client, test_slots};
 use nix::sys::signal::Signal;
 use oss_server::{ACCESS_KEY_ID, Authorization, Config, Dialect, Fault, Operation, Rule};
 use serde_json::{Value, json};
@@ -77,7 +77,6 @@ fn others(count: usize, size: u64) -> Vec<ModelFile> {
 
 #[test]
 fn readers_see_the_files_of_both_stores() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let config = Config { rate: RATE, ..Config::default() };
     let site = TwoStores::new(&config, shards(2, 24 * MIB + 5), others(2, 24 * MIB + 7))?;
     let agent = site.agent().env("OSSC_HTTP", "0").spawn()?;
@@ -134,7 +133,6 @@ fn a_bucket_adds_files_to_the_model_of_a_hub() -> anyhow::Result<()> {
 
 #[test]
 fn a_killed_load_from_two_stores_continues() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     let config = Config { rate: RATE, ..Config::default() };
     let site = TwoStores::new(&config, shards(1, 64 * MIB), others(1, 64 * MIB))?;
     let mut agent = site.agent().spawn()?;

@@ -13,7 +13,6 @@ use e2e::reader::KINDS;
 use e2e::reader_load::ReaderLoad;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use e2e::test_slots;
 use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::Config;
@@ -91,7 +90,6 @@ fn a_signal_reaches_a_python_program_that_waits() -> anyhow::Result<()> {
 
 #[test]
 fn sixty_concurrent_readers_see_correct_bytes() -> anyhow::Result<()> {
-    let _turn = test_slots::acquire();
     for file_system in FILE_SYSTEMS {
         let load = ReaderLoad {
             reader: READER.into(),
