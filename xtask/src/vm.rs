@@ -121,7 +121,7 @@ pub(crate) enum KernelChoice {
 impl KernelChoice {
     /// Kernels of docs/kernel-support.md, in the order in which they are checked.
     pub(crate) const ALL: [Self; 5] = [Self::Local, Self::V7_2, Self::V6_12, Self::V6_1, Self::V5_10];
-    /// Kernels for continuous integration, which has no time for the others. Debian keeps these as long as Debian 12.
+    /// Kernels of `cargo xtask test --all`. Debian keeps these as long as Debian 12.
     pub(crate) const INTEGRATION: [Self; 3] = [Self::Local, Self::V6_12, Self::V6_1];
 
     /// Name on the command line.

@@ -1,4 +1,4 @@
-//! Tests of blocks that are fetched in parts: large ones, whose speed is not known yet.
+//! Tests of large blocks that are fetched in parts.
 
 use super::*;
 
