@@ -154,8 +154,7 @@ fn copy_dir(config: &Config) -> Option<&PathBuf> {
 
 /// Number of connections with which a load begins, from a near store and from a distant one.
 pub(super) fn initial_connections(config: &Config) -> RangeInclusive<u32> {
-    let most = config.fetch.threads.saturating_mul(config.fetch.connections_per_thread).get();
-    most.min(8)..=most.min(32)
+    config.fetch.initial_connections()..=config.fetch.distant_connections()
 }
 
 /// Lists the objects in the bucket, or in the repository of a hub.
