@@ -121,12 +121,15 @@ impl Run<'_> {
             return Ok(Timing { seconds: sample.seconds, max_rss: sample.max_rss });
         }
         let (mut command, began) = (self.transfer(tool)?, Instant::now());
-        let mut process = ChildGuard::spawn(command.stdout(Stdio::null()))?;
+        // A terminal would slow down tools that report each file.
+        let log = self.work.join("log");
+        let mut process = ChildGuard::spawn(command.stdout(Stdio::null()).stderr(fs::File::create(&log)?))?;
         let mut max_rss = None;
         loop {
             max_rss = max_rss.max(agent::peak_memory(process.child().id()).ok());
             if let Some(status) = process.child().try_wait()? {
-                cmd::check_status(status, &command)?;
+                cmd::check_status(status, &command)
+                    .with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
                 return Ok(Timing { seconds: began.elapsed().as_secs_f64(), max_rss });
             }
             sleep(POLL);
@@ -214,7 +217,8 @@ impl Run<'_> {
             }
             Tool::Rclone => {
                 command = self.command("rclone");
-                command.args(["--config", "/dev/null", "mount", "--read-only"]);
+                // It would compare each file with its ETag, which is no MD5 here.
+                command.args(["--config", "/dev/null", "mount", "--read-only", "--no-checksum"]);
                 let remote =
                     format!(":s3,provider=Other,list_version=2,env_auth=false,endpoint='{endpoint}'");
                 command.arg(format!("{remote}:{BUCKET}/{PREFIX}")).arg(files);
