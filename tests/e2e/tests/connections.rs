@@ -1,4 +1,4 @@
-//! Tests of connections: the round trips of the start, and several addresses, of which some do not answer.
+//! Tests of connections: round trips of the start, and addresses that do not answer.
 //!
 //! The tests of addresses have a network of their own. The resolver returns the addresses that do not answer first.
 

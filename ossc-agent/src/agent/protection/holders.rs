@@ -1,4 +1,4 @@
-//! The common interface of all holders of readers.
+//! The common interface of all holders of readers. Each covers another end of the agent:
 //!
 //! | holder | holds readers | until |
 //! |---|---|---|
