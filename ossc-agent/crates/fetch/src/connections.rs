@@ -31,6 +31,8 @@ pub(super) enum Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Limit {
     active: u32,
+    /// Highest value of `active` so far. The connections below it may still have long requests.
+    peak: u32,
     is_paused: bool,
 }
 
@@ -53,7 +55,7 @@ impl Connections {
     pub(super) fn new(max: u32, threads: u32, is_paused: bool) -> Self {
         let controller = controller(max, threads);
         let initial = controller.limit();
-        let limit = watch::Sender::new(Limit { active: initial, is_paused });
+        let limit = watch::Sender::new(Limit { active: initial, peak: initial, is_paused });
         Self { controller: Lock::new(controller), limit, initial, max, busy: AtomicU32::new(0) }
     }
 
@@ -68,6 +70,7 @@ impl Connections {
                 // Again, because another thread may have changed it once more.
                 let now = self.controller.with(|controller| controller.limit());
                 let before = std::mem::replace(&mut limit.active, now);
+                limit.peak = limit.peak.max(now);
                 tracing::debug!(event = "concurrency_changed", before, now, "concurrency limit changed");
             });
         }
@@ -99,11 +102,11 @@ impl Connections {
         self.wait_for(|limit| limit.role(number) != role).await;
     }
 
-    /// Waits until the number of active connections, without a pause, is not `known`. Returns it, and the number with the
-    /// spare ones.
+    /// Waits until the number of active connections, without a pause, is not `known`. Returns it, and the number of
+    /// connections that have had a role.
     pub(super) async fn next_limit(&self, known: u32) -> (u32, u32) {
-        let active = self.wait_for(|limit| limit.active != known).await.active;
-        (active, active.saturating_add(SPARE).min(self.max))
+        let Limit { active, peak, .. } = self.wait_for(|limit| limit.active != known).await;
+        (active, peak.saturating_add(SPARE).min(self.max))
     }
 
     async fn wait_for(&self, condition: impl Fn(&Limit) -> bool) -> Limit {
@@ -119,6 +122,7 @@ impl Limit {
             _ if self.is_paused => Role::Inactive,
             None => Role::Active,
             Some(0..SPARE) => Role::Spare,
+            Some(_) if matches!(number.checked_sub(self.peak), Some(0..SPARE)) => Role::Spare,
             Some(_) => Role::Inactive,
         }
     }
@@ -171,5 +175,19 @@ impl Drop for RequestMeter<'_> {
     fn drop(&mut self) {
         self.report(Instant::now());
         self.connections.busy.fetch_sub(u32::from(self.is_open), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_spare_connections_were_never_active() {
+        let connections = Connections::new(1024, 2, false);
+        connections.with(|controller| controller.on_late_first_response(1));
+        connections.with(|controller| controller.on_throttled(Instant::now()));
+        let roles = [95, 96, 120, 128, 152].map(|number| connections.role(number));
+        assert_eq!(roles, [Role::Active, Role::Spare, Role::Inactive, Role::Spare, Role::Inactive]);
     }
 }
