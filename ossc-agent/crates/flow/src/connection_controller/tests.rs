@@ -25,7 +25,7 @@ impl Path {
             let (busy, began) = (self.controller.limit(), self.now);
             self.now += STEP;
             let bytes = (connection * f64::from(busy)).min(link()) * STEP.as_secs_f64();
-            self.controller.on_request(1 << 30, 1 << 37);
+            self.controller.on_request(1 << 25, 1 << 37);
             self.controller.on_response(self.latency, false);
             self.controller.on_bytes(bytes as u64, STEP * busy, began, busy, self.now);
             limits.push(self.controller.limit());
