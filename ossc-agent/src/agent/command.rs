@@ -105,9 +105,14 @@ impl<'a> LoadCommand<'a> {
         Some((*status, remaining))
     }
 
-    /// Whether the program has exited so lately that what it left behind may be about to end, too.
+    /// Whether the program has exited so recently that its remaining processes may be about to end, too.
     pub(super) fn may_be_ending(&self) -> bool {
         self.ended.as_ref().is_some_and(|(_, programs)| programs.may_be_ending())
+    }
+
+    /// Whether a signal has asked the program to end.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.is_stopped
     }
 
     /// Whether the program has exited.

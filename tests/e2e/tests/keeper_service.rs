@@ -219,6 +219,25 @@ fn an_agent_bridges_an_update_of_the_keeper() -> anyhow::Result<()> {
     finish_load(&node, next)
 }
 
+/// The container of the agent is killed at the end of its grace period, so its readers must have failed before.
+#[test]
+fn readers_fail_when_the_service_stops_during_the_grace_period_of_a_command() -> anyhow::Result<()> {
+    let node = Node::new()?;
+    node.0.origin().server().set_rate(100_000);
+    let service = node.keeper()?;
+    let agent = node.0.agent().wrapped_by(node.container(&UNSHARE)?).subcommand("supervise");
+    let survive = ["sh", "-c", "trap 'echo signalled' TERM; echo started; while :; do sleep 1 & wait; done"];
+    let mut agent = agent.env("MODEL_DIR", "/mnt/model").command(survive).spawn()?;
+    agent.output().wait_for("the command", TIMEOUT, |line| line.line() == "started")?;
+    let reader = held_reader(&node.0, &agent)?;
+    kill(supervisor(&mut agent)?, Signal::SIGTERM)?;
+    agent.output().wait_for("the signal", TIMEOUT, |line| line.line() == "signalled")?;
+    service.stop()?;
+    let outcome = reader.wait(TIMEOUT)?;
+    ensure!(matches!(outcome, Outcome::Errno(_)), "{outcome:?}");
+    Ok(())
+}
+
 /// On a node that boots, the pods of agent and keeper start at the same time.
 #[test]
 fn a_service_that_starts_together_with_the_keeper_of_the_agent_is_found() -> anyhow::Result<()> {

@@ -12,7 +12,6 @@ use ossc_config::Config;
 use ossc_keeper::Shutdown;
 use ossc_peer::Peers;
 use ossc_store::File;
-use ossc_sys::signals::CaughtSignal;
 
 /// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
 /// in all, and in these, the keeper must have ended as well.
@@ -105,10 +104,10 @@ impl Load<'_> {
         true
     }
 
-    /// Fails readers if a signal that was passed on to the COMMAND ends the container or the machine, too: the program may
-    /// need longer to end than is left.
-    pub(super) fn on_forwarded(&mut self, caught: CaughtSignal) {
-        if caught.is_shutdown() {
+    /// Fails readers if the COMMAND was asked to end together with the container or the machine, and no keeper outlives
+    /// that: the program may need longer to end than is left. To be called after a signal, and for each new keeper.
+    pub(super) fn fail_readers_before_command_ends(&mut self) {
+        if self.command.is_stopped() {
             self.fail_readers_if_last(Shutdown::detect());
         }
     }

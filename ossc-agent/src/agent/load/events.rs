@@ -26,7 +26,7 @@ impl Load<'_> {
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Exit> {
         match self.command.on_signal(caught) {
             None => {
-                self.on_forwarded(caught);
+                self.fail_readers_before_command_ends();
                 None
             }
             Some(Outcome::Stopped) => {
@@ -159,6 +159,7 @@ impl Load<'_> {
         if protection.as_mut().is_some_and(|protection| !protection.replace_keeper(store)) {
             self.next_keeper_at = Some(Instant::now() + KEEPER_RETRY);
         }
+        self.fail_readers_before_command_ends();
     }
 
     /// Ends the load for a restart, unless no keeper can hold the readers meanwhile.
