@@ -51,6 +51,7 @@ pub(crate) fn test(args: &Args) -> Result<()> {
         _ if is_named => (3, "all", "debug"),
         Args { quick: true, .. } => (4, "quick", "debug"),
         Args { all: true, .. } => (8, "all", "release"),
+        Args { ci: true, .. } => (5, "default", "release"),
         Args { .. } => (6, "default", "release"),
     };
     let (mut steps, mut runner) = (Steps::new(count), Runner { profile, agent, reports: String::new() });
@@ -70,12 +71,14 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     steps.run("set-up and release build", || setup::alongside(install, build::build))?;
     // The second build has something to do only if this machine's compiler gives other eBPF programs.
     steps.run("eBPF programs", || ebpf::check().and_then(|()| build::build()))?;
-    steps.run("lint", lint::lint)?;
+    if !args.ci {
+        steps.run("lint", lint::lint)?;
+    }
     steps.run("debug build", build::tests)?;
     let unit = if args.ci {
-        // An emulated machine uses only one processor.
-        steps.run("unit tests and emulated kernel", || {
-            setup::alongside(|| kernels(&[CI_KERNEL]), || runner.unit())
+        // An emulated machine uses only one processor, for as long as both others take.
+        steps.run("unit tests, lint and emulated kernel", || {
+            setup::alongside(|| kernels(&[CI_KERNEL]), || runner.unit().and(lint::lint()))
         })
     } else {
         steps.run("unit tests", || runner.unit())

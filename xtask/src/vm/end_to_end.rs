@@ -20,6 +20,25 @@ const MODULES: [&str; 5] = ["btrfs", "xfs", "fuse", "bridge", "sch_netem"];
 const MEMORY: u32 = 6144;
 /// Tests that run at the same time. With more, an emulated processor lets them run into their time limits.
 const THREADS: usize = 2;
+/// Tests of a descriptor that a program has opened while its file was incomplete. Before Linux 6.14, open(2) waits for the whole
+/// file, so there is no such descriptor.
+const NEED_PRE_CONTENT_EVENTS: [&str; 9] = [
+    "keeper::keeper_fails_readers_of_a_replaced_object",
+    "keeper::keeper_fails_readers_that_outlive_an_interrupted_agent",
+    "keeper::keeper_fails_readers_when_no_agent_takes_over",
+    "shutdown::a_file_that_stays_open_ends_early_and_holds_nobody_up",
+    "shutdown::a_machine_that_shuts_down_is_not_held_up",
+    "ways_in::after_the_end::proc_descriptors_show_no_bytes_after_the_agent_exits",
+    "ways_in::copies::seek_hole_sees_holes_and_is_logged",
+    "ways_in::mounts::readers_beside_an_overlayfs_get_their_range_at_once",
+    "privileges::reads_of_any_user_wait_for_their_own_bytes",
+];
+/// Tests that load gigabytes or run a dozen agents at once, which exceeds their time limits on an emulated processor.
+const NEED_A_REAL_PROCESSOR: [&str; 3] = [
+    "keeper_service::stops::two_hundred_seeded_stops_show_no_zeros",
+    "memory::agent_memory_stays_below_its_limit",
+    "hub::eight_nodes_read_the_model_once",
+];
 
 /// Runs the tests whose names contain one of `names` with this agent. Fails if a test fails, or if there is none.
 pub(super) fn run(kernels: &[KernelChoice], names: &[String], agent: &Path, boot: &str) -> Result<()> {
@@ -36,12 +55,19 @@ pub(super) fn run(kernels: &[KernelChoice], names: &[String], agent: &Path, boot
         ensure!(source.arch == HOST, "the end-to-end tests need programs that the machine {name} lacks");
         let output = folder.join(format!("{name}-end-to-end.log"));
         println!("vm: {name}: running end-to-end tests, with output to {}", output.display());
+        let has_pre_content = matches!(choice, KernelChoice::V7_2);
+        let left_out =
+            NEED_PRE_CONTENT_EVENTS.iter().filter(|_| !has_pre_content).chain(&NEED_A_REAL_PROCESSOR);
+        let left_out = left_out.filter(|test| names.iter().any(|name| test.contains(name.as_str())));
+        let left_out = left_out.inspect(|test| println!("  left out on this machine: {test}"));
+        let selection: Vec<_> =
+            names.iter().cloned().chain(left_out.map(|test| format!("--skip={test}"))).collect();
         let machine = Machine {
             arch: HOST,
             root: Path::new("/"),
             kernel: &Kernel::get(source)?,
             modules: &MODULES,
-            script: &script(&program, names, &agent)?,
+            script: &script(&program, &selection, &agent)?,
             counts_instructions: false,
             memory: MEMORY,
             boot: &choice.boot(boot),
@@ -87,7 +113,7 @@ mount -o loop,discard /run/disk /tmp
 chmod 1777 /tmp
 cd {package}
 set +e
-{variables} {program} --color=never --test-threads={THREADS} {names} </dev/null
+{variables} {program} --color=never --nocapture --test-threads={THREADS} {names} </dev/null
 echo {ended}{program}: $?"
     ))
 }

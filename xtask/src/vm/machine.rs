@@ -39,7 +39,7 @@ const INSTRUCTION_CLOCK: [&str; 2] = ["-icount", "shift=0,sleep=off"];
 struct Platform {
     options: &'static [&'static str],
     /// More options of a machine whose times need not be exact.
-    inexact: [&'static str; 2],
+    inexact: &'static [&'static str],
     /// Device of the first serial port, for the console.
     console: &'static str,
     /// Device of the second one, for results.
@@ -52,7 +52,9 @@ const X86_64: Platform = Platform {
     // One thread emulates both processors. When probes are attached, the kernel patches its own code with the help of
     // a breakpoint. With a thread per processor, this breakpoint can crash the kernel ("Oops: int3").
     options: &["-accel", "tcg,thread=single", "-cpu", "max"],
-    inexact: ["-smp", "2"],
+    // qemu emulates `rep movsb` byte by byte, and carry-less multiplication bit by bit. Without them, copies and checksums are
+    // faster.
+    inexact: &["-smp", "2", "-cpu", "max,-erms,-fsrm,-pclmulqdq"],
     console: "ttyS0",
     results: "/dev/ttyS1",
     results_options: ["-serial", "chardev:results"],
@@ -62,7 +64,7 @@ const AARCH64: Platform = Platform {
     options: &["-accel", "tcg,thread=single", "-machine", "virt", "-cpu", "neoverse-n1"],
     // This machine is the slowest one. As nothing in it waits for the host, the checks do not run into their time limits on
     // a busy one, and their pauses take no time.
-    inexact: INSTRUCTION_CLOCK,
+    inexact: &INSTRUCTION_CLOCK,
     console: "ttyAMA0",
     results: "/dev/ttyS0",
     results_options: ["-device", "pci-serial,chardev=results"],
