@@ -22,9 +22,9 @@ use oss_server::{Config, Fault, Object, Operation, Rule};
 use crate::{MIB, reader_command};
 
 /// Rate limit of the server in bytes per second. A reader of a whole file waits for some seconds.
-pub(crate) const RATE: u64 = 5_000_000;
+pub(crate) const RATE: u64 = 20_000_000;
 /// Size of each of the two files.
-pub(crate) const FILE: u64 = 12 * MIB + 77;
+pub(crate) const FILE: u64 = 48 * MIB + 77;
 
 pub(crate) fn site() -> anyhow::Result<TestNode> {
     TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, shards(2, FILE))

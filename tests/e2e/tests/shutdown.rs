@@ -32,7 +32,7 @@ const WITH_SYSTEMCTL: &str = r#"mount --bind "$1" /usr/bin/systemctl && shift &&
 
 /// A node behind a link on which the requests in flight need many seconds.
 fn slow_site() -> anyhow::Result<TestNode> {
-    TestNode::new(FileSystem::Ext4, Config { rate: 1_000_000, ..Config::default() }, shards(2, FILE))
+    TestNode::new(FileSystem::Ext4, Config { rate: 4_000_000, ..Config::default() }, shards(2, FILE))
 }
 
 /// The agent in a container, whose process 1 has this name.
