@@ -300,7 +300,8 @@ impl GatedFile for LockedFile {
 
     fn covers(&self, range: ByteRange) -> bool {
         let covers = self.file.ready().covers(range);
-        let is_whole = range.len() == self.file.layout().size();
+        // The range of a reader whose file an earlier agent did not record has no end.
+        let is_whole = range.start() == 0 && range.end() >= self.file.layout().size();
         if covers && is_whole && self.lock.held != HeldCalls::Accesses {
             self.lock.allow_reads(&self.file);
         }
