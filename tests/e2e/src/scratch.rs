@@ -186,6 +186,12 @@ pub fn unshare_mount_namespace() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Leaves no place for the kernel lock to the agents that this thread starts, on any kernel.
+pub fn hide_bpf_file_system() -> anyhow::Result<()> {
+    unshare_mount_namespace()?;
+    run(Command::new("mount").args(["-t", "tmpfs", "none", "/sys/fs/bpf"]))
+}
+
 fn temporary() -> anyhow::Result<TempDir> {
     static CLEANUP: Once = Once::new();
     CLEANUP.call_once(remove_abandoned);

@@ -126,6 +126,8 @@ fn load_and_command_do_not_wait_for_a_kernel_that_attaches_probes_slowly() -> an
     // On tmpfs, open(2) waits until the agent has handled the end of the file's load.
     let site = TestNode::new(FileSystem::Tmpfs, Config::default(), shards(2, 8 * MIB))?;
     let command = reader_words(&site, "--kind=pread");
+    // The load does wait for the lock, which calls bpf(2), too.
+    e2e::scratch::hide_bpf_file_system()?;
     // The agent attaches the probes after the listing.
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::List);
     let listing = site.origin().server().faults().add(stall);

@@ -102,6 +102,8 @@ fn model_in_memory_is_kept_for_the_next_agent_and_for_open_files() -> anyhow::Re
 #[test]
 fn model_in_memory_is_freed_while_the_kernel_attaches_probes() -> anyhow::Result<()> {
     let site = site()?;
+    // The load does wait for the lock, which calls bpf(2), too.
+    e2e::scratch::hide_bpf_file_system()?;
     // The agent attaches the probes after the listing.
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::List);
     let listing = site.origin().server().faults().add(stall);
