@@ -198,6 +198,8 @@ fn a_keeper_without_an_agent_hands_over_to_its_successor() -> anyhow::Result<()>
 #[test]
 fn an_agent_bridges_an_update_of_the_keeper() -> anyhow::Result<()> {
     let node = Node::new()?;
+    // The load cannot end meanwhile.
+    node.0.origin().server().set_rate(100_000);
     let service = node.keeper()?;
     let mut first = node.agent("120")?;
     let reader = held_reader(&node.0, &first)?;
@@ -214,6 +216,7 @@ fn an_agent_bridges_an_update_of_the_keeper() -> anyhow::Result<()> {
     kill(supervisor(&mut first)?, Signal::SIGTERM)?;
     first.process().wait(TIMEOUT)?;
     service.wait_for("agent_detached")?;
+    node.0.origin().server().set_rate(RATE);
     let next = node.agent("120")?;
     reader.expect_correct(TIMEOUT)?;
     finish_load(&node, next)
