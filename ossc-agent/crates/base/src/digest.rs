@@ -1,0 +1,138 @@
+//! Checksums and hashes that sources have for whole objects. `origin` parses them, and the model directory compares them.
+
+use std::fmt;
+use std::num::NonZeroU64;
+
+use super::polynomial::Polynomial;
+use super::text::hex;
+
+/// How a digest is calculated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Algorithm {
+    /// Can be combined from the checksums of blocks. All others are calculated from the bytes in order.
+    Crc64(Polynomial),
+    /// CRC-32/ISO-HDLC, as in zlib.
+    Crc32,
+    /// CRC-32/ISCSI (Castagnoli).
+    Crc32c,
+    /// MD5.
+    Md5,
+    /// SHA-1.
+    Sha1,
+    /// SHA-256.
+    Sha256,
+    /// SHA-1 of `blob SIZE\0` and the bytes: the id of a file in git.
+    GitSha1,
+}
+
+impl Algorithm {
+    /// Length of a value.
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        match self {
+            Self::Crc32 | Self::Crc32c => 4,
+            Self::Crc64(_) => 8,
+            Self::Md5 => 16,
+            Self::Sha1 | Self::GitSha1 => 20,
+            Self::Sha256 => 32,
+        }
+    }
+}
+
+impl fmt::Display for Algorithm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Crc64(_) => "CRC-64",
+            Self::Crc32 => "CRC32",
+            Self::Crc32c => "CRC32C",
+            Self::Md5 => "MD5",
+            Self::Sha1 => "SHA-1",
+            Self::Sha256 => "SHA-256",
+            Self::GitSha1 => "git's SHA-1",
+        })
+    }
+}
+
+/// What the bytes of an object must add up to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Digest {
+    algorithm: Algorithm,
+    /// Big endian.
+    value: Box<[u8]>,
+    part_size: Option<NonZeroU64>,
+}
+
+impl Digest {
+    /// The digest of all bytes; None if the value has another length than the algorithm gives.
+    #[must_use]
+    pub fn new(algorithm: Algorithm, value: &[u8]) -> Option<Self> {
+        (value.len() == algorithm.bytes()).then(|| Self { algorithm, value: value.into(), part_size: None })
+    }
+
+    /// The same from hexadecimal digits in either case.
+    #[must_use]
+    pub fn from_hex(algorithm: Algorithm, digits: &str) -> Option<Self> {
+        let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
+        let byte = |pair: &[u8]| Some(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?);
+        Self::new(algorithm, &digits.as_bytes().chunks(2).map(byte).collect::<Option<Vec<u8>>>()?)
+    }
+
+    /// A CRC-64.
+    #[must_use]
+    pub fn from_crc64(polynomial: Polynomial, crc64: u64) -> Self {
+        Self { algorithm: Algorithm::Crc64(polynomial), value: crc64.to_be_bytes().into(), part_size: None }
+    }
+
+    /// The same value as a composite checksum of S3: the digest of the digests of all parts. Only the last part may be
+    /// shorter than `part_size`.
+    #[must_use]
+    pub fn by_parts(self, part_size: NonZeroU64) -> Self {
+        Self { part_size: Some(part_size), ..self }
+    }
+
+    /// How it is calculated.
+    #[must_use]
+    pub fn algorithm(&self) -> Algorithm {
+        self.algorithm
+    }
+
+    /// The value, big endian.
+    #[must_use]
+    pub fn value(&self) -> &[u8] {
+        &self.value
+    }
+
+    /// The size of the parts of a composite checksum.
+    #[must_use]
+    pub fn part_size(&self) -> Option<NonZeroU64> {
+        self.part_size
+    }
+
+    /// The value, if it is a CRC-64.
+    #[must_use]
+    pub fn crc64(&self) -> Option<u64> {
+        let value = <[u8; 8]>::try_from(self.value()).ok().map(u64::from_be_bytes);
+        value.filter(|_| matches!(self.algorithm, Algorithm::Crc64(_)))
+    }
+}
+
+/// The value in hexadecimal digits.
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_values_of_the_right_length_are_digests() {
+        assert_eq!(Digest::from_hex(Algorithm::Crc32, "CBF43926").unwrap().to_string(), "cbf43926");
+        for wrong in ["", "cbf4392", "cbf4392600", "cbf4392g", "+bf43926", "********", "cbf439é"] {
+            assert_eq!(Digest::from_hex(Algorithm::Crc32, wrong), None, "{wrong}");
+        }
+        assert_eq!(Digest::from_crc64(Polynomial::Nvme, 7).crc64(), Some(7));
+    }
+}
