@@ -177,16 +177,27 @@ pub(super) fn resource_usage(pid: u32) -> Result<(f64, u64)> {
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields).split_ascii_whitespace();
     let ticks: f64 = fields.skip(11).take(2).filter_map(|field| field.parse::<f64>().ok()).sum();
     let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.context("the length of a clock tick is unknown")?;
-    Ok((ticks / ticks_per_second as f64, peak_memory(pid)?))
+    let [peak] = memory(pid, ["VmHWM:"])?;
+    Ok((ticks / ticks_per_second as f64, peak))
 }
 
-/// Maximum resident set size in bytes of a running process (proc_pid_status(5)).
-pub(super) fn peak_memory(pid: u32) -> Result<u64> {
+/// Resident set size in bytes of a running process, without the pages of files in memory that it has mapped: those are the model.
+pub(super) fn own_memory(pid: u32) -> Result<u64> {
+    let [resident, shared] = memory(pid, ["VmRSS:", "RssShmem:"])?;
+    Ok(resident.saturating_sub(shared))
+}
+
+/// Amounts of memory of a running process in bytes, by their names in proc_pid_status(5).
+fn memory<const N: usize>(pid: u32, names: [&str; N]) -> Result<[u64; N]> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("the process has ended")?;
-    let peak =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")?.trim().parse().ok());
-    let peak: u64 = peak.context("the maximum memory of the process is unknown")?;
-    Ok(peak << 10)
+    let mut amounts = [0; N];
+    for (amount, name) in amounts.iter_mut().zip(names) {
+        let kib =
+            status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB")?.trim().parse().ok());
+        let kib: u64 = kib.with_context(|| format!("the process has no {name}"))?;
+        *amount = kib << 10;
+    }
+    Ok(amounts)
 }
 
 /// Number of fetch threads: at most one per processor, so that each thread has the same number of connections.

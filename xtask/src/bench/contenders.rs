@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -91,7 +91,7 @@ impl Tool {
 pub(super) struct Timing {
     /// From the start of the tool.
     pub(super) seconds: f64,
-    /// Largest resident set of the tool in bytes, if it was measured.
+    /// Largest [`agent::own_memory`] of the tool, if it was measured.
     pub(super) max_rss: Option<u64>,
 }
 
@@ -117,8 +117,15 @@ impl Run<'_> {
     /// Times the agent or a download until all files are complete.
     pub(super) fn load(&self, tool: Tool) -> Result<Timing> {
         if matches!(tool, Tool::Agent | Tool::AgentInMemory) {
-            let sample = self.agent()?.wait_complete()?;
-            return Ok(Timing { seconds: sample.seconds, max_rss: sample.max_rss });
+            let mut agent = self.agent()?;
+            let (pid, mut max_rss) = (agent.pid(), None);
+            let loading = thread::spawn(move || (agent.wait_complete(), agent));
+            while !loading.is_finished() {
+                max_rss = max_rss.max(agent::own_memory(pid).ok());
+                sleep(POLL);
+            }
+            let (sample, _agent) = loading.join().ok().context("the wait for the agent panicked")?;
+            return Ok(Timing { seconds: sample?.seconds, max_rss });
         }
         let (mut command, began) = (self.transfer(tool)?, Instant::now());
         // A terminal would slow down tools that report each file.
@@ -126,7 +133,7 @@ impl Run<'_> {
         let mut process = ChildGuard::spawn(command.stdout(Stdio::null()).stderr(fs::File::create(&log)?))?;
         let mut max_rss = None;
         loop {
-            max_rss = max_rss.max(agent::peak_memory(process.child().id()).ok());
+            max_rss = max_rss.max(agent::own_memory(process.child().id()).ok());
             if let Some(status) = process.child().try_wait()? {
                 cmd::check_status(status, &command)
                     .with_context(|| fs::read_to_string(&log).unwrap_or_default())?;

@@ -19,6 +19,7 @@ const METHOD: &str = "\
   only once, if no README quotes it. The READMEs quote only medians of at least 5 rounds.
 - **Each time** runs from the start of the tool. A download is complete before the program starts; with the others it starts as
   soon as the files can be opened.
+- **Peak memory** is the largest resident set, sampled every 5 ms, without mapped pages of the model's files.
 - **The store** is the [test server](../../tests/oss-server) on the same machine, so both share the processors. It speaks S3, and OSS
   or the protocol of Hugging Face to tools that need it. A near store has no limits.
 - **A distant store**, such as `30 ms, 60 / 600 MB/s`, waits 30 ms before each response and twice more on a new connection, and
