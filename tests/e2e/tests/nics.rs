@@ -108,6 +108,25 @@ fn dead_nic_fails_over_and_is_used_again_after_recovery() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_nic_is_tried_again_although_no_request_begins() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let links = Links::new(&[20, 20])?;
+        let site = site(&links, SHARD)?;
+        // Each of the 8 connections gets one of the 8 blocks, for which the remaining NIC needs about 50 s.
+        let agent = site.agent().env("HTTP_SOURCE_IP", links.addresses()).option("--block-size", "16M");
+        let agent = agent.option("--threads", "2").option("--connections", "4").spawn()?;
+        site.wait_sent_percent(2, TIMEOUT)?;
+        links.kill(0)?;
+        agent.wait_for(NIC_FAILED)?;
+        links.set_rate(0, 1000)?;
+        links.revive(0)?;
+        agent.wait_for(NIC_RECOVERED)?;
+        links.set_rate(1, 1000)?;
+        complete(&site, agent).map(drop)
+    })
+}
+
+#[test]
 fn load_completes_over_the_remaining_nic() -> anyhow::Result<()> {
     change_links_mid_load(|links, _, _| links.kill(1))
 }

@@ -197,18 +197,26 @@ impl NicBalancer {
         self.nics.with(|nics| move_connection(nics, own, to));
     }
 
+    /// Moves a connection to a NIC whose open time is over, and returns that. The breaker stays open for the other connections
+    /// until this one has failed or succeeded.
+    pub(super) fn begin_trial(&self, own: usize, now: Instant) -> Option<usize> {
+        if self.rx.len() == 1 {
+            return None;
+        }
+        self.nics.with(|nics| {
+            let (at, nic) = nics.iter_mut().enumerate().find(|(_, nic)| nic.is_half_open(now))?;
+            nic.breaker.on_failure(now);
+            Some(move_connection(nics, own, at))
+        })
+    }
+
     /// Chooses the NIC of a connection between two requests. It moves to a NIC whose open time is over, away from a NIC
     /// that is down, or to one with fewer connections.
     pub(super) fn rebalance(&self, own: usize, now: Instant) -> usize {
+        if let Some(nic) = self.begin_trial(own, now) {
+            return nic;
+        }
         self.nics.with(|nics| {
-            if nics.len() == 1 {
-                return own;
-            }
-            if let Some((at, nic)) = nics.iter_mut().enumerate().find(|(_, nic)| nic.is_half_open(now)) {
-                // The breaker stays open for the other connections until this one has failed or succeeded.
-                nic.breaker.on_failure(now);
-                return move_connection(nics, own, at);
-            }
             let target = least_loaded(nics);
             let connections = |at: usize| nics.get(at).map_or(0, |nic| nic.connections);
             let is_up = nics.get(own).is_some_and(NicState::is_up);

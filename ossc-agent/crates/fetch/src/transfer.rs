@@ -198,6 +198,12 @@ impl<'a> Transfer<'a> {
         if !ENDGAME.is_candidate(received, left, elapsed) {
             return Ok(());
         }
+        // No new request may begin for many seconds.
+        if SLOW_NIC.is_candidate(received, left, elapsed)
+            && let Some(nic) = self.shared.nics.begin_trial(request.nic, Instant::now())
+        {
+            return Err(TransferError::Moved { nic });
+        }
         let Some((fastest, others)) = self.shared.nics.fastest_other(request.nic, &request.rx_before) else {
             return Ok(());
         };
@@ -205,7 +211,8 @@ impl<'a> Transfer<'a> {
             return Err(TransferError::Straggler);
         }
         if ENDGAME.is_straggler(received, left, elapsed, others) && self.shared.queue.is_endgame() {
-            return Err(TransferError::EndgameStraggler { nic: fastest });
+            self.shared.nics.move_to(request.nic, fastest);
+            return Err(TransferError::Moved { nic: fastest });
         }
         Ok(())
     }

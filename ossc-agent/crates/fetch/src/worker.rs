@@ -215,7 +215,7 @@ impl<S: Source + 'static> Worker<S> {
             self.request_sizer = RequestSizer::default();
         }
         let mut retry = Retry::new(shared.retry_policy);
-        let mut tries = 0;
+        let (mut tries, mut moves) = (0, 0);
         loop {
             tries += 1;
             self.source.set_purpose(priority, tries);
@@ -233,7 +233,7 @@ impl<S: Source + 'static> Worker<S> {
             let error = match result {
                 Ok(_) => return,
                 Err(TransferError::Source(error)) => error,
-                Err(TransferError::EndgameStraggler { nic }) => {
+                Err(TransferError::Moved { nic }) => {
                     let (object, range) = (&file.object().key, transfer.failed_range());
                     tracing::debug!(
                         event = "request_moved",
@@ -241,9 +241,9 @@ impl<S: Source + 'static> Worker<S> {
                         %range,
                         from = self.nic,
                         to = nic,
-                        "one of the last requests of the load continues through a faster NIC"
+                        "the request continues through a NIC that is faster, or that is tried again"
                     );
-                    shared.nics.move_to(self.nic, nic);
+                    moves += 1;
                     self.request_sizer = RequestSizer::default();
                     self.connect(nic);
                     shared.queue.count_retry(false);
@@ -283,7 +283,7 @@ impl<S: Source + 'static> Worker<S> {
             }
             let wait = match error.action {
                 RetryAction::TryAgain => {
-                    if tries > 1 && self.is_new_connection {
+                    if tries > moves + 1 && self.is_new_connection {
                         shared.connections.with(|path| path.on_refused(Instant::now()));
                     }
                     retry.after_failure(fastrand::f64())

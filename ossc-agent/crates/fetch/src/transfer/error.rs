@@ -12,8 +12,9 @@ pub(crate) enum TransferError {
     },
     /// The request is far slower than those through another NIC.
     Straggler,
-    /// Endgame: all missing blocks are in flight, and this request would finish sooner through another NIC.
-    EndgameStraggler {
+    /// The connection has moved to this NIC, and the request continues there. Either all missing blocks are in flight (endgame)
+    /// and the NIC is faster, or it was down and is tried again.
+    Moved {
         nic: usize,
     },
     Write(ossc_store::Error),
