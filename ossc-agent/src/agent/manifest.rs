@@ -57,7 +57,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
             let why = "the object was replaced in the bucket meanwhile; load it again".to_owned();
             return Err(ManifestError { name: object.name, why }.into());
         }
-        let entry = manifest_entry(&config.store.model_dir, &object, current.crc64, block_size)?;
+        let entry = manifest_entry(&config.store.model_dir, &object, current.crc64(), block_size)?;
         manifest.objects.push(entry);
     }
     manifest.sign_and_write(out, key)?;

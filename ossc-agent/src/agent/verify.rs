@@ -205,7 +205,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     }
     match found.state {
         Completeness::Complete { verified, .. } => {
-            let is_equal = loaded.crc64.is_none_or(|crc64| found.recorded_crc64() == Some(crc64));
+            let is_equal = loaded.crc64().is_none_or(|crc64| found.recorded_crc64() == Some(crc64));
             file.checksum_agrees = verified && is_equal;
             if !is_equal {
                 let what = "the checksum of its blocks differs from that of the object";
@@ -239,7 +239,7 @@ fn check_content(file: &mut FileReport, found: &InspectedFile, current: &Object,
     }
     let is_same_version = (current.size, &current.etag, current.polynomial)
         == (found.object.size, &found.object.etag, found.object.polynomial);
-    if let (true, Some(expected), Some(actual)) = (is_same_version, current.crc64, found.recorded_crc64()) {
+    if let (true, Some(expected), Some(actual)) = (is_same_version, current.crc64(), found.recorded_crc64()) {
         file.checksum_agrees = expected == actual;
         if expected != actual {
             let what = format!("its CRC-64 is {actual}, but that of the object in the bucket is {expected}");

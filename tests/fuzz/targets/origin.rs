@@ -81,7 +81,7 @@ fn reply_head(bytes: &[u8]) {
         size: 100,
         etag: ETag::new("\"5B3C\""),
         modified: SystemTime::UNIX_EPOCH,
-        crc64: None,
+        digest: None,
         polynomial: ossc_base::Polynomial::Xz,
         source: ossc_base::SourceId::default(),
     };

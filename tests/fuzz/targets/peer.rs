@@ -35,7 +35,7 @@ fn manifest(bytes: &[u8]) {
             size: entry.size,
             etag: ETag::new(&entry.etag),
             modified: SystemTime::UNIX_EPOCH,
-            crc64: None,
+            digest: None,
             polynomial: ossc_base::Polynomial::Xz,
             source: ossc_base::SourceId::default(),
         };

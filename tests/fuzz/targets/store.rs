@@ -66,7 +66,7 @@ fn object_names(bytes: &[u8]) {
         size: u64::from(!name.ends_with('/')),
         etag: ETag::new("x"),
         modified: SystemTime::UNIX_EPOCH,
-        crc64: None,
+        digest: None,
         polynomial: ossc_base::Polynomial::Xz,
         source: ossc_base::SourceId::default(),
     };

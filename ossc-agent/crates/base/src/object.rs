@@ -4,6 +4,7 @@
 use std::fmt;
 use std::time::SystemTime;
 
+use super::digest::{Algorithm, Digest};
 use super::polynomial::Polynomial;
 
 /// An object of the model at the version seen when the load started.
@@ -19,13 +20,33 @@ pub struct Object {
     pub etag: ETag,
     /// `Last-Modified`, one-second resolution as OSS gives it; becomes the file's mtime.
     pub modified: SystemTime,
-    /// CRC-64 of the whole object, if known. A listing does not contain it; a HEAD does, and with OSS each GET.
-    /// Some old or copied objects have none, and cannot be verified.
-    pub crc64: Option<u64>,
-    /// Polynomial of `crc64`, and of the checksums of the object's blocks.
+    /// Checksum or hash of the whole object, if known. A hub lists it; a bucket sends it for a HEAD, and OSS with each GET.
+    /// Some objects have none, and cannot be verified.
+    pub digest: Option<Digest>,
+    /// Polynomial of the checksums of the object's blocks.
     pub polynomial: Polynomial,
     /// Where to request it.
     pub source: SourceId,
+}
+
+impl Object {
+    /// The digest, if it is a CRC-64 that can be combined from the checksums of the blocks.
+    #[must_use]
+    pub fn crc64(&self) -> Option<u64> {
+        self.digest.as_ref().filter(|digest| self.can_combine(digest))?.crc64()
+    }
+
+    /// Whether a digest of this kind can be combined from the checksums of the blocks. Any other needs the bytes in order.
+    #[must_use]
+    pub fn can_combine(&self, digest: &Digest) -> bool {
+        digest.algorithm() == Algorithm::Crc64(self.polynomial) && digest.part_size().is_none()
+    }
+
+    /// A CRC-64 with the polynomial of the blocks, as a digest.
+    #[must_use]
+    pub fn digest_of(&self, crc64: u64) -> Digest {
+        Digest::from_crc64(self.polynomial, crc64)
+    }
 }
 
 /// Index of a source among those of a model, which may be in several buckets.

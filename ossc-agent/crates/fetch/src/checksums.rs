@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use tokio::sync::Semaphore;
 
 use super::source::{Body, Source};
+use ossc_base::Digest;
 use ossc_store::File;
 
 /// Most requests for checksums beside those of the connections. Further files get theirs when they are full.
@@ -36,8 +37,8 @@ impl Checksums {
 
     /// Takes the checksum from a response.
     pub(super) fn on_response(&self, file: &File, body: &impl Body) {
-        if body.object_crc64().is_some() || body.has_checksums() {
-            self.answer(file, body.object_crc64());
+        if body.object_digest().is_some() || body.has_checksums() {
+            self.answer(file, body.object_digest());
         }
     }
 
@@ -49,15 +50,15 @@ impl Checksums {
     /// Asks once. After an error, `worker` asks again when the file is full, and reports the error then.
     pub(super) async fn ask(&self, file: &File, mut source: impl Source) {
         if let Ok(_permit) = self.requests.try_acquire()
-            && let Ok(crc64) = source.object_crc64(file.object()).await
+            && let Ok(digest) = source.object_digest(file.object()).await
         {
-            self.answer(file, crc64);
+            self.answer(file, digest.as_ref());
         }
     }
 
     /// Records the answer of the origin.
-    pub(super) fn answer(&self, file: &File, crc64: Option<u64>) {
-        crc64.into_iter().for_each(|crc64| file.set_object_crc64(crc64));
+    pub(super) fn answer(&self, file: &File, digest: Option<&Digest>) {
+        digest.and_then(Digest::crc64).into_iter().for_each(|crc64| file.set_object_crc64(crc64));
         self.advance(file, ANSWERED);
     }
 

@@ -5,7 +5,7 @@
 use std::error::Error;
 
 use super::file_sink::FileSink;
-use ossc_base::{ByteRange, Object, Priority};
+use ossc_base::{ByteRange, Digest, Object, Priority};
 
 /// Reaction to a failed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,15 +42,22 @@ pub(super) trait Source {
     -> Result<Self::Body<'a>, RequestError>;
 
     /// Asks for the checksum of the whole object; `None` if the origin has none.
-    async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, RequestError> {
-        Ok(self.get(object, ByteRange::new(0, 1)).await?.object_crc64())
+    async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
+        Ok(self.get(object, ByteRange::new(0, 1)).await?.object_digest().cloned())
+    }
+
+    /// Whether a range of this object comes without the checksum, which [`Self::object_digest`] may bring.
+    fn needs_digest_request(&self, _object: &Object) -> bool {
+        false
     }
 }
 
 /// Body of a response while it is received.
 pub(super) trait Body {
-    /// CRC-64 of the whole object, if the response has it.
-    fn object_crc64(&self) -> Option<u64>;
+    /// Checksum of the whole object, if the response has it.
+    fn object_digest(&self) -> Option<&Digest> {
+        None
+    }
 
     /// Whether the origin has no checksum if the response has none.
     fn has_checksums(&self) -> bool {
@@ -100,14 +107,18 @@ impl Source for ossc_origin::Connection {
         Self::get(self, object, range).await.map_err(RequestError::from)
     }
 
-    async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, RequestError> {
-        Self::object_crc64(self, object).await.map_err(RequestError::from)
+    async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
+        Self::object_digest(self, object).await.map_err(RequestError::from)
+    }
+
+    fn needs_digest_request(&self, object: &Object) -> bool {
+        Self::needs_digest_request(self, object)
     }
 }
 
 impl Body for ossc_origin::Body<'_> {
-    fn object_crc64(&self) -> Option<u64> {
-        Self::object_crc64(self)
+    fn object_digest(&self) -> Option<&Digest> {
+        Self::object_digest(self)
     }
 
     fn has_checksums(&self) -> bool {
@@ -148,10 +159,6 @@ impl Body for ossc_origin::Body<'_> {
 }
 
 impl Body for ossc_peer::BlockBody {
-    fn object_crc64(&self) -> Option<u64> {
-        None
-    }
-
     async fn fill(&mut self, max: usize) -> Result<(), RequestError> {
         Self::fill(self, max).await.map_err(RequestError::from)
     }

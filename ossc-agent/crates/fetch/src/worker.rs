@@ -27,7 +27,7 @@ use super::request_size::RequestSizer;
 use super::retry::Retry;
 use super::source::{RequestError, RetryAction, Source};
 use super::transfer::{Transfer, TransferError};
-use ossc_base::{ByteRange, Extent, FileId, Polynomial, Priority, error_chain};
+use ossc_base::{ByteRange, Extent, FileId, Priority, error_chain};
 use ossc_flow::ConnectionController;
 use ossc_store::File;
 
@@ -183,8 +183,8 @@ impl<S: Source + 'static> Worker<S> {
                 shared.connections.with(|path| path.on_late_first_response(size));
             });
         }
-        if file.object().polynomial == Polynomial::Nvme
-            && bytes < file.layout().size()
+        if bytes < file.layout().size()
+            && self.source.needs_digest_request(file.object())
             && self.shared.checksums.is_first_question(file)
         {
             let (shared, file, source) =

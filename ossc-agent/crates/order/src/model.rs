@@ -114,7 +114,7 @@ mod tests {
             size,
             etag: ETag::new(etag),
             modified: SystemTime::UNIX_EPOCH,
-            crc64: None,
+            digest: None,
             polynomial: ossc_base::Polynomial::Xz,
             source: ossc_base::SourceId::default(),
         };

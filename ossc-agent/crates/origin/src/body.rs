@@ -46,7 +46,7 @@ pub struct Body<'a> {
     keep_alive: bool,
     /// Present if the body arrives in chunks, until the last one has ended.
     chunks: Option<ChunkedDecoder>,
-    crc64: Option<u64>,
+    digest: Option<ossc_base::Digest>,
     has_checksums: bool,
     pieces: PieceBuffer,
     /// Bytes that were not received yet.
@@ -82,7 +82,7 @@ impl<'a> Body<'a> {
             stream: Some(stream),
             keep_alive: head.keep_alive,
             chunks: head.is_chunked().then(ChunkedDecoder::default),
-            crc64: head.crc64,
+            digest: head.digest.clone(),
             has_checksums: head.is_whole_requested,
             remaining: length,
             pieces: PieceBuffer::default(),
@@ -101,8 +101,8 @@ impl Body<'_> {
 
     /// CRC-64 of the whole object, if the response had it.
     #[must_use]
-    pub fn object_crc64(&self) -> Option<u64> {
-        self.crc64
+    pub fn object_digest(&self) -> Option<&ossc_base::Digest> {
+        self.digest.as_ref()
     }
 
     /// The next bytes, lent from a buffer: `max`, or as many as a buffer holds (2 MiB) or the range still has,

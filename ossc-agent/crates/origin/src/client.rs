@@ -243,7 +243,7 @@ impl ClientInner {
             .map_err(|reason| Error::protocol(&self.object_url(key), reason))?;
         let is_symlink = object_headers::is_symlink(&response);
         if is_symlink {
-            object.crc64 = self.symlink_target_crc64(&object).await;
+            object.digest = self.symlink_target_crc64(&object).await.map(|crc64| object.digest_of(crc64));
         }
         let class = response.any_header(&["x-oss-storage-class", "x-amz-storage-class"]).unwrap_or_default();
         let restore = response.any_header(&["x-oss-restore", "x-amz-restore"]);
@@ -260,7 +260,7 @@ impl ClientInner {
         let response = self.request(Method::HEAD, &key, &[], &[]).await.ok()?;
         let target = object_headers::from_head(&key, &key, &response, link.polynomial).ok()?;
         // The link may have another target by now.
-        target.crc64.filter(|_| target.etag == link.etag)
+        target.crc64().filter(|_| target.etag == link.etag)
     }
 
     /// [`Self::send`] for a bucket or its object.

@@ -29,7 +29,7 @@ use super::hub::Route;
 use super::request_observer::{Operation, RequestInfo};
 use super::response::{self, MAX_HEAD, ResponseHead};
 use super::timeout::with_timeout;
-use ossc_base::{ByteRange, Nic, Object, Polynomial, Priority};
+use ossc_base::{ByteRange, Digest, Nic, Object, Polynomial, Priority};
 
 /// Longest error document that is read, bytes; OSS's are about 1 KiB.
 const MAX_ERROR_BODY: u64 = 64 << 10;
@@ -108,6 +108,7 @@ impl Connection {
                     if object.polynomial == Polynomial::Nvme {
                         response.head.crc64 = response.head.crc64_nvme();
                     }
+                    response.head.digest = response.head.crc64.map(|crc64| object.digest_of(crc64));
                     if wants_checksum && !self.is_whole {
                         self.client.asks_for_checksum.store(false, Ordering::Relaxed);
                     }
@@ -127,13 +128,19 @@ impl Connection {
         }
     }
 
+    /// Whether a range of this object comes without its digest.
+    #[must_use]
+    pub fn needs_digest_request(&self, object: &Object) -> bool {
+        object.polynomial == Polynomial::Nvme
+    }
+
     /// Checksum of the whole object, if the store has one. S3 sends it for a HEAD, and with a whole object.
-    pub async fn object_crc64(&mut self, object: &Object) -> Result<Option<u64>, Error> {
+    pub async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, Error> {
         if self.sources.source_of(object).endpoint.provider.dialect == Dialect::HuggingFace {
             return Ok(None);
         }
         if object.polynomial == Polynomial::Xz {
-            return Ok(self.get(object, ByteRange::new(0, 1)).await?.object_crc64());
+            return Ok(self.get(object, ByteRange::new(0, 1)).await?.object_digest().cloned());
         }
         let client = self.sources.source_of(object);
         if !client.asks_for_checksum.load(Ordering::Relaxed) {
@@ -143,7 +150,7 @@ impl Connection {
         if current.etag != object.etag {
             return Err(client.changed(object, &current.etag));
         }
-        Ok(current.crc64)
+        Ok(current.digest)
     }
 
     /// Asks for the current ETag by a HEAD if `error` is the refusal of an `If-Match`, which does not contain it. The

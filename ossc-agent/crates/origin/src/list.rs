@@ -139,7 +139,7 @@ impl Entry {
             self.last_modified.parse().map_err(|_| format!("{key} has no usable LastModified"))?;
         let modified = SystemTime::from(modified);
         let source = SourceId::default();
-        Ok(Object { key, name, size: self.size, etag, modified, crc64: None, polynomial, source })
+        Ok(Object { key, name, size: self.size, etag, modified, digest: None, polynomial, source })
     }
 }
 

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::http::Response;
-use ossc_base::{ETag, Object, Polynomial, SourceId};
+use ossc_base::{Digest, ETag, Object, Polynomial, SourceId};
 
 /// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
 /// copied objects. The second one is that of COS (tencentcloud.com "CRC64 Check").
@@ -83,7 +83,7 @@ pub(super) fn from_head(
         size,
         etag,
         modified,
-        crc64,
+        digest: crc64.map(|crc64| Digest::from_crc64(polynomial, crc64)),
         polynomial,
         source: SourceId::default(),
     })

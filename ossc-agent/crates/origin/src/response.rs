@@ -31,6 +31,7 @@ pub(super) struct ResponseHead {
     pub(super) content_length: Option<u64>,
     /// CRC-64/XZ of the whole object; None for a symbolic link, whose checksum is not that of the bytes.
     pub(super) crc64: Option<u64>,
+    pub(super) digest: Option<ossc_base::Digest>,
     /// The request was for the whole object and its checksums, without `Range`.
     pub(super) is_whole_requested: bool,
     nvme: Option<String>,

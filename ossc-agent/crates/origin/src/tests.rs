@@ -61,7 +61,7 @@ fn object(size: u64) -> Object {
         size,
         etag: ETag::new(ETAG),
         modified: std::time::SystemTime::UNIX_EPOCH,
-        crc64: None,
+        digest: None,
         polynomial: ossc_base::Polynomial::Xz,
         source: ossc_base::SourceId::default(),
     }

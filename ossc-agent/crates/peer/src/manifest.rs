@@ -194,7 +194,7 @@ mod tests {
             size: BlockSize::MIN_AUTOMATIC.bytes() + 1,
             etag: ETag::new("v1"),
             modified: SystemTime::UNIX_EPOCH,
-            crc64: None,
+            digest: None,
             polynomial: ossc_base::Polynomial::Xz,
             source: ossc_base::SourceId::default(),
         };

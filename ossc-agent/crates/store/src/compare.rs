@@ -153,7 +153,7 @@ fn unnamed_object(name: &ObjectPath, stat: &FileStat, polynomial: Polynomial) ->
         size: stat.size,
         etag: ETag::new(""),
         modified: stat.modified,
-        crc64: None,
+        digest: None,
         polynomial,
         source: SourceId::default(),
     }
@@ -190,7 +190,7 @@ impl FileChecksums {
             _ => u64::MAX,
         };
         let completion =
-            Completion { modified: stat.modified.into(), verified: object.crc64.is_some(), durable: false };
+            Completion { modified: stat.modified.into(), verified: object.crc64().is_some(), durable: false };
         ReadyRecord {
             object,
             name: name.clone(),
@@ -216,7 +216,7 @@ impl UnidentifiedFile {
         let size = self.entry.stat.size;
         let known = self.known.complete_records(&self.entry.stat).find(|record| record.object.size == size);
         let listed = self.object.as_ref().filter(|object| object.size == size);
-        let listed = listed.filter(|object| object.crc64.is_some() || size == 0);
+        let listed = listed.filter(|object| object.crc64().is_some() || size == 0);
         match (known, listed) {
             (Some(record), _) => Some(record.layout),
             (None, Some(_)) => Layout::new(size, self.block_size),
@@ -227,7 +227,7 @@ impl UnidentifiedFile {
     /// Polynomial of the checksums that the file is compared by.
     fn polynomial(&self) -> Polynomial {
         let loaded = || self.known.complete_records(&self.entry.stat).next().map(|record| &record.object);
-        let listed = self.object.as_ref().filter(|object| object.crc64.is_some());
+        let listed = self.object.as_ref().filter(|object| object.crc64().is_some());
         listed.or_else(loaded).map_or_else(Polynomial::default, |object| object.polynomial)
     }
 
@@ -267,7 +267,7 @@ impl UnidentifiedFile {
         let is_plausible = self.known.complete_records(stat).all(|record| is_same_version(record, object))
             && (self.entry.is_ours || self.links(directories) == 1)
             && self.recorded_checksums(cache_epoch, compared).is_none();
-        let crc64 = object.crc64.or_else(|| loaded.next().map(recorded_crc64)).filter(|_| is_plausible)?;
+        let crc64 = object.crc64().or_else(|| loaded.next().map(recorded_crc64)).filter(|_| is_plausible)?;
         Some(UnprovenFile { layout: self.layout()?, stat: stat.clone(), crc64 })
     }
 
@@ -280,12 +280,13 @@ impl UnidentifiedFile {
             };
             if let Some(object) = object.as_ref().filter(|object| object.size == entry.stat.size) {
                 let same = loaded().find(|record| is_same_version(record, object) && is_loaded(record));
-                let crc64 = object.crc64.or_else(|| same.and_then(|record| record.object.crc64));
+                let crc64 = object.crc64().or_else(|| same.and_then(|record| record.object.crc64()));
                 if same.is_some() || crc64 == Some(sums.file_crc64) || object.size == 0 {
                     if !entry.is_ours && links > 1 {
                         return CompareOutcome::Foreign("a file with several hard links");
                     }
-                    let object = Object { crc64, ..object.clone() };
+                    let object =
+                        Object { digest: crc64.map(|crc64| object.digest_of(crc64)), ..object.clone() };
                     let record = sums.to_record(&self.name, object, &entry.stat, cache_epoch);
                     return CompareOutcome::ListedObject(Box::new(record));
                 }
@@ -312,7 +313,7 @@ impl UnidentifiedFile {
         }
         CompareOutcome::Foreign(match object {
             Some(object) if object.size != entry.stat.size => "a file of another size than the object",
-            Some(object) if object.crc64.is_none() => {
+            Some(object) if object.crc64().is_none() => {
                 "a file of unknown contents (the store has no checksum to compare with)"
             }
             _ => "a file with other bytes than the object",

@@ -140,7 +140,7 @@ impl File {
         Self {
             id,
             path: directories.model.path_of(&name),
-            object_crc64: object.crc64.map_or_else(OnceLock::new, OnceLock::from),
+            object_crc64: object.crc64().map_or_else(OnceLock::new, OnceLock::from),
             object,
             name,
             layout,

@@ -142,7 +142,7 @@ mod tests {
             size,
             etag: ETag::new("x"),
             modified: SystemTime::UNIX_EPOCH,
-            crc64: None,
+            digest: None,
             polynomial: ossc_base::Polynomial::Xz,
             source: ossc_base::SourceId::default(),
         }

@@ -25,7 +25,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use serde::{Deserialize, Serialize};
 
 use super::object_path::ObjectPath;
-use ossc_base::{BlockIndex, BlockSize, ETag, Layout, Object, Polynomial, SourceId};
+use ossc_base::{BlockIndex, BlockSize, Digest, ETag, Layout, Object, Polynomial, SourceId};
 use ossc_sys::file::FileStat;
 
 const FORMAT: &str = "ossc-ready";
@@ -173,7 +173,7 @@ impl ReadyRecord {
             size: self.object.size,
             etag: self.object.etag.as_str().to_owned(),
             modified: self.object.modified.into(),
-            crc64: self.object.crc64,
+            crc64: self.object.crc64(),
             block_size: self.layout.block_size().bytes(),
             era: self.cache_epoch.clone(),
             identity: self.identity,
@@ -271,7 +271,7 @@ impl ReadyRecord {
                 size: header.size,
                 etag: ETag::new(&header.etag),
                 modified: header.modified.to_system_time()?,
-                crc64: header.crc64,
+                digest: header.crc64.map(|crc64| Digest::from_crc64(polynomial, crc64)),
                 polynomial,
                 source: SourceId::default(),
             },

@@ -107,25 +107,25 @@ pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
     let crc_agrees = |crc64| match record.completion {
         // The checksum was not known when the file became complete.
         Some(completion) if !completion.verified => crc64 == recorded_crc64(record),
-        _ => known.crc64.is_none_or(|known| known == crc64),
+        _ => known.crc64().is_none_or(|known| known == crc64),
     };
     (&known.key, known.size, &known.etag) == (&object.key, object.size, &object.etag)
         // Checksums of blocks that have another polynomial cannot be compared with the object's.
         && known.polynomial == object.polynomial
-        && object.crc64.is_none_or(crc_agrees)
+        && object.crc64().is_none_or(crc_agrees)
 }
 
 /// Whether a ready file proves that the object has the same bytes, as a copy in another bucket does.
 fn has_same_checksum(record: &ReadyRecord, object: &Object) -> bool {
     let known = &record.object;
     let is_comparable = (known.size, known.polynomial) == (object.size, object.polynomial);
-    is_comparable && object.crc64.is_some_and(|crc64| crc64 == recorded_crc64(record))
+    is_comparable && object.crc64().is_some_and(|crc64| crc64 == recorded_crc64(record))
 }
 
 /// Whether the object may have the same bytes, but its store has checksums of another kind. Then the file must be read.
 fn is_summed_otherwise(record: &ReadyRecord, object: &Object) -> bool {
     let known = &record.object;
-    known.size == object.size && known.polynomial != object.polynomial && object.crc64.is_some()
+    known.size == object.size && known.polynomial != object.polynomial && object.crc64().is_some()
 }
 
 impl VersionRecords {

@@ -15,7 +15,7 @@ fn object(name: &str, version: char) -> Object {
         size: 1,
         etag: ETag::new(&version.to_string().repeat(64)),
         modified: SystemTime::UNIX_EPOCH,
-        crc64: None,
+        digest: None,
         polynomial: Polynomial::Xz,
         source: SourceId::default(),
     }

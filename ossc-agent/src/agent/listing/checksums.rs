@@ -42,7 +42,10 @@ pub(in crate::agent) async fn with_checksums(
     let mut found = request(client, to_request).await?;
     found.extend(read(model_dir, block_size, to_read).await?);
     for (index, crc64) in found {
-        objects.get_mut(index).into_iter().for_each(|object| object.crc64 = crc64);
+        objects
+            .get_mut(index)
+            .into_iter()
+            .for_each(|object| object.digest = crc64.map(|crc64| object.digest_of(crc64)));
     }
     Ok(objects)
 }
@@ -58,7 +61,7 @@ async fn request(
             let client = client.clone();
             let checksum = async move {
                 let current = client.head(&object).await?;
-                Ok::<_, Error>((index, current.crc64.filter(|_| current.etag == object.etag)))
+                Ok::<_, Error>((index, current.crc64().filter(|_| current.etag == object.etag)))
             };
             requests.spawn(checksum);
         }

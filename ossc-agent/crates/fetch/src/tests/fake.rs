@@ -27,7 +27,7 @@ pub(super) fn object(name: &str, size: u64) -> Object {
         size,
         etag: ETag::new("v1"),
         modified: SystemTime::UNIX_EPOCH,
-        crc64: None,
+        digest: None,
         polynomial: ossc_base::Polynomial::Xz,
         source: ossc_base::SourceId::default(),
     }
@@ -152,7 +152,7 @@ impl Source for FakeConnection {
             return Err(fault(action));
         }
         Ok(FakeBody {
-            crc64: crc64(object),
+            digest: object.digest_of(crc64(object)),
             key: request.key,
             at: range.start(),
             end: range.end(),
@@ -165,7 +165,7 @@ impl Source for FakeConnection {
 
 pub(super) struct FakeBody {
     key: String,
-    crc64: u64,
+    digest: ossc_base::Digest,
     at: u64,
     end: u64,
     break_at: Option<u64>,
@@ -174,8 +174,8 @@ pub(super) struct FakeBody {
 }
 
 impl Body for FakeBody {
-    fn object_crc64(&self) -> Option<u64> {
-        Some(self.crc64)
+    fn object_digest(&self) -> Option<&ossc_base::Digest> {
+        Some(&self.digest)
     }
 
     async fn fill(&mut self, _: usize) -> Result<(), RequestError> {

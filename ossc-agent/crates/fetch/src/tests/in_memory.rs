@@ -32,10 +32,6 @@ struct PeerBody<F> {
 }
 
 impl<F: FnMut(usize)> Body for PeerBody<F> {
-    fn object_crc64(&self) -> Option<u64> {
-        None
-    }
-
     async fn fill(&mut self, _: usize) -> Result<(), RequestError> {
         unreachable!("the body is plain")
     }

@@ -11,7 +11,7 @@ use crate::error::{Cause, FetchError};
 use crate::retry::Retry;
 use crate::source::{RetryAction, Source};
 use crate::{Event, nic_balancer};
-use ossc_base::{FileId, Polynomial, error_chain};
+use ossc_base::{FileId, error_chain};
 use ossc_store::{File, FinalizeOutcome};
 
 /// Wait before the origin is asked again for a checksum that it did not return.
@@ -23,9 +23,9 @@ impl<S: Source + 'static> Worker<S> {
     async fn fetch_crc64(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while !self.shared.checksums.is_answered(file) && file.layout().size() > 0 {
-            let error = match self.source.object_crc64(file.object()).await {
-                Ok(crc64) => {
-                    self.shared.checksums.answer(file, crc64);
+            let error = match self.source.object_digest(file.object()).await {
+                Ok(digest) => {
+                    self.shared.checksums.answer(file, digest.as_ref());
                     continue;
                 }
                 Err(error) => error,
@@ -34,7 +34,7 @@ impl<S: Source + 'static> Worker<S> {
                 RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
                 RetryAction::SlowDown => retry.after_throttled(fastrand::f64()),
                 // Some caches in front of a store refuse each HEAD.
-                RetryAction::GiveUp if file.object().polynomial == Polynomial::Nvme => return true,
+                RetryAction::GiveUp if self.source.needs_digest_request(file.object()) => return true,
                 RetryAction::GiveUp => None,
                 RetryAction::GiveUpFile => {
                     let object = file.object();
@@ -72,7 +72,7 @@ impl<S: Source + 'static> Worker<S> {
     /// fetched once more, and fails permanently after a second mismatch.
     pub(super) async fn finalize(&mut self, id: FileId) {
         let Some(file) = self.shared.store.file(id).cloned() else { return };
-        let is_asked_for = self.shared.peers.is_some() || file.object().polynomial == Polynomial::Nvme;
+        let is_asked_for = self.shared.peers.is_some() || self.source.needs_digest_request(file.object());
         if is_asked_for && !self.fetch_crc64(&file).await {
             return;
         }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::object_headers::{MAX_OBJECT_BYTES, parse_etag};
 use crate::uri;
-use ossc_base::{Object, Polynomial, SourceId};
+use ossc_base::{Algorithm, Digest, Object, Polynomial, SourceId};
 
 /// The version of a repository that is loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,6 +93,10 @@ pub(crate) fn parse(body: &[u8], committed: SystemTime) -> Result<Vec<Object>, S
     files
         .map(|Entry { path, size, oid, lfs, revision, changed, .. }| {
             let ids = [lfs.map(|lfs| lfs.oid), oid, revision];
+            let parse = |id| {
+                Digest::from_hex(Algorithm::Sha256, id).or_else(|| Digest::from_hex(Algorithm::GitSha1, id))
+            };
+            let digest = ids.iter().take(2).flatten().next().map(String::as_str).and_then(parse);
             let id = ids.iter().flatten().find_map(|id| parse_etag(id));
             let Some(etag) = id.filter(|_| size <= MAX_OBJECT_BYTES) else {
                 return Err(format!("{path} has no usable id or size"));
@@ -105,7 +109,7 @@ pub(crate) fn parse(body: &[u8], committed: SystemTime) -> Result<Vec<Object>, S
                 size,
                 etag,
                 modified: changed.unwrap_or(committed),
-                crc64: None,
+                digest,
                 polynomial: Polynomial::Xz,
                 source: SourceId::default(),
             })

@@ -95,7 +95,7 @@ async fn prefix_without_slash_is_an_object_or_a_directory() {
     });
     let file = list(&server, "m/file").await.unwrap();
     assert_eq!(names(&file), ["file"]);
-    assert_eq!((file[0].size, file[0].crc64), (77, Some(6_748_440_630_437_108_969)));
+    assert_eq!((file[0].size, file[0].crc64()), (77, Some(6_748_440_630_437_108_969)));
     assert_eq!(httpdate::fmt_http_date(file[0].modified), "Fri, 02 Jan 2026 03:04:05 GMT");
     assert_eq!(names(&list(&server, "m/dir").await.unwrap()), ["x"]);
     assert_eq!(names(&list(&server, "m/closed").await.unwrap()), ["y"]);
@@ -131,7 +131,7 @@ async fn symlinks_are_resolved_and_dangling_ones_skipped() {
         assert_eq!(found.is_ok(), is_loaded, "{found:?}");
         if let Ok(found) = found {
             assert_eq!(names(&found), ["a", "z"]);
-            assert!(found.iter().all(|object| (object.size, object.crc64) == (77, None)), "{found:?}");
+            assert!(found.iter().all(|object| (object.size, object.crc64()) == (77, None)), "{found:?}");
         }
     }
 }

@@ -108,7 +108,7 @@ async fn body_returns_chunks_of_the_requested_size() {
     let mut connection = connect(&server);
     let range = ByteRange::new(7, SIZE);
     let mut body = connection.get(&object(SIZE), range).await.unwrap();
-    assert_eq!(body.object_crc64(), Some(11_051_210_869_376_104_954));
+    assert_eq!(body.object_digest().and_then(ossc_base::Digest::crc64), Some(11_051_210_869_376_104_954));
     let mut offset = range.start();
     for max in [1, 4096, 100_000, 1 << 20, 1 << 20, 1 << 20, 1 << 20] {
         let piece = body.next(max).await.unwrap().unwrap().to_vec();
@@ -200,7 +200,7 @@ async fn symlink_crc64_is_ignored() {
         });
         let mut connection = connect(&server);
         let body = connection.get(&object(SIZE), ByteRange::new(0, 5)).await.unwrap();
-        assert_eq!(body.object_crc64(), crc64, "{kind}");
+        assert_eq!(body.object_digest().and_then(ossc_base::Digest::crc64), crc64, "{kind}");
     }
 }
 

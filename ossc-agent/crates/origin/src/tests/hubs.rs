@@ -81,7 +81,7 @@ async fn files_of_hubs_are_read_from_their_storage() {
                 );
                 assert_eq!(bytes.len() as u64, range.len());
             }
-            let has_checksum = connection.object_crc64(&objects[0]).await.unwrap().is_some();
+            let has_checksum = connection.object_digest(&objects[0]).await.unwrap().is_some();
             assert_eq!(has_checksum, store == Store::ModelScope);
         }
         assert_eq!(questions(&server), 1, "{store:?}");

@@ -164,7 +164,7 @@ async fn a_read_pins_the_version_and_corrects_the_region() {
     let object = Object { polynomial: Polynomial::Nvme, ..object(7) };
     let mut connection = client.connection(None);
     let mut body = connection.get(&object, ByteRange::new(0, 7)).await.unwrap();
-    assert_eq!(body.object_crc64(), None, "it has another polynomial");
+    assert_eq!(body.object_digest(), None, "it has another polynomial");
     assert_eq!(body.next(7).await.unwrap(), Some(&b"1234567"[..]));
     let head = &server.requests()[1].head;
     assert_eq!(header(head, "if-match"), Some(ETAG));
@@ -188,10 +188,10 @@ async fn a_head_asks_for_the_checksum_unless_the_store_refuses_that() {
     });
     let client = Client::new(s3(&server)).unwrap();
     // The check value of CRC-64/NVME, <https://reveng.sourceforge.io/crc-catalogue/17plus.htm>.
-    assert_eq!(client.inner.head("whole").await.unwrap().crc64, Some(0xAE8B_1486_0A79_9888));
-    assert_eq!(client.inner.head("parts").await.unwrap().crc64, None);
+    assert_eq!(client.inner.head("whole").await.unwrap().crc64(), Some(0xAE8B_1486_0A79_9888));
+    assert_eq!(client.inner.head("parts").await.unwrap().crc64(), None);
     for _ in 0..2 {
-        assert_eq!(client.inner.head("plain").await.unwrap().crc64, None);
+        assert_eq!(client.inner.head("plain").await.unwrap().crc64(), None);
     }
     assert_eq!(server.requests().len(), 5, "the second time it does not ask");
 }

@@ -70,9 +70,9 @@ async fn every_store_is_listed_read_and_verified_as_far_as_it_can_be() {
                 assert_eq!(object.polynomial, polynomial, "{store:?}");
                 let mut crc64 = ossc_sys::crc64::Crc64::new(polynomial);
                 crc64.update(object.key.as_bytes());
-                crc64.value()
+                object.digest_of(crc64.value())
             });
-            assert_eq!(connection.object_crc64(object).await.unwrap(), expected, "{store:?}");
+            assert_eq!(connection.object_digest(object).await.unwrap(), expected, "{store:?}");
         }
     }
 }
@@ -135,7 +135,7 @@ async fn objects_of_several_stores_are_one_model() {
         let expected = if object.name == "a.bin" { b"of S3" } else { object.key.as_bytes() };
         assert_eq!(body.next(1000).await.unwrap(), Some(expected));
         drop(body);
-        assert!(connection.object_crc64(object).await.unwrap().is_some());
+        assert!(connection.object_digest(object).await.unwrap().is_some());
         assert_eq!(client.head(object).await.unwrap().source, object.source);
     }
     let error = all(second.clone()).list().await.unwrap_err().to_string();

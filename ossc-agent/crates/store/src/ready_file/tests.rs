@@ -11,7 +11,7 @@ fn record() -> ReadyRecord {
         size: (2 << 20) * 70 + 5,
         etag: ETag::new("5B3C1A2E"),
         modified: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),
-        crc64: Some(u64::MAX - 1),
+        digest: Some(Digest::from_crc64(Polynomial::Xz, u64::MAX - 1)),
         polynomial: ossc_base::Polynomial::Xz,
         source: ossc_base::SourceId::default(),
     };

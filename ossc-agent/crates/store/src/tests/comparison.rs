@@ -7,7 +7,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 
 use super::scratch::{BOOT, Kind, Scratch, loaded, object};
 use crate::{StartOptions, Store, open};
-use ossc_base::{Object, Polynomial};
+use ossc_base::{Digest, Object, Polynomial};
 
 const SIZE: u64 = (64 << 20) + 5;
 
@@ -17,7 +17,10 @@ fn scratch_with_file() -> (Scratch, Object) {
     let bytes: Vec<u8> = (0..SIZE).map(|at| (at % 251) as u8).collect();
     fs::create_dir(&scratch.config.model_dir).unwrap();
     fs::write(scratch.path("a"), &bytes).unwrap();
-    let object = Object { crc64: Some(checksum(CrcAlgorithm::Crc64Xz, &bytes)), ..object("a", SIZE) };
+    let object = Object {
+        digest: Some(Digest::from_crc64(Polynomial::Xz, checksum(CrcAlgorithm::Crc64Xz, &bytes))),
+        ..object("a", SIZE)
+    };
     (scratch, object)
 }
 
@@ -78,8 +81,8 @@ fn a_file_from_a_store_with_other_checksums_is_compared_before_it_is_visible() {
         let scratch = loaded(Kind::Disk, std::slice::from_ref(&old));
         let mut bytes = fs::read(scratch.path("a")).unwrap();
         bytes[99] ^= u8::from(!is_same);
-        let crc64 = Some(checksum(CrcAlgorithm::Crc64Nvme, &bytes));
-        let moved = Object { key: "new/a".to_owned(), crc64, polynomial: Polynomial::Nvme, ..old.clone() };
+        let digest = Some(Digest::from_crc64(Polynomial::Nvme, checksum(CrcAlgorithm::Crc64Nvme, &bytes)));
+        let moved = Object { key: "new/a".to_owned(), digest, polynomial: Polynomial::Nvme, ..old.clone() };
         let store = open_later(&scratch, &moved);
         let file = &store.files()[0];
         assert_eq!((file.is_unproven(), file.is_complete()), (false, is_same));

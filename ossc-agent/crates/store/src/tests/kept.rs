@@ -16,7 +16,7 @@ use super::scratch::{
     B, BOOT, KINDS, Kind, Mount, Scratch, blocks, complete, fill_block, loaded, object,
     ready_blocks_are_right, version,
 };
-use ossc_base::{FileId, Object, Polynomial};
+use ossc_base::{Digest, FileId, Object, Polynomial};
 
 /// Names of the visible files and directories.
 fn names(scratch: &Scratch) -> BTreeSet<String> {
@@ -30,7 +30,7 @@ fn run(program: &str, arguments: &[&Path]) {
 
 /// The object with its checksum.
 fn with_checksum(object: &Object, bytes: &[u8]) -> Object {
-    Object { crc64: Some(checksum(CrcAlgorithm::Crc64Xz, bytes)), ..object.clone() }
+    Object { digest: Some(object.digest_of(checksum(CrcAlgorithm::Crc64Xz, bytes))), ..object.clone() }
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_complete_file_is_kept_if_another_store_has_the_same_bytes() {
     let moved = |polynomial, crc64| Object {
         key: "other/a".to_owned(),
         polynomial,
-        crc64: Some(crc64),
+        digest: Some(Digest::from_crc64(polynomial, crc64)),
         ..version(&object, "two")
     };
     for (polynomial, algorithm) in
@@ -217,7 +217,7 @@ fn files_of_other_tools_are_taken_over_by_their_checksums() {
         fs::set_permissions(scratch.path(&object.name), fs::Permissions::from_mode(0o600)).unwrap();
         *object = with_checksum(object, &bytes);
     }
-    let unknown: Vec<_> = objects.iter().map(|object| Object { crc64: None, ..object.clone() }).collect();
+    let unknown: Vec<_> = objects.iter().map(|object| Object { digest: None, ..object.clone() }).collect();
     assert_eq!(objects_needing_checksum(&scratch.config.model_dir, &unknown).unwrap(), [0, 1]);
     let inode = scratch.path("a").metadata().unwrap().ino();
     for _ in 0..2 {

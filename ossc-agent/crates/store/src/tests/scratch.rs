@@ -117,7 +117,7 @@ pub(super) fn object(name: &str, size: u64) -> Object {
         size,
         etag: ETag::new("one"),
         modified: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),
-        crc64: None,
+        digest: None,
         polynomial: ossc_base::Polynomial::Xz,
         source: ossc_base::SourceId::default(),
     }
