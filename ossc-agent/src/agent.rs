@@ -11,7 +11,6 @@
 mod checkpoint;
 mod command;
 mod comparison;
-mod content_id;
 mod copy;
 mod disk;
 mod download;
@@ -30,6 +29,7 @@ pub mod manifest;
 mod model_dirs;
 mod observe;
 mod peer_bridge;
+mod pipeline;
 mod protection;
 mod reexec;
 mod refused_files;
@@ -46,6 +46,7 @@ mod warmup;
 pub use download::{Download, DownloadOptions, download};
 pub use error::{Error, ManifestError};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
+pub use pipeline::unverified_note;
 pub use service::ListenFds;
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
 

@@ -189,7 +189,7 @@ fn write_missing_blocks(state: &CopyState, store: &Store, copy: &Store) -> Resul
             // Loaded with another block size; the next version of the model will have one block size for all files.
             continue;
         }
-        source.object_crc64().into_iter().for_each(|crc64| target.set_object_crc64(crc64));
+        target.copy_digests(source);
         let blocks = (0..target.layout().block_count()).map(BlockIndex);
         let blocks = blocks.filter(|block| !target.ready().is_ready(*block));
         missing.extend(blocks.map(|block| (target.id(), block)));
@@ -244,11 +244,13 @@ fn write_block(source: &File, target: &File, block: BlockIndex, buffer: &mut [u8
 }
 
 fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
+    while file.hash_next_block()? {}
     file.sync_and_drop_page_cache()?;
     if let FinalizeOutcome::Mismatch { expected, found } = file.finalize()? {
         file.invalidate();
-        let name = &file.object().name;
-        let why = format!("{name}: the CRC-64 of the copy is {found}, but that of the object is {expected}");
+        let (name, algorithm) = (&file.object().name, found.algorithm());
+        let why =
+            format!("{name}: the {algorithm} of the copy is {found}, but that of the object is {expected}");
         return Err(io::Error::other(why).into());
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! `ossc-agent download`: fetches a model as any user, without privileges. It uses the connections and the model
-//! directory of a load, but neither gate nor keeper: a file gets its name only when it is complete and its checksum is
+//! `ossc-agent download`: fetches a model as any user, without privileges. It has the steps of every load
+//! (`pipeline`), but neither gate nor keeper: a file gets its name only when it is complete and its checksum is
 //! right. An agent that is started later for the same directory goes on with these files. `cli` calls [`download`].
 
 use std::collections::BTreeSet;
@@ -15,19 +15,23 @@ use tokio::time::{MissedTickBehavior, interval};
 use nix::sys::signal::Signal;
 
 use super::hub_files::{self, HubFiles};
+use super::listing::Listing;
 use super::refused_files::RefusedFiles;
-use super::{Error, Outcome, hub_cache, listing, peer_bridge, startup};
+use super::{Error, Outcome, hub_cache, listing, peer_bridge, pipeline};
 use ossc_base::{ByteSize, FileId, Object, error_chain, millis};
 use ossc_config::{Config, Environment};
 use ossc_fetch::{Event, Fetcher, FileCounts};
+use ossc_origin::Observers;
 use ossc_peer::Peers;
 use ossc_status::{LoadProgress, ProgressReporter};
-use ossc_store::{Completeness, StartOptions, Store};
+use ossc_store::{Completeness, InspectedFile, StartOptions, Store};
 
 /// Interval of progress updates; a progress bar looks live at this rate.
 const TICK: Duration = Duration::from_millis(250);
 /// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a download without a reader timeout waits while no byte arrives.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Where the files go, and when the download ends.
 #[derive(Debug, Clone, Copy)]
@@ -48,6 +52,8 @@ pub struct Download {
     pub model_dir: PathBuf,
     /// What is there, and what this run fetched.
     pub progress: LoadProgress,
+    /// Number of complete files that were compared with no checksum of their source.
+    pub unverified: usize,
 }
 
 /// Fetches the objects of `config` that are missing in the model directory. What was fetched before a signal or an error
@@ -56,23 +62,24 @@ pub struct Download {
 /// # Errors
 /// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
 pub fn download(mut config: Config, options: DownloadOptions) -> Result<Download, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(ossc_sys::Error::context("start the event loop"))?;
-    runtime.block_on(async {
+    pipeline::runtime()?.block_on(async {
         ossc_sys::signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let (outcome, progress) = tokio::select! {
+        tokio::select! {
             biased;
-            signal = stop.next() => (Outcome::Interrupted(signal), LoadProgress::default()),
+            signal = stop.next() => Ok(Download::new(&config, Outcome::Interrupted(signal), LoadProgress::default(), 0)),
             started = start(&mut config, options) => match started? {
-                Start::Complete(progress) => (Outcome::Complete, progress),
-                Start::Running(running) => running.run(&mut stop, &config, options.sync).await?,
+                Start::Complete(download) => Ok(download),
+                Start::Running(running) => running.run(&mut stop, &config, options.sync).await,
             },
-        };
-        Ok(Download { outcome, model_dir: config.store.model_dir, progress })
+        }
     })
+}
+
+impl Download {
+    fn new(config: &Config, outcome: Outcome, progress: LoadProgress, unverified: usize) -> Self {
+        Self { outcome, model_dir: config.store.model_dir.clone(), progress, unverified }
+    }
 }
 
 /// The signals that end a download in order. Others have their default action, which loses only blocks in flight.
@@ -97,7 +104,7 @@ impl StopSignals {
 /// The state of a download after the listing.
 enum Start {
     /// Nothing is missing, and nothing was changed.
-    Complete(LoadProgress),
+    Complete(Download),
     /// The files are laid out.
     Running(RunningDownload),
 }
@@ -110,36 +117,26 @@ async fn start(config: &mut Config, options: DownloadOptions) -> Result<Start, E
         config.use_hub_cache(&Environment::from_process());
     }
     config.hub_cache.iter().try_for_each(hub_cache::create_folders)?;
-    let client = ossc_origin::Client::new(config.oss.clone())?.with_sources(&config.more_sources)?;
-    let mut listing = client.list_and_connect(listing::initial_connections(config)).await?;
-    let hub = HubFiles::select(config, &client, &mut listing).await?;
-    let ossc_origin::Listing { objects, excluded, .. } = listing;
+    let client = pipeline::connect(config, Observers::default())?;
+    let listing = listing::list(config, &client, listing::initial_connections(config)).await?;
     if options.names_folder && !is_hub {
         config.store.model_dir = {
             let (bucket, prefix) = (&config.oss.bucket, &config.oss.prefix);
-            default_dir(bucket, prefix, matches!(&objects[..], [object] if object.key == *prefix))
+            default_dir(bucket, prefix, matches!(&listing.objects[..], [object] if object.key == *prefix))
         };
     }
-    let model_dir = &config.store.model_dir;
-    let bytes = objects.iter().map(|object| object.size).sum();
-    tracing::info!(
-        event = "objects_listed",
-        objects = objects.len(),
-        bytes = %ByteSize(bytes),
-        model_dir = %model_dir.display(),
-        "objects listed"
-    );
+    listing.log(config, started);
+    let (bytes, Listing { mut objects, excluded, hub, .. }) = (listing.bytes(), listing);
     // Another user may have loaded them, so this works without the lock and without a write.
-    if is_complete(config, &objects, options.sync) {
+    if let Some(unverified) = unverified_if_complete(config, &objects, options.sync) {
         hub.iter().try_for_each(|hub| hub.show(config, &objects))?;
         let files = FileCounts { total: objects.len(), complete: objects.len(), evicted: 0 };
         let progress = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
-        return Ok(Start::Complete(progress));
+        return Ok(Start::Complete(Download::new(config, Outcome::Complete, progress, unverified)));
     }
-    let objects = listing::with_checksums(&client, model_dir, objects).await?;
-    let directory = config.hub_cache.as_ref().map(hub_cache::open_model_dir).transpose()?;
-    let start = StartOptions { directory, excluded, is_download: true, ..StartOptions::default() };
-    let store = Arc::new(startup::open_store(&config.store, objects, start, started).await?);
+    listing::add_checksums(&client, &config.store.model_dir, &mut objects).await?;
+    let start = StartOptions { excluded, is_download: true, ..StartOptions::default() };
+    let store = Arc::new(pipeline::lay_out(config, objects, start, started).await?);
     hub.iter().try_for_each(|hub| hub.withdraw(config, &hub_files::objects_of(&store)))?;
     let (sender, events) = unbounded_channel();
     // An agent on this machine may have the address.
@@ -148,15 +145,12 @@ async fn start(config: &mut Config, options: DownloadOptions) -> Result<Start, E
         tracing::warn!(event = "peers_unavailable", error, "downloading without peers");
         None
     });
-    let fetcher = match Fetcher::start(&config.fetch, Arc::clone(&store), client, peers.clone(), sender) {
-        Ok(fetcher) => fetcher,
-        Err(error) => {
-            store.roll_back(|| ())?;
-            return Err(error.into());
-        }
+    let (fetcher, incomplete) = match pipeline::fetch(&config.fetch, &store, client, peers.as_ref(), sender) {
+        Ok(fetching) => fetching,
+        Err(error) => return store.roll_back(|| ()).map_err(Error::from).and(Err(error)),
     };
-    peer_bridge::attach(peers.as_ref(), &store, &fetcher);
-    Ok(Start::Running(RunningDownload { store, fetcher, peers, events, started, hub }))
+    let refused = RefusedFiles::default();
+    Ok(Start::Running(RunningDownload { store, fetcher, peers, events, incomplete, refused, started, hub }))
 }
 
 /// The directory of a download that names none, as `git clone` and `wget` choose it.
@@ -166,21 +160,17 @@ fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
     name.map_or_else(|| if is_object { "." } else { bucket }.into(), PathBuf::from)
 }
 
-/// Whether every object has its complete file under its name, and with `synced` also on the disk.
-fn is_complete(config: &Config, objects: &[Object], synced: bool) -> bool {
-    let found = ossc_store::inspect(&config.store.model_dir, config.key_prefix(), objects.to_vec());
-    found.is_ok_and(|found| {
-        found.files.iter().all(|(object, file)| {
-            file.as_ref().is_ok_and(|file| {
-                let is_whole = match file.state {
-                    Completeness::Complete { durable, .. } => durable || !synced,
-                    Completeness::Partial { .. } => false,
-                };
-                let is_current = (file.object.size, &file.object.etag) == (object.size, &object.etag);
-                is_whole && is_current && file.path.exists()
-            })
-        })
-    })
+/// The number of unverified files, if every object has its complete file under its name, and with `synced` also on the disk.
+fn unverified_if_complete(config: &Config, objects: &[Object], synced: bool) -> Option<usize> {
+    let found = ossc_store::inspect(&config.store.model_dir, config.key_prefix(), objects.to_vec()).ok()?;
+    let count = |(object, file): (Object, Result<InspectedFile, _>)| {
+        let file = file.ok()?;
+        let Completeness::Complete { verified, durable } = file.state else { return None };
+        let is_current = (file.object.size, &file.object.etag) == (object.size, &object.etag);
+        ((durable || !synced) && is_current && file.path.exists())
+            .then_some(usize::from(!verified && object.size > 0))
+    };
+    found.files.into_iter().map(count).sum()
 }
 
 /// A download whose files are laid out.
@@ -189,20 +179,18 @@ struct RunningDownload {
     fetcher: Fetcher,
     peers: Option<Peers>,
     events: UnboundedReceiver<Event>,
+    incomplete: BTreeSet<FileId>,
+    refused: RefusedFiles,
     started: Instant,
     hub: Option<HubFiles>,
 }
 
 impl RunningDownload {
     /// Fetches until every file is complete, the rest cannot be fetched, or a signal arrives.
-    async fn run(
-        mut self,
-        stop: &mut StopSignals,
-        config: &Config,
-        sync: bool,
-    ) -> Result<(Outcome, LoadProgress), Error> {
+    async fn run(mut self, stop: &mut StopSignals, config: &Config, sync: bool) -> Result<Download, Error> {
         let mut reporter = ProgressReporter::start(&self.progress());
-        let result = self.fetch(stop, &mut reporter).await;
+        let result =
+            self.fetch(stop, &mut reporter, config.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT)).await;
         reporter.finish();
         self.peers.iter().for_each(Peers::drain);
         self.fetcher.drain(DRAIN_TIMEOUT);
@@ -221,42 +209,42 @@ impl RunningDownload {
         if let (Outcome::Complete, Some(hub)) = (outcome, &self.hub) {
             hub.show(config, &hub_files::objects_of(&self.store))?;
         }
+        let unverified = pipeline::count_unverified(&self.store);
         tracing::info!(
             event = if outcome == Outcome::Complete { "load_completed" } else { "download_interrupted" },
             files = progress.files.complete,
             fetched = %ByteSize(progress.fetched),
             ms = millis(self.started.elapsed()),
+            unverified,
             "download ended"
         );
-        Ok((outcome, progress))
+        Ok(Download::new(config, outcome, progress, unverified))
     }
 
     async fn fetch(
         &mut self,
         stop: &mut StopSignals,
         reporter: &mut ProgressReporter,
+        idle_timeout: Duration,
     ) -> Result<Outcome, Error> {
-        let mut incomplete = BTreeSet::new();
-        for file in self.store.files() {
-            if file.is_complete() {
-                self.store.publish(file.id())?;
-            } else {
-                incomplete.insert(file.id());
-            }
-        }
-        let mut refused = RefusedFiles::default();
+        let mut complete = self.store.files().iter().filter(|file| !self.incomplete.contains(&file.id()));
+        complete.try_for_each(|file| self.store.publish(file.id()))?;
         self.fetcher.start_background();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while !incomplete.is_empty() {
-            if let Some(error) = refused.completion_error(&incomplete, &self.store) {
+        let mut last_activity = (0, Instant::now());
+        while !self.incomplete.is_empty() {
+            if let Some(error) = self.refused.completion_error(&self.incomplete, &self.store) {
                 return Err(error);
             }
             tokio::select! {
                 biased;
                 signal = stop.next() => return Ok(Outcome::Interrupted(signal)),
-                Some(event) = self.events.recv() => self.on_event(event, &mut incomplete, &mut refused)?,
-                _ = tick.tick() => reporter.update(&self.progress()),
+                Some(event) = self.events.recv() => self.on_event(event)?,
+                _ = tick.tick() => {
+                    reporter.update(&self.progress());
+                    self.give_up_if_idle(&mut last_activity, idle_timeout);
+                }
             }
         }
         // Nothing can fail any more that would undo the start.
@@ -264,26 +252,30 @@ impl RunningDownload {
         Ok(Outcome::Complete)
     }
 
-    fn on_event(
-        &self,
-        event: Event,
-        incomplete: &mut BTreeSet<FileId>,
-        refused: &mut RefusedFiles,
-    ) -> Result<(), Error> {
+    fn on_event(&mut self, event: Event) -> Result<(), Error> {
         match event {
             Event::Complete(id) => {
                 self.store.publish(id)?;
-                incomplete.remove(&id);
-                refused.remove(id);
-                if let Some(file) = self.store.file(id) {
-                    let (name, bytes) = (&file.object().name, ByteSize(file.layout().size()));
-                    tracing::info!(event = "file_completed", file = %name, %bytes, "file complete");
-                }
+                self.incomplete.remove(&id);
+                self.refused.remove(id);
+                self.store.file(id).into_iter().for_each(|file| pipeline::log_completion(file));
             }
-            Event::Refused(id, why) => refused.insert(id, why),
-            Event::Failed(id, failure) => refused.insert(id, failure.error_chain()),
+            Event::Refused(id, why) => self.refused.insert(id, why),
+            Event::Failed(id, failure) => self.refused.insert(id, failure.error_chain()),
         }
         Ok(())
+    }
+
+    /// Gives up the incomplete files if the fetcher's activity has had the value in `last` for too long.
+    fn give_up_if_idle(&mut self, last: &mut (u64, Instant), timeout: Duration) {
+        let (steps, failure) = self.fetcher.activity();
+        if steps != last.0 {
+            *last = (steps, Instant::now());
+        } else if last.1.elapsed() >= timeout {
+            let why =
+                format!("no byte has arrived for {} s (--reader-timeout): {failure}", timeout.as_secs());
+            self.incomplete.iter().for_each(|file| self.refused.insert_if_new(*file, &why));
+        }
     }
 
     fn progress(&self) -> LoadProgress {

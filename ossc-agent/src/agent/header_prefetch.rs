@@ -45,7 +45,10 @@ impl HeaderPrefetch {
             fetcher.plan(file, range);
         }
         // Plans the headers again, to be notified when they are ready.
-        for (file, range) in default.into_iter().filter(|(_, range)| range.start() == 0) {
+        let lacks_bytes = |file| store.file(file).is_some_and(|file| file.lacks_bytes());
+        for (file, range) in
+            default.into_iter().filter(|(file, range)| range.start() == 0 && lacks_bytes(*file))
+        {
             prefetch.plan_and_notify(fetcher, file, range);
         }
         prefetch

@@ -21,9 +21,9 @@ use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, User, fchownat, geteuid, getgrouplist};
 
 use super::Error;
-use super::content_id;
-use ossc_base::{Object, error_chain};
+use ossc_base::{Digest, Object, error_chain};
 use ossc_config::{Hub, HubCache, is_commit};
+use ossc_sys::crc64::Crc64;
 use ossc_sys::{file, small_file, user_path};
 
 /// Modes of new folders and files: everybody may read them.
@@ -208,11 +208,22 @@ fn ignore_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-/// Name of the version of a file in `blobs`: SHA-256 of a large file, git's SHA-1 of a small one.
-fn blob_of(object: &Object) -> io::Result<&str> {
-    content_id::of(object).ok_or_else(|| {
-        io::Error::other(format!("the hub lists {} with the version {}", object.name, object.etag))
-    })
+/// Name of the version of a file in `blobs`: the id that the hub lists, which has the length of a SHA-1 or a SHA-256.
+fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
+    let id = object.etag.as_str().trim_matches('"');
+    if ![40, 64].contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(io::Error::other(format!(
+            "the hub lists {} with the version {}",
+            object.name, object.etag
+        )));
+    }
+    if cache.hub == Hub::ModelScope && is_commit(id) {
+        // It lists some files with nothing but their commit, which they share.
+        let mut name = Crc64::default();
+        name.update(object.name.as_bytes());
+        return Ok(format!("{id}-{:016x}", name.value()));
+    }
+    Ok(id.to_owned())
 }
 
 /// What the entry of a blob links to.
@@ -268,13 +279,13 @@ pub(super) fn loaded_commit(cache: &HubCache) -> Option<String> {
 
 /// The file of an object that a client has downloaded.
 pub(super) fn downloaded_path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
-    let blob = cache.folder.join(BLOBS).join(content_id::of(object).unwrap_or_default());
+    let blob = cache.folder.join(BLOBS).join(blob_of(cache, object).unwrap_or_default());
     if blob.is_file() { blob } else { cache.folder.join(SNAPSHOTS).join(commit).join(&object.name) }
 }
 
 /// Whether a client has downloaded this version of a file.
 pub(super) fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> bool {
-    let Ok(blob) = blob_of(object) else { return false };
+    let Ok(blob) = blob_of(cache, object) else { return false };
     let has_size =
         |path: &Path| fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() == object.size);
     let entry = cache.folder.join(BLOBS).join(blob);
@@ -284,27 +295,31 @@ pub(super) fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> 
     }
     let in_snapshot = cache.folder.join(SNAPSHOTS).join(commit).join(&object.name);
     let is_file = || fs::symlink_metadata(&in_snapshot).is_ok_and(|found| found.is_file());
+    let has_digest = |expected: &Digest| {
+        let found = user_path::open(&in_snapshot).and_then(|file| ossc_store::digest_of(&file, expected));
+        found.is_ok_and(|found| found == *expected)
+    };
     match cache.hub {
         // Without symbolic links, a client has the file itself in the snapshot.
         Hub::HuggingFace => has_size(&entry) || is_file() && has_size(&in_snapshot),
         // The snapshot of a branch may have the file of an earlier commit.
         Hub::ModelScope => {
-            is_file() && has_size(&in_snapshot) && content_id::matches(&in_snapshot, blob).unwrap_or(false)
+            is_file() && has_size(&in_snapshot) && object.digest.as_ref().is_some_and(has_digest)
         }
     }
 }
 
 /// Removes what leads to versions that these objects are about to replace.
 pub(super) fn withdraw(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
-    let new: HashMap<PathBuf, &str> =
-        objects.iter().filter_map(|object| Some((file_of(object), content_id::of(object)?))).collect();
+    let new: HashMap<PathBuf, String> =
+        objects.iter().filter_map(|object| Some((file_of(object), blob_of(cache, object).ok()?))).collect();
     let withdraw = || {
         let folder = Folder::create(&cache.folder)?;
         fs::remove_file(folder.path().join(LOADED)).or_else(ignore_missing)?;
         for entry in fs::read_dir(folder.child(BLOBS.as_ref())?.path())? {
             let entry = entry?;
             let Ok(target) = fs::read_link(entry.path()) else { continue };
-            if new.get(&target).is_some_and(|blob| entry.file_name() != *blob) {
+            if new.get(&target).is_some_and(|blob| entry.file_name() != blob.as_str()) {
                 fs::remove_file(entry.path())?;
             }
         }
@@ -326,12 +341,12 @@ pub(super) fn show(
         let snapshot = Path::new(SNAPSHOTS).join(commit);
         folder.child(&snapshot)?;
         for object in loaded {
-            let blob = Path::new(BLOBS).join(blob_of(object)?);
+            let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
             folder.link(&blob, &Path::new(HubCache::MODEL_DIR).join(&object.name))?;
             folder.link(&snapshot.join(&object.name), &blob)?;
         }
         for object in downloaded {
-            let blob = Path::new(BLOBS).join(blob_of(object)?);
+            let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
             if folder.path().join(&blob).exists() {
                 folder.link(&snapshot.join(&object.name), &blob)?;
             }

@@ -1,6 +1,6 @@
 //! Finds the objects of a model, in the bucket or in earlier records.
 //!
-//! Called by `startup`. A start without the store needs a complete model, in the model directory or in its copy on a disk.
+//! Loads, `download` and `verify` use [`list`]. A start without the store needs a complete model, in the model directory or in its copy on a disk.
 //! If the store cannot be reached, a service waits for it, because the network may come after the service.
 
 mod checksums;
@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-pub(super) use self::checksums::with_checksums;
+pub(super) use self::checksums::add_checksums;
 use super::hub_files::HubFiles;
 use super::{Error, hub_cache, model_dirs, service};
 use ossc_base::{ByteSize, Object, error_chain, millis};
@@ -34,6 +34,25 @@ pub(super) struct Listing {
     pub(super) hub: Option<HubFiles>,
 }
 
+impl Listing {
+    /// Logs a listing that was requested at `started`.
+    pub(super) fn log(&self, config: &Config, started: Instant) {
+        tracing::info!(
+            event = "objects_listed",
+            objects = self.objects.len(),
+            bytes = %ByteSize(self.bytes()),
+            model_dir = %config.store.model_dir.display(),
+            ms = millis(started.elapsed()),
+            "objects listed"
+        );
+    }
+
+    /// Size of all objects.
+    pub(super) fn bytes(&self) -> u64 {
+        self.objects.iter().map(|object| object.size).fold(0, u64::saturating_add)
+    }
+}
+
 /// Finds the objects of the model.
 pub(super) async fn find_objects(config: &Config, client: &ossc_origin::Client) -> Result<Listing, Error> {
     if config.offline {
@@ -50,7 +69,7 @@ pub(super) async fn find_objects(config: &Config, client: &ossc_origin::Client) 
     let is_service = service::is_service(config);
     let mut wait = NetworkWait::default();
     loop {
-        let error = match list(config, client).await {
+        let error = match list_for_load(config, client).await {
             Ok(listing) => return Ok(listing),
             Err(Error::Oss(error)) if error.is_retryable() => error,
             Err(error) => return Err(error),
@@ -157,19 +176,21 @@ pub(super) fn initial_connections(config: &Config) -> RangeInclusive<u32> {
     config.fetch.initial_connections()..=config.fetch.distant_connections()
 }
 
-/// Lists the objects in the bucket, or in the repository of a hub.
-async fn list(config: &Config, client: &ossc_origin::Client) -> Result<Listing, Error> {
-    let started = Instant::now();
-    let mut listing = client.list_and_connect(initial_connections(config)).await?;
+/// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
+pub(super) async fn list(
+    config: &Config,
+    client: &ossc_origin::Client,
+    connections: RangeInclusive<u32>,
+) -> Result<Listing, Error> {
+    let mut listing = client.list_and_connect(connections).await?;
     let hub = HubFiles::select(config, client, &mut listing).await?;
-    let ossc_origin::Listing { objects, excluded, .. } = listing;
-    tracing::info!(
-        event = "objects_listed",
-        objects = objects.len(),
-        bytes = %ByteSize(objects.iter().map(|object| object.size).sum()),
-        ms = millis(started.elapsed()),
-        "objects listed"
-    );
-    let objects = with_checksums(client, &config.store.model_dir, objects).await?;
-    Ok(Listing { objects, excluded, is_recorded: false, hub })
+    Ok(Listing { objects: listing.objects, excluded: listing.excluded, is_recorded: false, hub })
+}
+
+async fn list_for_load(config: &Config, client: &ossc_origin::Client) -> Result<Listing, Error> {
+    let started = Instant::now();
+    let mut listing = list(config, client, initial_connections(config)).await?;
+    listing.log(config, started);
+    add_checksums(client, &config.store.model_dir, &mut listing.objects).await?;
+    Ok(listing)
 }

@@ -11,13 +11,13 @@ use std::path::Path;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
-use super::verify::{ADVICE_LOAD, ADVICE_REFETCH, FileReport, Report, Status, list_objects};
+use super::listing::Listing;
+use super::verify::{ADVICE_LOAD, ADVICE_REFETCH, FileReport, Report, Status, list_objects, mismatch};
 use super::{Error, ManifestError};
-use ossc_base::{BlockIndex, BlockSize, Layout, Object, Polynomial};
+use ossc_base::{BlockIndex, BlockSize, Digest, Layout, Object};
 use ossc_config::Config;
-use ossc_origin::Listing;
 use ossc_peer::manifest::{Entry, Hash, Manifest};
-use ossc_sys::crc64::Crc64;
+use ossc_store::Hasher;
 use ossc_sys::file;
 
 /// Bytes read at a time.
@@ -34,19 +34,13 @@ pub struct ManifestSummary {
     pub blocks: usize,
 }
 
-/// Checksum of a file, and the hashes of its blocks.
-struct FileChecksums {
-    crc64: u64,
-    blocks: Vec<blake3::Hash>,
-}
-
 /// Reads the model of `config`, signs the hashes of its blocks with `key`, and writes the manifest to `out`. Called by
 /// `cli`.
 ///
 /// # Errors
 /// If a request to the store fails, a file cannot be read or differs from the object, or the manifest cannot be written.
 pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary, Error> {
-    let (runtime, client, Listing { objects, .. }, _) = list_objects(config)?;
+    let (runtime, client, Listing { objects, .. }) = list_objects(config)?;
     let total = objects.iter().map(|object| object.size).sum();
     // The same default as in the store.
     let block_size = config.store.block_size.unwrap_or_else(|| BlockSize::for_model(total));
@@ -57,7 +51,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
             let why = "the object was replaced in the bucket meanwhile; load it again".to_owned();
             return Err(ManifestError { name: object.name, why }.into());
         }
-        let entry = manifest_entry(&config.store.model_dir, &object, current.crc64(), block_size)?;
+        let entry = manifest_entry(&config.store.model_dir, &object, current.digest, block_size)?;
         manifest.objects.push(entry);
     }
     manifest.sign_and_write(out, key)?;
@@ -68,24 +62,24 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
 fn manifest_entry(
     model_dir: &Path,
     object: &Object,
-    crc64: Option<u64>,
+    digest: Option<Digest>,
     block_size: BlockSize,
 ) -> Result<Entry, Error> {
     let fail = |why: String| ManifestError { name: object.name.clone(), why };
     let layout = Layout::new(object.size, block_size)
         .ok_or_else(|| fail("it has too many blocks; choose a larger --block-size".to_owned()))?;
-    let checksums =
-        checksum_file(model_dir, Path::new(&object.name), layout, object.polynomial).map_err(|error| {
+    let expected =
+        digest.ok_or_else(|| fail("the store reports no checksum to compare the file with".to_owned()))?;
+    let mut hasher = Hasher::new(&expected, object.size);
+    let hashes = checksum_file(model_dir, Path::new(&object.name), layout, |bytes| hasher.update(bytes))
+        .map_err(|error| {
             fail(format!("{error}; all files must be complete, so let ossc-agent finish the load first"))
         })?;
-    let expected =
-        crc64.ok_or_else(|| fail("the store reports no CRC-64 to compare the file with".to_owned()))?;
-    if checksums.crc64 != expected {
-        let why = format!(
-            "its CRC-64 is {}, but that of the object in the bucket is {expected}; remove the file and load it again",
-            checksums.crc64
+    let found = hasher.finish();
+    if found != expected {
+        return Err(
+            fail(format!("{}; remove the file and load it again", mismatch(&expected, &found))).into()
         );
-        return Err(fail(why).into());
     }
     Ok(Entry {
         key: object.key.clone(),
@@ -93,7 +87,7 @@ fn manifest_entry(
         size: object.size,
         etag: object.etag.as_str().to_owned(),
         block_size: block_size.bytes(),
-        blocks: checksums.blocks.into_iter().map(Hash::from).collect(),
+        blocks: hashes.into_iter().map(Hash::from).collect(),
     })
 }
 
@@ -132,20 +126,20 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
         report.add_finding(Status::Different, what, "create the manifest again");
         return report;
     };
-    match checksum_file(model_dir, Path::new(&entry.name), layout, Polynomial::default()) {
+    match checksum_file(model_dir, Path::new(&entry.name), layout, |_| ()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             report.add_finding(Status::Incomplete, "the file does not exist", ADVICE_LOAD);
         }
         Err(error) => report.add_finding(Status::Different, error.to_string(), ADVICE_REFETCH),
-        Ok(checksums) => {
-            let pairs = (0..).map(BlockIndex).zip(checksums.blocks.iter().zip(&entry.blocks));
+        Ok(hashes) => {
+            let pairs = (0..).map(BlockIndex).zip(hashes.iter().zip(&entry.blocks));
             let wrong = pairs.filter(|(_, (actual, expected))| **actual != blake3::Hash::from(**expected));
             for (block, _) in wrong {
                 let what = format!("bytes {} differ from the manifest", layout.range_of(block));
                 report.add_finding(Status::Different, what, ADVICE_REFETCH);
             }
-            if checksums.blocks.len() != entry.blocks.len() {
-                let (found, expected) = (entry.blocks.len(), checksums.blocks.len());
+            if hashes.len() != entry.blocks.len() {
+                let (found, expected) = (entry.blocks.len(), hashes.len());
                 let what = format!("the manifest has {found} hashes for its {expected} blocks");
                 report.add_finding(Status::Different, what, "create the manifest again");
             }
@@ -156,17 +150,17 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
     report
 }
 
-/// Reads a whole file of the model. The gate of a running agent may hold this until the bytes are there.
+/// Reads a whole file of the model, and returns the hashes of its blocks. The gate of a running agent may hold this until the bytes are there.
 fn checksum_file(
     model_dir: &Path,
     name: &Path,
     layout: Layout,
-    polynomial: Polynomial,
-) -> io::Result<FileChecksums> {
+    mut use_bytes: impl FnMut(&[u8]),
+) -> io::Result<Vec<blake3::Hash>> {
     let root = File::open(model_dir)?;
     let mut file =
         file::open_beneath(root.as_fd(), name, OFlag::O_RDONLY | OFlag::O_NOFOLLOW, Mode::empty())?;
-    let (mut crc64, mut blocks) = (Crc64::new(polynomial), Vec::new());
+    let mut blocks = Vec::new();
     let mut buffer = vec![0; CHUNK];
     for block in (0..layout.block_count()).map(BlockIndex) {
         let (mut left, mut hasher) = (layout.range_of(block).len(), blake3::Hasher::new());
@@ -177,7 +171,7 @@ fn checksum_file(
             if bytes.is_empty() {
                 return Err(io::Error::other(format!("it is shorter than {} bytes", layout.size())));
             }
-            crc64.update(bytes);
+            use_bytes(bytes);
             hasher.update(bytes);
             left -= count as u64;
         }
@@ -186,5 +180,5 @@ fn checksum_file(
     if file.read(buffer.get_mut(..1).unwrap_or_default())? > 0 {
         return Err(io::Error::other(format!("it is longer than {} bytes", layout.size())));
     }
-    Ok(FileChecksums { crc64: crc64.value(), blocks })
+    Ok(blocks)
 }

@@ -24,6 +24,11 @@ impl RefusedFiles {
         self.0.insert(file, why);
     }
 
+    /// Adds a file, unless a reason is known for it.
+    pub(super) fn insert_if_new(&mut self, file: FileId, why: &str) {
+        self.0.entry(file).or_insert_with(|| why.to_owned());
+    }
+
     /// Removes a file that became complete.
     pub(super) fn remove(&mut self, file: FileId) {
         self.0.remove(&file);

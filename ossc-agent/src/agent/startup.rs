@@ -8,11 +8,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Instant, SystemTime};
 
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::sync::oneshot;
 
 use super::Error;
 use super::comparison::Comparison;
@@ -22,17 +20,14 @@ use super::listing::{self, Listing, NetworkWait};
 use super::load_parts::LoadParts;
 use super::model_dirs;
 use super::protection::{ReaderProtection, is_gate_disabled};
-use super::{header_prefetch, hub_cache, peer_bridge, service, shared_order};
-use ossc_base::{BlockSize, ByteSize, Object, millis};
+use super::{header_prefetch, hub_cache, peer_bridge, pipeline, service, shared_order};
+use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
 use ossc_store::{Inode, Store};
 use ossc_sys::signals::Signals;
 use ossc_telemetry::spans::TraceExporter;
-
-/// Descriptors besides those of the files: sockets, events of held readers, probes, log.
-const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 
 pub(super) async fn prepare(
     config: &Config,
@@ -54,8 +49,7 @@ pub(super) async fn prepare(
         }
     };
     let (spans, audit) = (observers.spans.clone(), observers.audit.clone());
-    let client = ossc_origin::Client::with_observers(config.oss.clone(), observers)?
-        .with_sources(&config.more_sources)?;
+    let client = pipeline::connect(config, observers)?;
     let requests = client.metrics();
     let Layout { store, is_from_copy, order, hub } =
         lay_out(config, &client, inherited.as_ref(), spans.as_ref(), started).await?;
@@ -64,15 +58,12 @@ pub(super) async fn prepare(
     let start_parts = move || -> Result<LoadParts, Error> {
         // From here on, a signal must not end the process before it has dealt with its readers.
         let signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        // Collected before the fetcher starts, which finalizes full files of an earlier run at once.
-        let incomplete =
-            store.files().iter().filter(|file| !file.is_complete()).map(|file| file.id()).collect();
         let (sender, events) = unbounded_channel();
         let peers = if is_from_copy { None } else { peer_bridge::start(config, &store, audit)? };
         let settings = ossc_fetch::Config { is_paused: is_from_copy, ..config.fetch.clone() };
-        let fetcher = Fetcher::start(&settings, Arc::clone(&store), client, peers.clone(), sender.clone())?;
+        let (fetcher, incomplete) =
+            pipeline::fetch(&settings, &store, client, peers.as_ref(), sender.clone())?;
         let initial_bytes_ready = fetcher.progress().bytes_ready;
-        peer_bridge::attach(peers.as_ref(), &store, &fetcher);
         let learner = Arc::new(AccessLearner::start(config, &store, &fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
         let objects = hub_files::objects_of(&store);
@@ -142,16 +133,15 @@ async fn lay_out(
         .collect::<Result<_, _>>()
         .map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
     let start = ossc_store::StartOptions {
-        directory: config.hub_cache.as_ref().map(hub_cache::open_model_dir).transpose()?,
         inherited,
         keep_edited: config.keep_edited || is_recorded,
         excluded: excluded.clone(),
         is_offline: is_recorded,
-        is_download: false,
         may_compare_later: !is_recorded && !is_gate_disabled(config),
+        ..Default::default()
     };
     let (store, order) = tokio::join!(
-        with_span(spans, "lay out", open_store(&config.store, objects, start, started)),
+        with_span(spans, "lay out", pipeline::lay_out(config, objects, start, started)),
         shared_order::download(client, &excluded)
     );
     let store = store?;
@@ -187,38 +177,6 @@ fn release_other_files(model_dir: &Path, objects: &[Object], inherited: &Inherit
             inherited.group.unmark_path(&path);
         }
     }
-}
-
-/// Descriptors that a load needs: one for each file, and one for the journal of each file with several blocks.
-fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u64 {
-    let total = objects.iter().fold(0u64, |sum, object| sum.saturating_add(object.size));
-    let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
-    let journals = objects.iter().filter(|object| object.size > block).count();
-    (objects.len() as u64).saturating_add(journals as u64).saturating_add(DESCRIPTORS_BESIDES_FILES)
-}
-
-/// Opens the store on a separate thread. It may read and compare all existing files, and meanwhile the agent must ask
-/// the service manager for more time.
-pub(super) async fn open_store(
-    config: &ossc_store::Config,
-    objects: Vec<Object>,
-    start: ossc_store::StartOptions,
-    started: Instant,
-) -> Result<Store, Error> {
-    let limit = ossc_sys::process::raise_nofile_limit()
-        .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
-    if required_descriptors(&objects, config.block_size) > limit {
-        return Err(Error::TooManyFiles { files: objects.len(), limit });
-    }
-    let config = config.clone();
-    let (sender, opened) = oneshot::channel();
-    let open = move || drop(sender.send(Store::open_with(&config, objects, start)));
-    let failed = ossc_sys::Error::context("start the thread that lays out the files");
-    thread::Builder::new().name("ossc-layout".into()).spawn(open).map_err(failed)?;
-    let panicked = |_| std::io::Error::other("the thread panicked");
-    let store = opened.await.map_err(panicked).map_err(ossc_sys::Error::context("lay out the files"))??;
-    log_store_report(store.report(), started);
-    Ok(store)
 }
 
 /// Records the duration of `work` as a trace span of the load.
@@ -259,40 +217,5 @@ fn publish(
             })?;
             Err(error.into())
         }
-    }
-}
-
-/// Logs which files the store found, and which of them it replaces, hides or keeps.
-fn log_store_report(report: &ossc_store::OpenReport, started: Instant) {
-    tracing::info!(
-        event = "files_laid_out",
-        new = report.new.files,
-        resumed = report.resumed.files,
-        resumed_bytes = %ByteSize(report.resumed.bytes),
-        complete = report.complete.files,
-        unproven = report.unproven.files,
-        ms = millis(started.elapsed()),
-        "files laid out"
-    );
-    for name in &report.replaced {
-        tracing::warn!(
-            event = "file_replaced",
-            file = %name,
-            "object changed in the bucket since it was loaded; the new version replaces the file"
-        );
-    }
-    for name in &report.unlisted {
-        tracing::warn!(
-            event = "file_unlisted",
-            file = %name,
-            "file belongs to no object of the model; it is hidden, and removed when all files are complete"
-        );
-    }
-    for name in &report.edited {
-        tracing::warn!(
-            event = "edited_file_kept",
-            file = %name,
-            "file was edited since it was loaded; it stays as it is"
-        );
     }
 }

@@ -1,6 +1,6 @@
 //! `ossc-agent verify`: compares the model directory with the bucket. It lists the objects, and `store` inspects the files.
-//! With `--deep`, it also reads every byte again and asks the store for the checksum of each object. It changes nothing, and
-//! works with or without a running agent. `cli` prints the report.
+//! With `--deep`, it also reads every byte again and asks the store for the checksum of each object. It changes no file of the
+//! model, but has the next start fetch those again that are wrong. It works with or without a running agent. `cli` prints the report.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
-use super::hub_files::HubFiles;
-use super::{Error, content_id, hub_cache, model_dirs};
-use ossc_base::Object;
+use super::listing::{self, Listing};
+use super::{Error, hub_cache, model_dirs, pipeline};
+use ossc_base::{Digest, Object, error_chain};
 use ossc_config::Config;
-use ossc_origin::Listing;
-use ossc_store::{Completeness, InspectedFile, InvalidReason};
+use ossc_origin::{Client, Observers};
+use ossc_store::{Completeness, InspectedFile, InvalidReason, Scrub};
 
 /// Result for a file or a model.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -82,6 +82,7 @@ const ADVICE_RELOAD: &str = "run ossc-agent again to replace the file with the v
 const ADVICE_COMPARE: &str =
     "run ossc-agent again: it compares the file with the object, and sets it aside if they differ";
 pub(super) const ADVICE_REFETCH: &str = "remove the file, and run ossc-agent to load it again";
+const ADVICE_MARKED: &str = "run ossc-agent again: it fetches the file again";
 const ADVICE_TAKE_OVER: &str =
     "run ossc-agent: it takes the file over if the bytes match the object; otherwise move the file away";
 const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no longer belongs to the model";
@@ -89,7 +90,7 @@ const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no l
 /// Compares the model directory with the bucket. Called by `cli` with a checked config; `deep` is the flag `--deep`. Calls
 /// `on_read` before it reads a whole file.
 pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<Report, Error> {
-    let (runtime, client, Listing { objects, excluded, .. }, hub) = list_objects(config)?;
+    let (runtime, client, Listing { objects, excluded, hub, .. }) = list_objects(config)?;
     let model_dir = &config.store.model_dir;
     let mut inspection = ossc_store::inspect(model_dir, config.key_prefix(), objects)?;
     // What patterns leave out is in the bucket, and an earlier load may have made its file.
@@ -101,24 +102,20 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
         let mut file = check_metadata(&object, &found);
         if let (true, Ok(found)) = (deep, &found) {
             on_read(&object);
-            let source = config.sources().nth(object.source.0.into());
-            let is_of_hub = source.is_some_and(|source| source.dialect.is_hub());
-            if let Some(id) = content_id::of(&object).filter(|_| is_of_hub) {
-                check_content(&mut file, found, &object, config);
-                check_id(&mut file, &found.path, id);
-            } else {
-                let current = runtime.block_on(client.head(&object))?;
-                check_content(&mut file, found, &current, config);
-            }
+            check_content(&mut file, found, &runtime.block_on(client.head(&object))?, model_dir);
         }
         files.push(file);
     }
     for (cache, hub) in config.hub_cache.iter().zip(&hub) {
         for object in &hub.downloaded {
             let mut file = FileReport::new(object, object.size);
-            if let (true, Some(id)) = (deep, content_id::of(object)) {
+            if let (true, Some(expected)) = (deep, &object.digest) {
                 on_read(object);
-                check_id(&mut file, &hub_cache::downloaded_path(cache, &hub.commit, object), id);
+                check_downloaded(
+                    &mut file,
+                    &hub_cache::downloaded_path(cache, &hub.commit, object),
+                    expected,
+                );
             }
             files.push(file);
         }
@@ -143,19 +140,11 @@ pub fn is_loaded(model_dir: &Path) -> bool {
         && model_dirs::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
 }
 
-/// Lists the objects of the model. Also returns the client and its runtime, for further requests, and what the cache of a
-/// hub's clients has.
-pub(super) fn list_objects(
-    config: &Config,
-) -> Result<(Runtime, ossc_origin::Client, Listing, Option<HubFiles>), Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(ossc_sys::Error::context("start the event loop"))?;
-    let client = ossc_origin::Client::new(config.oss.clone())?.with_sources(&config.more_sources)?;
-    let mut listing = runtime.block_on(client.list_with_excluded())?;
-    let hub = runtime.block_on(HubFiles::select(config, &client, &mut listing))?;
-    Ok((runtime, client, listing, hub))
+/// Lists the objects of the model. Also returns the client and its runtime, for further requests.
+pub(super) fn list_objects(config: &Config) -> Result<(Runtime, Client, Listing), Error> {
+    let (runtime, client) = (pipeline::runtime()?, pipeline::connect(config, Observers::default())?);
+    let listing = runtime.block_on(listing::list(config, &client, 0..=0))?;
+    Ok((runtime, client, listing))
 }
 
 impl FileReport {
@@ -187,6 +176,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
                 | InvalidReason::Unsynced
                 | InvalidReason::DamagedReadyFile { .. } => (Status::Incomplete, ADVICE_LOAD),
                 InvalidReason::ForeignFile { .. } => (Status::Different, ADVICE_TAKE_OVER),
+                InvalidReason::WrongBytes => (Status::Different, ADVICE_MARKED),
                 InvalidReason::InodeChanged
                 | InvalidReason::SizeMismatch { .. }
                 | InvalidReason::Modified => (Status::Different, ADVICE_COMPARE),
@@ -220,51 +210,49 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     file
 }
 
-/// Reads every loaded byte again, and compares the checksum with the `current` one of the object in the bucket.
-fn check_content(file: &mut FileReport, found: &InspectedFile, current: &Object, config: &Config) {
-    match found.scrub(&config.store.model_dir) {
-        Ok(corrupt_blocks) => {
-            for block in corrupt_blocks {
-                let what = match block.read_error {
-                    None => format!("bytes {} changed since they were loaded", block.range),
-                    Some(why) => format!("cannot read bytes {} from the disk: {why}", block.range),
-                };
-                file.add_finding(Status::Different, what, ADVICE_REFETCH);
-            }
-        }
-        Err(error) => {
-            let why = std::error::Error::source(&error).map_or_else(String::new, |why| format!(": {why}"));
-            file.add_finding(Status::Different, format!("{error}{why}"), "run verify again");
-        }
-    }
-    let is_same_version = (current.size, &current.etag, current.polynomial)
-        == (found.object.size, &found.object.etag, found.object.polynomial);
-    if let (true, Some(expected), Some(actual)) = (is_same_version, current.crc64(), found.recorded_crc64()) {
-        file.checksum_agrees = expected == actual;
-        if expected != actual {
-            let what = format!("its CRC-64 is {actual}, but that of the object in the bucket is {expected}");
-            file.add_finding(Status::Different, what, ADVICE_REFETCH);
-        }
+/// Reads every loaded byte again, and compares the checksum with that of the `current` object. Marks a file that is wrong.
+fn check_content(file: &mut FileReport, found: &InspectedFile, current: &Object, model_dir: &Path) {
+    let is_same_version = (current.size, &current.etag) == (found.object.size, &found.object.etag);
+    let expected = current.digest.as_ref().filter(|_| is_same_version && current.size > 0);
+    let Scrub { corrupt, digest } = match found.scrub(model_dir, expected) {
+        Ok(scrub) => scrub,
+        Err(error) => return file.add_finding(Status::Different, error_chain(&error), "run verify again"),
+    };
+    let changed = corrupt.into_iter().map(|block| match block.read_error {
+        None => format!("bytes {} changed since they were loaded", block.range),
+        Some(why) => format!("cannot read bytes {} from the disk: {why}", block.range),
+    });
+    let mismatch = expected.zip(digest).and_then(|(expected, digest)| compare(file, expected, &digest));
+    let problems: Vec<String> = changed.chain(mismatch).collect();
+    let is_marked = !problems.is_empty() && found.mark_wrong(model_dir).is_ok();
+    for what in problems {
+        file.add_finding(Status::Different, what, if is_marked { ADVICE_MARKED } else { ADVICE_REFETCH });
     }
 }
 
-/// Reads the file and compares its contents with the id that the hub lists for them.
-fn check_id(file: &mut FileReport, path: &Path, id: &str) {
-    match content_id::matches(path, id) {
-        Ok(is_same) => {
-            file.checksum_agrees = is_same;
-            if !is_same {
-                file.add_finding(
-                    Status::Different,
-                    format!("its contents are not those of {id}"),
-                    ADVICE_REFETCH,
-                );
+/// Reads a file that a client of the hub has downloaded.
+fn check_downloaded(file: &mut FileReport, path: &Path, expected: &Digest) {
+    match ossc_sys::user_path::open(path).and_then(|opened| ossc_store::digest_of(&opened, expected)) {
+        Ok(found) => {
+            if let Some(what) = compare(file, expected, &found) {
+                file.add_finding(Status::Different, what, ADVICE_REFETCH);
             }
         }
         Err(error) => {
             file.add_finding(Status::Different, format!("cannot read it: {error}"), "run verify again")
         }
     }
+}
+
+/// Records whether two digests agree, and describes their difference.
+fn compare(file: &mut FileReport, expected: &Digest, found: &Digest) -> Option<String> {
+    file.checksum_agrees = expected == found;
+    (expected != found).then(|| mismatch(expected, found))
+}
+
+/// Describes the wrong digest of a file.
+pub(super) fn mismatch(expected: &Digest, found: &Digest) -> String {
+    format!("its {} is {found}, but that of the object in the bucket is {expected}", found.algorithm())
 }
 
 /// The report of a file whose object is not in the bucket.

@@ -77,7 +77,7 @@ impl Download {
 }
 
 fn report(downloaded: &Downloaded, started: Instant) {
-    let Downloaded { outcome, model_dir, progress } = downloaded;
+    let Downloaded { outcome, model_dir, progress, unverified } = downloaded;
     let (dir, fetched) = (model_dir.display(), ByteSize(progress.fetched));
     if *outcome != Outcome::Complete {
         return print_message("interrupted; the same command continues the download");
@@ -88,5 +88,6 @@ fn report(downloaded: &Downloaded, started: Instant) {
     } else {
         format!("{} files", progress.files.total)
     };
-    print_result(format_args!("{dir}: {files}, {size}; fetched {fetched} in {time:.1} s"));
+    let note = agent::unverified_note(*unverified);
+    print_result(format_args!("{dir}: {files}, {size}; fetched {fetched} in {time:.1} s{note}"));
 }

@@ -9,7 +9,7 @@ use clap::Args;
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::{one_line, print_message};
-use crate::agent::{self, Report, Status};
+use crate::agent::{self, FileReport, Report, Status};
 use ossc_base::{ByteSize, Object};
 use ossc_config::{AccessFlags, Config, Environment, Flags, LogLevel};
 
@@ -107,9 +107,12 @@ fn as_table(report: &Report) -> String {
         ));
     }
     let bad = report.files.iter().filter(|file| file.status != Status::Ok).count();
+    let is_unverified =
+        |file: &&FileReport| file.status == Status::Ok && file.size > 0 && !file.checksum_agrees;
+    let note = agent::unverified_note(report.files.iter().filter(is_unverified).count());
     let how = if report.deep { "every byte was read again" } else { "by size, version and record" };
     line(format_args!(
-        "{} of {} files in {} are as in {} ({how})",
+        "{} of {} files in {} are as in {} ({how}){note}",
         report.files.len() - bad,
         report.files.len(),
         report.model_dir.display(),

@@ -25,7 +25,7 @@ use crate::MIB;
 const NOBODY: u32 = 65534;
 const AS_NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 /// Exit status if some files cannot be downloaded.
-const MISSING: i32 = 10;
+pub(crate) const MISSING: i32 = 10;
 /// How often a download is killed.
 const KILLS: u64 = 10;
 
@@ -39,7 +39,7 @@ fn model() -> Vec<ModelFile> {
 }
 
 /// `ossc-agent download` of this model into a directory, started by `wrapper`.
-fn command(origin: &Origin, wrapper: &[&str], dir: &Path) -> anyhow::Result<Command> {
+pub(crate) fn command(origin: &Origin, wrapper: &[&str], dir: &Path) -> anyhow::Result<Command> {
     let binary = Build::UnderTest.binary()?;
     let mut command = match wrapper.split_first() {
         Some((program, words)) => {
@@ -54,7 +54,7 @@ fn command(origin: &Origin, wrapper: &[&str], dir: &Path) -> anyhow::Result<Comm
     Ok(command)
 }
 
-fn expect(output: &Output, status: i32) -> anyhow::Result<()> {
+pub(crate) fn expect(output: &Output, status: i32) -> anyhow::Result<()> {
     let (out, log) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     ensure!(output.status.code() == Some(status), "{}, not {status}:\n{out}{log}", output.status);
     Ok(())
@@ -319,5 +319,22 @@ fn pip_installs_the_program() -> anyhow::Result<()> {
         expect(&download.args(["download", &origin.path()]).arg(&dir).output()?, exit::OK)?;
         verify(&origin, &dir)?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_download_ends_when_no_byte_arrives() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Tmpfs, Config::default(), shards(1, MIB))?;
+    let error = Fault::Error { status: 500, code: "InternalError".to_owned() };
+    site.origin().server().faults().add(Rule::new(error).operation(Operation::Get));
+    let mut download = command(site.origin(), &["timeout", "30"], &site.model_dir())?;
+    let output = download.args(["--reader-timeout", "2"]).output()?;
+    expect(&output, MISSING)?;
+    let log = String::from_utf8_lossy(&output.stderr);
+    let last_line = log.lines().last().unwrap_or_default();
+    ensure!(
+        last_line.contains("no byte has arrived for 2 s") && last_line.contains("InternalError"),
+        "{log}"
+    );
     Ok(())
 }

@@ -6,6 +6,7 @@
 
 mod audit;
 mod boot;
+mod checksums;
 mod command;
 mod comparison;
 mod connections;

@@ -20,10 +20,10 @@ const SHARD: u64 = 24 * MIB + 99;
 /// Rate limit of the server in bytes per second, so that a load can be checked while it runs.
 const RATE: u64 = 10_000_000;
 /// Exit statuses of `verify`.
-const DIFFERENT: i32 = 7;
-const INCOMPLETE: i32 = 8;
+pub(crate) const DIFFERENT: i32 = 7;
+pub(crate) const INCOMPLETE: i32 = 8;
 
-fn verify(site: &TestNode, arguments: &[&str]) -> anyhow::Result<Output> {
+pub(crate) fn verify(site: &TestNode, arguments: &[&str]) -> anyhow::Result<Output> {
     let mut command = Command::new(Build::UnderTest.binary()?);
     command.env_clear().envs(site.origin().environment()).env("MODEL_DIR", site.model_dir());
     command.arg("verify").args(arguments).output().context("run ossc-agent verify")
@@ -104,15 +104,22 @@ fn verify_detects_a_flipped_byte() -> anyhow::Result<()> {
     let text = expect(&site, 0, DIFFERENT)?;
     expect_output(
         &text,
-        &["00002", "bytes 4194304..6291456 changed since they were loaded", "remove the file", "2 of 3"],
+        &[
+            "00002",
+            "bytes 4194304..6291456 changed since they were loaded",
+            "fetches the file again",
+            "2 of 3",
+        ],
     )?;
 
     // Following the advice repairs the file.
-    fs::remove_file(target.path())?;
-    expect_output(&expect(&site, INCOMPLETE, INCOMPLETE)?, &["its file is gone"])?;
+    expect_output(&expect(&site, DIFFERENT, DIFFERENT)?, &["has found wrong bytes"])?;
     site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     expect(&site, 0, 0)?;
-    site.verify_files()
+    site.verify_files()?;
+
+    fs::remove_file(target.path())?;
+    expect_output(&expect(&site, INCOMPLETE, INCOMPLETE)?, &["its file is gone"])
 }
 
 #[test]

@@ -53,7 +53,13 @@ pub(crate) fn answer(
         && object.content_encoding.as_deref() == Some("gzip")
         && !request.header("accept-encoding").is_some_and(|accepted| accepted.contains("gzip"));
     let header = request.header("range").filter(|_| !fault.ignore_range && !is_unpacked);
-    let selection = select(header, standard, size);
+    let parts = object.checksum.as_ref().map_or(&[][..], |checksum| &checksum.parts);
+    let part = request.param("partNumber").filter(|_| !parts.is_empty());
+    let part = part.map(|number| number.parse().map_or(usize::MAX, |number: usize| number.wrapping_sub(1)));
+    let selection = match part {
+        Some(part) => parts.get(part).map_or(Selection::Refused, |(range, _)| Selection::Part(range.clone())),
+        None => select(header, standard, size),
+    };
     let (status, range) = match &selection {
         Selection::Whole => (200, 0..size),
         Selection::Part(range) => (206, range.clone()),
@@ -72,7 +78,10 @@ pub(crate) fn answer(
     }
     response.set_header("ETag", etag);
     response.set_header("Last-Modified", clock::http_date(modified));
-    set_checksum(&mut response, request, object, dialect)?;
+    if part.is_some() {
+        response.set_header("x-amz-mp-parts-count", parts.len().to_string());
+    }
+    set_checksum(&mut response, request, object, dialect, part)?;
     if request.param("objectMeta").is_none() {
         response.set_header("Accept-Ranges", "bytes");
         response.set_header("Content-Type", object.content_type.as_str());
@@ -98,17 +107,22 @@ fn set_checksum(
     request: &Request,
     object: &Object,
     dialect: Dialect,
+    part: Option<usize>,
 ) -> Result<(), OssError> {
     let asked = request.header("x-amz-checksum-mode").is_some();
     let crc64 = || object.crc64(dialect).map_err(|error| unreadable(&error));
+    // A range has no checksum.
+    let is_sent = asked && (request.method == "HEAD" || request.header("range").is_none());
+    if let Some(checksum) = object.checksum.as_ref().filter(|_| is_sent || dialect == Dialect::Google) {
+        checksum.set_headers(response, dialect, part);
+    }
     match dialect.behaviour().checksum {
         Checksum::Xz(name) => {
             if let Some(crc64) = crc64()? {
                 response.set_header(name, crc64.to_string());
             }
         }
-        // A range has no checksum.
-        Checksum::Nvme if asked && (request.method == "HEAD" || request.header("range").is_none()) => {
+        Checksum::Nvme if is_sent => {
             if let Some(crc64) = crc64()? {
                 response.set_header("x-amz-checksum-crc64nvme", BASE64_STANDARD.encode(crc64.to_be_bytes()));
                 response.set_header("x-amz-checksum-type", "FULL_OBJECT");

@@ -24,6 +24,7 @@
 
 mod address;
 mod auth;
+mod checksum;
 mod clock;
 mod config;
 mod connection;
@@ -53,6 +54,7 @@ mod tls;
 mod xml;
 
 pub use auth::{Authorization, Keys};
+pub use checksum::Algorithm;
 pub use config::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, AccessKey, Config, MetadataConfig};
 pub use dialect::Dialect;
 pub use distance::Distance;

@@ -14,6 +14,7 @@ use anyhow::{Context as _, Result};
 use sha1::Sha1;
 use sha2::{Digest as _, Sha256};
 
+use crate::checksum::{Algorithm, UploadChecksum};
 use crate::content::Content;
 use crate::dialect::Dialect;
 use crate::error::OssError;
@@ -29,7 +30,8 @@ const ETAG_BYTES: usize = 16;
 /// An object with its content and metadata.
 ///
 /// The ETag is a hash of the content (bytes in memory), of path, size and time (files), or of seed and size (computed
-/// objects). So it is the same after a restart, and changes with the content.
+/// objects). So it is the same after a restart, and changes with the content. It looks like an MD5, but is
+/// none ([`Self::md5_etag`]).
 #[derive(Debug, Clone)]
 pub struct Object {
     pub(crate) content: Content,
@@ -46,6 +48,8 @@ pub struct Object {
     pub(crate) content_encoding: Option<String>,
     /// Target key of a symbolic link.
     pub(crate) link_to: Option<String>,
+    /// The checksum that S3 has in place of the CRC-64.
+    pub(crate) checksum: Option<UploadChecksum>,
     has_crc64: bool,
     crc64: OnceLock<Option<u64>>,
     /// See [`Self::file_id`].
@@ -140,6 +144,25 @@ impl Object {
         self
     }
 
+    /// Sets the ETag to the MD5 of the content, and omits the checksum, as for an upload in one part without a checksum.
+    ///
+    /// # Errors
+    /// If the file of the object cannot be read.
+    pub fn md5_etag(self) -> io::Result<Self> {
+        let md5 = self.content.hash(md5::Md5::new())?;
+        Ok(self.etag(&md5).without_crc64())
+    }
+
+    /// Gives the object this checksum of S3. With `part_size`, it was uploaded in parts, and the checksum is composite.
+    ///
+    /// # Errors
+    /// If the file of the object cannot be read.
+    pub fn checksum(self, algorithm: Algorithm, part_size: Option<usize>) -> io::Result<Self> {
+        let checksum = UploadChecksum::new(&self.content, algorithm, part_size)?;
+        let parts = u32::try_from(checksum.parts.len()).ok().filter(|parts| *parts > 0);
+        Ok(parts.into_iter().fold(Self { checksum: Some(checksum), ..self }, Self::multipart).without_crc64())
+    }
+
     /// Sets the time of the last change, which is truncated to seconds.
     #[must_use]
     pub fn last_modified(mut self, time: SystemTime) -> Self {
@@ -229,6 +252,7 @@ impl Object {
             restore: None,
             content_encoding: None,
             link_to: None,
+            checksum: None,
             has_crc64: true,
             crc64: OnceLock::new(),
             file_id: OnceLock::new(),

@@ -90,6 +90,18 @@ impl Digest {
         Self { part_size: Some(part_size), ..self }
     }
 
+    /// A digest of the same kind, with a value that its algorithm has given.
+    #[must_use]
+    pub fn with_value(self, value: Vec<u8>) -> Self {
+        Self { value: value.into(), ..self }
+    }
+
+    /// Whether the same bytes would give both digests the same value.
+    #[must_use]
+    pub fn is_comparable(&self, other: &Self) -> bool {
+        (self.algorithm, self.part_size) == (other.algorithm, other.part_size)
+    }
+
     /// How it is calculated.
     #[must_use]
     pub fn algorithm(&self) -> Algorithm {

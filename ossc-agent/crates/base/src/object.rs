@@ -36,6 +36,12 @@ impl Object {
         self.digest.as_ref().filter(|digest| self.can_combine(digest))?.crc64()
     }
 
+    /// The digest, if it needs the bytes in order.
+    #[must_use]
+    pub fn digest_in_order(&self) -> Option<&Digest> {
+        self.digest.as_ref().filter(|digest| !self.can_combine(digest))
+    }
+
     /// Whether a digest of this kind can be combined from the checksums of the blocks. Any other needs the bytes in order.
     #[must_use]
     pub fn can_combine(&self, digest: &Digest) -> bool {

@@ -2,12 +2,14 @@
 //! for a HEAD, but never with a range. `worker` sends that HEAD beside the first range, so that the end of the load does not
 //! wait for it.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use tokio::sync::Semaphore;
 
 use super::source::{Body, Source};
-use ossc_base::Digest;
+use super::sync::Lock;
+use ossc_base::{Digest, FileId};
 use ossc_store::File;
 
 /// Most requests for checksums beside those of the connections. Further files get theirs when they are full.
@@ -21,18 +23,20 @@ const ANSWERED: u8 = 2;
 pub(super) struct Checksums {
     states: Vec<AtomicU8>,
     requests: Semaphore,
+    /// What the bytes of a file added up to when they were wrong.
+    mismatches: Lock<HashMap<FileId, Digest>>,
 }
 
 impl Checksums {
     pub(super) fn new(files: usize) -> Self {
         let states = (0..files).map(|_| AtomicU8::new(UNKNOWN)).collect();
-        Self { states, requests: Semaphore::new(MAX_REQUESTS) }
+        Self { states, requests: Semaphore::new(MAX_REQUESTS), mismatches: Lock::new(HashMap::new()) }
     }
 
     /// Whether the file has its checksum, or the origin has said that it has none.
     pub(super) fn is_answered(&self, file: &File) -> bool {
         let is_answered = |state: &AtomicU8| state.load(Ordering::Acquire) == ANSWERED;
-        file.object_crc64().is_some() || self.states.get(file.id().index()).is_some_and(is_answered)
+        file.has_object_digest() || self.states.get(file.id().index()).is_some_and(is_answered)
     }
 
     /// Takes the checksum from a response.
@@ -58,8 +62,13 @@ impl Checksums {
 
     /// Records the answer of the origin.
     pub(super) fn answer(&self, file: &File, digest: Option<&Digest>) {
-        digest.and_then(Digest::crc64).into_iter().for_each(|crc64| file.set_object_crc64(crc64));
+        digest.into_iter().for_each(|digest| file.set_object_digest(digest));
         self.advance(file, ANSWERED);
+    }
+
+    /// Records the wrong checksum of a full file, and returns the one before it.
+    pub(super) fn record_mismatch(&self, file: FileId, found: &Digest) -> Option<Digest> {
+        self.mismatches.with(|mismatches| mismatches.insert(file, found.clone()))
     }
 
     /// Returns the state before.

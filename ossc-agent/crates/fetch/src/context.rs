@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, mpsc};
 use super::buffers::Buffers;
 use super::checksums::Checksums;
 use super::connections::Connections;
+use super::hashers::Hashers;
 use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
 use super::queue::Queue;
@@ -45,6 +46,7 @@ pub(super) struct FetchContext {
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
     pub(super) checksums: Checksums,
+    pub(super) hashers: Hashers,
     pub(super) rate_limiter: RateLimiter,
     pub(super) origin_rate_limiter: ClusterRateLimiter,
     pub(super) events: mpsc::UnboundedSender<Event>,
@@ -69,6 +71,7 @@ impl FetchContext {
         retry: RetryPolicy,
         peers: Option<Peers>,
         events: mpsc::UnboundedSender<Event>,
+        hashers: Hashers,
     ) -> Self {
         let connections = config.threads.saturating_mul(config.connections_per_thread);
         let mut scheduler = BlockScheduler::new(connections);
@@ -100,6 +103,7 @@ impl FetchContext {
         let max = config.max_connections.get().min(by_descriptors.max(connections.get()));
         Self {
             checksums: Checksums::new(store.files().len()),
+            hashers,
             has_unchecked_sources: peers.is_some() || config.has_copy,
             store,
             queue,
@@ -145,16 +149,23 @@ impl FetchContext {
         }
     }
 
-    /// Calls `done` when the file is complete.
+    /// Lets the digest of a file catch up with its ready blocks.
+    pub(super) fn on_block_ready(&self, file: &File) {
+        if let Some(file) = self.store.file(file.id()).filter(|file| file.needs_hashing()) {
+            self.hashers.follow(file, None);
+        }
+    }
+
+    /// Calls `done` when the file is complete, or lacks only its digest.
     pub(super) fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.completion_waiters.with(|waiters| waiters.push((file, done)));
         // Afterwards, because the file may become complete at any moment.
-        if self.store.file(file).is_some_and(|file| file.is_complete()) {
+        if self.store.file(file).is_some_and(|file| file.is_complete()) || self.hashers.is_awaited(file) {
             self.notify_completion(file);
         }
     }
 
-    /// Runs the callbacks of a file that is complete.
+    /// Runs the callbacks of [`Self::await_completion`].
     pub(super) fn notify_completion(&self, file: FileId) {
         let done: Vec<_> =
             self.completion_waiters.with(|waiters| waiters.extract_if(.., |(id, _)| *id == file).collect());

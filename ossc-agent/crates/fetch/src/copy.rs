@@ -148,7 +148,7 @@ fn copy_block(
         let generation = file.generation();
         match read(copy, block, buffer, |at, bytes| file.write_at(at, bytes)) {
             Ok(crc64) => {
-                copy.file.object_crc64().into_iter().for_each(|crc64| file.set_object_crc64(crc64));
+                file.copy_digests(&copy.file);
                 if file.commit_if_current(generation, block, crc64) {
                     return shared.queue.block_copied(id, block);
                 }

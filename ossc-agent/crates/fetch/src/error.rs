@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nix::errno::Errno;
 
-use ossc_base::{ByteRange, ETag, FileId, error_chain};
+use ossc_base::{ByteRange, Digest, ETag, FileId, error_chain};
 
 /// Underlying error of any type.
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
@@ -37,10 +37,11 @@ pub(super) enum Cause {
     )]
     Write { key: String, range: ByteRange, source: BoxError },
     #[error(
-        "the file of object '{key}' has CRC-64 {found} instead of {expected}, also after fetching it again; check the \
-         network path to the object store for a proxy that changes bytes, then start the agent again"
+        "the file of object '{key}' has {} {found} instead of {expected}, also after fetching it again; check the \
+         network path to the object store for a proxy that changes bytes, then start the agent again",
+        found.algorithm()
     )]
-    Checksum { key: String, expected: u64, found: u64 },
+    Checksum { key: String, expected: Digest, found: Digest },
     #[error(
         "cannot complete the file of object '{key}', although all its bytes are there; start the agent again"
     )]

@@ -15,6 +15,7 @@ mod context;
 mod copy;
 mod error;
 mod file_sink;
+mod hashers;
 mod introspect;
 mod nic_balancer;
 mod parts;
@@ -47,6 +48,7 @@ pub use introspect::{BlockState, ConnectionStats, NicStats};
 pub use progress::{FetchStats, FileCounts, FileState, PriorityStats, Progress};
 
 use self::context::FetchContext;
+use self::hashers::Hashers;
 use self::retry::RetryPolicy;
 use self::source::Source;
 use self::worker::Connector;
@@ -219,7 +221,9 @@ impl Fetcher {
         peers: Option<Peers>,
         events: UnboundedSender<Event>,
     ) -> Result<Self, StartError> {
-        let shared = Arc::new(FetchContext::new(config, store, retry, peers, events));
+        let hashers =
+            Hashers::new(config.threads.get() as usize).map_err(|source| StartError { number: 0, source })?;
+        let shared = Arc::new(FetchContext::new(config, store, retry, peers, events, hashers));
         let threads = WorkerThreads::start(&shared, connect, config.threads.get())?;
         Ok(Self { shared, threads: Arc::new(threads) })
     }
@@ -235,8 +239,8 @@ impl Fetcher {
         self.request(file, range, Priority::Demand, done);
     }
 
-    /// Calls `done` when a file that has all blocks is verified and has its times, or at once if it is complete. Never calls
-    /// it if the file fails ([`Event::Failed`]). Called by the gate.
+    /// Calls `done` when a file that has all blocks has its times, and is verified unless its digest needs the bytes in
+    /// order. Never calls it if the file fails ([`Event::Failed`]). Called by the gate.
     pub fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.shared.await_completion(file, done);
     }
@@ -315,6 +319,13 @@ impl Fetcher {
         }
     }
 
+    /// A number that grows while bytes arrive or are hashed, and why the latest request failed.
+    #[must_use]
+    pub fn activity(&self) -> (u64, String) {
+        let steps = self.shared.total_progress() + self.shared.hashers.hashed_blocks();
+        (steps, self.shared.last_failure.with(|cause| cause.clone()))
+    }
+
     /// Started and queued blocks of each priority, the most urgent first. Holds the queue's lock while it counts the
     /// requested blocks: less than a millisecond for each thousand.
     #[must_use]
@@ -366,6 +377,7 @@ impl Fetcher {
     /// all remaining waiters. Later demands fail at once. Blocks the calling thread.
     pub fn drain(&self, timeout: Duration) {
         self.threads.drain(&self.shared.queue, self.file_counts().is_load_complete(), timeout);
+        self.shared.hashers.stop();
     }
 }
 

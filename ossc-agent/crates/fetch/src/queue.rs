@@ -58,8 +58,6 @@ struct State {
     parts: Parts,
     /// Files that have all blocks and wait to be finalized.
     full: VecDeque<FileId>,
-    /// Files whose checksum was wrong once.
-    mismatched: Vec<FileId>,
     counts: FetchStats,
     /// By file.
     block_sources: Vec<BlockSources>,
@@ -113,7 +111,6 @@ impl Queue {
             waiters: Waiters::default(),
             parts: Parts::default(),
             full,
-            mismatched: Vec::new(),
             counts: FetchStats::default(),
             block_sources: Vec::new(),
             has_idle_poller: false,

@@ -386,6 +386,7 @@ impl<'a> Transfer<'a> {
         self.remaining.blocks.start += 1;
         let flow = self.shared.queue.block_ready(self.remaining.file, block);
         self.shared.release_readers_of_parts(self.file);
+        self.shared.on_block_ready(self.file);
         flow
     }
 

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use tokio::task::spawn_local;
+use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
 use super::Event;
@@ -75,6 +75,8 @@ pub(super) struct Worker<S> {
     thread: u32,
     request_sizer: RequestSizer,
     phase: watch::Receiver<ShutdownPhase>,
+    /// Tasks that finalize full files when these are hashed.
+    verifications: JoinSet<()>,
 }
 
 impl<S: Source + 'static> Worker<S> {
@@ -97,6 +99,7 @@ impl<S: Source + 'static> Worker<S> {
             thread,
             request_sizer: RequestSizer::default(),
             phase,
+            verifications: JoinSet::new(),
         }
     }
 
@@ -111,7 +114,7 @@ impl<S: Source + 'static> Worker<S> {
                 // May ask the object store for a checksum, also through another NIC.
                 Ok(Work::Finalize(file)) => Box::pin(self.finalize(file)).await,
                 Ok(Work::Recheck) => {}
-                Ok(Work::Shutdown) => return,
+                Ok(Work::Shutdown) => return drop(self.verifications.join_all().await),
                 Err(_) => self.connect(self.nic),
             }
         }

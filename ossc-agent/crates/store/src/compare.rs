@@ -5,7 +5,6 @@
 //! meanwhile (`reading`), so that the next start continues if this one is killed. Large files that
 //! most likely are the listed objects need not hold up the start: `data_file::compare` reads them later.
 
-mod content;
 mod reading;
 
 use std::collections::HashMap;
@@ -25,7 +24,7 @@ use super::ready_file::{Completion, Identity, ReadyRecord};
 use super::recover::{Validity, VersionRecords, is_same_version, validate};
 use super::rename::Directories;
 use super::state_dir::StateDir;
-use ossc_base::{BlockSize, ByteSize, ETag, Layout, Object, Polynomial, SourceId};
+use ossc_base::{BlockSize, ByteSize, Digest, ETag, Layout, Object, Polynomial, SourceId};
 use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
@@ -55,6 +54,8 @@ pub(super) struct UnprovenFile {
     pub(super) stat: FileStat,
     /// The checksum of the object.
     pub(super) crc64: u64,
+    /// The ready file from when this version was loaded.
+    pub(super) loaded: Option<ReadyRecord>,
 }
 
 /// Result of comparing a file.
@@ -77,6 +78,8 @@ pub(super) struct FileChecksums {
     pub(super) block_crcs: Vec<u64>,
     /// The checksum of the whole file.
     pub(super) file_crc64: u64,
+    /// Its digest of another kind, if one was wanted.
+    digest: Option<Digest>,
 }
 
 /// Reads the files and identifies each. `cache_epoch` is the current one, and `compared` has the checksums that earlier
@@ -108,6 +111,7 @@ pub(super) fn compare_files(
         stat: &found.entry.stat,
         polynomial: found.polynomial(),
         layout: *layout,
+        digest: found.wanted_digest(),
     });
     let sums = read_with_progress(&Reading::resume(directories, cache_epoch, files.collect()), opened.len());
     // A file that cannot be read has no checksums, so that it matches no known version.
@@ -171,9 +175,14 @@ fn write_record(state: &StateDir, record: &ReadyRecord) {
 }
 
 impl FileChecksums {
-    pub(super) fn new(polynomial: Polynomial, layout: Layout, blocks: Vec<u64>) -> Self {
+    pub(super) fn new(
+        polynomial: Polynomial,
+        layout: Layout,
+        blocks: Vec<u64>,
+        digest: Option<Digest>,
+    ) -> Self {
         let file_crc64 = crc_combine::combine(polynomial, layout, blocks.iter().copied());
-        Self { polynomial, layout, block_crcs: blocks, file_crc64 }
+        Self { polynomial, layout, block_crcs: blocks, file_crc64, digest }
     }
 
     /// The ready file that the file would have if an agent had loaded it for this object.
@@ -181,6 +190,7 @@ impl FileChecksums {
         &self,
         name: &ObjectPath,
         object: Object,
+        verified: bool,
         stat: &FileStat,
         cache_epoch: &str,
     ) -> ReadyRecord {
@@ -189,8 +199,7 @@ impl FileChecksums {
             left if left < u64::BITS => (1u64 << left) - 1,
             _ => u64::MAX,
         };
-        let completion =
-            Completion { modified: stat.modified.into(), verified: object.crc64().is_some(), durable: false };
+        let completion = Completion { modified: stat.modified.into(), verified, durable: false };
         ReadyRecord {
             object,
             name: name.clone(),
@@ -199,15 +208,12 @@ impl FileChecksums {
             identity: Identity::of(stat),
             completion: Some(completion),
             is_unlisted: false,
+            is_wrong: false,
+            ignores_md5: false,
             bits: (0..blocks.div_ceil(u64::BITS)).map(full).collect(),
             crcs: self.block_crcs.clone(),
         }
     }
-}
-
-/// The checksum of the complete file that a ready file describes.
-pub(super) fn recorded_crc64(record: &ReadyRecord) -> u64 {
-    crc_combine::combine(record.object.polynomial, record.layout, record.crcs.iter().copied())
 }
 
 impl UnidentifiedFile {
@@ -216,7 +222,7 @@ impl UnidentifiedFile {
         let size = self.entry.stat.size;
         let known = self.known.complete_records(&self.entry.stat).find(|record| record.object.size == size);
         let listed = self.object.as_ref().filter(|object| object.size == size);
-        let listed = listed.filter(|object| object.crc64().is_some() || size == 0);
+        let listed = listed.filter(|object| object.digest.is_some() || size == 0);
         match (known, listed) {
             (Some(record), _) => Some(record.layout),
             (None, Some(_)) => Layout::new(size, self.block_size),
@@ -227,8 +233,16 @@ impl UnidentifiedFile {
     /// Polynomial of the checksums that the file is compared by.
     fn polynomial(&self) -> Polynomial {
         let loaded = || self.known.complete_records(&self.entry.stat).next().map(|record| &record.object);
-        let listed = self.object.as_ref().filter(|object| object.crc64().is_some());
+        let listed = self.object.as_ref().filter(|object| object.digest.is_some());
         listed.or_else(loaded).map_or_else(Polynomial::default, |object| object.polynomial)
+    }
+
+    /// The digest of the object, if the checksums of the blocks cannot tell whether the file has it.
+    fn wanted_digest(&self) -> Option<&Digest> {
+        let stat = &self.entry.stat;
+        let object = self.object.as_ref().filter(|object| object.size == stat.size)?;
+        let is_loaded = self.known.complete_records(stat).any(|record| is_same_version(record, object));
+        object.digest_in_order().filter(|_| !is_loaded)
     }
 
     /// The checksums that an earlier start has recorded, if the file has not changed since.
@@ -240,10 +254,13 @@ impl UnidentifiedFile {
         let record = compared.get(&self.name.hash())?;
         let polynomial = record.object.polynomial;
         let is_valid = validate(record, &self.entry.stat, cache_epoch) == Validity::Complete;
+        let digest = &record.object.digest;
+        let is_known = |wanted| digest.as_ref().is_some_and(|digest| digest.is_comparable(wanted));
         (is_valid
+            && self.wanted_digest().is_none_or(is_known)
             && polynomial == self.polynomial()
             && self.layout().is_none_or(|layout| layout == record.layout))
-        .then(|| FileChecksums::new(polynomial, record.layout, record.crcs.clone()))
+        .then(|| FileChecksums::new(polynomial, record.layout, record.crcs.clone(), digest.clone()))
     }
 
     /// Number of names of the file.
@@ -253,7 +270,7 @@ impl UnidentifiedFile {
 
     /// The file as it is compared while readers wait for it, if it is large and most likely the listed object: it has the
     /// object's size, and nothing is known of its name but this version. An earlier version may have the same size, as
-    /// fine-tuned models have.
+    /// fine-tuned models have. Its CRC-64 must be known, because any other digest leaves a fast disk idle while readers wait.
     pub(super) fn to_unproven(
         &self,
         directories: &Directories,
@@ -263,12 +280,13 @@ impl UnidentifiedFile {
         let stat = &self.entry.stat;
         let object =
             self.object.as_ref().filter(|object| object.size == stat.size && stat.size >= LARGE_FILE)?;
-        let mut loaded = self.known.complete_records(stat);
+        let loaded = self.known.complete_records(stat).next();
         let is_plausible = self.known.complete_records(stat).all(|record| is_same_version(record, object))
             && (self.entry.is_ours || self.links(directories) == 1)
             && self.recorded_checksums(cache_epoch, compared).is_none();
-        let crc64 = object.crc64().or_else(|| loaded.next().map(recorded_crc64)).filter(|_| is_plausible)?;
-        Some(UnprovenFile { layout: self.layout()?, stat: stat.clone(), crc64 })
+        let crc64 =
+            object.crc64().or_else(|| loaded.map(ReadyRecord::file_crc64)).filter(|_| is_plausible)?;
+        Some(UnprovenFile { layout: self.layout()?, stat: stat.clone(), crc64, loaded: loaded.cloned() })
     }
 
     fn classify(&self, sums: Option<FileChecksums>, links: u64, cache_epoch: &str) -> CompareOutcome {
@@ -276,18 +294,21 @@ impl UnidentifiedFile {
         let loaded = || known.complete_records(&entry.stat);
         if let Some(sums) = sums {
             let is_loaded = |record: &&ReadyRecord| {
-                record.object.size == entry.stat.size && recorded_crc64(record) == sums.file_crc64
+                record.object.size == entry.stat.size && record.file_crc64() == sums.file_crc64
             };
             if let Some(object) = object.as_ref().filter(|object| object.size == entry.stat.size) {
                 let same = loaded().find(|record| is_same_version(record, object) && is_loaded(record));
-                let crc64 = object.crc64().or_else(|| same.and_then(|record| record.object.crc64()));
-                if same.is_some() || crc64 == Some(sums.file_crc64) || object.size == 0 {
+                let has_digest = object.crc64() == Some(sums.file_crc64)
+                    || object.digest.is_some() && object.digest == sums.digest;
+                if same.is_some() || has_digest || object.size == 0 {
                     if !entry.is_ours && links > 1 {
                         return CompareOutcome::Foreign("a file with several hard links");
                     }
-                    let object =
-                        Object { digest: crc64.map(|crc64| object.digest_of(crc64)), ..object.clone() };
-                    let record = sums.to_record(&self.name, object, &entry.stat, cache_epoch);
+                    let digest = object.digest.clone().or_else(|| same?.object.digest.clone());
+                    let verified = has_digest || same.is_some_and(ReadyRecord::is_verified);
+                    let object = Object { digest, ..object.clone() };
+                    let mut record = sums.to_record(&self.name, object, verified, &entry.stat, cache_epoch);
+                    record.ignores_md5 = same.is_some_and(|record| record.ignores_md5);
                     return CompareOutcome::ListedObject(Box::new(record));
                 }
             }
@@ -313,7 +334,7 @@ impl UnidentifiedFile {
         }
         CompareOutcome::Foreign(match object {
             Some(object) if object.size != entry.stat.size => "a file of another size than the object",
-            Some(object) if object.crc64().is_none() => {
+            Some(object) if object.digest.is_none() => {
                 "a file of unknown contents (the store has no checksum to compare with)"
             }
             _ => "a file with other bytes than the object",

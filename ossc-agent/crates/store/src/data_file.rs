@@ -7,7 +7,7 @@
 //! fetches it again or gives up; nothing is retried here.
 //!
 //! Each part of the state has a module: `blocks` (which are ready), `write`, `receive` and `parts` (their bytes), `journal` and `on_disk`
-//! (what the next run finds), `compare` (files of other programs) and `evict`.
+//! (what the next run finds), `verification` (the checksums), `compare` (files of other programs) and `evict`.
 
 mod blocks;
 mod compare;
@@ -17,6 +17,7 @@ mod on_disk;
 mod parallel_writer;
 mod parts;
 mod receive;
+mod verification;
 mod write;
 
 use std::fs;
@@ -25,15 +26,15 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use self::blocks::Blocks;
 use self::compare::PendingComparison;
 use self::journal::Journal;
 use self::on_disk::RecordState;
 use self::parallel_writer::ParallelWriter;
+use self::verification::Verification;
 use self::write::WriteClock;
-use super::crc_combine;
 use super::error::Error;
 use super::object_path::ObjectPath;
 use super::ready_file::Completion;
@@ -44,6 +45,7 @@ use ossc_sys::file::FileStat;
 
 pub use evict::EvictOutcome;
 pub use receive::ReceiveError;
+pub use verification::FinalizeOutcome;
 
 /// Device and inode number, as fstat(2) gives them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -52,22 +54,6 @@ pub struct Inode {
     pub dev: u64,
     /// st_ino.
     pub ino: u64,
-}
-
-/// Result of [`File::finalize`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FinalizeOutcome {
-    /// The CRC agrees with that of the object.
-    Verified,
-    /// The store gave no CRC for this object.
-    Unverified,
-    /// The CRC differs: the bytes are wrong somewhere.
-    Mismatch {
-        /// The CRC of the object.
-        expected: u64,
-        /// The CRC combined from the blocks.
-        found: u64,
-    },
 }
 
 /// A change of a visible file by another program.
@@ -93,7 +79,7 @@ pub struct File {
     /// Of `handle`, when it was opened.
     stat: FileStat,
     blocks: Blocks,
-    object_crc64: OnceLock<u64>,
+    verification: Verification,
     /// Same as `DiskState::completion.is_some()`, without waiting for the lock.
     complete: AtomicBool,
     comparison: PendingComparison,
@@ -137,10 +123,10 @@ impl File {
     pub(super) fn new(parts: Parts) -> Self {
         let Parts { id, object, name, layout, handle, stat, visible, former, directories, cache_epoch } =
             parts;
-        Self {
+        let file = Self {
             id,
             path: directories.model.path_of(&name),
-            object_crc64: object.crc64().map_or_else(OnceLock::new, OnceLock::from),
+            verification: Verification::default(),
             object,
             name,
             layout,
@@ -157,7 +143,9 @@ impl File {
             disk: Mutex::new(DiskState { former, completion: None }),
             directories,
             cache_epoch,
-        }
+        };
+        file.object.digest.iter().for_each(|digest| file.set_object_digest(digest));
+        file
     }
 
     /// Index of the file in `Store::files`.
@@ -230,18 +218,6 @@ impl File {
         self.record.set_dirty(true);
     }
 
-    /// Sets the CRC of the whole object, from a response of its store; only the first call
-    /// counts.
-    pub fn set_object_crc64(&self, crc64: u64) {
-        self.object_crc64.get_or_init(|| crc64);
-    }
-
-    /// The CRC-64 of the whole object, if its store has sent it.
-    #[must_use]
-    pub fn object_crc64(&self) -> Option<u64> {
-        self.object_crc64.get().copied()
-    }
-
     /// CRC-64 of a ready block. `peer` sends it together with the block.
     #[must_use]
     pub fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
@@ -253,56 +229,10 @@ impl File {
         self.handle.read_at(buf, offset).map_err(Error::io("read", &self.path))
     }
 
-    /// Compares the combined CRC of all blocks with that of the object, and marks the file as complete unless they
-    /// differ; then the caller has to call `invalidate`. Takes milliseconds even for a terabyte. Opens no file, because
-    /// open(2) may wait for a virus scanner that waits for this file: [`Self::flush_record`] writes the ready file.
-    pub fn finalize(&self) -> Result<FinalizeOutcome, Error> {
-        let mut disk = self.lock();
-        if let Some(completion) = disk.completion {
-            return Ok(if completion.verified {
-                FinalizeOutcome::Verified
-            } else {
-                FinalizeOutcome::Unverified
-            });
-        }
-        if !self.blocks.ready.is_full() {
-            let (ready, blocks) = (self.blocks.ready.count(), self.layout.block_count());
-            return Err(Error::Incomplete { path: self.path.clone(), ready, blocks });
-        }
-        // An abandoned request may still be writing a block that is ready, which would change the modification time.
-        let no_writes = self.blocks.lock_exclusive();
-        let found = crc_combine::combine(self.object.polynomial, self.layout, self.blocks.crcs());
-        let outcome = match self.object_crc64.get().copied() {
-            Some(expected) if expected != found => return Ok(FinalizeOutcome::Mismatch { expected, found }),
-            Some(_) => FinalizeOutcome::Verified,
-            None => FinalizeOutcome::Unverified,
-        };
-        let modified = self.set_modified()?;
-        // An empty file has no bytes to lose.
-        let durable = self.layout.size() == 0;
-        disk.completion = Some(Completion {
-            modified: modified.into(),
-            verified: outcome == FinalizeOutcome::Verified,
-            durable,
-        });
-        self.complete.store(true, Ordering::Release);
-        self.parallel_writer.unmap();
-        drop(no_writes);
-        self.record.set_dirty(true);
-        self.record.needs_cleanup.store(true, Ordering::Release);
-        Ok(outcome)
-    }
-
     /// Whether `finalize` has succeeded, now or in an earlier run.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
-    }
-
-    /// Whether the file is complete, but the store has no checksum to compare it with.
-    #[must_use]
-    pub fn is_unverified(&self) -> bool {
-        self.is_complete() && self.object_crc64.get().is_none() && self.layout.size() > 0
     }
 
     /// Marks every block as not ready, after a checksum mismatch. No block of this file may be in flight.

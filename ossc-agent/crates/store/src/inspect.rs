@@ -1,5 +1,6 @@
-//! Read-only inspection of a model directory, for `ossc-agent verify`. It needs no lock, so it works with or without a
-//! running agent. It checks the ready files against the inodes on disk, and reads the bytes again.
+//! Inspection of a model directory, for `ossc-agent verify`. It needs no lock, so it works with or without a
+//! running agent. It checks the ready files against the inodes on disk, and reads the bytes again. It writes
+//! nothing but the mark of a file that is wrong.
 //!
 //! While an agent is running, the result for each file is that of one moment. `recover` applies the same rules when an
 //! agent starts.
@@ -11,15 +12,15 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
-use super::checksums::Piece;
 use super::error::Error;
 use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath};
 use super::open::current_cache_epoch;
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{Validity, validate};
-use super::{checksums, crc_combine, foreign_files, state_dir};
-use ossc_base::{ByteRange, Object};
+use super::verifier::{self, Hasher, Piece};
+use super::{foreign_files, state_dir};
+use ossc_base::{Algorithm, ByteRange, Digest, Object};
 use ossc_sys::file::{self, FileStat};
 
 /// The state of a model directory, compared with a listing.
@@ -92,6 +93,18 @@ pub enum InvalidReason {
     /// Recorded in another boot or mount, and not synced.
     #[error("its file was not synced to disk before the machine went down or the file system was unmounted")]
     Unsynced,
+    /// See [`InspectedFile::mark_wrong`].
+    #[error("`verify --deep` has found wrong bytes in it")]
+    WrongBytes,
+}
+
+/// Result of [`InspectedFile::scrub`].
+#[derive(Debug)]
+pub struct Scrub {
+    /// Blocks that changed since they were loaded.
+    pub corrupt: Vec<CorruptBlock>,
+    /// The digest of the file, if it can be compared with the expected one.
+    pub digest: Option<Digest>,
 }
 
 /// A block that cannot be read, or does not have the checksum in the ready file.
@@ -153,6 +166,9 @@ fn inspect_file(
     for (entry, relative_path) in candidates {
         let Some(entry) = entry.filter(|entry| entry.is_ours) else { continue };
         let state = match validate(&record, &entry.stat, cache_epoch) {
+            Validity::Complete | Validity::Partial if record.is_wrong => {
+                return Ok(Err(InvalidReason::WrongBytes));
+            }
             Validity::Complete => {
                 let (verified, durable) =
                     record.completion.map_or((false, false), |s| (s.verified, s.durable));
@@ -202,10 +218,7 @@ impl InspectedFile {
     pub fn recorded_crc64(&self) -> Option<u64> {
         let blocks = self.record.ready_blocks().count();
         let full = usize::try_from(self.record.layout.block_count()).is_ok_and(|all| all == blocks);
-        full.then(|| {
-            let polynomial = self.record.object.polynomial;
-            crc_combine::combine(polynomial, self.record.layout, self.record.crcs.iter().copied())
-        })
+        full.then(|| self.record.file_crc64())
     }
 
     /// Number of its ready bytes.
@@ -217,10 +230,10 @@ impl InspectedFile {
         }
     }
 
-    /// Reads every recorded block from the disk, bypassing the page cache if the file system allows it, and returns the
-    /// blocks that are unreadable or have another checksum. Blocks for as long as the disk takes. Fails if the file is
+    /// Reads every recorded block from the disk, bypassing the page cache if the file system allows it, and calculates a
+    /// digest of the kind of `expected`. Blocks for as long as the disk takes. Fails if the file is
     /// removed or replaced meanwhile, for example by a newer version.
-    pub fn scrub(&self, model_dir: &Path) -> Result<Vec<CorruptBlock>, Error> {
+    pub fn scrub(&self, model_dir: &Path, expected: Option<&Digest>) -> Result<Scrub, Error> {
         let model = ModelDir::open_existing(model_dir)?;
         let open = |extra| {
             let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | extra;
@@ -238,12 +251,19 @@ impl InspectedFile {
             return Err(Error::io("read", &self.path)(source));
         }
         let polynomial = self.record.object.polynomial;
-        let (pieces, expected): (Vec<_>, Vec<_>) = self
+        let (pieces, recorded): (Vec<_>, Vec<_>) = self
             .record
             .ready_blocks()
             .map(|(block, crc64)| ((&file, self.record.layout.range_of(block), polynomial), crc64))
             .unzip();
-        let found = checksums::compute(&pieces, |_, _| ());
+        let crc64 = self.recorded_crc64();
+        let is_ignored = |digest: &Digest| self.record.ignores_md5 && digest.algorithm() == Algorithm::Md5;
+        let expected = expected.filter(|digest| crc64.is_some() && !is_ignored(digest));
+        let in_order = expected.filter(|digest| !self.object.can_combine(digest));
+        let mut hasher = in_order.map(|digest| Hasher::new(digest, self.object.size));
+        let found = verifier::compute(&pieces, hasher.as_mut(), |_, _| ());
+        let combined = || expected.and(crc64).map(|crc64| self.object.digest_of(crc64));
+        let digest = hasher.map(Hasher::finish).or_else(combined);
         let corrupt = |(((_, range, _), expected), found): ((Piece<'_>, u64), std::io::Result<u64>)| {
             let read_error = match found {
                 Ok(crc64) if crc64 == expected => return None,
@@ -252,6 +272,15 @@ impl InspectedFile {
             };
             Some(CorruptBlock { range, read_error })
         };
-        Ok(pieces.into_iter().zip(expected).zip(found).filter_map(corrupt).collect())
+        Ok(Scrub {
+            corrupt: pieces.into_iter().zip(recorded).zip(found).filter_map(corrupt).collect(),
+            digest,
+        })
+    }
+
+    /// Has the next start fetch the file again. Only the user of the last load and root may do that.
+    pub fn mark_wrong(&self, model_dir: &Path) -> Result<(), Error> {
+        let model = ModelDir::open_existing(model_dir)?;
+        state_dir::mark_wrong(&model, &self.record).map_err(Error::io("record wrong bytes in", &self.path))
     }
 }

@@ -34,12 +34,12 @@ impl JournalKey {
         let block_size = record.layout.block_size().bytes();
         // The text is unambiguous: each part ends with a byte that no part contains.
         let text = format!(
-            "{}\0{}\0{}\0{}\0{block_size}\0{:?}",
+            "{}\0{}\0{}\0{}\0{block_size}\0{}",
             object.key,
             object.etag.as_str(),
             object.size,
             record.cache_epoch,
-            record.identity
+            record.identity.to_text()
         );
         Self(checksum(CrcAlgorithm::Crc64Xz, text.as_bytes()))
     }

@@ -16,7 +16,6 @@
 //! Other modules hold readers (`gate`), choose what to fetch (`fetch`), and decide when to persist and how to handle a
 //! lost file (`agent`).
 
-mod checksums;
 mod compare;
 mod config;
 mod control_socket;
@@ -48,6 +47,7 @@ mod start_plan;
 mod state_dir;
 #[cfg(test)]
 mod tests;
+mod verifier;
 
 use std::fs;
 use std::io;
@@ -65,13 +65,14 @@ pub use config::Config;
 pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
 pub use data_file::{EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
 pub use error::Error;
-pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, inspect};
+pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use model_dir::check_mount;
 pub use object_path::STATE_DIR;
 pub use open::{StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with, recorded_objects};
 pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
 pub use start_plan::objects_needing_checksum;
+pub use verifier::{Hasher, digest_of};
 
 use publish::PendingStart;
 use rename::Directories;

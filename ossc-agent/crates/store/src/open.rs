@@ -371,9 +371,11 @@ fn apply_plan(
             }
             file.persist()?;
         }
-        FilePlan::Compare(unproven) => file.set_unproven(unproven),
+        FilePlan::Compare(unproven) => file.set_unproven(*unproven),
         FilePlan::KeepEdited => return Ok(file),
     }
+    // The ready file has taken over what `verify` found, or the file is another one.
+    file.remove_wrong_mark()?;
     if file.lacks_bytes() {
         file.open_journal()?;
     }

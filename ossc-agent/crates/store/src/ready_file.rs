@@ -10,7 +10,8 @@
 //! u64 LE                       CRC-64/XZ of all bytes before
 //! ```
 //!
-//! The version says which CRC-64 the checksums of blocks and object are: 1 = XZ, 2 = NVME.
+//! The version says which CRC-64 the checksums of blocks and object are: 1 = XZ, 2 = NVME. An object that has
+//! another kind of digest has it in the field `digest`.
 //!
 //! Decoding never panics: it returns a consistent record or an error, and allocates no more than the length of the
 //! file. After an error no block counts as ready. This module is pure: `state_dir` reads and writes the file, and
@@ -19,13 +20,16 @@
 #[cfg(test)]
 mod tests;
 
+use std::num::NonZeroU64;
+use std::ops::Not;
 use std::time::{Duration, SystemTime};
 
 use crc_fast::{CrcAlgorithm, checksum};
 use serde::{Deserialize, Serialize};
 
+use super::crc_combine;
 use super::object_path::ObjectPath;
-use ossc_base::{BlockIndex, BlockSize, Digest, ETag, Layout, Object, Polynomial, SourceId};
+use ossc_base::{Algorithm, BlockIndex, BlockSize, Digest, ETag, Layout, Object, Polynomial, SourceId};
 use ossc_sys::file::FileStat;
 
 const FORMAT: &str = "ossc-ready";
@@ -34,6 +38,17 @@ const VERSION_XZ: u32 = 1;
 const VERSION_NVME: u32 = 2;
 /// Bytes of each number in the binary part.
 const WORD_BYTES: usize = size_of::<u64>();
+/// Names of the algorithms in the field `digest`.
+const ALGORITHMS: [(&str, Algorithm); 8] = [
+    ("crc64xz", Algorithm::Crc64(Polynomial::Xz)),
+    ("crc64nvme", Algorithm::Crc64(Polynomial::Nvme)),
+    ("crc32", Algorithm::Crc32),
+    ("crc32c", Algorithm::Crc32c),
+    ("md5", Algorithm::Md5),
+    ("sha1", Algorithm::Sha1),
+    ("sha256", Algorithm::Sha256),
+    ("git-sha1", Algorithm::GitSha1),
+];
 
 /// Contents of a ready file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +66,10 @@ pub(super) struct ReadyRecord {
     pub(super) completion: Option<Completion>,
     /// The listing does not have the object; the complete file was kept.
     pub(super) is_unlisted: bool,
+    /// `verify` has found wrong bytes in the file.
+    pub(super) is_wrong: bool,
+    /// The ETags of the source look like an MD5, but are none.
+    pub(super) ignores_md5: bool,
     /// One bit for each block.
     pub(super) bits: Vec<u64>,
     /// One CRC-64 for each block.
@@ -70,6 +89,15 @@ impl Identity {
     /// The identity of the inode with this metadata.
     pub(super) fn of(stat: &FileStat) -> Self {
         Self { ino: stat.ino, born: stat.created.map(Into::into) }
+    }
+
+    /// The identity as a text, which is part of stored formats and must not change.
+    pub(super) fn to_text(self) -> String {
+        let born = self.born.map_or_else(
+            || "None".to_owned(),
+            |Stamp { secs, nanos }| format!("Some(Stamp {{ secs: {secs}, nanos: {nanos} }})"),
+        );
+        format!("Identity {{ ino: {}, born: {born} }}", self.ino)
     }
 }
 
@@ -138,6 +166,33 @@ struct Header {
     identity: Identity,
     sealed: Option<Completion>,
     gone: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    digest: Option<StoredDigest>,
+    #[serde(default, skip_serializing_if = "Not::not")]
+    wrong: bool,
+    #[serde(default, skip_serializing_if = "Not::not")]
+    no_md5: bool,
+}
+
+/// A digest that cannot be combined from the checksums of the blocks.
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredDigest {
+    algorithm: String,
+    value: String,
+    part_size: Option<NonZeroU64>,
+}
+
+impl StoredDigest {
+    fn of(digest: &Digest) -> Option<Self> {
+        let (name, _) = ALGORITHMS.iter().find(|(_, algorithm)| *algorithm == digest.algorithm())?;
+        Some(Self { algorithm: (*name).to_owned(), value: digest.to_string(), part_size: digest.part_size() })
+    }
+
+    /// `None` for an algorithm of a later release.
+    fn to_digest(&self) -> Option<Digest> {
+        let (_, algorithm) = ALGORITHMS.iter().find(|(name, _)| *name == self.algorithm)?;
+        Some(self.part_size.into_iter().fold(Digest::from_hex(*algorithm, &self.value)?, Digest::by_parts))
+    }
 }
 
 /// Why a ready file cannot be used.
@@ -179,6 +234,9 @@ impl ReadyRecord {
             identity: self.identity,
             sealed: self.completion,
             gone: self.is_unlisted,
+            digest: self.object.digest_in_order().and_then(StoredDigest::of),
+            wrong: self.is_wrong,
+            no_md5: self.ignores_md5,
         })?;
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
@@ -241,6 +299,30 @@ impl ReadyRecord {
         self.ready_blocks().map(|(block, _)| self.layout.range_of(block).len()).sum()
     }
 
+    /// The checksum of the whole file, if all blocks are ready.
+    pub(super) fn file_crc64(&self) -> u64 {
+        crc_combine::combine(self.object.polynomial, self.layout, self.crcs.iter().copied())
+    }
+
+    /// Whether the file is complete, and its checksum was that of the object.
+    pub(super) fn is_verified(&self) -> bool {
+        self.completion.is_some_and(|completion| completion.verified)
+    }
+
+    /// Whether the complete file has the digest of this object; `None` if only its bytes can tell, or nothing.
+    pub(super) fn has_digest_of(&self, object: &Object) -> Option<bool> {
+        let digest = object.digest.as_ref().filter(|_| self.completion.is_some())?;
+        if self.is_wrong || self.object.size != object.size {
+            return Some(false);
+        }
+        if self.object.can_combine(digest) {
+            return Some(digest.crc64() == Some(self.file_crc64()));
+        }
+        let known =
+            self.object.digest.as_ref().filter(|known| self.is_verified() && known.is_comparable(digest));
+        known.map(|known| known == digest)
+    }
+
     fn from_header(
         header: Header,
         polynomial: Polynomial,
@@ -263,6 +345,7 @@ impl ReadyRecord {
         if beyond || (header.sealed.is_some() && ready != blocks) {
             return None;
         }
+        let crc64 = header.crc64.map(|crc64| Digest::from_crc64(polynomial, crc64));
         Some(Self {
             name: ObjectPath::new(&header.name, model_path_len).ok()?,
             object: Object {
@@ -271,7 +354,7 @@ impl ReadyRecord {
                 size: header.size,
                 etag: ETag::new(&header.etag),
                 modified: header.modified.to_system_time()?,
-                digest: header.crc64.map(|crc64| Digest::from_crc64(polynomial, crc64)),
+                digest: crc64.or_else(|| header.digest?.to_digest()),
                 polynomial,
                 source: SourceId::default(),
             },
@@ -280,6 +363,8 @@ impl ReadyRecord {
             identity: header.identity,
             completion: header.sealed,
             is_unlisted: header.gone,
+            is_wrong: header.wrong,
+            ignores_md5: header.no_md5,
             bits,
             crcs,
         })

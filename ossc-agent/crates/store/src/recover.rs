@@ -6,7 +6,7 @@
 //! be complete stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file
 //! whose object moved to a store with other checksums.
 
-use super::compare::{UnprovenFile, recorded_crc64};
+use super::compare::UnprovenFile;
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
@@ -63,7 +63,7 @@ pub(super) enum FilePlan {
         visible: bool,
     },
     /// The visible file is most likely the object, and is compared with it later.
-    Compare(UnprovenFile),
+    Compare(Box<UnprovenFile>),
     /// No file can be used, and a new one is created.
     New {
         /// The file that is visible until this one is published.
@@ -101,31 +101,26 @@ pub(super) fn validate(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str)
     }
 }
 
-/// Whether a ready file describes this version of the object.
+/// Whether a ready file describes this version of the object, and nothing says that the file has other bytes.
 pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
     let known = &record.object;
-    let crc_agrees = |crc64| match record.completion {
-        // The checksum was not known when the file became complete.
-        Some(completion) if !completion.verified => crc64 == recorded_crc64(record),
-        _ => known.crc64().is_none_or(|known| known == crc64),
-    };
+    let mut digests = known.digest.iter().zip(&object.digest);
+    let is_other_digest = digests.any(|(known, listed)| known.is_comparable(listed) && known != listed);
     (&known.key, known.size, &known.etag) == (&object.key, object.size, &object.etag)
         // Checksums of blocks that have another polynomial cannot be compared with the object's.
         && known.polynomial == object.polynomial
-        && object.crc64().is_none_or(crc_agrees)
+        && !record.is_wrong
+        && record.has_digest_of(object).unwrap_or(!is_other_digest)
 }
 
 /// Whether a ready file proves that the object has the same bytes, as a copy in another bucket does.
 fn has_same_checksum(record: &ReadyRecord, object: &Object) -> bool {
-    let known = &record.object;
-    let is_comparable = (known.size, known.polynomial) == (object.size, object.polynomial);
-    is_comparable && object.crc64().is_some_and(|crc64| crc64 == recorded_crc64(record))
+    record.object.polynomial == object.polynomial && record.has_digest_of(object) == Some(true)
 }
 
-/// Whether the object may have the same bytes, but its store has checksums of another kind. Then the file must be read.
-fn is_summed_otherwise(record: &ReadyRecord, object: &Object) -> bool {
-    let known = &record.object;
-    known.size == object.size && known.polynomial != object.polynomial && object.crc64().is_some()
+/// Whether the object may have the same bytes, but has another kind of checksum. Then the file must be read.
+fn checksum_kind_differs(record: &ReadyRecord, object: &Object) -> bool {
+    object.digest.is_some() && record.has_digest_of(object) != Some(false)
 }
 
 impl VersionRecords {
@@ -249,7 +244,7 @@ pub(super) fn plan_file(
             {
                 decided(FilePlan::Keep { record: record.clone(), location: FileLocation::Visible })
             }
-            Some((Validity::Complete, record)) if is_summed_otherwise(record, expected.object) => {
+            Some((Validity::Complete, record)) if checksum_kind_differs(record, expected.object) => {
                 PlanOutcome::NeedsComparison(Box::new(known), entry)
             }
             Some((Validity::Complete, _)) => {

@@ -113,7 +113,7 @@ pub(super) fn plan_start(
                     block_size,
                 };
                 match found.to_unproven(directories, cache_epoch, &compared).filter(|_| may_compare_later) {
-                    Some(unproven) => drop(plans.insert(name.clone(), FilePlan::Compare(unproven))),
+                    Some(unproven) => drop(plans.insert(name.clone(), FilePlan::Compare(Box::new(unproven)))),
                     None => unidentified.push(found),
                 }
             }
@@ -193,7 +193,7 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
         let mut known = records.by_hash.get(&hash).into_iter().chain(records.earlier.get(&hash));
         let is_loaded = known.any(|record| record.completion.is_some() && is_same_version(record, object));
         let stat = || model.find(&name).ok().flatten().map(|entry| entry.stat);
-        object.crc64().is_none()
+        object.digest.is_none()
             && object.size > 0
             && !is_loaded
             && stat().is_some_and(|stat| stat.is_file && stat.size == object.size)

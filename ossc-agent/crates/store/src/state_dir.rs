@@ -9,6 +9,7 @@
 mod access;
 mod adopt;
 mod lock;
+mod wrong_mark;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -36,6 +37,8 @@ use ossc_sys::file::{self, FileStat};
 use access::{Access, SHARED_FILE_MODE};
 pub(super) use lock::LOCK_TIMEOUT;
 use lock::Lock;
+use wrong_mark::WRONG_SUFFIX;
+pub(super) use wrong_mark::mark_wrong;
 
 /// Mode of its directories: closed to other users, so that hidden data files stay hidden.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
@@ -219,6 +222,7 @@ impl StateDir {
     /// Removes the ready file of one object with its journal and temporary file, if they exist.
     pub(super) fn remove_record(&self, hash: &str) -> Result<(), Error> {
         self.remove_temporaries(hash)?;
+        self.remove_wrong_mark(hash)?;
         self.remove_ready(hash)
     }
 
@@ -321,19 +325,22 @@ impl StateDir {
 /// Reads the ready files of a model directory without its lock; empty if it has none.
 pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records, Error> {
     let path = model.path().join(STATE_DIR).join(READY_DIR);
-    let relative = Path::new(STATE_DIR).join(READY_DIR);
-    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-    match file::open_beneath(model.root().as_fd(), &relative, flags, Mode::empty()) {
+    match open_ready(model) {
         Ok(ready) => read_records(&ready, &path, model.path_len(), model.own_files()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Records::default()),
         Err(error) => Err(Error::io("open", &path)(error)),
     }
 }
 
+/// Opens the directory of the ready files without the lock.
+fn open_ready(model: &ModelDir) -> io::Result<File> {
+    let (relative, flags) = (Path::new(STATE_DIR).join(READY_DIR), OFlag::O_RDONLY | OFlag::O_DIRECTORY);
+    file::open_beneath(model.root().as_fd(), &relative, flags, Mode::empty())
+}
+
 /// Reads what a comparison has recorded of one file. Needs no lock.
 pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<ReadyRecord> {
-    let (relative, flags) = (Path::new(STATE_DIR).join(READY_DIR), OFlag::O_RDONLY | OFlag::O_DIRECTORY);
-    let ready = file::open_beneath(model.root().as_fd(), &relative, flags, Mode::empty()).ok()?;
+    let ready = open_ready(model).ok()?;
     read_record(&ready, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
 }
 
@@ -356,7 +363,9 @@ fn read_records(
     own_files: &OwnFiles,
 ) -> Result<Records, Error> {
     let mut records = Records::default();
-    for hash in file_names(ready).map_err(Error::io("list", path))? {
+    let names = file_names(ready).map_err(Error::io("list", path))?;
+    let (marks, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
+    for hash in names {
         if hash.ends_with(TEMPORARY_SUFFIX) || hash.ends_with(JOURNAL_SUFFIX) {
             continue;
         }
@@ -377,6 +386,10 @@ fn read_records(
             (Err(_), Some(_)) => {}
             (Err(reason), None) => records.damaged.push((path.join(hash), reason)),
         }
+    }
+    for mark in marks {
+        let record = records.by_hash.get_mut(mark.trim_end_matches(WRONG_SUFFIX));
+        record.into_iter().for_each(|record| record.is_wrong |= wrong_mark::applies(ready, &mark, record));
     }
     own_files.add_recorded(records.by_hash.values().chain(records.earlier.values()));
     Ok(records)

@@ -12,3 +12,4 @@ mod ready_map;
 mod receiving;
 mod room;
 mod scratch;
+mod verification;

@@ -62,6 +62,12 @@ pub(crate) fn restore_limits() -> io::Result<()> {
     CORE_BYTES.restore()
 }
 
+/// Gives the calling thread a tenth of the share of a busy processor that other threads get (nice(2), sched(7)).
+pub fn lower_thread_priority() {
+    // SAFETY: the call takes only a number. After a failure, the thread keeps its priority.
+    unsafe { libc::nice(10) };
+}
+
 /// Ignores these signals from now on.
 pub fn ignore_signals(signals: &[Signal]) -> io::Result<()> {
     for which in signals {

@@ -167,3 +167,14 @@ fn a_model_directory_that_becomes_a_link_is_still_the_one_that_is_filled() {
     assert!(moved.join("a").exists());
     assert_eq!(fs::read_dir(other).unwrap().count(), 0);
 }
+
+#[test]
+fn files_that_modelscope_lists_with_one_commit_stay_apart() {
+    let (_scratch, cache) = loaded(&["a", "b"]);
+    let cache = HubCache { hub: Hub::ModelScope, ..cache };
+    fs::write(cache.model_dir().join("b"), "y").unwrap();
+    let objects = ["a", "b"].map(|name| Object { etag: ETag::new(COMMIT), ..object(name, '0') });
+    show(&cache, "master", &objects, &[]).unwrap();
+    let read = |name| fs::read_to_string(cache.folder.join(SNAPSHOTS).join("master").join(name)).unwrap();
+    assert_eq!(["a", "b"].map(read), ["x", "y"]);
+}

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use super::Load;
-use crate::agent::Outcome;
 use crate::agent::copy::DiskCopy;
 use crate::agent::load_parts::LoadParts;
+use crate::agent::{Outcome, pipeline};
 use ossc_base::{ByteSize, millis};
 use ossc_peer::Peers;
 
@@ -62,13 +62,16 @@ impl Load<'_> {
         let progress = self.progress();
         self.reporter.update(&progress);
         self.reporter.finish();
+        let unverified = pipeline::count_unverified(&self.parts.store);
         tracing::info!(
             event = "load_completed",
             files = progress.files.total,
             bytes = %ByteSize(progress.total),
             fetched = %ByteSize(progress.fetched),
             ms = millis(self.parts.started.elapsed()),
-            "all files complete"
+            unverified,
+            "all files complete{}",
+            pipeline::unverified_note(unverified)
         );
         self.parts.spans.iter().for_each(|spans| spans.record_step("complete", self.parts.visible_since, []));
         self.end_spans(&progress);

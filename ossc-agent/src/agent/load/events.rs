@@ -10,8 +10,8 @@ use super::{Exit, Load, ShutdownMode};
 use crate::agent::Outcome;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::reexec;
-use ossc_base::{ByteSize, FileId};
+use crate::agent::{pipeline, reexec};
+use ossc_base::FileId;
 use ossc_config::OnChange;
 use ossc_keeper::Shutdown;
 use ossc_status::LoadProgress;
@@ -74,12 +74,7 @@ impl Load<'_> {
                 self.view.set_refused_files(self.refused.for_status(&self.parts.store));
                 self.evictor.on_file_complete(id);
                 if let Some(file) = self.parts.store.file(id) {
-                    tracing::info!(
-                        event = "file_completed",
-                        file = %file.object().name,
-                        bytes = %ByteSize(file.layout().size()),
-                        "file complete"
-                    );
+                    pipeline::log_completion(file);
                     if let Some(protection) = &self.parts.protection {
                         protection.release(file);
                     }

@@ -1,6 +1,8 @@
 //! Tests where S3 and the stores that speak it differ from OSS.
 
-use oss_server::{ACCESS_KEY_SECRET, Config, Dialect, Fault, MetadataConfig, Object, Rule, Server};
+use oss_server::{
+    ACCESS_KEY_SECRET, Algorithm, Config, Dialect, Fault, MetadataConfig, Object, Rule, Server,
+};
 
 use crate::client::Client;
 
@@ -40,6 +42,25 @@ fn each_store_has_its_own_headers_and_checksum() {
     let mut client = Client::connect(&server);
     assert_eq!(client.request("HEAD", TARGET, &MODE).status(), 400);
     assert_eq!(client.request("HEAD", TARGET, &[]).status(), 200);
+}
+
+#[test]
+fn a_composite_checksum_names_its_parts() {
+    let server = server(Dialect::S3);
+    server.put("k", Object::bytes("123456789").checksum(Algorithm::Crc32, Some(4)).unwrap());
+    let mut client = Client::connect(&server);
+    // Values of Python's zlib.
+    for (query, status, length, checksum) in [
+        ("", 200, "9", "+vEo6Q==-3"),
+        ("?partNumber=1", 206, "4", "m+Pgow=="),
+        ("?partNumber=3", 206, "1", "jQdnhQ=="),
+    ] {
+        let reply = client.request("HEAD", &format!("{TARGET}{query}"), &MODE);
+        let found = ["content-length", "x-amz-checksum-crc32", "x-amz-checksum-type"]
+            .map(|name| reply.head.header(name));
+        assert_eq!((reply.status(), found), (status, [length, checksum, "COMPOSITE"].map(Some)), "{query}");
+    }
+    assert_eq!(client.request("HEAD", &format!("{TARGET}?partNumber=4"), &MODE).status(), 416);
 }
 
 #[test]

@@ -53,17 +53,6 @@ impl Queue {
         is_first_failure
     }
 
-    /// Records that the checksum of a full file is wrong. True the first time.
-    pub(crate) fn record_mismatch(&self, file: FileId) -> bool {
-        self.state.with(|state| {
-            let is_first_mismatch = !state.mismatched.contains(&file);
-            if is_first_mismatch {
-                state.mismatched.push(file);
-            }
-            is_first_mismatch
-        })
-    }
-
     /// Queues a full file again that could not be finalized.
     pub(crate) fn retry_finalize(&self, file: FileId) {
         self.state.with(|state| state.full.push_back(file));

@@ -68,8 +68,14 @@ fn receive_block(max_rate: Option<NonZeroU64>, on_piece: impl Fn(&File, &[u8], u
     let store = open_store(disk.0.path(), &[BLOCK]);
     let file = &store.files()[0];
     assert!(file.takes_from_sockets());
-    let mut shared =
-        FetchContext::new(&Config::default(), Arc::clone(&store), FAST_RETRY, None, unbounded_channel().0);
+    let mut shared = FetchContext::new(
+        &Config::default(),
+        Arc::clone(&store),
+        FAST_RETRY,
+        None,
+        unbounded_channel().0,
+        crate::hashers::Hashers::new(1).unwrap(),
+    );
     // The limit was not used for a while.
     shared.rate_limiter =
         RateLimiter::new(max_rate, Instant::now().checked_sub(Duration::from_secs(1)).unwrap());

@@ -149,7 +149,7 @@ fn single_reader_is_notified() {
 #[test]
 fn invalidated_file_is_refetched_and_its_readers_notified() {
     let invalidate_once = |load: &Load| {
-        if load.queue.record_mismatch(FILE) {
+        if load.fetches().iter().all(|fetches| *fetches == 1) {
             load.ready.clear();
             load.queue.refetch(FILE, |block| load.ready.is_ready(block));
         }

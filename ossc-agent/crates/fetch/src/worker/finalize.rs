@@ -3,24 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use super::Worker;
 use crate::context::{FetchContext, ShutdownPhase};
-use crate::error::{Cause, FetchError};
+use crate::error::{BoxError, Cause, FetchError};
 use crate::retry::Retry;
 use crate::source::{RetryAction, Source};
 use crate::{Event, nic_balancer};
-use ossc_base::{FileId, error_chain};
+use ossc_base::{Algorithm, Digest, FileId, error_chain};
 use ossc_store::{File, FinalizeOutcome};
 
 /// Wait before the origin is asked again for a checksum that it did not return.
-const CRC64_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl<S: Source + 'static> Worker<S> {
     /// Asks the origin for the checksum of the whole object, if no response had it. S3 never sends it with a range, and
     /// peers are not trusted for it. False if the file has failed or will be finalized later.
-    async fn fetch_crc64(&mut self, file: &File) -> bool {
+    async fn fetch_digest(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while !self.shared.checksums.is_answered(file) && file.layout().size() > 0 {
             let error = match self.source.object_digest(file.object()).await {
@@ -30,6 +31,7 @@ impl<S: Source + 'static> Worker<S> {
                 }
                 Err(error) => error,
             };
+            self.shared.last_failure.with(|last| *last = error_chain(&*error.cause));
             let wait = match error.action {
                 RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
                 RetryAction::SlowDown => retry.after_throttled(fastrand::f64()),
@@ -53,7 +55,7 @@ impl<S: Source + 'static> Worker<S> {
                 );
                 let (shared, id) = (Arc::clone(&self.shared), file.id());
                 tokio::task::spawn_local(async move {
-                    tokio::time::sleep(CRC64_RETRY_INTERVAL).await;
+                    tokio::time::sleep(DIGEST_RETRY_INTERVAL).await;
                     shared.queue.retry_finalize(id);
                 });
                 return false;
@@ -73,65 +75,115 @@ impl<S: Source + 'static> Worker<S> {
     pub(super) async fn finalize(&mut self, id: FileId) {
         let Some(file) = self.shared.store.file(id).cloned() else { return };
         let is_asked_for = self.shared.peers.is_some() || self.source.needs_digest_request(file.object());
-        if is_asked_for && !self.fetch_crc64(&file).await {
+        if is_asked_for && !self.fetch_digest(&file).await {
             return;
         }
-        verify_and_finalize(&self.shared, file).await;
+        if !try_finalize(&self.shared, &file).await {
+            // This connection is free for other readers meanwhile.
+            while self.verifications.try_join_next().is_some() {}
+            self.verifications.spawn_local(finalize_when_hashed(Arc::clone(&self.shared), file));
+        }
     }
 }
 
-/// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails.
-async fn verify_and_finalize(shared: &Arc<FetchContext>, file: Arc<File>) {
-    let id = file.id();
-    let full_file = Arc::clone(&file);
-    let key = file.object().key.clone();
+/// Lets the readers of a full file go on, and finalizes it when its digest is calculated.
+async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
+    loop {
+        let (waiter, hashed) = oneshot::channel();
+        shared.hashers.follow(&file, Some(waiter));
+        shared.notify_completion(file.id());
+        let Ok(hashed) = hashed.await else { return };
+        if let Err(error) = hashed {
+            return fail_to_finalize(&shared, &file, error.into());
+        }
+        if try_finalize(&shared, &file).await {
+            return;
+        }
+    }
+}
+
+/// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails. False if
+/// the file has to be hashed first.
+async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -> bool {
+    let (id, full_file) = (file.id(), Arc::clone(file));
     match spawn_blocking(move || full_file.finalize()).await {
         Ok(Ok(outcome @ (FinalizeOutcome::Verified | FinalizeOutcome::Unverified))) => {
             tracing::debug!(
                 event = "file_finalized",
-                object = key,
+                object = file.object().key,
                 verified = outcome == FinalizeOutcome::Verified,
                 "all blocks of the file are ready, and its checksum matches if the object store has one"
             );
             shared.send_event(Event::Complete(id));
             shared.notify_completion(id);
             // In a task of its own, because a virus scanner may delay the write. Readers and this connection continue.
-            tokio::task::spawn_local(write_ready_file(Arc::clone(shared), file));
+            tokio::task::spawn_local(write_ready_file(Arc::clone(shared), Arc::clone(file)));
         }
+        Ok(Ok(FinalizeOutcome::Unhashed)) => return false,
         Ok(Ok(FinalizeOutcome::Mismatch { expected, found })) => {
-            let suspects = match &shared.peers {
-                Some(peers) => peers.suspect_blocks(id).await,
-                None => Vec::new(),
-            };
-            if !suspects.is_empty() {
-                tracing::error!(
-                    event = "checksum_mismatched",
-                    object = key,
-                    expected,
-                    found,
-                    blocks = suspects.len(),
-                    "CRC-64 is wrong; fetching the suspect blocks, which peers sent, again from the object store"
-                );
-                return shared.queue.invalidate(&file, Some(&suspects));
-            }
-            let is_first_mismatch = shared.queue.record_mismatch(id);
-            let failure = FetchError::new(Cause::Checksum { key: key.clone(), expected, found });
-            let has_failed = !is_first_mismatch && shared.queue.fail_file(id, &failure);
-            shared.queue.invalidate(&file, None);
-            if has_failed {
-                shared.report_failed_file(id, failure);
-            } else {
-                tracing::error!(
-                    event = "checksum_mismatched",
-                    object = key,
-                    expected,
-                    found,
-                    "CRC-64 is wrong; fetching the whole file again"
-                );
-            }
+            return on_mismatch(shared, file, expected, found).await;
         }
-        Ok(Err(error)) => shared.fail_file(id, Cause::Finalize { key, source: error.into() }),
-        Err(error) => shared.fail_file(id, Cause::Finalize { key, source: error.into() }),
+        Ok(Err(error)) => fail_to_finalize(shared, file, error.into()),
+        Err(error) => fail_to_finalize(shared, file, error.into()),
+    }
+    true
+}
+
+fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxError) {
+    shared.fail_file(file.id(), Cause::Finalize { key: file.object().key.clone(), source });
+}
+
+/// Fetches a file with a wrong checksum again, or fails it. False if the checksum is at fault, and the file can be finalized.
+async fn on_mismatch(shared: &FetchContext, file: &File, expected: Digest, found: Digest) -> bool {
+    let (id, algorithm) = (file.id(), found.algorithm());
+    let log = |blocks: Option<usize>, what: &str| {
+        tracing::error!(
+            event = "checksum_mismatched",
+            object = file.object().key,
+            expected = expected.crc64(),
+            found = found.crc64(),
+            expected_digest = %expected,
+            found_digest = %found,
+            blocks,
+            "{algorithm} is wrong; fetching {what}"
+        );
+    };
+    let suspects = match &shared.peers {
+        Some(peers) => peers.suspect_blocks(id).await,
+        None => Vec::new(),
+    };
+    if !suspects.is_empty() {
+        log(Some(suspects.len()), "the suspect blocks, which peers sent, again from the object store");
+        shared.queue.invalidate(file, Some(&suspects));
+        return true;
+    }
+    let earlier = shared.checksums.record_mismatch(id, &found);
+    if algorithm == Algorithm::Md5 && earlier.as_ref() == Some(&found) {
+        ignore_md5(shared, file);
+        return false;
+    }
+    let key = file.object().key.clone();
+    let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
+    let has_failed = earlier.is_some() && shared.queue.fail_file(id, &failure);
+    shared.queue.invalidate(file, None);
+    if has_failed {
+        shared.report_failed_file(id, failure);
+    } else {
+        log(None, "the whole file again");
+    }
+    true
+}
+
+/// Compares no MD5 of the source of `file` any more. Nothing in S3 says that an ETag of 32 digits is an MD5.
+fn ignore_md5(shared: &FetchContext, file: &File) {
+    let of_source = shared.store.files().iter().filter(|other| other.object().source == file.object().source);
+    if of_source.map(|file| file.ignore_md5()).reduce(|is_first, _| is_first) == Some(true) {
+        tracing::warn!(
+            event = "etag_is_no_md5",
+            object = file.object().key,
+            "the object came twice with the same bytes, whose MD5 is not its ETag; files of this source that have no other \
+             checksum are not verified"
+        );
     }
 }
 

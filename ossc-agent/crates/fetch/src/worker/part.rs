@@ -61,6 +61,7 @@ impl<S: Source + 'static> Worker<S> {
             let bytes = bytes.ok_or_else(|| failed("the response body ended too early"))?;
             if file.write_part(generation, start, offset, bytes).map_err(failed)? {
                 shared.queue.block_ready(part.file, part.block);
+                shared.on_block_ready(file);
             }
             offset += bytes.len() as u64;
             shared.release_readers_of_parts(file);

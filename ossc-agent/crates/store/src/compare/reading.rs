@@ -2,6 +2,7 @@
 //!
 //! The blocks are read in the order of the files, so that one file is finished after the other. The record of a file that is not
 //! finished has the checksums of the blocks that were read, and the next start in the same cache epoch reads only the others.
+//! A file whose digest needs the bytes in order is read as a whole.
 
 use std::fs::File;
 use std::io;
@@ -9,13 +10,13 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::{FileChecksums, LARGE_FILE, MIN_RECORDED_FILE, unnamed_object};
-use crate::checksums::{self, Piece};
 use crate::object_path::ObjectPath;
 use crate::ready_file::ReadyRecord;
 use crate::recover::{Validity, validate};
 use crate::rename::Directories;
 use crate::state_dir;
-use ossc_base::{BlockIndex, ByteSize, Layout, Polynomial, lock};
+use crate::verifier::{self, Hasher};
+use ossc_base::{BlockIndex, ByteSize, Digest, Layout, Object, Polynomial, lock};
 use ossc_sys::file::FileStat;
 
 /// Work that a killed agent may lose. A comparison that takes less leaves no record of files that are not large.
@@ -28,6 +29,8 @@ pub(crate) struct FileToRead<'a> {
     pub(crate) stat: &'a FileStat,
     pub(crate) polynomial: Polynomial,
     pub(crate) layout: Layout,
+    /// A digest of this kind is needed, too.
+    pub(crate) digest: Option<&'a Digest>,
 }
 
 /// The blocks of some files that are not read yet.
@@ -35,14 +38,18 @@ pub(crate) struct Reading<'a> {
     directories: &'a Directories,
     cache_epoch: &'a str,
     started: Instant,
-    files: Vec<(FileToRead<'a>, Mutex<Progress>)>,
+    files: Vec<ReadFile<'a>>,
 }
+
+type ReadFile<'a> = (FileToRead<'a>, Mutex<Progress>);
 
 /// What is known of one file.
 struct Progress {
     block_crcs: Vec<Option<u64>>,
     missing: usize,
     recorded_at: Instant,
+    digest: Option<Digest>,
+    error: Option<io::Error>,
 }
 
 impl<'a> Reading<'a> {
@@ -55,6 +62,7 @@ impl<'a> Reading<'a> {
         let resume = |file: FileToRead<'a>| {
             let is_current = |record: &ReadyRecord| {
                 validate(record, file.stat, cache_epoch) == Validity::Partial
+                    && file.digest.is_none()
                     && (record.object.modified, record.object.polynomial, record.layout)
                         == (file.stat.modified, file.polynomial, file.layout)
             };
@@ -64,7 +72,8 @@ impl<'a> Reading<'a> {
                 block_crcs.get_mut(block.0 as usize).into_iter().for_each(|known| *known = Some(crc64));
             }
             let missing = block_crcs.iter().filter(|crc64| crc64.is_none()).count();
-            (file, Mutex::new(Progress { block_crcs, missing, recorded_at: Instant::now() }))
+            let recorded_at = Instant::now();
+            (file, Mutex::new(Progress { block_crcs, missing, recorded_at, digest: None, error: None }))
         };
         Self {
             directories,
@@ -74,52 +83,72 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// The blocks that are not read, each with the index of its file.
-    fn missing_blocks(&self) -> Vec<(usize, BlockIndex, Piece<'a>)> {
+    /// The blocks of these files that are not read.
+    fn missing_blocks<'f>(
+        files: impl Iterator<Item = &'f ReadFile<'a>>,
+    ) -> Vec<(&'f ReadFile<'a>, BlockIndex)> {
         let mut missing = Vec::new();
-        for (at, (file, progress)) in self.files.iter().enumerate() {
-            let progress = lock(progress);
+        for file in files {
+            let progress = lock(&file.1);
             let blocks = (0..).map(BlockIndex).zip(&progress.block_crcs).filter(|(_, crc64)| crc64.is_none());
-            missing
-                .extend(blocks.map(|(block, _)| {
-                    (at, block, (file.file, file.layout.range_of(block), file.polynomial))
-                }));
+            missing.extend(blocks.map(|(block, _)| (file, block)));
         }
         missing
     }
 
     /// Bytes that are not read.
     pub(crate) fn left(&self) -> ByteSize {
-        ByteSize(self.missing_blocks().iter().map(|(.., (_, range, _))| range.len()).sum())
+        let missing = Self::missing_blocks(self.files.iter());
+        ByteSize(missing.iter().map(|((file, _), block)| file.layout.range_of(*block).len()).sum())
     }
 
     /// Reads the missing blocks, and returns the checksums of each file.
     pub(crate) fn finish(&self) -> Vec<io::Result<FileChecksums>> {
-        let blocks = self.missing_blocks();
-        let pieces: Vec<_> = blocks.iter().map(|(.., piece)| *piece).collect();
-        let on_read = |piece: usize, crc64| {
-            blocks.get(piece).into_iter().for_each(|(at, block, _)| self.add(*at, *block, crc64));
-        };
-        let outcomes = checksums::compute(&pieces, on_read);
-        let mut found: Vec<_> =
-            self.files.iter().map(|(file, progress)| Ok(file.checksums(&lock(progress)))).collect();
-        for ((at, ..), outcome) in blocks.iter().zip(outcomes) {
-            if let (Some(found), Err(error)) = (found.get_mut(*at), outcome) {
-                *found = Err(error);
+        let (in_order, others): (Vec<_>, Vec<_>) =
+            self.files.iter().partition(|(file, _)| file.digest.is_some());
+        self.read(&others, None);
+        verifier::hash_files(&in_order, |one| {
+            let (file, progress) = one;
+            let mut hasher = file.digest.map(|expected| Hasher::new(expected, file.stat.size));
+            self.read(&[*one], hasher.as_mut());
+            let mut progress = lock(progress);
+            progress.digest = hasher.map(Hasher::finish);
+            if progress.missing == 0 && file.stat.size >= MIN_RECORDED_FILE {
+                super::write_record(&self.directories.state, &file.record(&progress, self.cache_epoch));
             }
-        }
-        found
+            file.stat.size
+        });
+        let found = |(file, progress): &ReadFile<'_>| {
+            let mut progress = lock(progress);
+            progress.error.take().map_or_else(|| Ok(file.checksums(&progress)), Err)
+        };
+        self.files.iter().map(found).collect()
     }
 
-    fn add(&self, at: usize, block: BlockIndex, crc64: u64) {
-        let Some((file, progress)) = self.files.get(at) else { return };
+    fn read(&self, files: &[&ReadFile<'a>], hasher: Option<&mut Hasher>) {
+        let blocks = Self::missing_blocks(files.iter().copied());
+        let pieces = blocks
+            .iter()
+            .map(|((file, _), block)| (file.file, file.layout.range_of(*block), file.polynomial));
+        let on_read = |piece: usize, crc64| {
+            blocks.get(piece).into_iter().for_each(|(file, block)| self.add(file, *block, crc64));
+        };
+        let outcomes = verifier::compute(&pieces.collect::<Vec<_>>(), hasher, on_read);
+        for (((_, progress), _), outcome) in blocks.iter().zip(outcomes) {
+            if let Err(error) = outcome {
+                lock(progress).error = Some(error);
+            }
+        }
+    }
+
+    fn add(&self, (file, progress): &ReadFile<'_>, block: BlockIndex, crc64: u64) {
         let mut progress = lock(progress);
         progress.block_crcs.get_mut(block.0 as usize).into_iter().for_each(|known| *known = Some(crc64));
         progress.missing -= 1;
         let (size, is_due) = (file.stat.size, progress.recorded_at.elapsed() >= RECORD_INTERVAL);
         let is_slow = self.started.elapsed() >= RECORD_INTERVAL;
         let is_last = progress.missing == 0 && (is_slow || size >= LARGE_FILE);
-        if size < MIN_RECORDED_FILE || !(is_due || is_last) {
+        if size < MIN_RECORDED_FILE || file.digest.is_some() || !(is_due || is_last) {
             return;
         }
         progress.recorded_at = Instant::now();
@@ -131,12 +160,15 @@ impl FileToRead<'_> {
     /// The checksums, with 0 for blocks that are not read.
     fn checksums(&self, progress: &Progress) -> FileChecksums {
         let blocks = progress.block_crcs.iter().map(|crc64| crc64.unwrap_or(0)).collect();
-        FileChecksums::new(self.polynomial, self.layout, blocks)
+        FileChecksums::new(self.polynomial, self.layout, blocks, progress.digest.clone())
     }
 
     fn record(&self, progress: &Progress, cache_epoch: &str) -> ReadyRecord {
-        let object = unnamed_object(self.name, self.stat, self.polynomial);
-        let whole = self.checksums(progress).to_record(self.name, object, self.stat, cache_epoch);
+        let object = Object {
+            digest: progress.digest.clone(),
+            ..unnamed_object(self.name, self.stat, self.polynomial)
+        };
+        let whole = self.checksums(progress).to_record(self.name, object, false, self.stat, cache_epoch);
         if progress.missing == 0 {
             return whole;
         }

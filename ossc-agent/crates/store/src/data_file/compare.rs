@@ -33,6 +33,7 @@ impl PendingComparison {
 impl File {
     /// Says that the file has all its bytes, but perhaps not those of the object.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
+        expected.loaded.iter().for_each(|record| _ = self.restore_digests(record));
         self.comparison.expected.get_or_init(|| expected);
         // Whatever its ready file says stays as it is.
         self.record.set_dirty(false);
@@ -65,6 +66,7 @@ impl File {
                 stat: &stat,
                 polynomial,
                 layout: self.layout,
+                digest: None,
             };
             let read = Reading::resume(&self.directories, &self.cache_epoch, vec![file]).finish().pop();
             let read = read.transpose().map_err(Error::io("read", &self.path))?;
@@ -83,7 +85,7 @@ impl File {
         self.ensure_owner_mark()?;
         fchmod(&self.handle, DATA_MODE).map_err(Error::io("set the mode of", &self.path))?;
         blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
-        self.finalize()?;
+        self.finalize_with(None)?;
         // Last, because from now on the file is recorded, and could be hidden if it were incomplete.
         self.comparison.has_matched.store(true, Ordering::Release);
         self.flush_record()?;

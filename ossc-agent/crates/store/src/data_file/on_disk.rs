@@ -62,14 +62,11 @@ impl File {
         for (block, crc) in record.ready_blocks() {
             self.mark_ready(block, crc);
         }
-        if let Some(crc64) = record.object.crc64() {
-            self.set_object_crc64(crc64);
-        }
+        let is_verified = self.restore_digests(record);
         let mut disk = self.lock();
         disk.completion = record.completion;
         if let Some(completion) = &mut disk.completion {
-            // A complete file is used for this object only if the checksums agree.
-            completion.verified |= self.object.crc64().is_some();
+            completion.verified = is_verified;
             // The same version may have been uploaded again at another time, or another program has set the file's
             // time.
             let expected = self.object.modified.into();
@@ -288,7 +285,7 @@ impl File {
         ReadyRecord {
             // The next load may have its sources in another order.
             object: Object {
-                digest: self.object_crc64.get().map(|crc64| self.object.digest_of(*crc64)),
+                digest: self.object_digest(),
                 source: SourceId::default(),
                 ..self.object.clone()
             },
@@ -298,6 +295,8 @@ impl File {
             identity: Identity::of(&self.stat),
             completion,
             is_unlisted: false,
+            is_wrong: false,
+            ignores_md5: self.verification.ignores_md5(),
             bits: self.blocks.ready.snapshot(),
             crcs: self.blocks.crcs().collect(),
         }

@@ -6,8 +6,8 @@
 use std::io;
 
 use super::File;
-use crate::checksums;
 use crate::error::Error;
+use crate::verifier;
 use ossc_base::{BlockIndex, ByteRange, Layout};
 
 impl File {
@@ -37,9 +37,9 @@ impl File {
     /// Checksum of the bytes that the file has in a block.
     pub(super) fn read_crc64(&self, block: BlockIndex) -> io::Result<u64> {
         let piece = (&self.handle, self.layout.range_of(block), self.object.polynomial);
-        checksums::piece_crc64(piece, &mut vec![0; READ_SIZE])
+        verifier::piece_crc64(piece, &mut vec![0; READ_SIZE], None)
     }
 }
 
-/// Bytes of one read, which stay in the processor's cache. It divides each block, so no read goes beyond one.
-const READ_SIZE: usize = 128 << 10;
+/// Bytes of one read, which stay in the processor's cache.
+pub(super) const READ_SIZE: usize = 128 << 10;

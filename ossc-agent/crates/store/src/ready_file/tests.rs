@@ -23,6 +23,8 @@ fn record() -> ReadyRecord {
         identity: Identity { ino: 12, born: Some(Stamp { secs: 5, nanos: 6 }) },
         completion: None,
         is_unlisted: false,
+        is_wrong: false,
+        ignores_md5: false,
         bits: vec![0x8000_0000_0000_0001, 0x7f],
         crcs: (0..71).collect(),
     }
@@ -121,5 +123,39 @@ proptest! {
         ).replace('\n', "") + "\n";
         let outcome = ReadyRecord::decode(&signed(header.into_bytes()), 0);
         prop_assert!(outcome.is_err() || size == 0);
+    }
+}
+
+#[test]
+fn digests_of_every_kind_and_findings_are_kept() {
+    for ((_, algorithm), part_size) in ALGORITHMS.into_iter().flat_map(|row| [(row, 0), (row, 8 << 20)]) {
+        let whole = Digest::new(algorithm, &vec![0xab; algorithm.bytes()]).unwrap();
+        let digest = NonZeroU64::new(part_size).into_iter().fold(whole, Digest::by_parts);
+        let object = Object { digest: Some(digest), ..record().object };
+        let record = ReadyRecord { object, is_wrong: part_size == 0, ignores_md5: part_size > 0, ..record() };
+        assert_eq!(ReadyRecord::decode(&record.encode().unwrap(), 0), Ok(record));
+    }
+}
+
+/// A journal is of no use to an agent that calculates another key.
+#[test]
+fn the_key_of_the_journal_is_that_of_the_releases() {
+    for (born, text) in [
+        (
+            Some(Stamp { secs: -5, nanos: 6 }),
+            "Identity { ino: 12, born: Some(Stamp { secs: -5, nanos: 6 }) }",
+        ),
+        (None, "Identity { ino: 12, born: None }"),
+    ] {
+        let identity = Identity { ino: 12, born };
+        let mut record = ReadyRecord { identity, bits: vec![0, 0], ..record() };
+        let Object { key, etag, size, .. } = &record.object;
+        let key = checksum(
+            CrcAlgorithm::Crc64Xz,
+            format!("{key}\0{etag}\0{size}\0b\x002097152\0{text}").as_bytes(),
+        );
+        let sum = checksum(CrcAlgorithm::Crc64Xz, [key, 3, 33].map(u64::to_le_bytes).as_flattened());
+        record.replay([3, 33, sum].map(u64::to_le_bytes).as_flattened());
+        assert_eq!(record.ready_blocks().collect::<Vec<_>>(), [(BlockIndex(3), 33)], "{text}");
     }
 }

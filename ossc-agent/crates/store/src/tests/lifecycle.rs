@@ -258,13 +258,13 @@ fn a_wrong_checksum_is_found_and_the_blocks_can_be_fetched_again() {
     fill(b);
     let right = {
         let bytes = fs::read(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&a.fd()))).unwrap();
-        crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Xz, &bytes)
+        a.object().digest_of(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Xz, &bytes))
     };
-    a.set_object_crc64(right);
-    a.set_object_crc64(1);
+    a.set_object_digest(&right);
+    a.set_object_digest(&a.object().digest_of(1));
     assert_eq!(a.finalize().unwrap(), FinalizeOutcome::Verified);
     assert_eq!(a.finalize().unwrap(), FinalizeOutcome::Verified);
-    b.set_object_crc64(right);
+    b.set_object_digest(&right);
     let FinalizeOutcome::Mismatch { expected, found } = b.finalize().unwrap() else { panic!("agreed") };
     assert!(expected == right && found != right && !b.is_complete());
     b.invalidate();

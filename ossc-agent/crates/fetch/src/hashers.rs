@@ -1,0 +1,103 @@
+//! Threads that calculate digests while files are loaded. They follow the first ready blocks of each file, whose bytes are in
+//! the page cache, and give way to connections and readers. `store` has the digests; a CRC-64 needs no thread.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
+
+use ossc_base::{FileId, lock};
+use ossc_store::{Error, File};
+use ossc_sys::{privileges, process};
+
+/// The threads, which exist while they have work.
+pub(super) struct Hashers {
+    /// Only its pool of threads is used. `None` after the drop.
+    pool: Option<Runtime>,
+    state: Arc<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Files that have a thread, or wait for one.
+    jobs: Mutex<HashMap<FileId, Job>>,
+    hashed_blocks: AtomicU64,
+    is_stopped: AtomicBool,
+}
+
+#[derive(Default)]
+struct Job {
+    /// A block became ready since the thread has last looked.
+    has_new_blocks: bool,
+    /// The task that finalizes the file.
+    waiter: Option<oneshot::Sender<Result<(), Error>>>,
+}
+
+impl Hashers {
+    pub(super) fn new(threads: usize) -> std::io::Result<Self> {
+        let on_start = || {
+            privileges::retain_capabilities(privileges::NONE);
+            process::lower_thread_priority();
+        };
+        let mut pool = Builder::new_current_thread();
+        pool.max_blocking_threads(threads).thread_name("ossc-hash").on_thread_start(on_start);
+        Ok(Self { pool: Some(pool.build()?), state: Arc::default() })
+    }
+
+    /// Hashes the blocks of a file up to the first one that is not ready. `waiter` learns when that is done.
+    pub(super) fn follow(&self, file: &Arc<File>, waiter: Option<oneshot::Sender<Result<(), Error>>>) {
+        let mut jobs = lock(&self.state.jobs);
+        let is_running = jobs.contains_key(&file.id());
+        let job = jobs.entry(file.id()).or_default();
+        *job = Job { has_new_blocks: is_running, waiter: waiter.or(job.waiter.take()) };
+        drop(jobs);
+        if let Some(pool) = self.pool.as_ref().filter(|_| !is_running) {
+            let (state, file) = (Arc::clone(&self.state), Arc::clone(file));
+            pool.spawn_blocking(move || state.run(&file));
+        }
+    }
+
+    /// Whether nothing but the digest is missing of a file.
+    pub(super) fn is_awaited(&self, file: FileId) -> bool {
+        lock(&self.state.jobs).get(&file).is_some_and(|job| job.waiter.is_some())
+    }
+
+    /// Number of blocks that were hashed.
+    pub(super) fn hashed_blocks(&self) -> u64 {
+        self.state.hashed_blocks.load(Ordering::Relaxed)
+    }
+
+    /// Ends each thread after its current block.
+    pub(super) fn stop(&self) {
+        self.state.is_stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Hashers {
+    fn drop(&mut self) {
+        self.stop();
+        self.pool.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+impl State {
+    fn run(&self, file: &File) {
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            let outcome = file.hash_next_block();
+            if matches!(outcome, Ok(true)) {
+                self.hashed_blocks.fetch_add(1, Ordering::Relaxed);
+                continue;
+            }
+            let mut jobs = lock(&self.jobs);
+            let has_new_blocks =
+                jobs.get_mut(&file.id()).is_some_and(|job| std::mem::take(&mut job.has_new_blocks));
+            if outcome.is_err() || !has_new_blocks {
+                // Without a waiter, the next block makes a thread try again.
+                let waiter = jobs.remove(&file.id()).and_then(|job| job.waiter);
+                return drop(waiter.map(|waiter| waiter.send(outcome.map(drop))));
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Tests of digests that need the bytes of a file in order.
+
+use std::fs;
+
+use sha2::{Digest as _, Sha256};
+
+use super::scratch::{Kind, Scratch, blocks, complete, fill_block, loaded};
+use crate::{File, FinalizeOutcome, Store};
+use ossc_base::{Algorithm, BlockIndex, Digest, Object};
+
+/// An object of three blocks with its SHA-256, and a model directory that has loaded it without one.
+fn loaded_without_digest() -> (Scratch, Object) {
+    let object = blocks("a", 3);
+    let scratch = loaded(Kind::Tmpfs, std::slice::from_ref(&object));
+    let digest = Digest::new(Algorithm::Sha256, &Sha256::digest(fs::read(scratch.path("a")).unwrap()));
+    (scratch, Object { digest, ..object })
+}
+
+/// The number of blocks that can be hashed now.
+fn hash(file: &File) -> usize {
+    std::iter::from_fn(|| file.hash_next_block().unwrap().then_some(())).count()
+}
+
+#[test]
+fn the_digest_follows_the_first_ready_blocks_and_begins_again_after_an_invalidation() {
+    let (scratch, (_, object)) = (Scratch::new(Kind::Tmpfs), loaded_without_digest());
+    let store = scratch.open(&[object]);
+    let file = &store.files()[0];
+    fill_block(file, 1);
+    assert_eq!(hash(file), 0);
+    file.write_at(0, b"wrong").unwrap();
+    file.commit(BlockIndex(0), 0);
+    assert_eq!(hash(file), 2);
+    fill_block(file, 2);
+    assert_eq!(file.finalize().unwrap(), FinalizeOutcome::Unhashed);
+    assert_eq!(hash(file), 1);
+    assert!(matches!(file.finalize().unwrap(), FinalizeOutcome::Mismatch { .. }) && !file.is_complete());
+    assert_eq!(hash(file), 3);
+    file.invalidate_blocks(&[BlockIndex(0)]);
+    fill_block(file, 0);
+    assert_eq!(file.finalize().unwrap(), FinalizeOutcome::Unhashed);
+    assert_eq!(hash(file), 3);
+    assert_eq!(file.finalize().unwrap(), FinalizeOutcome::Verified);
+
+    // The same bytes are known by their CRC-64.
+    file.invalidate();
+    (0..3).for_each(|block| fill_block(file, block));
+    assert_eq!((hash(file), file.finalize().unwrap()), (0, FinalizeOutcome::Verified));
+}
+
+/// Releases did not compare the hashes of hubs.
+#[test]
+fn a_file_that_was_completed_without_its_digest_is_kept_unread_and_stays_unverified() {
+    let (scratch, object) = loaded_without_digest();
+    // A start that read the file would not keep it.
+    let object = Object { digest: Digest::new(Algorithm::Sha256, &[0; 32]), ..object };
+    for _ in 0..2 {
+        let store = scratch.open(std::slice::from_ref(&object));
+        assert!(store.files()[0].is_unverified() && hash(&store.files()[0]) == 0);
+        store.publish_all().unwrap();
+        store.close(|| ()).unwrap();
+    }
+}
+
+#[test]
+fn a_file_that_is_marked_as_wrong_never_comes_back() {
+    let (scratch, objects) = (Scratch::new(Kind::Tmpfs), [blocks("a", 3)]);
+    // In the real boot, which an inspection asks for.
+    let (dir, open) = (&scratch.config.model_dir, || Store::open(&scratch.config, objects.to_vec()).unwrap());
+    let store = open();
+    complete(&store.files()[0]);
+    store.publish_all().and_then(|()| store.close(|| ())).unwrap();
+    drop(store);
+    let inspection = crate::inspect(dir, "", objects.to_vec()).unwrap();
+    inspection.files[0].1.as_ref().unwrap().mark_wrong(dir).unwrap();
+    // Starts that are rolled back, killed, and stopped.
+    for end in 0..4 {
+        let store = open();
+        assert!(!store.files()[0].is_complete(), "{end}");
+        match end {
+            0 => store.roll_back(|| ()).unwrap(),
+            1 => {}
+            _ => store.publish_all().and_then(|()| store.close(|| ())).unwrap(),
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Tests of every kind of checksum that a source offers. A wrong file is fetched again, and no reader waits for a hash.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::process::Output;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
+use e2e::origin::{ModelFile, from_store, shards};
+use e2e::scratch::FileSystem;
+use e2e::syscall_breakpoint::{held_reads, tracer};
+use e2e::test_node::TestNode;
+use nix::sys::signal::{Signal, kill};
+use oss_server::{Config, Dialect, Fault, HubConfig, Object, Operation, Rule, synthetic};
+
+use crate::download::{MISSING, command, expect};
+use crate::verify::{DIFFERENT, INCOMPLETE, verify};
+use crate::{MIB, reader_command};
+
+const MISMATCH: &str = "checksum_mismatched";
+const UNVERIFIED: &str = "not compared with a checksum";
+
+/// Gives an object its checksum.
+type Upload = fn(Object) -> io::Result<Object>;
+
+const KINDS: [(&str, Dialect, Upload); 3] = [
+    ("CRC-64/XZ", Dialect::Oss, Ok),
+    ("CRC-64/NVME", Dialect::S3, Ok),
+    ("SHA-256 and git's SHA-1", Dialect::HuggingFace, Ok),
+];
+
+/// A node in the store of the current test. A hub sends the files itself, so that a fault hits no redirect.
+fn node(file_system: FileSystem, files: Vec<ModelFile>, upload: Upload) -> anyhow::Result<TestNode> {
+    let config = Config { hub: HubConfig { mirror: true, ..HubConfig::default() }, ..Config::default() };
+    let site = TestNode::new(file_system, config, files)?;
+    for file in site.origin().files() {
+        site.origin()
+            .server()
+            .put(&file.key(), upload(Object::synthetic(synthetic::seed_of(&file.name), file.size))?);
+    }
+    Ok(site)
+}
+
+/// Weights and a small file.
+fn model() -> Vec<ModelFile> {
+    vec![ModelFile::synthetic("model.bin", 5 * MIB + 3), ModelFile::synthetic("config.json", 700)]
+}
+
+fn for_each_kind(test: impl Fn(&TestNode) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    KINDS.into_iter().try_for_each(|(name, store, upload)| {
+        from_store(store, || test(&node(FileSystem::Tmpfs, model(), upload)?)).context(name)
+    })
+}
+
+/// Changes one byte of a file on its way.
+fn flip(file: &ModelFile, offset: u64) -> Rule {
+    Rule::new(Fault::Flip { offset }).operation(Operation::Get).key(&file.key()).at(offset)
+}
+
+/// Downloads the model, and returns the log and the last line.
+fn download(site: &TestNode, status: i32) -> anyhow::Result<(String, String)> {
+    let output = command(site.origin(), &[], &site.model_dir())?.args(["--log-format", "json"]).output()?;
+    expect(&output, status)?;
+    let Output { stdout, stderr, .. } = output;
+    Ok((String::from_utf8(stderr)?, String::from_utf8(stdout)?))
+}
+
+#[test]
+fn a_byte_that_changes_on_the_way_is_fetched_again() -> anyhow::Result<()> {
+    for_each_kind(|site| {
+        for file in site.origin().files() {
+            site.origin().server().faults().add(flip(file, file.size - 9).times(1));
+        }
+        let (log, last_line) = download(site, exit::OK)?;
+        site.verify_files()?;
+        ensure!(log.matches(MISMATCH).count() == 2 && !last_line.contains(UNVERIFIED), "{log}{last_line}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_download_gives_a_wrong_file_no_name() -> anyhow::Result<()> {
+    from_store(Dialect::HuggingFace, || {
+        let site = node(FileSystem::Tmpfs, model(), Ok)?;
+        site.origin().server().faults().add(flip(&site.origin().files()[0], 3 * MIB));
+        let (log, _) = download(&site, MISSING)?;
+        ensure!(log.contains("has SHA-256") && !site.targets()[0].path().exists(), "{log}");
+        site.targets()[1].verify_file(700)
+    })
+}
+
+#[test]
+fn copies_of_other_tools_are_taken_over_and_fetched_again_when_verify_finds_them_wrong() -> anyhow::Result<()>
+{
+    for_each_kind(|site| {
+        let mut contents = Vec::new();
+        for (file, target) in site.origin().files().iter().zip(site.targets()) {
+            contents = vec![0; usize::try_from(file.size)?];
+            target.fill(0, &mut contents)?;
+            fs::write(target.path(), &contents)?;
+        }
+        let small = site.targets().swap_remove(1);
+        fs::write(small.path(), [0; 700])?;
+        let (log, _) = download(site, exit::LOCAL)?;
+        ensure!(log.contains("a file with other bytes"), "{log}");
+        fs::write(small.path(), contents)?;
+        let (_, last_line) = download(site, exit::OK)?;
+        ensure!(site.origin().bytes_sent() == 0 && !last_line.contains(UNVERIFIED), "{last_line}");
+        expect(&verify(site, &["--deep"])?, exit::OK)?;
+
+        let file = File::options().write(true).open(site.targets()[0].path())?;
+        let modified = file.metadata()?.modified()?;
+        file.write_all_at(b"rotten", MIB)?;
+        file.set_modified(modified)?;
+        let output = verify(site, &["--deep"])?;
+        expect(&output, DIFFERENT)?;
+        ensure!(String::from_utf8_lossy(&output.stdout).contains("fetches the file again"), "{output:?}");
+        download(site, exit::OK)?;
+        expect(&verify(site, &["--deep"])?, exit::OK)?;
+        site.verify_files()
+    })
+}
+
+#[test]
+fn a_resumed_load_finds_a_wrong_byte_of_the_first_run() -> anyhow::Result<()> {
+    from_store(Dialect::HuggingFace, || {
+        let site = node(FileSystem::Ext4, shards(1, 40 * MIB), Ok)?;
+        let server = site.origin().server();
+        server.faults().add(flip(&site.origin().files()[0], 5).times(1));
+        let refusal = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
+        let refusal = server.faults().add(Rule::new(refusal).operation(Operation::Get).at(40 * MIB - 1));
+        let agent = site.agent().spawn()?;
+        agent.wait_for(FILES_VISIBLE)?;
+        // The bytes behind the wrong one.
+        reader_command("pread", &site.scratch_dir())
+            .range(MIB, 9)
+            .spawn(&site.targets())?
+            .expect_correct(TIMEOUT)?;
+        agent.interrupt()?.expect_status(exit::OK)?;
+        refusal.remove();
+        let ended = site.agent().arg("--exit-when-complete").run()?;
+        ended.expect_status(exit::OK)?;
+        ended.expect_event("files_laid_out", &["\"resumed\":1"])?;
+        ended.expect_event(MISMATCH, &["SHA-256"])?;
+        site.verify_files()
+    })
+}
+
+/// On a tmpfs, readers wait in open(2) for the whole file.
+#[test]
+fn no_reader_waits_for_a_hash_and_no_start_repeats_it() -> anyhow::Result<()> {
+    from_store(Dialect::HuggingFace, || {
+        let site = node(FileSystem::Tmpfs, shards(1, 9 * MIB), Ok)?;
+        let (target, server) = (site.targets().swap_remove(0), site.origin().server());
+        let stall = Rule::new(Fault::Stall { after: None, time: None });
+        let stall = server.faults().add(stall.operation(Operation::Get));
+        let command = site.agent().wrapped_by(held_reads(target.path())?);
+        let mut agent = command.spawn()?;
+        agent.wait_for(FILES_VISIBLE)?;
+        let reader =
+            reader_command("mmap-private", &site.scratch_dir()).range(0, 9 * MIB).spawn([&target])?;
+        agent.wait_for(READER_HELD)?;
+        stall.release();
+        stall.remove();
+        reader.expect_correct(TIMEOUT)?;
+        expect(&verify(&site, &[])?, INCOMPLETE).context("the hash was not held")?;
+        kill(tracer(agent.process().pid()?)?, Signal::SIGKILL)?;
+        let complete = agent.wait_for(ALL_COMPLETE)?;
+        ensure!(complete.line().contains("\"unverified\":0"), "{}", complete.line());
+        agent.terminate()?.expect_status(exit::OK)?;
+        let agent = command.spawn()?;
+        let complete = agent.wait_for(ALL_COMPLETE)?;
+        ensure!(complete.line().contains("\"unverified\":0"), "{}", complete.line());
+        agent.terminate()?.expect_status(exit::OK)
+    })
+}
