@@ -56,7 +56,7 @@ enum Command {
     /// Measure how long users wait for a model, with the agent and other tools, and write docs/bench/README.md (root)
     Bench(bench::Args),
     /// Load a model from S3 servers of other projects while llama.cpp reads it (root; part of `test --all`)
-    Stores,
+    Stores(stores::Options),
     /// Load a model on many nodes that share blocks, each in a network namespace behind a limited link (root)
     Cluster(cluster::Args),
     /// Test the agent on several kernels, in emulated machines and on this one, and write docs/kernel-support.md (root)
@@ -76,7 +76,7 @@ fn main() -> ExitCode {
         Command::Fuzz(args) => fuzz::fuzz(&args),
         Command::Soak(args) => soak::soak(&args),
         Command::Bench(args) => bench::bench(&args),
-        Command::Stores => stores::stores(),
+        Command::Stores(options) => stores::stores(&options),
         Command::Cluster(args) => cluster::cluster(&args),
         Command::Vm(args) => vm::vm(&args),
     };

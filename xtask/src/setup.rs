@@ -93,6 +93,9 @@ const STORE_DEPENDENCIES: [Dependency; 3] = [
     needs("ceph-mon", "ceph-mon", "that server needs it"),
     needs("ceph-osd", "ceph-osd", "keeps the objects of that server"),
 ];
+/// Packages of conda-forge.
+const STORE_PACKAGES: [&str; 5] =
+    ["minio-server=2025.01.20.14.49.07", "garage=2.2.0", "seaweedfs=4.18", "rclone=1.73.3", "awscli=2.36.47"];
 
 const CONTENDER_DEPENDENCIES: [Dependency; 5] = [
     needs("rclone", "rclone", "a mount to compare with"),
@@ -233,6 +236,20 @@ pub(crate) fn contenders() -> Result<PathBuf> {
 pub(crate) fn stores() -> Result<()> {
     tests()?;
     programs(&STORE_DEPENDENCIES)
+}
+
+/// Installs further S3 servers and the `aws` command from conda-forge, for `stores`. Returns the folder of the programs.
+pub(crate) fn conda_stores() -> Result<PathBuf> {
+    let folder = tools_dir().join("s3-servers");
+    if !has_wheels(&folder, &STORE_PACKAGES) {
+        ensure!(find("micromamba").is_some(), "micromamba is missing; see https://mamba.readthedocs.io");
+        println!("setup: installing {} into {}", STORE_PACKAGES.join(" "), folder.display());
+        let mut create = Command::new("micromamba");
+        create.args(["create", "--quiet", "--yes", "--channel=conda-forge", "--prefix"]).arg(&folder);
+        cmd::run_quietly(create.args(STORE_PACKAGES))?;
+        fs::write(folder.join(INSTALLED), STORE_PACKAGES.join(" "))?;
+    }
+    Ok(folder.join("bin"))
 }
 
 /// Installs the emulator of a slow disk, for `bench --warm`.

@@ -2,9 +2,11 @@
 //!
 //! They are a Ceph object gateway, which checks signatures, and moto, which closes the connection after each reply. boto3
 //! uploads a model in parts, and small files with unusual names. llama.cpp reads the model while the agent loads it. Then
-//! all files are compared.
+//! all files are compared. `flipped_bits` loads from further servers while bits change on the way.
 
 mod ceph;
+mod flipped_bits;
+mod servers;
 
 use std::fs;
 use std::net::TcpListener;
@@ -14,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use self::servers::Kind;
 use crate::cmd::{self, ChildGuard};
 use crate::demo::run;
 use crate::{build, setup, toolchain};
@@ -23,21 +26,34 @@ const BUCKET: &str = "models";
 const PREFIX: &str = "模型 a+b%20c/";
 /// Names of small files beside the model.
 const NAMES: [&str; 4] = ["config 1+1.json", "100%.txt", "a&b=c;d,e'f(g)!*~@$.txt", "说明.md"];
-const KEY_ID: &str = "TESTKEY0123456789AB";
-const KEY_SECRET: &str = "testsecret0123456789testsecret0123456789";
+/// Keys in the only form that Garage accepts.
+const KEY_ID: &str = "GK0123456789abcdef01234567";
+const KEY_SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 /// How long a server may take until it accepts connections. Ceph takes 15 s on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(100);
 
+/// Options of `cargo xtask stores`.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Options {
+    /// Load from these servers only, with changed bits [default: from all, and from moto and Ceph]
+    servers: Vec<Kind>,
+}
+
 /// Installs the servers, and loads the model from each.
-pub(crate) fn stores() -> Result<()> {
+pub(crate) fn stores(options: &Options) -> Result<()> {
     cmd::require_root("stores")?;
-    setup::stores()?;
+    if options.servers.is_empty() { setup::stores() } else { setup::tests() }?;
+    let programs = setup::conda_stores()?;
     build::debug(&["ossc-agent"])?;
     let target = cmd::root().join("target");
     let scratch = tempfile::Builder::new().prefix("stores-").tempdir_in(&target);
     let scratch = scratch.with_context(|| format!("cannot create a directory in {}", target.display()))?;
-    let outcome = test(scratch.path());
+    let run = |kinds| flipped_bits::test(kinds, &programs, &scratch.path().join("flipped"));
+    let outcome = match &options.servers[..] {
+        [] => test(scratch.path()).and_then(|()| run(clap::ValueEnum::value_variants())),
+        kinds => run(kinds),
+    };
     scratch.close().context("cannot remove the files of the test")?;
     outcome
 }
@@ -54,7 +70,7 @@ fn test(scratch: &Path) -> Result<()> {
     for name in NAMES {
         fs::write(files.join(name), name)?;
     }
-    let [moto_port, ports @ ..] = free_ports()?;
+    let [moto_port, ports @ ..] = free_ports::<4>()?;
     println!("\n== moto");
     let program = toolchain::venv().join("bin/moto_server");
     let mut moto = cmd::die_with_parent(program);
@@ -90,9 +106,9 @@ fn load(port: u16, files: &Path, first: &Path, work: &Path) -> Result<()> {
 }
 
 /// Ports on which nothing listens.
-fn free_ports() -> Result<[u16; 4]> {
-    let sockets: [_; 4] = std::array::from_fn(|_| TcpListener::bind(("127.0.0.1", 0)));
-    let mut ports = [0; 4];
+fn free_ports<const N: usize>() -> Result<[u16; N]> {
+    let sockets: [_; N] = std::array::from_fn(|_| TcpListener::bind(("127.0.0.1", 0)));
+    let mut ports = [0; N];
     for (port, socket) in ports.iter_mut().zip(sockets) {
         *port = socket?.local_addr()?.port();
     }

@@ -85,7 +85,7 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     };
     steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)?;
     if args.all {
-        steps.run("S3 servers", stores::stores)?;
+        steps.run("S3 servers", || stores::stores(&stores::Options::default()))?;
         steps.run("kernels", || kernels(&KernelChoice::INTEGRATION))?;
     }
     Ok(())
