@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::{cmd, setup};
+use crate::cmd;
 
 /// An architecture, by the names that tools have for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Arch {
     pub(crate) fn has_cross_compiler(self) -> bool {
         let mut rustc = Command::new("rustc");
         rustc.args(["--print=target-libdir", "--target", &self.target()]);
-        setup::find(&self.tool("gcc")).is_some()
+        cmd::find(&self.tool("gcc")).is_some()
             && cmd::output(&mut rustc).is_ok_and(|folder| Path::new(folder.trim()).is_dir())
     }
 

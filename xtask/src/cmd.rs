@@ -88,6 +88,13 @@ pub(crate) fn check_status(status: ExitStatus, command: &Command) -> Result<()> 
     Ok(())
 }
 
+/// Finds a program in the PATH, or in the `sbin` folders, which are not in the PATH of every user.
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let folders = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
+    folders.map(|folder| folder.join(program)).find(|path| path.is_file())
+}
+
 /// The command line as a developer would type it, without the path of the program.
 fn command_line(command: &Command) -> String {
     let program = Path::new(command.get_program());

@@ -6,7 +6,6 @@
 
 mod ebpf;
 
-use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::unistd::Uid;
 
 use crate::arch::Arch;
-use crate::cmd;
+use crate::cmd::{self, find};
 use crate::toolchain::{test_model, tools_dir, venv, venv_python};
 
 pub(crate) use ebpf::ebpf;
@@ -430,13 +429,6 @@ fn require_root(command: &str) -> Result<()> {
         "setup needs root for `{command}`: run it as root, or run this command as root"
     );
     Ok(())
-}
-
-/// Finds a program in the PATH, or in the `sbin` folders, which are not in the PATH of every user.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let folders = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    folders.map(|folder| folder.join(program)).find(|path| path.is_file())
 }
 
 fn succeeds(command: &mut Command) -> bool {

@@ -12,7 +12,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::shared_order;
 use super::target_filter::TargetFilter;
 use ossc_base::{Access, AccessKind, ByteRange, ByteSize, FileId, Layout, error_chain, lock};
 use ossc_config::Config;
@@ -61,7 +60,7 @@ impl AccessLearner {
         let layouts: Vec<Layout> = store.files().iter().map(|file| file.layout()).collect();
         let plan_store = PlanStore::new(&config.state_dir);
         if let Some(shared) = shared {
-            shared_order::add(&plan_store, &model, shared, "bucket", unix_time_ms());
+            add_shared(&plan_store, &model, shared, "bucket", unix_time_ms());
         }
         let plan = load_learned_plan(&plan_store, &model, &command, &layouts);
         Self {
@@ -131,7 +130,7 @@ impl AccessLearner {
     /// for whole files. Returns whether the order of this command is known now. Waits for the disk.
     pub(super) fn add_peer_order(&self, text: &[u8], opens_wait: bool) -> bool {
         let plan_store = lock(&self.plan_store);
-        if !shared_order::add(&plan_store, &self.model, text, "peer", unix_time_ms()) {
+        if !add_shared(&plan_store, &self.model, text, "peer", unix_time_ms()) {
             return false;
         }
         let layouts: Vec<Layout> = self.store.files().iter().map(|file| file.layout()).collect();
@@ -271,6 +270,40 @@ pub(super) fn command_line(pid: u32) -> Vec<OsString> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let words = line.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec()));
     words.take_while(|word| !word.is_empty()).collect()
+}
+
+/// Stores the orders that another node has learned, for the commands that this node knows nothing about. Returns whether
+/// there were any.
+fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, now_ms: u64) -> bool {
+    let mut recorded = match plan_store.load(&model.id()) {
+        Ok(recorded) => recorded.unwrap_or_else(|| RecordedRuns::new(model)),
+        // Logged when the order is loaded.
+        Err(_) => return false,
+    };
+    let added = match recorded.add_shared(text, model, now_ms) {
+        Ok(is_new) => is_new
+            .then(|| plan_store.save(&recorded))
+            .transpose()
+            .map_err(|error| error_chain(&error).to_string()),
+        Err(error) => Err(error_chain(&error).to_string()),
+    };
+    match added {
+        Ok(added) => {
+            if added.is_some() {
+                tracing::info!(event = "shared_order_added", from, "learned order of another node found");
+            }
+            added.is_some()
+        }
+        Err(error) => {
+            tracing::warn!(
+                event = "shared_order_refused",
+                from,
+                error,
+                "cannot use the learned order of another node; the load continues without it"
+            );
+            false
+        }
+    }
 }
 
 fn unix_time_ms() -> u64 {

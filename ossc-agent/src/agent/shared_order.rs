@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::learn::AccessLearner;
 use ossc_base::{ByteRange, Object, error_chain};
-use ossc_order::{Model, ORDER_OBJECT, PlanStore, RecordedRuns};
+use ossc_order::ORDER_OBJECT;
 use ossc_peer::{OrderExchange, Peers};
 
 /// Longest learned orders that nodes share, in bytes. Those of a model of 664 GB have less than 1 MB.
@@ -45,40 +45,6 @@ async fn read(client: &ossc_origin::Client, object: &Object) -> Result<Vec<u8>, 
         text.extend_from_slice(bytes);
     }
     Ok(text)
-}
-
-/// Stores the orders that another node has learned, for the commands that this node knows nothing about. Returns whether
-/// there were any.
-pub(super) fn add(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, now_ms: u64) -> bool {
-    let mut recorded = match plan_store.load(&model.id()) {
-        Ok(recorded) => recorded.unwrap_or_else(|| RecordedRuns::new(model)),
-        // Logged when the order is loaded.
-        Err(_) => return false,
-    };
-    let added = match recorded.add_shared(text, model, now_ms) {
-        Ok(is_new) => is_new
-            .then(|| plan_store.save(&recorded))
-            .transpose()
-            .map_err(|error| error_chain(&error).to_string()),
-        Err(error) => Err(error_chain(&error).to_string()),
-    };
-    match added {
-        Ok(added) => {
-            if added.is_some() {
-                tracing::info!(event = "shared_order_added", from, "learned order of another node found");
-            }
-            added.is_some()
-        }
-        Err(error) => {
-            tracing::warn!(
-                event = "shared_order_refused",
-                from,
-                error,
-                "cannot use the learned order of another node; the load continues without it"
-            );
-            false
-        }
-    }
 }
 
 /// Gives the learned orders to peers, and asks peers for theirs if this node has none. `opens_wait`: open(2) waits for

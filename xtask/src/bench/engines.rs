@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use super::PREFIX;
-use crate::{cmd, setup, toolchain};
+use crate::{cmd, toolchain};
 
 /// Number of shards of the model for llama.cpp, and their minimum size together.
 const SHARDS: u32 = 5;
@@ -68,7 +68,7 @@ impl Engine {
         if !fs::read(&installed).is_ok_and(|installed| installed == wanted) {
             println!("bench: installing vLLM into {} (4 GB, some minutes)", folder.display());
             ensure!(
-                setup::find("micromamba").is_some(),
+                cmd::find("micromamba").is_some(),
                 "micromamba is missing, which installs PyTorch for vLLM (https://mamba.readthedocs.io)"
             );
             let mut environment = Command::new("micromamba");

@@ -13,9 +13,11 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use super::kernel::Kernel;
-use super::machine::ROOT_TAG;
 use super::programs;
 use crate::cmd;
+
+/// Name of the shared root file system in the machine.
+pub(super) const ROOT_TAG: &str = "host";
 
 /// Kernel modules for loop devices and ext4, for overlays, and for links of limited speed.
 const MODULES: [&str; 5] = ["ext4", "loop", "overlay", "veth", "sch_tbf"];

@@ -16,14 +16,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
+use super::initramfs::ROOT_TAG;
 use super::kernel::Kernel;
 use super::{initramfs, programs};
 use crate::arch::{self, Arch};
 use crate::cmd::{self, ChildGuard};
 use crate::setup;
 
-/// Name of the shared root file system in the machine.
-pub(crate) const ROOT_TAG: &str = "host";
 /// Time limit of all checks: many times the time that they take on an idle host.
 pub(super) const DEADLINE: Duration = Duration::from_secs(3600);
 /// Memory in MiB, for the files of the checks, Python, and the page cache. The host allocates it only when it is used.

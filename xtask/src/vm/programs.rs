@@ -126,7 +126,7 @@ pub(super) fn is_shared(root: &Path) -> bool {
 
 /// The static busybox of a root file system, for the initramfs.
 pub(super) fn busybox(root: &Path) -> Result<PathBuf> {
-    let own = || setup::find("busybox").context("busybox is not installed");
+    let own = || cmd::find("busybox").context("busybox is not installed");
     if is_shared(root) { own() } else { Ok(root.join("bin/busybox")) }
 }
 

@@ -17,7 +17,8 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use ossc_common::WAKE_INTERVAL_MS;
 
 use super::address_resolver::AddressResolver;
-use super::{Error, ProbeEvent, decode, lock};
+use super::{Error, ProbeEvent, decode};
+use ossc_base::lock;
 use ossc_sys::privileges;
 
 /// Passes log lines of the programs to the process's `log` logger.

@@ -26,14 +26,10 @@ use self::hand_over::Listener;
 use self::model_dir::ModelDir;
 use super::files::IncompleteFiles;
 use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
-use super::shutdown::Shutdown;
+use super::shutdown::{KEEPER_NAME, OWN_NAME, Shutdown};
 use ossc_sys::fanotify::Group;
 use ossc_sys::{kernel_lock, privileges, process, unix_socket};
 
-/// Process name in ps(1) and pkill(1); at most 15 bytes.
-pub const NAME: &str = "ossc-keeper";
-/// The name of this process, which it can change.
-pub(super) const OWN_NAME: &str = "/proc/self/comm";
 /// Signals that end other programs: a keeper exits only when its work is done. SIGTERM is also blocked, and read from a
 /// descriptor. SIGIO arrives when a process opens a file while the keeper requests a lease on it, and SIGXFSZ when its
 /// log reaches the limit of file sizes.
@@ -71,7 +67,7 @@ pub fn run(config: &Config) -> io::Result<()> {
     }
     process::ignore_signals(&IGNORED_SIGNALS)?;
     // Another process name than the agent's, so that `pkill ossc-agent` does not end the keeper.
-    if let Err(error) = std::fs::write(OWN_NAME, NAME) {
+    if let Err(error) = std::fs::write(OWN_NAME, KEEPER_NAME) {
         tracing::debug!(event = "keeper_rename_failed", %error, "cannot change the keeper's process name");
     }
     // Fails without CAP_SYS_RESOURCE. Then the OOM killer treats the keeper like any small process, which it ends last.

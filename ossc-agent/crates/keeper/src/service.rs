@@ -26,8 +26,7 @@ use nix::unistd::Pid;
 
 use super::connection::{Connection, spawn_keeper};
 use super::protocol::{self, Message, Received, VERSION};
-use super::server::OWN_NAME;
-use super::shutdown::{STOPPING_NAME, is_container_ending};
+use super::shutdown::{OWN_NAME, STOPPING_NAME, is_container_ending};
 use super::supervisor::{end_keepers, reap};
 use ossc_store::unauthorized_uid;
 use ossc_sys::{systemd, unix_socket};

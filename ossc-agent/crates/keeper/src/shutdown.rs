@@ -7,6 +7,10 @@ use nix::unistd::{getpid, getppid};
 
 use ossc_sys::{procfs, systemd};
 
+/// Process name of a keeper in ps(1) and pkill(1); at most 15 bytes.
+pub const KEEPER_NAME: &str = "ossc-keeper";
+/// The name of this process, which it can change.
+pub(super) const OWN_NAME: &str = "/proc/self/comm";
 /// Name of a supervisor or keeper service that was asked to end; at most 15 bytes. Its children read it from /proc.
 pub(super) const STOPPING_NAME: &str = "ossc-stopping";
 /// Parents of the first process of a container: the runtimes, where it has the pid namespace of the host, and the programs

@@ -22,8 +22,7 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 
-use super::server::{NAME as KEEPER, OWN_NAME};
-use super::shutdown::STOPPING_NAME;
+use super::shutdown::{KEEPER_NAME, OWN_NAME, STOPPING_NAME};
 use ossc_sys::command::SIGNAL_STATUS_BASE;
 use ossc_sys::{privileges, procfs};
 
@@ -155,7 +154,7 @@ fn keepers() -> io::Result<Vec<Pid>> {
     // Zombies still have their names, so they are reaped first.
     reap(None)?;
     let is_ours = |pid: &u32| {
-        procfs::name_of(*pid).is_ok_and(|name| name == KEEPER)
+        procfs::name_of(*pid).is_ok_and(|name| name == KEEPER_NAME)
             && procfs::parent_pid(*pid).is_ok_and(|parent| parent == std::process::id())
     };
     Ok(procfs::process_ids()?

@@ -21,7 +21,6 @@ use super::command::MAX_NAME;
 use super::merge::MAX_RUNS;
 use super::model::{Model, ModelId};
 use super::recorder::{AccessStep, MAX_STEPS};
-use ossc_base::{BlockSize, ByteRange, FileId};
 
 const FORMAT: &str = "ossc-order";
 /// Raised when an older agent would misread the file.
@@ -200,30 +199,6 @@ struct PlanFile<'a> {
     version: u32,
     #[serde(flatten)]
     runs: &'a RecordedRuns,
-}
-
-/// A step in the file: file, first grain, number of grains, milliseconds.
-pub(super) type EncodedStep = (u32, u32, u32, u32);
-
-/// Bytes of a grain, the unit of the ranges in the file.
-fn grain() -> u64 {
-    BlockSize::MIN_AUTOMATIC.bytes()
-}
-
-impl From<AccessStep> for EncodedStep {
-    fn from(step: AccessStep) -> Self {
-        let number = |grains: u64| u32::try_from(grains).unwrap_or(u32::MAX);
-        let (first, end) = (step.range.start() / grain(), step.range.end().div_ceil(grain()));
-        (step.file.0, number(first), number(end - first), step.at_ms)
-    }
-}
-
-impl From<EncodedStep> for AccessStep {
-    fn from((file, first, count, at_ms): EncodedStep) -> Self {
-        let start = u64::from(first) * grain();
-        let range = ByteRange::new(start, start + u64::from(count) * grain());
-        Self { file: FileId(file), range, at_ms }
-    }
 }
 
 #[cfg(test)]

@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use serde::{Deserialize, Serialize};
 
-use super::plan_file::EncodedStep;
-use ossc_base::{Access, AccessKind, BlockIndex, ByteRange, FileId, Layout};
+use ossc_base::{Access, AccessKind, BlockIndex, BlockSize, ByteRange, FileId, Layout};
 
 /// Most steps of a recording; later ones are dropped. A model of 1 TiB that is read in shuffled blocks of 16 MiB has as
 /// many.
@@ -26,6 +25,30 @@ pub struct AccessStep {
     pub range: ByteRange,
     /// When the first block was accessed, in milliseconds since the load began.
     pub at_ms: u32,
+}
+
+/// A step in a file of learned orders (`plan_file`): file, first grain, number of grains, milliseconds.
+type EncodedStep = (u32, u32, u32, u32);
+
+/// Bytes of a grain, the unit of the ranges in that file.
+fn grain() -> u64 {
+    BlockSize::MIN_AUTOMATIC.bytes()
+}
+
+impl From<AccessStep> for EncodedStep {
+    fn from(step: AccessStep) -> Self {
+        let number = |grains: u64| u32::try_from(grains).unwrap_or(u32::MAX);
+        let (first, end) = (step.range.start() / grain(), step.range.end().div_ceil(grain()));
+        (step.file.0, number(first), number(end - first), step.at_ms)
+    }
+}
+
+impl From<EncodedStep> for AccessStep {
+    fn from((file, first, count, at_ms): EncodedStep) -> Self {
+        let start = u64::from(first) * grain();
+        let range = ByteRange::new(start, start + u64::from(count) * grain());
+        Self { file: FileId(file), range, at_ms }
+    }
 }
 
 /// Records the first access to each block in one load.

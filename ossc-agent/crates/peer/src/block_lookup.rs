@@ -123,6 +123,25 @@ impl BlockLookup {
 }
 
 impl PeerScheduler {
+    /// Records the result of a request. True if the peer gets quarantined.
+    pub fn outcome(
+        &mut self,
+        lookup: &mut BlockLookup,
+        node: NodeIndex,
+        outcome: &RequestOutcome,
+        now: Instant,
+    ) -> bool {
+        let at = lookup.at();
+        let bytes = self.files.len(at);
+        self.stats.answered(outcome, bytes);
+        lookup.on_outcome(outcome, |name| self.nodes.find(name));
+        if *outcome == RequestOutcome::NotHere {
+            self.files.set_available(at, node, false);
+        }
+        self.ownership.expire();
+        self.nodes[node].on_answer(outcome, bytes, now)
+    }
+
     /// Decides the next step of a lookup. After `Ask`, the caller reports the result to [`Self::outcome`]. After
     /// `Origin`, the block counts as being read until [`Self::finish_fetch`].
     pub fn next_step(&mut self, lookup: &mut BlockLookup, now: Instant) -> NextStep {

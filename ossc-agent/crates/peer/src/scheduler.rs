@@ -14,14 +14,12 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use super::block_lookup::BlockLookup;
 use super::circuit_breaker::OriginFallbackBudget;
 use super::cluster_state::{
     BlockId, BlockSource, InFlight, NodeIndex, Ownership, PeerAnnouncement, PeerTable, Settings, SharedFiles,
 };
 use super::id::{Name, ObjectId};
 use super::placement::Ranks;
-use super::request::RequestOutcome;
 use super::stats::PeerStats;
 use ossc_base::{BlockIndex, FileId, Layout};
 
@@ -182,25 +180,6 @@ impl PeerScheduler {
     }
 
     // Requests and blocks in flight.
-
-    /// Records the result of a request. True if the peer gets quarantined.
-    pub fn outcome(
-        &mut self,
-        lookup: &mut BlockLookup,
-        node: NodeIndex,
-        outcome: &RequestOutcome,
-        now: Instant,
-    ) -> bool {
-        let at = lookup.at();
-        let bytes = self.files.len(at);
-        self.stats.answered(outcome, bytes);
-        lookup.on_outcome(outcome, |name| self.nodes.find(name));
-        if *outcome == RequestOutcome::NotHere {
-            self.files.set_available(at, node, false);
-        }
-        self.ownership.expire();
-        self.nodes[node].on_answer(outcome, bytes, now)
-    }
 
     /// Number of blocks in flight to this node, from the origin and from peers.
     #[must_use]

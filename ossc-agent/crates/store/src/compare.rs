@@ -21,7 +21,7 @@ use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
 use super::ready_file::{Completion, Identity, ReadyRecord};
-use super::recover::{Validity, VersionRecords, is_same_version, validate};
+use super::recover::{UnprovenFile, Validity, VersionRecords, is_same_version, validate};
 use super::rename::Directories;
 use super::state_dir::StateDir;
 use ossc_base::{BlockSize, ByteSize, Digest, ETag, Layout, Object, Polynomial, SourceId};
@@ -45,17 +45,6 @@ pub(super) struct UnidentifiedFile {
     pub(super) entry: Entry,
     /// Block size if it were a new file.
     pub(super) block_size: BlockSize,
-}
-
-/// A file that is visible and has the size of its object, but perhaps not its bytes.
-#[derive(Debug, Clone)]
-pub(super) struct UnprovenFile {
-    pub(super) layout: Layout,
-    pub(super) stat: FileStat,
-    /// The checksum of the object.
-    pub(super) crc64: u64,
-    /// The ready file from when this version was loaded.
-    pub(super) loaded: Option<ReadyRecord>,
 }
 
 /// Result of comparing a file.

@@ -6,14 +6,13 @@
 //! be complete stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file
 //! whose object moved to a store with other checksums.
 
-use super::compare::UnprovenFile;
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::{Directories, VisibleFile};
-use ossc_base::{BlockSize, Object};
+use ossc_base::{BlockSize, Layout, Object};
 use ossc_sys::file::{self, FileStat};
 
 /// What a ready file says about an existing inode.
@@ -47,6 +46,17 @@ pub(super) enum FileLocation {
     Hidden,
     /// Among the hidden files, as an earlier version.
     Earlier,
+}
+
+/// A file that is visible and has the size of its object, but perhaps not its bytes.
+#[derive(Debug, Clone)]
+pub(super) struct UnprovenFile {
+    pub(super) layout: Layout,
+    pub(super) stat: FileStat,
+    /// The checksum of the object.
+    pub(super) crc64: u64,
+    /// The ready file from when this version was loaded.
+    pub(super) loaded: Option<ReadyRecord>,
 }
 
 /// What to do for one object.

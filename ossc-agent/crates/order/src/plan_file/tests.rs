@@ -4,6 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use ossc_base::{ByteRange, FileId};
 
 const G: u64 = 2 << 20;
 

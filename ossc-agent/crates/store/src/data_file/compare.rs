@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::sys::stat::fchmod;
 
 use super::File;
-use crate::compare::{FileToRead, Reading, UnprovenFile};
+use crate::compare::{FileToRead, Reading};
 use crate::error::Error;
+use crate::recover::UnprovenFile;
 use crate::state_dir::DATA_MODE;
 use ossc_base::BlockIndex;
 use ossc_sys::file::FileStat;
