@@ -92,13 +92,13 @@ pub fn run(mut config: Config, listen_fds: ListenFds, log: Option<Arc<LogFile>>)
         tracing::warn!(event = "needless_setting_found", "{warning}");
     }
     if let Some(argument) = &config.named_by {
-        let (from, model_dir) = (config.oss.url(), config.store.model_dir.display());
+        let (from, model_dir) = (config.url(), config.store.model_dir.display());
         tracing::info!(event = "model_named_by_command", argument, from, %model_dir, "loading the model that the command names");
     }
     // Checked first, so that the error names the missing privilege or kernel feature.
     drop(ossc_gate::new_group()?);
     config.hub_cache.iter().try_for_each(hub_cache::create_folders)?;
-    ossc_store::check_mount(&config.store.model_dir)?;
+    ossc_modeldir::check_mount(&config.store.model_dir)?;
     if !config.in_memory {
         in_memory::warn_of_old_mount(&config.store.model_dir);
     }
@@ -153,12 +153,12 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
                 return Err(ossc_keeper::Error::Refused { model_dir: model_dir.to_owned() }.into());
             }
             // Fails if the keeper's agent lives. Otherwise that agent is exiting, or another process is asking the keeper.
-            Takeover::Refused => ossc_store::check_unlocked(model_dir, ossc_store::LOCK_TIMEOUT)?,
+            Takeover::Refused => ossc_modeldir::check_unlocked(model_dir, ossc_modeldir::LOCK_TIMEOUT)?,
         }
         std::thread::sleep(TAKEOVER_RETRY);
     }
     // No process holds readers of visible incomplete files, so they are hidden, whether the object store answers or not.
-    ossc_store::hide_incomplete(model_dir, ossc_store::LOCK_TIMEOUT)?;
+    ossc_modeldir::hide_incomplete(model_dir, ossc_modeldir::LOCK_TIMEOUT)?;
     Ok(None)
 }
 

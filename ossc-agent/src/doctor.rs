@@ -9,7 +9,6 @@
 
 mod disk_speed;
 mod fanotify_groups;
-mod hub;
 mod kernel;
 mod leftover_locks;
 mod memory;
@@ -81,16 +80,16 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
 
 /// Checks the connection to each store of the model. The throughput is that of the first one.
 async fn check_origin(config: &Config, options: Options) -> OriginReport {
-    let mut report = check_source(config, &config.oss, options.measure_time).await;
-    for source in &config.more_sources {
+    let Some((first, others)) = config.sources.split_first() else { return OriginReport::default() };
+    let mut report = check_source(config, first, options.measure_time).await;
+    for source in others {
         let OriginReport { checks, objects, .. } = check_source(config, source, Duration::ZERO).await;
         let named = |check: Check| Check { seen: format!("{}: {}", source.url(), check.seen), ..check };
         report.checks.extend(checks.into_iter().map(named));
         report.objects = report.objects.zip(objects).map(|(all, more)| [all, more].concat());
     }
-    if !config.more_sources.is_empty() && report.objects.is_some() {
-        let client = ossc_origin::Client::new(config.oss.clone())
-            .and_then(|client| client.with_sources(&config.more_sources));
+    if !others.is_empty() && report.objects.is_some() {
+        let client = ossc_origin::Client::for_sources(config.sources.iter(), Default::default());
         let listed = match client {
             Ok(client) => client.list_with_archived().await.map(drop),
             Err(error) => Err(error),

@@ -14,7 +14,7 @@ static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
         ossc_order::fuzzing::TARGETS,
         ossc_origin::fuzzing::TARGETS,
         ossc_peer::fuzzing::TARGETS,
-        ossc_store::fuzzing::TARGETS,
+        ossc_modeldir::fuzzing::TARGETS,
         ossc_sys::fanotify::fuzzing::TARGETS,
     ];
     let target = all.into_iter().flatten().find(|(known, _)| *known == name);

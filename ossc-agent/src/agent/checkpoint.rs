@@ -1,13 +1,13 @@
 //! Saves the progress of a load in the background. The records of ready blocks are written every few seconds. Complete
 //! files are synced less often, to protect them against a power loss without slowing the load down. Driven by `load`;
-//! `store` writes the files.
+//! `modeldir` writes the files.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use ossc_store::Store;
+use ossc_modeldir::Store;
 
 /// Interval of syncs of complete files while others are fetched, because writing to the disk takes processor time and
 /// memory from the load. The kernel does not write earlier by itself, either (vm.dirty_expire_centisecs).

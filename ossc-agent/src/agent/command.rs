@@ -137,7 +137,8 @@ impl<'a> LoadCommand<'a> {
 fn agent_only_variables() -> Vec<&'static str> {
     // Those that the agent has used are empty.
     let is_used = |name: &&str| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    let secrets = ossc_config::SECRET_VARIABLES.iter().filter_map(|name| name.to_str().ok()).filter(is_used);
+    let secrets =
+        ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(is_used);
     systemd::ENV_VARS.into_iter().chain(secrets).collect()
 }
 

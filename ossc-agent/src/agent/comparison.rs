@@ -13,7 +13,7 @@ use super::protection::ReaderProtection;
 use ossc_base::{ByteSize, FileId, error_chain, lock};
 use ossc_fetch::{Event, Fetcher};
 use ossc_gate::GateMetrics;
-use ossc_store::{File, Store};
+use ossc_modeldir::{File, Store};
 use ossc_sys::privileges;
 
 /// Readers whose files are looked up.

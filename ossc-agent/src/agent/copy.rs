@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use ossc_base::{BlockIndex, ByteSize, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
-use ossc_store::{File, FinalizeOutcome, Store};
+use ossc_modeldir::{File, FinalizeOutcome, Store};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 use ossc_sys::privileges;
@@ -176,7 +176,7 @@ fn open_copy(directory: &Path, store: &Store) -> Result<Store, BoxError> {
         let why = format!("the copy directory must be on a disk, but is on {}", file_system.name());
         return Err(io::Error::other(why).into());
     }
-    let config = ossc_store::Config { model_dir: PathBuf::from(directory), block_size };
+    let config = ossc_modeldir::Config { model_dir: PathBuf::from(directory), block_size };
     Ok(Store::open(&config, objects)?)
 }
 

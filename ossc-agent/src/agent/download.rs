@@ -21,10 +21,10 @@ use super::{Error, Outcome, hub_cache, listing, peer_bridge, pipeline};
 use ossc_base::{ByteSize, FileId, Object, error_chain, millis};
 use ossc_config::{Config, Environment};
 use ossc_fetch::{Event, Fetcher, FileCounts};
+use ossc_modeldir::{Completeness, InspectedFile, StartOptions, Store};
 use ossc_origin::Observers;
 use ossc_peer::Peers;
 use ossc_status::{LoadProgress, ProgressReporter};
-use ossc_store::{Completeness, InspectedFile, StartOptions, Store};
 
 /// Interval of progress updates; a progress bar looks live at this rate.
 const TICK: Duration = Duration::from_millis(250);
@@ -112,18 +112,18 @@ enum Start {
 /// Lists the objects, and compares them with the files that are there.
 async fn start(config: &mut Config, options: DownloadOptions) -> Result<Start, Error> {
     let started = Instant::now();
-    let is_hub = config.oss.dialect.is_hub();
+    let is_hub = config.sources.first().is_some_and(ossc_origin::Config::is_hub);
     if options.names_folder && is_hub {
         config.use_hub_cache(&Environment::from_process());
     }
     config.hub_cache.iter().try_for_each(hub_cache::create_folders)?;
     let client = pipeline::connect(config, Observers::default())?;
     let listing = listing::list(config, &client, listing::initial_connections(config)).await?;
-    if options.names_folder && !is_hub {
-        config.store.model_dir = {
-            let (bucket, prefix) = (&config.oss.bucket, &config.oss.prefix);
-            default_dir(bucket, prefix, matches!(&listing.objects[..], [object] if object.key == *prefix))
-        };
+    if let Some(ossc_origin::Config { bucket, prefix, .. }) =
+        config.sources.first().filter(|_| options.names_folder && !is_hub)
+    {
+        config.store.model_dir =
+            default_dir(bucket, prefix, matches!(&listing.objects[..], [object] if object.key == *prefix));
     }
     listing.log(config, started);
     let (bytes, Listing { mut objects, excluded, hub, .. }) = (listing.bytes(), listing);
@@ -162,7 +162,8 @@ fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
 
 /// The number of unverified files, if every object has its complete file under its name, and with `synced` also on the disk.
 fn unverified_if_complete(config: &Config, objects: &[Object], synced: bool) -> Option<usize> {
-    let found = ossc_store::inspect(&config.store.model_dir, config.key_prefix(), objects.to_vec()).ok()?;
+    let found =
+        ossc_modeldir::inspect(&config.store.model_dir, config.key_prefix(), objects.to_vec()).ok()?;
     let count = |(object, file): (Object, Result<InspectedFile, _>)| {
         let file = file.ok()?;
         let Completeness::Complete { verified, durable } = file.state else { return None };

@@ -16,7 +16,7 @@ pub enum Error {
     Oss(#[from] ossc_origin::Error),
     /// The model directory cannot be used.
     #[error(transparent)]
-    Store(#[from] ossc_store::Error),
+    Store(#[from] ossc_modeldir::Error),
     /// A file that cannot be in a manifest.
     #[error(transparent)]
     Manifest(#[from] ManifestError),

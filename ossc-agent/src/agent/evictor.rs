@@ -18,8 +18,8 @@ use super::protection::ReaderProtection;
 use ossc_base::{ByteSize, FileId, error_chain};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
+use ossc_modeldir::{EvictOutcome, File, Store};
 use ossc_status::EvictRequest;
-use ossc_store::{EvictOutcome, File, Store};
 use ossc_sys::open_watch::OpenWatch;
 use ossc_telemetry::metrics::{self, EvictionCause};
 
@@ -45,7 +45,7 @@ struct EvictionTask {
 #[derive(Debug)]
 pub(super) enum JobResult {
     Scanned(ScanResult),
-    Evicted(Result<EvictOutcome, ossc_store::Error>),
+    Evicted(Result<EvictOutcome, ossc_modeldir::Error>),
 }
 
 /// The files to evict, by index.

@@ -9,8 +9,8 @@ use super::protection::ReaderProtection;
 use ossc_base::{ByteRange, FileId};
 use ossc_fetch::Fetcher;
 use ossc_gate::Mode;
+use ossc_modeldir::{File, Store};
 use ossc_order::Plan;
-use ossc_store::{File, Store};
 
 /// Longest header that is read into memory, in bytes. The largest seen is 6 MB (GGUF, 152 000 tokens).
 const MAX_HEADER: u64 = 64 << 20;

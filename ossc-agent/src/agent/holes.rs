@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::sync::Weak;
 
 use ossc_bpf::HoleSearch;
-use ossc_store::Store;
+use ossc_modeldir::Store;
 use ossc_sys::procfs;
 
 /// Most searches that are remembered, so that each is logged once.

@@ -296,7 +296,7 @@ pub(super) fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> 
     let in_snapshot = cache.folder.join(SNAPSHOTS).join(commit).join(&object.name);
     let is_file = || fs::symlink_metadata(&in_snapshot).is_ok_and(|found| found.is_file());
     let has_digest = |expected: &Digest| {
-        let found = user_path::open(&in_snapshot).and_then(|file| ossc_store::digest_of(&file, expected));
+        let found = user_path::open(&in_snapshot).and_then(|file| ossc_modeldir::digest_of(&file, expected));
         found.is_ok_and(|found| found == *expected)
     };
     match cache.hub {

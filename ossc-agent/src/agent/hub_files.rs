@@ -7,9 +7,9 @@ use std::cmp::Reverse;
 use std::fs::File;
 
 use super::{Error, hub_cache};
-use ossc_base::{ByteSize, Object};
+use ossc_base::{ByteSize, Object, SourceId};
 use ossc_config::Config;
-use ossc_store::Store;
+use ossc_modeldir::Store;
 
 /// Quantizations that llama.cpp prefers if none is named (`common/download.cpp`).
 const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q4_0"];
@@ -31,12 +31,10 @@ impl HubFiles {
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>, Error> {
-        if !config.oss.dialect.is_hub() {
-            return Ok(None);
-        }
-        let has_patterns = !config.oss.include.is_empty() || !config.oss.exclude.is_empty();
-        if config.named_by.is_some() || !has_patterns {
-            leave_out_quantizations(listing);
+        for (id, source) in (0..).map(SourceId).zip(&config.sources).filter(|(_, source)| source.is_hub()) {
+            if config.named_by.is_some() || source.include.is_empty() && source.exclude.is_empty() {
+                leave_out_quantizations(listing, id);
+            }
         }
         let Some(cache) = &config.hub_cache else { return Ok(None) };
         let commit = match cache.hub {
@@ -91,17 +89,19 @@ pub(super) fn objects_of(store: &Store) -> Vec<Object> {
     store.files().iter().map(|file| file.object().clone()).collect()
 }
 
-/// Leaves one quantization of the model, unless there are weights in other formats, too.
-fn leave_out_quantizations(listing: &mut ossc_origin::Listing) {
-    let names = || listing.objects.iter().map(|object| object.name.as_str());
+/// Leaves one quantization in a source, unless there are weights in other formats, too.
+fn leave_out_quantizations(listing: &mut ossc_origin::Listing, source: SourceId) {
+    let names =
+        || listing.objects.iter().filter(|object| object.source == source).map(|object| object.name.as_str());
     let Some(chosen) = usual_quantization(names()).map(str::to_owned) else { return };
     let projector = projector_of(&chosen, names()).map(str::to_owned);
-    let is_other = |object: &mut Object| {
+    let is_other = |object: &Object| {
         let name = object.name.as_str();
         is_model(name) && quantized_model(name) != chosen
             || is_projector(name) && projector.as_ref().is_some_and(|projector| projector != name)
     };
-    let left_out: Vec<_> = listing.objects.extract_if(.., is_other).collect();
+    let left_out: Vec<_> =
+        listing.objects.extract_if(.., |object| object.source == source && is_other(object)).collect();
     if left_out.is_empty() {
         return;
     }

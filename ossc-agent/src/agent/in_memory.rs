@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use super::Error;
 use super::remaining_programs::{self, END_TIMEOUT};
 use ossc_base::ByteSize;
-use ossc_store::model_link;
+use ossc_modeldir::model_link;
 use ossc_sys::file::{FileSystem, create_public_dirs};
 use ossc_sys::{memory, tmpfs};
 
@@ -110,7 +110,7 @@ impl TmpfsModelDir {
     /// Undoes the mount after a failed start, unless another agent has loaded a model into it meanwhile.
     pub(super) fn roll_back(self) {
         if self.is_new_mount
-            && ossc_store::recorded_objects(&self.model_dir).is_ok_and(|objects| objects.is_empty())
+            && ossc_modeldir::recorded_objects(&self.model_dir).is_ok_and(|objects| objects.is_empty())
         {
             let new_directory = self.is_new_directory.then(|| self.model_dir.clone());
             self.unmount_with_retry();

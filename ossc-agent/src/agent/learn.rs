@@ -16,9 +16,9 @@ use super::target_filter::TargetFilter;
 use ossc_base::{Access, AccessKind, ByteRange, ByteSize, FileId, Layout, error_chain, lock};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
+use ossc_modeldir::Store;
 use ossc_order::{AccessRecorder, AccessStep, Model, Plan, PlanStore, Readahead, RecordedRuns, Run};
 use ossc_status::PositionTracker;
-use ossc_store::Store;
 use ossc_telemetry::metrics::PrefetchMetrics;
 
 /// The order of all readers together is stored under this name, if no command or process was chosen.

@@ -145,7 +145,7 @@ fn recorded_listing(config: &Config) -> Result<Listing, Error> {
 fn recorded_objects(config: &Config) -> Result<Vec<Object>, Error> {
     let model_dir = &config.store.model_dir;
     for directory in [Some(model_dir), copy_dir(config)].into_iter().flatten() {
-        let mut objects = ossc_store::recorded_objects(directory)?;
+        let mut objects = ossc_modeldir::recorded_objects(directory)?;
         // The directory may contain another model, too.
         objects.retain(|object| object.key.starts_with(config.key_prefix()));
         if !objects.is_empty() {

@@ -16,8 +16,8 @@ use super::verify::{ADVICE_LOAD, ADVICE_REFETCH, FileReport, Report, Status, lis
 use super::{Error, ManifestError};
 use ossc_base::{BlockIndex, BlockSize, Digest, Layout, Object};
 use ossc_config::Config;
+use ossc_modeldir::Hasher;
 use ossc_peer::manifest::{Entry, Hash, Manifest};
-use ossc_store::Hasher;
 use ossc_sys::file;
 
 /// Bytes read at a time.
@@ -44,7 +44,10 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
     let total = objects.iter().map(|object| object.size).sum();
     // The same default as in the store.
     let block_size = config.store.block_size.unwrap_or_else(|| BlockSize::for_model(total));
-    let mut manifest = Manifest { bucket: config.oss.bucket_id(), objects: Vec::new() };
+    let mut manifest = Manifest {
+        bucket: config.sources.first().map(ossc_origin::Config::bucket_id).unwrap_or_default(),
+        objects: Vec::new(),
+    };
     for object in objects {
         let current = runtime.block_on(client.head(&object))?;
         if (current.size, &current.etag) != (object.size, &object.etag) {

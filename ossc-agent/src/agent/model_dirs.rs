@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use super::{Error, hub_cache};
 use ossc_base::Object;
 use ossc_keeper::Takeover;
-use ossc_store::{Completeness, InspectedFile, STATE_DIR, model_link};
+use ossc_modeldir::{Completeness, InspectedFile, STATE_DIR, model_link};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::kernel_lock;
 
@@ -42,9 +42,9 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     if !matches!(ossc_keeper::take_over(model_dir, &mut None)?, Takeover::NoKeeper) {
         return Ok(HideOutcome::Guarded);
     }
-    match ossc_store::hide_incomplete(model_dir, ossc_store::LOCK_TIMEOUT) {
+    match ossc_modeldir::hide_incomplete(model_dir, ossc_modeldir::LOCK_TIMEOUT) {
         Ok(()) => {}
-        Err(ossc_store::Error::Busy { .. }) => return Ok(HideOutcome::Guarded),
+        Err(ossc_modeldir::Error::Busy { .. }) => return Ok(HideOutcome::Guarded),
         Err(error) => return Err(error.into()),
     }
     hub_cache::remove_hidden(model_dir).map_err(ossc_sys::Error::context("remove links to hidden files"))?;
@@ -52,7 +52,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
         .map_err(ossc_sys::Error::context("remove a kernel lock that was left"))?;
     // Fails if a record is damaged.
-    let objects = ossc_store::recorded_objects(model_dir).unwrap_or_default();
+    let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     if !objects.is_empty() && missing_files(model_dir, objects)?.is_empty() {
         model_link::create(model_dir);
     } else {
@@ -67,7 +67,7 @@ pub(super) fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Ve
     let is_complete = |object: &Object, file: &InspectedFile| {
         matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag
     };
-    let files = ossc_store::inspect(model_dir, "", objects)?.files.into_iter();
+    let files = ossc_modeldir::inspect(model_dir, "", objects)?.files.into_iter();
     let missing = files.filter(|(object, file)| !file.as_ref().is_ok_and(|file| is_complete(object, file)));
     Ok(missing.map(|(object, _)| object).collect())
 }

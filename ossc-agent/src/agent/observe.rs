@@ -11,7 +11,7 @@ use super::learn::AccessLearner;
 use ossc_base::error_chain;
 use ossc_bpf::{ProbeEvent, Probes};
 use ossc_config::{Config, Targets};
-use ossc_store::{File, Store};
+use ossc_modeldir::{File, Store};
 use ossc_sys::privileges;
 
 /// How long the probes stay after the last first access to a block, when the load is complete. Longer than a started

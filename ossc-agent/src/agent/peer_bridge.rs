@@ -6,9 +6,9 @@ use super::Error;
 use ossc_base::{BlockIndex, FileId};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
+use ossc_modeldir::Store;
 use ossc_origin::AuditLog;
 use ossc_peer::{BlockProvider, Peers};
-use ossc_store::Store;
 
 /// Starts the exchange of blocks with peers, if it is configured. A complete model is served to peers, too.
 pub(super) fn start(
@@ -18,7 +18,7 @@ pub(super) fn start(
 ) -> Result<Option<Peers>, Error> {
     let Some(peers) = &config.peers else { return Ok(None) };
     let connections = config.fetch.threads.get().saturating_mul(config.fetch.connections_per_thread.get());
-    let buckets: Vec<String> = config.sources().map(ossc_origin::Config::bucket_id).collect();
+    let buckets: Vec<String> = config.sources.iter().map(ossc_origin::Config::bucket_id).collect();
     Ok(Some(Peers::start(peers, &buckets, Arc::clone(store), connections, audit)?))
 }
 

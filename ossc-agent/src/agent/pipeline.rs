@@ -15,9 +15,9 @@ use super::{Error, hub_cache, peer_bridge};
 use ossc_base::{BlockSize, ByteSize, FileId, Object, millis};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
+use ossc_modeldir::{File, StartOptions, Store};
 use ossc_origin::{Client, Observers};
 use ossc_peer::Peers;
-use ossc_store::{File, StartOptions, Store};
 
 /// Descriptors besides those of the files: sockets, events of held readers, probes, log.
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
@@ -32,7 +32,7 @@ pub(super) fn runtime() -> Result<Runtime, Error> {
 
 /// The client of all sources of the model.
 pub(super) fn connect(config: &Config, observers: Observers) -> Result<Client, Error> {
-    Ok(Client::with_observers(config.oss.clone(), observers)?.with_sources(&config.more_sources)?)
+    Ok(Client::for_sources(config.sources.iter(), observers)?)
 }
 
 /// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
@@ -105,7 +105,7 @@ fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u6
 }
 
 /// Logs which files the store found, and which of them it replaces, hides or keeps.
-fn log_store_report(report: &ossc_store::OpenReport, started: Instant) {
+fn log_store_report(report: &ossc_modeldir::OpenReport, started: Instant) {
     tracing::info!(
         event = "files_laid_out",
         new = report.new.files,

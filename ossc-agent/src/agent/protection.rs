@@ -27,8 +27,8 @@ use ossc_config::{Config, LogFormat, LogLevel};
 use ossc_fetch::Fetcher;
 use ossc_gate::{Capacity, Gate, Mode};
 use ossc_keeper::{Inherited, Keeper, PendingEvents, Shutdown};
+use ossc_modeldir::{File, Inode, Store};
 use ossc_status::StatusCollector;
-use ossc_store::{File, Inode, Store};
 use ossc_sys::fanotify::Silencer;
 use ossc_sys::{privileges, unix_socket};
 

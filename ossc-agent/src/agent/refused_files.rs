@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Error;
 use ossc_base::FileId;
+use ossc_modeldir::Store;
 use ossc_status::RefusedFile;
-use ossc_store::Store;
 
 /// Most files that an error message names.
 const MAX_NAMED: usize = 10;

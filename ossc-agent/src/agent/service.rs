@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use ossc_base::ByteSize;
 use ossc_config::Config;
 use ossc_keeper::RestoredFds;
+use ossc_modeldir::{File, Inode, Store};
 use ossc_status::LoadProgress;
-use ossc_store::{File, Inode, Store};
 use ossc_sys::process;
 use ossc_sys::systemd;
 

@@ -25,7 +25,7 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_store::{Inode, Store};
+use ossc_modeldir::{Inode, Store};
 use ossc_sys::signals::Signals;
 use ossc_telemetry::spans::TraceExporter;
 
@@ -132,7 +132,7 @@ async fn lay_out(
         .map(|(_, fd)| fd.try_clone())
         .collect::<Result<_, _>>()
         .map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
-    let start = ossc_store::StartOptions {
+    let start = ossc_modeldir::StartOptions {
         inherited,
         keep_edited: config.keep_edited || is_recorded,
         excluded: excluded.clone(),

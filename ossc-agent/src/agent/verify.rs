@@ -1,4 +1,4 @@
-//! `ossc-agent verify`: compares the model directory with the bucket. It lists the objects, and `store` inspects the files.
+//! `ossc-agent verify`: compares the model directory with the bucket. It lists the objects, and `modeldir` inspects the files.
 //! With `--deep`, it also reads every byte again and asks the store for the checksum of each object. It changes no file of the
 //! model, but has the next start fetch those again that are wrong. It works with or without a running agent. `cli` prints the report.
 
@@ -12,8 +12,8 @@ use super::listing::{self, Listing};
 use super::{Error, hub_cache, model_dirs, pipeline};
 use ossc_base::{Digest, Object, error_chain};
 use ossc_config::Config;
+use ossc_modeldir::{Completeness, InspectedFile, InvalidReason, Scrub};
 use ossc_origin::{Client, Observers};
-use ossc_store::{Completeness, InspectedFile, InvalidReason, Scrub};
 
 /// Result for a file or a model.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -92,7 +92,7 @@ const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no l
 pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<Report, Error> {
     let (runtime, client, Listing { objects, excluded, hub, .. }) = list_objects(config)?;
     let model_dir = &config.store.model_dir;
-    let mut inspection = ossc_store::inspect(model_dir, config.key_prefix(), objects)?;
+    let mut inspection = ossc_modeldir::inspect(model_dir, config.key_prefix(), objects)?;
     // What patterns leave out is in the bucket, and an earlier load may have made its file.
     let excluded: HashSet<&str> = excluded.iter().map(|object| object.name.as_str()).collect();
     inspection.unlisted.retain(|found| !excluded.contains(found.object.name.as_str()));
@@ -123,8 +123,8 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
     files.extend(inspection.unlisted.iter().map(report_unlisted));
     Ok(Report {
         status: files.iter().map(|file| file.status).max().unwrap_or(Status::Ok),
-        oss_path: config.oss.url(),
-        from: config.sources().map(ossc_origin::Config::url).collect(),
+        oss_path: config.url(),
+        from: config.sources.iter().map(ossc_origin::Config::url).collect(),
         model_dir: model_dir.clone(),
         deep,
         files,
@@ -135,7 +135,7 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
 /// Whether every file of the last load is complete. Needs neither an agent nor the store.
 #[must_use]
 pub fn is_loaded(model_dir: &Path) -> bool {
-    let objects = ossc_store::recorded_objects(model_dir).unwrap_or_default();
+    let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     !objects.is_empty()
         && model_dirs::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
 }
@@ -232,7 +232,7 @@ fn check_content(file: &mut FileReport, found: &InspectedFile, current: &Object,
 
 /// Reads a file that a client of the hub has downloaded.
 fn check_downloaded(file: &mut FileReport, path: &Path, expected: &Digest) {
-    match ossc_sys::user_path::open(path).and_then(|opened| ossc_store::digest_of(&opened, expected)) {
+    match ossc_sys::user_path::open(path).and_then(|opened| ossc_modeldir::digest_of(&opened, expected)) {
         Ok(found) => {
             if let Some(what) = compare(file, expected, &found) {
                 file.add_finding(Status::Different, what, ADVICE_REFETCH);

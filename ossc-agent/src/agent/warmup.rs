@@ -7,13 +7,13 @@ use std::sync::Arc;
 use super::learn::AccessLearner;
 use ossc_base::{ByteSize, FileId, millis};
 use ossc_config::Config;
+use ossc_modeldir::Store;
 use ossc_status::StatusCollector;
-use ossc_store::Store;
 use ossc_sys::io_priority::IoPriority;
 use ossc_warm::{MemoryUse, Warmer, WarmupFile};
 
 /// A file of the store, read through the descriptor that the store keeps open.
-struct StoreFile(Arc<ossc_store::File>);
+struct StoreFile(Arc<ossc_modeldir::File>);
 
 impl AsFd for StoreFile {
     fn as_fd(&self) -> BorrowedFd<'_> {

@@ -65,7 +65,7 @@ impl Download {
             Err(exit) => return exit,
         };
         // The settings have the secrets now.
-        privileges::wipe_env_vars(&ossc_config::SECRET_VARIABLES);
+        privileges::wipe_env_vars(&ossc_config::secret_variables());
         match agent::download(config, options) {
             Ok(downloaded) => {
                 report(&downloaded, started);

@@ -13,7 +13,7 @@ use crate::agent::{self, HideOutcome};
 use ossc_base::error_chain;
 use ossc_bpf::lock::Leftovers;
 use ossc_config::{Environment, Flags};
-use ossc_store::STATE_DIR;
+use ossc_modeldir::STATE_DIR;
 
 /// Arguments of the command.
 #[derive(Debug, Args)]

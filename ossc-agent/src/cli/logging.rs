@@ -145,6 +145,10 @@ fn with_common_target(mut line: String) -> String {
     const CRATE: &str = r#""target":"ossc_"#;
     let name = line.rfind(CRATE).map(|start| start + CRATE.len());
     if let Some(name) = name.filter(|name| !line[*name..].starts_with("agent::")) {
+        // The released name of this part.
+        if line[name..].starts_with("modeldir") {
+            line.replace_range(name..name + "modeldir".len(), "store");
+        }
         line.insert_str(name, "agent::");
     }
     line
@@ -196,6 +200,7 @@ mod tests {
     fn the_target_of_every_part_begins_with_the_program() {
         let cases = [
             ("ossc_gate::held_readers", "ossc_agent::gate::held_readers"),
+            ("ossc_modeldir::open", "ossc_agent::store::open"),
             ("ossc_bpf", "ossc_agent::bpf"),
             ("ossc_agent::agent::load", "ossc_agent::agent::load"),
             ("hyper::client", "hyper::client"),

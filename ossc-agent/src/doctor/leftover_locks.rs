@@ -3,7 +3,7 @@
 use super::report::Check;
 use ossc_base::error_chain;
 use ossc_bpf::lock::Leftovers;
-use ossc_store::STATE_DIR;
+use ossc_modeldir::STATE_DIR;
 
 const NAME: &str = "leftover locks";
 

@@ -8,20 +8,16 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use super::report::Check;
-use super::{hub, route};
+use super::route;
 use crate::agent::hub_files::HubFiles;
 use ossc_base::{ByteRange, ByteSize, Nic, Object, error_chain};
 use ossc_config::Config;
-use ossc_origin::{AddressingStyle, Client, CredentialSource, Dialect, Error, Listing};
+use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};
 
 /// OSS and S3 refuse signatures of clocks more than this off (`RequestTimeTooSkewed`, 15 minutes).
 const REFUSED_SKEW_SECONDS: i64 = 15 * 60;
 /// From here on a warning is shown: times in logs do not match, and the skew may grow.
 const WARN_SKEW_SECONDS: i64 = 60;
-/// Codes for keys that the store does not accept.
-const KEY_CODES: [&str; 3] = ["InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken"];
-/// Codes for a bucket of another region.
-const REGION_CODES: [&str; 3] = ["PermanentRedirect", "TemporaryRedirect", "AuthorizationHeaderMalformed"];
 /// Bytes of one request of the measurement: the size of a large block.
 const REQUEST_BYTES: u64 = 8 << 20;
 /// Bytes that are read to check whether reading is allowed.
@@ -53,7 +49,7 @@ pub(super) async fn checks(
         Err(error) => {
             let advice = match working_addressing(source, &error).await {
                 Some(advice) => advice,
-                None if source.dialect == Dialect::Oss => {
+                None if *source.kind == OSS => {
                     "check the endpoint and DNS; inside a VPC of Alibaba Cloud, use the -internal endpoint"
                         .to_owned()
                 }
@@ -66,7 +62,7 @@ pub(super) async fn checks(
     match client.probe_endpoint().await {
         Ok(reach) => {
             checks.push(endpoint(&source.endpoint, &addresses, reach.round_trip_time));
-            checks.push(clock(reach.clock_offset_seconds, source.dialect));
+            checks.push(clock(reach.clock_offset_seconds, source.kind));
         }
         Err(error) => {
             let advice = "check the endpoint, the sources, the firewall and the proxy";
@@ -111,16 +107,12 @@ fn endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
     Check::ok("endpoint", seen)
 }
 
-fn clock(ahead_seconds: Option<i64>, dialect: Dialect) -> Check {
+fn clock(ahead_seconds: Option<i64>, kind: &Kind) -> Check {
     let Some(ahead) = ahead_seconds else {
         let advice = "check whether a proxy changes the responses";
         return Check::warn("clock", "the endpoint's response contains no time", advice);
     };
-    let store = match dialect {
-        Dialect::Oss => "OSS",
-        Dialect::S3 => "the store",
-        Dialect::HuggingFace | Dialect::ModelScope => "the hub",
-    };
+    let store = kind.noun;
     let seen = match ahead {
         0 => format!("the same as {store}"),
         1.. => format!("{ahead} s behind {store}"),
@@ -129,7 +121,7 @@ fn clock(ahead_seconds: Option<i64>, dialect: Dialect) -> Check {
     let advice = "set the clock (chrony or systemd-timesyncd)";
     match ahead.saturating_abs() {
         // A hub gets no signatures.
-        off if off > REFUSED_SKEW_SECONDS && !dialect.is_hub() => Check::fail("clock", seen, advice),
+        off if off > REFUSED_SKEW_SECONDS && kind.hub.is_none() => Check::fail("clock", seen, advice),
         off if off > WARN_SKEW_SECONDS => Check::warn("clock", seen, advice),
         _ => Check::ok("clock", seen),
     }
@@ -139,7 +131,7 @@ fn clock(ahead_seconds: Option<i64>, dialect: Dialect) -> Check {
 fn region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Check> {
     let (given, found) = (config.region.as_deref()?, found?);
     let seen = format!("the bucket is in {found}, not in {given}");
-    let is_wrong = config.dialect == Dialect::S3 && given != found;
+    let is_wrong = *config.kind == S3 && given != found;
     is_wrong.then(|| Check::warn("region", seen, format!("set --region {found}, or AWS_REGION")))
 }
 
@@ -150,7 +142,7 @@ async fn list(
     client: &Client,
 ) -> Result<(Listing, Check), Check> {
     let began = Instant::now();
-    let listing = match client.probe_repository().await {
+    let listing = match client.probe_rate_limit().await {
         Err(error) if error.is_throttled() => Err(error),
         _ => client.list_with_archived().await,
     };
@@ -167,7 +159,7 @@ async fn list(
         Err(error) => {
             let advice = match working_addressing(source, &error).await {
                 Some(advice) => advice,
-                None => advice(&error, source, ["oss:ListObjects", "s3:ListBucket"]),
+                None => advice(&error, source, true),
             };
             Err(Check::fail("list", error_chain(&error), advice))
         }
@@ -176,9 +168,9 @@ async fn list(
 
 /// Advice to put the bucket at another place in requests, if the store lists the objects with it.
 async fn working_addressing(config: &ossc_origin::Config, error: &Error) -> Option<String> {
-    let is_about_keys = error.service().is_some_and(|service| KEY_CODES.contains(&service.code.as_str()));
+    let is_about_keys = error.service().is_some_and(|service| service.is_about_keys());
     let is_cname = config.addressing == Some(AddressingStyle::Cname);
-    if config.dialect != Dialect::S3 || is_cname || is_about_keys {
+    if *config.kind != S3 || is_cname || is_about_keys {
         return None;
     }
     for (way, style) in [("path", AddressingStyle::Path), ("host", AddressingStyle::VirtualHost)] {
@@ -208,8 +200,13 @@ async fn check_archived_read(client: &Client, first: &Object, count: usize) -> C
 async fn check_read(client: &Client, source: &ossc_origin::Config, object: &Object) -> Check {
     match read_first_bytes(client, object).await {
         Ok(()) => Check::ok("read", format!("{} can be read", object.key)),
+        Err(error @ Error::NoRanges { .. }) => {
+            let advice =
+                "each file arrives in order, over one connection: let the server or its proxy pass ranges on";
+            Check::warn("read", error_chain(&error), advice)
+        }
         Err(error) => {
-            let advice = advice(&error, source, ["oss:GetObject", "s3:GetObject"]);
+            let advice = advice(&error, source, false);
             Check::fail("read", error_chain(&error), advice)
         }
     }
@@ -227,39 +224,10 @@ async fn read_first_bytes(client: &Client, object: &Object) -> Result<(), Error>
     Ok(())
 }
 
-/// What to do about an error. The permission is that of OSS, then that of S3.
-fn advice(error: &Error, source: &ossc_origin::Config, [of_oss, of_s3]: [&str; 2]) -> String {
-    if source.dialect.is_hub() {
-        return hub::advice(error, source);
-    }
-    let (permission, key) = match source.dialect {
-        Dialect::Oss => (of_oss, "OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET"),
-        _ => (of_s3, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or --profile"),
-    };
-    let answer = error.service().map(|service| (service.status, service.code.as_str()));
-    match answer {
-        Some((_, code)) if KEY_CODES.contains(&code) => {
-            "check the access key id and its secret, and that they belong to this store".to_owned()
-        }
-        Some((_, code)) if REGION_CODES.contains(&code) => {
-            "the bucket is in another region: correct --region and --endpoint".to_owned()
-        }
-        Some((_, "BadErrorResponse")) | None if is_foreign(error) => {
-            "the server does not speak the protocol of the store: check host and port of the endpoint"
-                .to_owned()
-        }
-        Some((401 | 403, _)) if matches!(source.credentials, CredentialSource::Anonymous) => {
-            format!("the request was anonymous, and the bucket is not public: set {key}")
-        }
-        Some((403, _)) => format!("check that the policy of the credentials grants {permission}"),
-        Some((404, _)) => "check bucket and prefix of the model, and the endpoint".to_owned(),
-        _ => "the message above names the cause".to_owned(),
-    }
-}
-
-/// Whether the response is not one of a store.
-pub(super) fn is_foreign(error: &Error) -> bool {
-    matches!(error, Error::Service(_) | Error::Listing { .. } | Error::Protocol { .. })
+/// What to do about the error of a listing or of a read.
+fn advice(error: &Error, source: &ossc_origin::Config, is_listing: bool) -> String {
+    (source.kind.advice)(error, source, is_listing)
+        .unwrap_or_else(|| "the message above names the cause".to_owned())
 }
 
 /// Measures the throughput of each source, or of the default route. They are measured one after another, so that each
@@ -415,7 +383,7 @@ mod tests {
             (Some(i64::MIN), Verdict::Fail, "ahead"),
             (None, Verdict::Warn, "no time"),
         ] {
-            let check = clock(ahead, Dialect::Oss);
+            let check = clock(ahead, &OSS);
             assert_eq!(check.verdict, verdict, "{ahead:?}");
             assert!(check.seen.contains(words), "{}", check.seen);
         }

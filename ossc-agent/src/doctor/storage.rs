@@ -71,7 +71,7 @@ fn file_system(opened: &File) -> Check {
 
 /// Bytes of the model that earlier loads have not fetched. Complete files are recorded in the state directory.
 fn missing_bytes(model_dir: &Path, objects: &[Object]) -> u64 {
-    let recorded = ossc_store::recorded_objects(model_dir).unwrap_or_default();
+    let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     let is_there = |object: &&Object| {
         recorded.iter().any(|known| known.key == object.key && known.etag == object.etag)
             && model_dir.join(&object.name).is_file()

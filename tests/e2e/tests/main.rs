@@ -50,6 +50,7 @@ mod peers_in_memory;
 mod pod;
 mod privileges;
 mod proxy;
+mod ranges;
 mod reader_itself;
 mod reader_timeout;
 mod readers;

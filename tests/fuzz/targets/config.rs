@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{Environment, Flags, SECRET_VARIABLES, config_file, merge, resolve};
+use super::{Environment, Flags, config_file, merge, resolve, secret_variables};
 
 type Target = fn(&[u8]);
 
@@ -21,8 +21,8 @@ fn configuration(bytes: &[u8]) {
     let (json, lines) = text.split_once(SEPARATOR).unwrap_or((&text, ""));
     let env: Environment = lines.split('\n').filter_map(|line| line.split_once('=')).collect();
     let Ok(file) = config_file::parse(json) else { return };
-    let secrets = SECRET_VARIABLES
-        .iter()
+    let secrets = secret_variables()
+        .into_iter()
         .filter_map(|name| name.to_str().ok())
         .filter(|name| env.get(name) == Some(SECRET))
         .count();
@@ -31,8 +31,8 @@ fn configuration(bytes: &[u8]) {
     let Ok(merged) = merge::merge(&flags, &env, file, Path::new("config.json")) else { return };
     match resolve::check(&flags, &merged, &env) {
         Ok(config) => {
-            for source in config.sources() {
-                let is_name = source.dialect.is_hub() || (3..=255).contains(&source.bucket.len());
+            for source in config.sources.iter() {
+                let is_name = source.is_hub() || (3..=255).contains(&source.bucket.len());
                 assert!(is_name && !source.prefix.starts_with('/'));
             }
             assert!(!shows(format!("{config:?}")), "a secret is shown");

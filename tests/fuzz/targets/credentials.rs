@@ -2,7 +2,8 @@
 //! when a secret is shown, or when a message would break the line of a log.
 
 use super::document::CredentialsDocument;
-use super::{Credentials, file, instance_role, oidc};
+use super::keys::Credentials;
+use super::{file, instance_role, oidc};
 
 /// The JSON of the metadata service and of the connector, the response of STS, and the file in both its formats.
 pub(crate) fn documents(bytes: &[u8]) {
@@ -26,7 +27,7 @@ pub(crate) fn documents(bytes: &[u8]) {
 }
 
 fn assert_valid_header_values(credentials: &Credentials) {
-    if credentials.check().is_ok() {
+    if credentials.check(false).is_ok() {
         let token = credentials.security_token.iter().map(|token| token.expose());
         let texts = token.chain([credentials.access_key_id.as_str(), credentials.access_key_secret.expose()]);
         for text in texts {

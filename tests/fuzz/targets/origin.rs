@@ -7,10 +7,13 @@ use std::time::SystemTime;
 use super::authority::Authority;
 use super::clock::ServerClock;
 use super::credentials;
-use super::endpoint::{AddressingStyle, Endpoint};
+use super::endpoint::AddressingStyle;
 use super::error::{ErrorResponse, ServiceError};
-use super::object_headers::MAX_OBJECT_BYTES;
-use super::{hub, list, response, uri};
+use super::headers::MAX_OBJECT_BYTES;
+use super::sources::bucket::page::{self, Paging};
+use super::sources::oss::codes::PROVIDER;
+use super::sources::{huggingface, modelscope, oss, s3};
+use super::{response, uri};
 use ossc_base::{ByteRange, ETag, Object};
 
 type Target = fn(&[u8]);
@@ -31,8 +34,9 @@ fn listing(bytes: &[u8]) {
         assert!(object.size <= MAX_OBJECT_BYTES, "{object:?}");
         assert!(object.etag.as_str().bytes().all(|byte| byte.is_ascii_graphic()), "{object:?}");
     };
-    hub::tree::parse(bytes, SystemTime::UNIX_EPOCH).unwrap_or_default().iter().for_each(check);
-    let page = match list::parse(bytes, BASE, Default::default()) {
+    modelscope::api::parse_page(bytes).unwrap_or_default().iter().for_each(check);
+    huggingface::api::parse_page(bytes, SystemTime::UNIX_EPOCH).unwrap_or_default().iter().for_each(check);
+    let page = match page::parse(bytes, BASE, Paging::Encoded, Default::default()) {
         Ok(page) => page,
         Err(reason) => {
             return assert!(!reason.contains(char::is_control), "it can forge lines of the log: {reason:?}");
@@ -48,13 +52,13 @@ fn listing(bytes: &[u8]) {
 fn error(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     for facts in [
-        ErrorResponse { status: 403, body: bytes, ..ErrorResponse::default() },
+        ErrorResponse { status: 403, body: bytes, ..ErrorResponse::new(&PROVIDER, 0) },
         ErrorResponse {
             status: 404,
             err: Some(&text),
             request_id: Some(&text),
             ec: Some(&text),
-            ..ErrorResponse::default()
+            ..ErrorResponse::new(&PROVIDER, 0)
         },
     ] {
         let error = ServiceError::new("GET", "oss://b/k", &facts);
@@ -87,11 +91,14 @@ fn reply_head(bytes: &[u8]) {
     };
     let range = ByteRange::new(10, 30);
     if head.check_range("oss://b/k", &object, range, None).is_ok() {
-        assert_eq!(head.status, 206);
+        assert!(matches!(head.status, 200 | 206));
         // Without a length, the range gives it.
-        assert!(head.content_length.is_none_or(|length| length == range.len()));
+        assert!(
+            head.content_length
+                .is_none_or(|length| length == if head.is_whole() { object.size } else { range.len() })
+        );
     }
-    let line = head.service_error(Default::default(), "oss://b/k", bytes, None).to_string();
+    let line = ServiceError::new("GET", "oss://b/k", &head.error(&PROVIDER, bytes, None)).to_string();
     assert!(!line.contains(char::is_control), "it can forge lines of the log: {line:?}");
     for date in String::from_utf8_lossy(bytes).lines().filter_map(|line| line.split_once(": ")) {
         let clock = ServerClock::default();
@@ -118,15 +125,17 @@ fn endpoint(bytes: &[u8]) {
     assert_eq!(uri::decode(&encoded).as_deref(), Some(key));
     assert_eq!(uri::decode(&uri::component(key)).as_deref(), Some(key));
     let region = Some(region).filter(|region| !region.is_empty());
-    for cname in [false, true] {
-        let Ok(endpoint) = Endpoint::new(endpoint, bucket, cname.then_some(AddressingStyle::Cname), region)
-        else {
+    for (cname, resolve) in [false, true]
+        .into_iter()
+        .flat_map(|cname| [oss::endpoint::resolve, s3::endpoint::resolve].map(|of| (cname, of)))
+    {
+        let Ok(endpoint) = resolve(endpoint, bucket, cname.then_some(AddressingStyle::Cname), region) else {
             continue;
         };
         let line = format!(
             "{}{}{}",
             endpoint.authority().host_header(),
-            endpoint.path(bucket, key),
+            endpoint.path(key),
             endpoint.region().unwrap_or_default()
         );
         assert!(line.bytes().all(|byte| byte.is_ascii_graphic()), "not for the head of a request: {line:?}");

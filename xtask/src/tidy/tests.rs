@@ -55,7 +55,7 @@ fn a_file_without_a_mod_item_is_an_orphan() {
 #[test]
 fn unsafe_is_allowed_in_few_files() {
     let cases = [
-        ("ossc-agent/crates/store/src/lib.rs", false),
+        ("ossc-agent/crates/modeldir/src/lib.rs", false),
         ("ossc-agent/crates/sys/src/lib.rs", true),
         ("ossc-agent/src/agent/sys.rs", false),
         ("ossc-ebpf/src/main.rs", true),

@@ -18,7 +18,7 @@ use crate::arch::Arch;
 use crate::cmd;
 
 /// Packages with these parts.
-const PACKAGES: [&str; 4] = ["ossc-sys", "ossc-store", "ossc-order", "ossc-bpf"];
+const PACKAGES: [&str; 4] = ["ossc-sys", "ossc-modeldir", "ossc-order", "ossc-bpf"];
 /// File systems that the tests create.
 const MODULES: [&str; 2] = ["btrfs", "xfs"];
 /// Part of the names of tests that try all orders of threads. They simulate the processor themselves, and take an emulated

@@ -1,4 +1,4 @@
-//! Metadata of one object, as listed by its store. `origin` lists objects, `store` lays out their files, and `fetch`
+//! Metadata of one object, as listed by its store. `origin` lists objects, `modeldir` lays out their files, and `fetch`
 //! requests their bytes.
 
 use std::fmt;
@@ -12,7 +12,7 @@ use super::polynomial::Polynomial;
 pub struct Object {
     /// Full key in the bucket, decoded UTF-8.
     pub key: String,
-    /// Name below `MODEL_DIR`: the key without the prefix of `OSS_PATH`. Checked by `store`, not here.
+    /// Name below `MODEL_DIR`: the key without the prefix of `OSS_PATH`. Checked by `modeldir`, not here.
     pub name: String,
     /// Bytes.
     pub size: u64,

@@ -1,7 +1,7 @@
 //! Polynomials of the 64-bit checksums that object stores keep, and arithmetic modulo them.
 //!
 //! A checksum is a remainder over GF(2). Appending bytes B to A multiplies A's remainder by x^(8 |B|), and the initial and
-//! the final inversion cancel out, as in zlib's crc32_combine. `sys` computes checksums, `store` combines those of blocks.
+//! the final inversion cancel out, as in zlib's crc32_combine. `sys` computes checksums, `modeldir` combines those of blocks.
 
 /// Which CRC-64 a checksum is. Both are reflected, and both invert all bits at the start and at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,9 +1,12 @@
-//! Snapshot of the process environment. Only this file reads the environment; tests build an [`Environment`] from
-//! pairs.
+//! Snapshot of the process environment, from which all settings are read. Tests build one from pairs.
 
 use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 
-use ossc_base::text::unquote;
+use nix::unistd::{User, geteuid};
+
+use ossc_base::text::{escape_control, has_unbalanced_quote, unquote};
+use ossc_origin::{SettingError, Variables};
 
 /// A snapshot of the environment variables. A variable that is set but empty counts as empty, not as
 /// unset: `OSS_ACCESS_KEY_ID=""` asks for anonymous access.
@@ -33,9 +36,61 @@ impl Environment {
         self.get_raw(name).map(|value| unquote(strip_comment(value))).filter(|value| !value.is_empty())
     }
 
+    /// Home directory of the user of this process. System services have no HOME.
+    pub(super) fn home_dir(&self) -> Option<PathBuf> {
+        let of_user = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);
+        self.get("HOME").map(PathBuf::from).or_else(of_user)
+    }
+
     /// Whether sudo has started this process, which removes most variables.
     pub(super) fn is_from_sudo(&self) -> bool {
         self.get_raw("SUDO_COMMAND").is_some()
+    }
+}
+
+impl Variables for Environment {
+    fn get_raw(&self, name: &str) -> Option<&str> {
+        Self::get_raw(self, name)
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        Self::get(self, name)
+    }
+
+    /// Takes `~`, `file://` and quotes, and refuses values that cannot be a path. One that is not UTF-8 stays as it is.
+    fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
+        let Some(text) = given.to_str() else { return Ok(given.to_owned()) };
+        let refuse = |problem: &str| {
+            let wanted = format!("{problem}; write a path such as /models/qwen");
+            Err(SettingError::InvalidValue { name, value: escape_control(text), wanted })
+        };
+        let text = unquote(text);
+        let text = text.strip_prefix("file://").unwrap_or(text);
+        if let Some(below) = text.strip_prefix('~') {
+            return match below.strip_prefix('/') {
+                None if !below.is_empty() => refuse("the home directory of another user is not supported"),
+                below => {
+                    match self.home_dir() {
+                        Some(home) => Ok(below
+                            .map_or_else(|| home.clone(), |below| home.join(below.trim_start_matches('/')))),
+                        None => refuse("HOME is not set"),
+                    }
+                }
+            };
+        }
+        if text.is_empty() {
+            refuse("it is empty")
+        } else if text.contains(char::is_control) {
+            refuse("it contains a line break or another control character")
+        } else if has_unbalanced_quote(text) {
+            refuse("it contains an unmatched quote")
+        } else if text.starts_with('$') {
+            refuse("the variable in it was not expanded")
+        } else if text.contains("://") {
+            refuse("it is a URL, not a path on this machine")
+        } else {
+            Ok(text.into())
+        }
     }
 }
 

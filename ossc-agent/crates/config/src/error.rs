@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use ossc_origin::SettingError;
+
 /// A configuration error; each message names the setting and says what to write instead.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
@@ -48,6 +50,16 @@ pub enum Error {
     /// Only one half of a key pair is set.
     #[error("{given} is set but {missing} is not; set both, or neither for anonymous access")]
     IncompleteKeyPair { given: &'static str, missing: &'static str },
+}
+
+impl From<SettingError> for Error {
+    fn from(error: SettingError) -> Self {
+        match error {
+            SettingError::Missing { what, flag, env, key } => Self::Missing { what, flag, env, key },
+            SettingError::InvalidValue { name, value, wanted } => Self::InvalidValue { name, value, wanted },
+            SettingError::IncompleteKeyPair { given, missing } => Self::IncompleteKeyPair { given, missing },
+        }
+    }
 }
 
 impl Error {

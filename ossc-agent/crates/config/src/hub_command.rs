@@ -8,7 +8,6 @@
 use std::ffi::OsString;
 
 use super::Environment;
-use super::hub_url;
 use ossc_base::text::parse_bool;
 
 /// The model of a COMMAND.
@@ -126,7 +125,8 @@ pub(super) fn find(
         Some((name, tag)) if is_llama || engine.modelscope == VLLM.modelscope => (name, Some(tag)),
         _ => (named, None),
     };
-    if !hub_url::is_full_name(name) || exists(name) {
+    let parsed = ossc_origin::parse_url(&format!("hf://{name}")).and_then(|(_, location)| location.ok());
+    if !name.contains('/') || parsed.is_none_or(|location| location.bucket != name) || exists(name) {
         return None;
     }
     let is_modelscope = env.get(engine.modelscope).is_some_and(|value| match parse_bool(value) {

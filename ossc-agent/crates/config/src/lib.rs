@@ -1,13 +1,11 @@
 //! Loads and validates the configuration. The JSON file of the OSS Connector, its environment variables and the
 //! command-line flags are merged into one [`Config`]; each overrides the one before. `cli` calls [`resolve()`] once at
 //! the start, and nothing is bound or created until it has succeeded. Every part defines its own settings struct; only
-//! this module knows the names of JSON keys and environment variables.
+//! this crate knows the names of JSON keys, and of variables but those of each kind of source.
 
 mod access_flags;
 pub mod arguments;
-mod aws_credentials;
 mod config_file;
-mod credentials;
 mod env;
 mod error;
 mod file_patterns;
@@ -17,17 +15,18 @@ mod flags;
 pub mod fuzzing;
 mod hub;
 mod hub_command;
-mod hub_url;
 mod layer;
 mod lenient;
+mod limits;
 mod merge;
 mod paths;
 mod peers;
 mod resolve;
+mod source;
 mod source_url;
 mod status_page;
 
-use std::ffi::{CStr, OsString};
+use std::ffi::OsString;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -41,35 +40,19 @@ pub use env::Environment;
 pub use error::Error;
 pub use flags::{Flags, PrefetchFlags};
 pub use hub::{Hub, HubCache, is_commit};
-pub use resolve::{model_dir, resolve, secret_variables_of, state_dir};
+pub use resolve::{model_dir, resolve, state_dir};
+pub use source::{secret_variables, secret_variables_of};
 
 /// Configuration file that is read without `--config`, if it exists.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 
-/// Environment variables whose values are secret.
-pub const SECRET_VARIABLES: [&CStr; 11] = [
-    c"OSS_ACCESS_KEY_SECRET",
-    c"OSS_SESSION_TOKEN",
-    c"ALIBABA_CLOUD_ACCESS_KEY_SECRET",
-    c"ALIBABA_CLOUD_SECURITY_TOKEN",
-    c"AWS_SECRET_ACCESS_KEY",
-    c"AWS_SESSION_TOKEN",
-    c"AWS_CONTAINER_AUTHORIZATION_TOKEN",
-    c"HF_TOKEN",
-    c"HUGGING_FACE_HUB_TOKEN",
-    c"MODELSCOPE_API_TOKEN",
-    c"OSSC_ORIGIN_PROXY",
-];
-
 /// The checked configuration of a run.
 #[derive(Debug)]
 pub struct Config {
-    /// Location of the objects, and settings of the client of the store.
-    pub oss: ossc_origin::Config,
-    /// The same for each further source of the model.
-    pub more_sources: Vec<ossc_origin::Config>,
+    /// Location and settings of each source of the model, by `SourceId`. There is at least one.
+    pub sources: Vec<ossc_origin::Config>,
     /// Model directory and block size.
-    pub store: ossc_store::Config,
+    pub store: ossc_modeldir::Config,
     /// Where engines look for the model by its name, if the model directory is there.
     pub hub_cache: Option<HubCache>,
     /// The words of the COMMAND that name the model, if no setting does.
@@ -88,7 +71,7 @@ pub struct Config {
     pub on_change: OnChange,
     /// How long readers wait for another agent after SIGTERM; zero = they get an error at once.
     pub restart_deadline: Duration,
-    /// The variables of [`SECRET_VARIABLES`] that are set, for an agent that executes itself again.
+    /// The variables of [`secret_variables`] that are set, for an agent that executes itself again.
     pub secret_variables: SecretVariables,
     /// Limits above which complete files are evicted.
     pub eviction: EvictionLimits,
@@ -189,23 +172,23 @@ pub struct Targets {
 }
 
 impl Config {
-    /// All sources of the model.
-    pub fn sources(&self) -> impl Iterator<Item = &ossc_origin::Config> {
-        std::iter::once(&self.oss).chain(&self.more_sources)
+    /// URL of the first source, for the fields of logs and reports that have only one.
+    #[must_use]
+    pub fn url(&self) -> String {
+        self.sources.first().map(ossc_origin::Config::url).unwrap_or_default()
     }
 
     /// URLs of all sources, with a blank between them, as in `OSSC_FROM`.
     #[must_use]
     pub fn urls(&self) -> String {
-        self.sources().map(ossc_origin::Config::url).collect::<Vec<_>>().join(" ")
+        self.sources.iter().map(ossc_origin::Config::url).collect::<Vec<_>>().join(" ")
     }
 
     /// The beginning that the keys of all objects have.
     #[must_use]
     pub fn key_prefix(&self) -> &str {
-        let all = self.oss.prefix.as_str();
-        let is_common =
-            |start: &&str| self.more_sources.iter().all(|source| source.prefix.starts_with(*start));
+        let all = self.sources.first().map_or("", |source| source.prefix.as_str());
+        let is_common = |start: &&str| self.sources.iter().all(|source| source.prefix.starts_with(*start));
         let lengths = (0..=all.len()).rev().filter_map(|length| all.get(..length));
         lengths.into_iter().find(is_common).unwrap_or_default()
     }

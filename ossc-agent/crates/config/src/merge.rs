@@ -15,19 +15,14 @@ use super::source_url::{self, SourceUrl};
 use super::{Environment, Error, Flags};
 use ossc_base::Json;
 use ossc_base::text::{escape_control, normalize_key};
-use ossc_origin::Dialect;
+use ossc_origin::{KINDS, OSS};
 
-/// Variables, and the keys of the JSON file that they replace. Of several for one key, the last one counts.
-const VARIABLES: [(&str, &str); 40] = [
+/// Variables, and the keys of the JSON file that they replace. Of several for one key, the last one counts. Those of a kind of
+/// source come before these.
+const VARIABLES: &[(&str, &str)] = &[
     ("OSS_PATH", "from"),
     ("OSSC_FROM", "from"),
-    ("OSS_ENDPOINT", "endpoint"),
-    ("AWS_ENDPOINT_URL", "endpoint"),
-    ("AWS_ENDPOINT_URL_S3", "endpoint"),
     ("OSSC_ENDPOINT", "endpoint"),
-    ("OSS_REGION", "region"),
-    ("AWS_DEFAULT_REGION", "region"),
-    ("AWS_REGION", "region"),
     ("OSSC_REGION", "region"),
     ("OSSC_SIGNATURE_VERSION", "signatureVersion"),
     ("OSSC_PATH_STYLE", "pathStyle"),
@@ -36,12 +31,6 @@ const VARIABLES: [(&str, &str); 40] = [
     ("OSSC_INCLUDE", "include"),
     ("OSSC_EXCLUDE", "exclude"),
     ("OSSC_ORIGIN_PROXY", "originProxy"),
-    ("AWS_CA_BUNDLE", "caFile"),
-    ("OSS_AUTHORIZATION_FILE_PATH", "credentialsFile"),
-    ("ALIBABA_CLOUD_CREDENTIALS_FILE", "credentialsFile"),
-    ("AWS_SHARED_CREDENTIALS_FILE", "credentialsFile"),
-    ("AWS_PROFILE", "profile"),
-    ("ALIBABA_CLOUD_ECS_METADATA", "ecsRole"),
     ("MODEL_DIR", "modelDir"),
     ("OSSC_STATE_DIR", "stateDir"),
     ("HTTP_SOURCE_IP", "sources"),
@@ -150,18 +139,15 @@ impl Layers<'_> {
         let mut all = self.file.clone();
         let is_in_file = match &self.of_file {
             Some(of_file) => source.is_in_store_of(of_file),
-            None => is_in_first && (source.dialect == Dialect::Oss || !has_endpoint_of_oss(&all)),
+            None => is_in_first && (*source.kind == OSS || !has_endpoint_of_oss(&all)),
         };
         if !is_in_file {
             STORE_KEYS.iter().for_each(|key| drop(take(&mut all, key)));
         }
-        let variables: Vec<_> = VARIABLES
-            .into_iter()
-            .filter(|(variable, key)| {
-                let is_general = variable.starts_with("OSSC_") && STORE_KEYS.contains(key);
-                source.accepts(variable, self.env) && (is_in_first || !is_general)
-            })
-            .filter_map(|(variable, key)| Some((variable, key, self.env.get(variable)?)))
+        let is_used = |variable| !(source.kind.ignores)(variable, &source.location, self.env);
+        let variables: Vec<_> = (source.kind.variables.iter().filter(|(variable, _)| is_used(variable)))
+            .chain(VARIABLES.iter().filter(|(_, key)| is_in_first || !STORE_KEYS.contains(key)))
+            .filter_map(|&(variable, key)| Some((variable, key, self.env.get(variable)?)))
             .collect();
         for (_, key, text) in &variables {
             set(&mut all, key, Json::String((*text).to_owned().into()));
@@ -182,17 +168,18 @@ impl Layers<'_> {
             let problem = problem.to_string();
             of_variable.unwrap_or_else(|| Error::Invalid { path: self.path.to_owned(), problem })
         })?;
-        let region = flags.region.clone().or_else(|| source.region.clone());
+        let region = flags.region.clone().or_else(|| source.location.region.clone());
         let mut settings = flags.over(given);
-        if is_further && source.endpoint.is_some() {
-            (settings.endpoint, settings.region) = (source.endpoint.clone(), source.region.clone());
+        if is_further && source.location.endpoint.is_some() {
+            (settings.endpoint, settings.region) =
+                (source.location.endpoint.clone(), source.location.region.clone());
         } else {
-            settings.endpoint = settings.endpoint.or_else(|| source.endpoint.clone());
+            settings.endpoint = settings.endpoint.or_else(|| source.location.endpoint.clone());
             settings.region = region.or(settings.region);
         }
         // The other keys in the environment are for the first store of the same kind.
-        let is_of_kind = |other: &&SourceUrl| other.dialect == source.dialect && other.profile.is_none();
-        if let Some(profile) = &source.profile {
+        let is_of_kind = |other: &&SourceUrl| other.kind == source.kind && other.location.profile.is_none();
+        if let Some(profile) = &source.location.profile {
             (settings.profile, settings.credentials) = (Some(profile.clone()), Some("file".to_owned()));
         } else if !self.sources.iter().find(is_of_kind).is_none_or(|first| source.is_in_store_of(first)) {
             settings.credentials = Some("anonymous".to_owned());
@@ -273,7 +260,7 @@ fn value_of<'a>(object: &'a mut Json, key: &str) -> Option<&'a mut Json> {
 /// Variables for the help texts, by the name of the flag. Each command has all flags, and is built at each start.
 static VARIABLES_OF_FLAGS: LazyLock<HashMap<String, Vec<&str>>> = LazyLock::new(|| {
     let mut variables = HashMap::<_, Vec<_>>::new();
-    for (variable, key) in VARIABLES.into_iter().rev() {
+    for &(variable, key) in KINDS.iter().flat_map(|kind| kind.variables).chain(VARIABLES).rev() {
         variables.entry(normalize_key(&key.replace('.', ""))).or_default().push(variable);
     }
     variables

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::layer::settings;
 use super::lenient::size;
-use super::resolve::seconds;
+use super::limits::seconds;
 use super::{Environment, Error};
 use ossc_base::{ByteSize, Nic};
 use ossc_peer::{Config, ManifestFiles, Name, Security, TestHooks, TlsFiles};

@@ -2,24 +2,22 @@
 //!
 //! Reads the configuration file and, for S3, the shared files of AWS's clients; creates nothing.
 
-use std::ffi::CStr;
-use std::num::{NonZeroU32, NonZeroU64};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper::Uri;
 use zeroize::Zeroizing;
 
-use super::file_patterns::patterns;
+use super::limits::{MAX_TIMEOUT_SECONDS, bounded_count, duration, seconds};
 use super::merge::{Merged, merge, take};
 use super::{
-    Addressing, Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, Log, LogFormat,
-    LogLevel, SECRET_VARIABLES, SecretVariables, Targets, aws_credentials, config_file, hub, paths,
-    source_url, status_page,
+    Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, Log, LogFormat, LogLevel,
+    SecretVariables, Targets, config_file, hub, paths, source, status_page,
 };
 use ossc_base::text::{self, normalize_key};
-use ossc_base::{BlockSize, ByteSize, Json, Nic};
-use ossc_origin::{AddressingStyle, CredentialSource, Dialect};
+use ossc_base::{BlockSize, ByteSize, Json};
+use ossc_origin::CredentialSource;
 use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
@@ -28,8 +26,6 @@ const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
 const MAX_ATTEMPTS: u32 = 1000;
-/// An hour.
-const MAX_TIMEOUT_SECONDS: u32 = 3600;
 /// A year.
 const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
@@ -59,13 +55,11 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
                 .to_owned(),
         );
     }
+    let source = |settings| source::check(settings, env, &fetch.nics, flags.profile.is_some(), &mut warnings);
+    let sources = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
     let mut config = Config {
-        oss: source(settings, env, &fetch.nics)?,
-        more_sources: further
-            .iter()
-            .map(|settings| source(settings, env, &fetch.nics))
-            .collect::<Result<_, _>>()?,
-        store: ossc_store::Config {
+        sources,
+        store: ossc_modeldir::Config {
             model_dir: settings.model_dir.clone().unwrap_or_default(),
             block_size: block_size(settings.block_size)?,
         },
@@ -81,7 +75,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         // Many times what a restart takes, and no longer than a reader of a service that was stopped for good should be
         // kept from its error.
         restart_deadline: seconds(settings.restart_deadline_sec, 30),
-        secret_variables: secret_variables(env),
+        secret_variables: secret_values(env),
         eviction: EvictionLimits {
             idle_timeout: settings.expire_time_sec.filter(|seconds| *seconds > 0).map(Duration::from_secs),
             memory_budget: above_zero(
@@ -110,10 +104,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         is_gate_disabled: env.get("OSSC_TEST_GATE") == Some("off"),
         warnings,
     };
-    if let Some(named) = named
-        && config.oss.include.is_empty()
+    if let (Some(named), [source]) = (named, &mut config.sources[..])
+        && source.include.is_empty()
     {
-        config.oss.include.clone_from(&named.include);
+        source.include.clone_from(&named.include);
     }
     // An engine looks for a name in the cache only.
     if (settings.model_dir.is_none() || named.is_some()) && further.is_empty() {
@@ -123,16 +117,19 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         required_model_dir(settings.model_dir.clone())?;
     }
     let wants_keys = settings.credentials.is_none()
-        && !config.oss.dialect.is_hub()
         && ["OSS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID"].iter().all(|name| env.get_raw(name).is_none());
-    if env.is_from_sudo() && wants_keys && matches!(config.oss.credentials, CredentialSource::Anonymous) {
+    let has_no_keys = |source: &ossc_origin::Config| {
+        !source.is_hub() && matches!(source.credentials, CredentialSource::Anonymous)
+    };
+    if env.is_from_sudo() && wants_keys && config.sources.iter().any(has_no_keys) {
         config.warnings.push(
             "no credentials found, so requests are anonymous. sudo removes variables: keep them with `sudo -E ossc-agent`"
                 .to_owned(),
         );
     }
     let is_anonymous = |settings: &Flags| settings.credentials.as_deref() == Some("anonymous");
-    for (_, source) in further.iter().zip(&config.more_sources).filter(|(settings, _)| is_anonymous(settings))
+    for (_, source) in
+        further.iter().zip(config.sources.iter().skip(1)).filter(|(settings, _)| is_anonymous(settings))
     {
         let url = source.url();
         if !is_anonymous(settings) {
@@ -147,109 +144,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     Ok(config)
 }
 
-/// Checks the settings of one source of the model.
-fn source(settings: &Flags, env: &Environment, nics: &[Nic]) -> Result<ossc_origin::Config, Error> {
-    let source = source_url::parse(&required(
-        settings.from.first().cloned(),
-        [
-            "model path",
-            "--from (hf://ORG/NAME, oss://BUCKET/PREFIX/) or --oss-path",
-            "OSSC_FROM or OSS_PATH",
-            "from",
-        ],
-    )?)?;
-    let (endpoint, region) = (settings.endpoint.clone(), settings.region.clone());
-    let (endpoint, region, credentials) = match source.dialect {
-        Dialect::Oss => (
-            required(endpoint, ["OSS endpoint", "--endpoint or --oss-endpoint", "OSS_ENDPOINT", "endpoint"])?,
-            region,
-            super::credentials::resolve(settings, env)?,
-        ),
-        Dialect::S3 => s3(settings, env, endpoint, region, source.endpoint.is_none())?,
-        Dialect::HuggingFace | Dialect::ModelScope => hub::access(source.dialect, settings, env)?,
-    };
-    Ok(ossc_origin::Config {
-        dialect: source.dialect,
-        revision: source.revision,
-        endpoint,
-        bucket: source.bucket,
-        prefix: source.prefix,
-        metadata_service: hub::metadata_service(source.dialect, env),
-        region,
-        signature_v1: signature_v1(settings)?,
-        addressing: match settings.addressing {
-            _ if settings.cname => Some(AddressingStyle::Cname),
-            _ if settings.path_style => Some(AddressingStyle::Path),
-            Some(Addressing::Path) => Some(AddressingStyle::Path),
-            Some(Addressing::Host) => Some(AddressingStyle::VirtualHost),
-            Some(Addressing::Auto) | None => None,
-        },
-        request_payer: settings.request_payer,
-        include: patterns("OSSC_INCLUDE", &settings.include)?,
-        exclude: patterns("OSSC_EXCLUDE", &settings.exclude)?,
-        proxy: settings.origin_proxy.as_deref().map(ossc_origin::Secret::new),
-        ca_file: settings.ca_file.clone(),
-        credentials,
-        request_timeout: match settings.request_timeout_sec {
-            Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
-            None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,
-        },
-        sources: nics.to_vec(),
-    })
-}
-
-/// Endpoint, region and keys for S3, also from the shared files of AWS's clients. An empty endpoint is that of AWS.
-fn s3(
-    settings: &Flags,
-    env: &Environment,
-    endpoint: Option<String>,
-    region: Option<String>,
-    uses_profile: bool,
-) -> Result<(String, Option<String>, CredentialSource), Error> {
-    let profile = aws_credentials::profile(settings, env)?;
-    let is_ignored = env.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").and_then(text::parse_bool) == Some(true);
-    let of_profile = || if uses_profile && !is_ignored { profile.endpoint() } else { None };
-    let endpoint = endpoint.or_else(of_profile).unwrap_or_default();
-    let of_profile =
-        || profile.get("region").filter(|_| uses_profile).map(|region| region.as_str().to_owned());
-    let region = region.or_else(of_profile);
-    let is_aws = endpoint.is_empty() || endpoint.contains(".amazonaws.com");
-    let credentials = aws_credentials::resolve(settings, env, profile, is_aws, !uses_profile)?;
-    Ok((endpoint, region, credentials))
-}
-
-/// Whether signature V1 is requested.
-fn signature_v1(settings: &Flags) -> Result<bool, Error> {
-    let Some(text) = &settings.signature_version else { return Ok(false) };
-    match text.trim_start_matches(['v', 'V']) {
-        "1" => Ok(true),
-        "4" => Ok(false),
-        _ => Err(Error::invalid_value("signature version", text, "write 4 or 1")),
-    }
-}
-
-fn secret_variables(env: &Environment) -> SecretVariables {
-    let names = SECRET_VARIABLES.iter().filter_map(|name| name.to_str().ok());
+fn secret_values(env: &Environment) -> SecretVariables {
+    let names = source::secret_variables().into_iter().filter_map(|name| name.to_str().ok());
     let set = names.filter_map(|name| Some((name.to_owned(), Zeroizing::new(env.get_raw(name)?.to_owned()))));
     SecretVariables(set.collect())
-}
-
-/// The secret variables that only this load uses. A COMMAND gets the keys for other stores, and the tokens of hubs, with
-/// which engines ask for the model by its name.
-#[must_use]
-pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
-    let has = |dialects: &[Dialect]| config.sources().any(|source| dialects.contains(&source.dialect));
-    let is_used = |name: &&CStr| match name.to_bytes() {
-        name if name.starts_with(b"AWS_") => has(&[Dialect::S3]),
-        name if name.starts_with(b"HF_")
-            || name.starts_with(b"HUGGING_")
-            || name.starts_with(b"MODELSCOPE_") =>
-        {
-            config.command.is_empty() && has(&[Dialect::HuggingFace, Dialect::ModelScope])
-        }
-        _ => true,
-    };
-    SECRET_VARIABLES.into_iter().filter(is_used).collect()
 }
 
 /// The state directory alone, for commands that need no model. Called by `cli`.
@@ -293,7 +191,12 @@ fn directory(
 }
 
 fn required_model_dir(named: Option<PathBuf>) -> Result<PathBuf, Error> {
-    required(named, ["model directory", "--model-dir", "MODEL_DIR", "modelDir"])
+    named.ok_or(Error::Missing {
+        what: "model directory",
+        flag: "--model-dir",
+        env: "MODEL_DIR",
+        key: "modelDir",
+    })
 }
 
 /// The configuration file and its path, both empty if there is none.
@@ -305,10 +208,6 @@ fn read_file(flags: &Flags, env: &Environment) -> Result<(Json, PathBuf), Error>
     };
     let file = path.as_deref().map_or(Ok(Json::Null), config_file::read)?;
     Ok((file, path.unwrap_or_default()))
-}
-
-fn required<T>(value: Option<T>, [what, flag, env, key]: [&'static str; 4]) -> Result<T, Error> {
-    value.ok_or(Error::Missing { what, flag, env, key })
 }
 
 /// Warnings about settings of the connector that have no effect here, and about unknown keys.
@@ -384,20 +283,6 @@ fn above_zero(
 ) -> Result<Option<NonZeroU64>, Error> {
     let fail = || Error::invalid_value(name, "0", wanted);
     given.map(|bytes| NonZeroU64::new(bytes.0).ok_or_else(fail)).transpose()
-}
-
-pub(super) fn seconds(given: Option<u32>, default: u32) -> Duration {
-    Duration::from_secs(given.unwrap_or(default).into())
-}
-
-fn duration(name: &'static str, seconds: u32, max: u32) -> Result<Duration, Error> {
-    Ok(Duration::from_secs(bounded_count(name, seconds, max)?.get().into()))
-}
-
-fn bounded_count(name: &'static str, given: u32, max: u32) -> Result<NonZeroU32, Error> {
-    NonZeroU32::new(given).filter(|n| n.get() <= max).ok_or_else(|| {
-        Error::invalid_value(name, given.to_string(), format!("write a number from 1 to {max}"))
-    })
 }
 
 /// File of the audit log. `-` is standard output, as for the access logs of web servers.

@@ -1,57 +1,28 @@
-//! Parses the URL of a model in OSS, S3 or Google Cloud Storage.
-//!
-//! Besides `oss://`, `s3://` and `gs://BUCKET/PREFIX/`, people paste addresses from consoles, and ARNs.
+//! Splits a list of URLs, and words the errors of the kinds of sources about one.
 
-use percent_encoding::percent_decode_str;
+use super::Error;
+use ossc_base::text::{escape_control, unquote};
+use ossc_origin::{Kind, Location, OSS};
 
-use super::{Environment, Error, hub_url};
-use ossc_base::text::{escape_control, parse_bool, unquote};
-use ossc_origin::aliyun_endpoint::AliyunEndpoint;
-use ossc_origin::{Dialect, check_bucket};
-
-/// Endpoint of Google Cloud Storage for clients of S3.
-const GOOGLE_ENDPOINT: &str = "https://storage.googleapis.com";
-
-/// Location of the model.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// Kind and location of a source.
+#[derive(Debug, PartialEq)]
 pub(super) struct SourceUrl {
-    pub(super) dialect: Dialect,
-    pub(super) bucket: String,
-    /// May be empty; has no leading slash, otherwise as written.
-    pub(super) prefix: String,
-    /// Branch, tag or commit of a hub's model, if the URL names one.
-    pub(super) revision: Option<String>,
-    /// The endpoint, if the URL names one.
-    pub(super) endpoint: Option<String>,
-    /// The region, if the URL names one.
-    pub(super) region: Option<String>,
-    /// The profile in the shared files of AWS's clients, if the URL names one: `s3://PROFILE@BUCKET/PREFIX/`.
-    pub(super) profile: Option<String>,
+    pub(super) kind: &'static Kind,
+    pub(super) location: Location,
+}
+
+/// The settings of the OSS Connector name no kind.
+impl Default for SourceUrl {
+    fn default() -> Self {
+        Self { kind: &OSS, location: Location::default() }
+    }
 }
 
 impl SourceUrl {
     /// Whether endpoint and keys for the other model are for this one, too.
     pub(super) fn is_in_store_of(&self, other: &Self) -> bool {
-        let is_same = (&self.endpoint, &self.profile) == (&other.endpoint, &other.profile);
-        self.dialect == other.dialect && (self.dialect == Dialect::Oss || is_same)
-    }
-
-    /// Whether a variable is for this store: each cloud's own are for its store alone, so that keys and endpoints of one
-    /// never go to another.
-    pub(super) fn accepts(&self, variable: &str, env: &Environment) -> bool {
-        let is_alibaba =
-            variable.starts_with("ALIBABA_") || (variable.starts_with("OSS_") && variable != "OSS_PATH");
-        let is_endpoint = variable.starts_with("AWS_ENDPOINT_URL");
-        let is_ignored = || env.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").and_then(parse_bool) == Some(true);
-        match self.dialect {
-            Dialect::Oss => !variable.starts_with("AWS_"),
-            // The endpoint of `gs://` is known, and a profile has its own.
-            Dialect::S3 if self.endpoint.is_some() || self.profile.is_some() => {
-                !is_alibaba && !is_endpoint && (!variable.ends_with("_REGION") || variable == "OSSC_REGION")
-            }
-            Dialect::S3 => !(is_alibaba || is_endpoint && is_ignored()),
-            Dialect::HuggingFace | Dialect::ModelScope => !(is_alibaba || variable.starts_with("AWS_")),
-        }
+        let [own, others] = [self, other].map(|url| (&url.location.endpoint, &url.location.profile));
+        self.kind == other.kind && (self.kind.has_global_keys || own == others)
     }
 }
 
@@ -74,142 +45,42 @@ pub(super) fn split(text: &str) -> Vec<String> {
 
 /// Parses the text; an error says what to write instead.
 pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
-    let lower = text.to_ascii_lowercase();
-    let is_s3 = ["s3", "gs:", "arn:"].iter().any(|start| lower.starts_with(start));
-    let kind = if is_s3 { "an S3 path" } else { "an OSS path" };
-    let fail = |why| Error::OssPath { text: escape_control(text), kind, why };
-    if text.contains(char::is_control) {
-        return Err(fail("it contains a line break or another control character"));
-    }
-    if let Some(url) = hub_url::parse(text) {
-        return url.map_err(|why| Error::OssPath {
-            text: escape_control(text),
-            kind: "a model of a hub",
-            why,
-        });
-    }
-    let url = if let Some(resource) = lower.starts_with("arn:").then(|| text.splitn(6, ':').nth(5)).flatten()
-    {
-        if !lower.contains(":s3:::") {
-            return Err(fail(
-                "of ARNs, only those of buckets have a name to load from; an access point has an alias",
-            ));
+    // The query of an address may be a signature.
+    let shown = if is_address(text) { text.split('?').next().unwrap_or(text) } else { text };
+    let fail = |kind, why| Error::OssPath { text: escape_control(shown), kind, why };
+    match ossc_origin::parse_url(text) {
+        _ if text.contains(char::is_control) => {
+            Err(fail("an OSS path", "it contains a line break or another control character"))
         }
-        in_bucket(Dialect::S3, resource)
-    } else {
-        let (scheme, rest) = text.split_once(':').unwrap_or(("", text));
-        let path = rest.trim_start_matches('/');
-        match scheme.to_ascii_lowercase().as_str() {
-            "http" | "https" => parse_address(&scheme.to_ascii_lowercase(), path).map_err(fail)?,
-            _ if rest.starts_with("////") => {
-                return Err(fail("there are too many slashes before the bucket"));
-            }
-            "oss" if rest.starts_with("//") => in_bucket(Dialect::Oss, path),
-            "s3" | "s3a" | "s3n" if rest.starts_with('/') => in_bucket_of_profile(path),
-            "gs" if rest.starts_with('/') => {
-                SourceUrl { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..in_bucket_of_profile(path) }
-            }
-            _ => return Err(fail("it does not begin with oss://, s3:// or gs://")),
+        Some((kind, location)) => {
+            Ok(SourceUrl { kind, location: location.map_err(|why| fail(kind.url_noun, why))? })
         }
-    };
-    check_bucket(url.dialect, &url.bucket).map_err(fail)?;
-    if url.prefix.starts_with('/') {
-        return Err(fail("there is a second slash after the bucket"));
-    }
-    if url.prefix.contains(char::is_control) {
-        return Err(fail("it contains a line break or another control character"));
-    }
-    Ok(url)
-}
-
-/// Splits `BUCKET/PREFIX`.
-fn in_bucket(dialect: Dialect, path: &str) -> SourceUrl {
-    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    SourceUrl { dialect, bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..SourceUrl::default() }
-}
-
-/// Splits `[PROFILE@]BUCKET/PREFIX`.
-fn in_bucket_of_profile(path: &str) -> SourceUrl {
-    let url = in_bucket(Dialect::S3, path);
-    match url.bucket.split_once('@') {
-        // Keys do not belong into a URL.
-        Some((profile, bucket)) if !profile.contains(':') => {
-            SourceUrl { profile: Some(profile.to_owned()), bucket: bucket.to_owned(), ..url }
-        }
-        _ => url,
+        None if is_address(text) => Err(fail(
+            "the URL of a model",
+            "its host is that of no known store or hub; for another server, name it with --endpoint, and the model as \
+             s3://BUCKET/PREFIX/",
+        )),
+        None => Err(fail("an OSS path", "it does not begin with oss://, s3:// or gs://")),
     }
 }
 
-/// Parses an address as a console copies it. It may be signed: the key ends at the `?`.
-fn parse_address(scheme: &str, rest: &str) -> Result<SourceUrl, &'static str> {
-    let rest = rest.split('#').next().unwrap_or(rest);
-    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let decode = |text: &str| {
-        let decoded = percent_decode_str(text).decode_utf8();
-        decoded.map(|text| text.into_owned()).map_err(|_| "the path in the URL is not UTF-8")
-    };
-    let path = decode(path)?;
-    let (name, port) = host.split_once(':').map_or((host, None), |(name, port)| (name, Some(port)));
-    let name = name.trim_end_matches('.').to_ascii_lowercase();
-    if let Some(official) = AliyunEndpoint::parse(&name) {
-        let bucket =
-            official.bucket.ok_or("the URL names no bucket: it has the form https://BUCKET.ENDPOINT/")?;
-        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-        let endpoint = Some(format!("{scheme}://{}{port}", official.endpoint));
-        return Ok(SourceUrl { bucket, prefix: path, endpoint, ..SourceUrl::default() });
-    }
-    let parameter = |name: &str| {
-        let found = query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name);
-        found.map(|(_, value)| decode(value)).transpose()
-    };
-    if name.ends_with("console.aws.amazon.com") {
-        let bucket = ["s3/buckets/", "s3/object/"].iter().find_map(|start| path.strip_prefix(start));
-        let bucket = bucket.ok_or("the page of the console is not that of a bucket or an object")?;
-        let (prefix, region) = (parameter("prefix")?.unwrap_or_default(), parameter("region")?);
-        return Ok(SourceUrl { prefix, region, ..in_bucket(Dialect::S3, bucket.trim_end_matches('/')) });
-    }
-    if let Some(labels) = name.strip_suffix(".cn").unwrap_or(&name).strip_suffix(".amazonaws.com") {
-        return in_aws(labels, &path).ok_or("the host name is not one of S3");
-    }
-    let google =
-        |path: &str| SourceUrl { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..in_bucket(Dialect::S3, path) };
-    match name.as_str() {
-        "storage.googleapis.com" | "storage.cloud.google.com" => Ok(google(&path)),
-        "console.cloud.google.com" => {
-            let page = path
-                .strip_prefix("storage/browser/")
-                .ok_or("the page of the console is not that of a bucket")?;
-            Ok(google(page.trim_start_matches("_details/").split(';').next().unwrap_or(page)))
-        }
-        _ => match name.strip_suffix(".storage.googleapis.com") {
-            Some(bucket) => Ok(google(&format!("{bucket}/{path}"))),
-            None => {
-                Err("the URL is none of OSS, S3 or Google Cloud Storage; for another server, name it with \
-                         --endpoint, and the model as s3://BUCKET/PREFIX/")
-            }
-        },
-    }
+/// Whether the URL is an address with a signature in its query, which a load does not use.
+pub(super) fn is_presigned(text: &str) -> bool {
+    is_address(text)
+        && text.split_once('?').is_some_and(|(_, query)| query.to_ascii_lowercase().contains("signature="))
 }
 
-/// A host name of AWS without its domain: `BUCKET.s3.REGION`, `s3.REGION`, `s3-REGION`, `s3` or
-/// `BUCKET.s3.dualstack.REGION`.
-fn in_aws(labels: &str, path: &str) -> Option<SourceUrl> {
-    let labels: Vec<&str> = labels.split('.').collect();
-    let at = labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
-    let region = labels.get(at)?.strip_prefix("s3-").or_else(|| labels.get(at + 1..)?.last().copied());
-    let bucket = labels.get(..at)?.join(".");
-    let url = if bucket.is_empty() {
-        in_bucket(Dialect::S3, path)
-    } else {
-        in_bucket(Dialect::S3, &format!("{bucket}/{path}"))
-    };
-    Some(SourceUrl { region: region.filter(|region| *region != "dualstack").map(str::to_owned), ..url })
+fn is_address(text: &str) -> bool {
+    text.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("http"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str) -> Result<Location, Error> {
+        super::parse(text).map(|url| url.location)
+    }
 
     #[test]
     fn oss_path_splits_bucket_and_prefix() {
@@ -222,7 +93,7 @@ mod tests {
             ("OSS://models/a%20b", "models", "a%20b"),
         ] {
             let wanted =
-                SourceUrl { bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..SourceUrl::default() };
+                Location { bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..Location::default() };
             assert_eq!(parse(text).unwrap(), wanted, "{text}");
         }
     }
@@ -245,7 +116,7 @@ mod tests {
             let (prefix, endpoint) = (prefix.to_owned(), Some(endpoint.to_owned()));
             assert_eq!(
                 parse(text).unwrap(),
-                SourceUrl { bucket: "models".to_owned(), prefix, endpoint, ..SourceUrl::default() },
+                Location { bucket: "models".to_owned(), prefix, endpoint, ..Location::default() },
                 "{text}"
             );
         }
@@ -292,7 +163,7 @@ mod tests {
         ] {
             let (bucket, region) = ("m.1".to_owned(), region.map(str::to_owned));
             let prefix = prefix.to_owned();
-            let wanted = SourceUrl { dialect: Dialect::S3, bucket, prefix, region, ..SourceUrl::default() };
+            let wanted = Location { bucket, prefix, region, ..Location::default() };
             assert_eq!(parse(text).unwrap(), wanted, "{text}");
         }
         for text in [
@@ -303,7 +174,7 @@ mod tests {
         ] {
             let found = parse(text).unwrap();
             assert_eq!((found.bucket.as_str(), found.prefix.as_str()), ("m_1", "x"), "{text}");
-            assert_eq!(found.endpoint.as_deref(), Some(GOOGLE_ENDPOINT));
+            assert_eq!(found.endpoint.as_deref(), Some("https://storage.googleapis.com"));
         }
         for (text, words) in [
             ("s3://", "3 to 255"),
@@ -311,9 +182,16 @@ mod tests {
             ("arn:aws:s3:eu-west-1:123:accesspoint/models", "alias"),
             ("https://minio.example:9000/models/x", "--endpoint"),
             ("bucket/x", "s3://"),
+            ("https://m-1.s3.amazonaws.com/x?versionId=OLD", "only the latest version"),
+            (
+                "https://m-1.oss-cn-beijing.aliyuncs.com/x?versionId=OLD&Signature=HUSH",
+                "only the latest version",
+            ),
+            ("https://storage.googleapis.com/m-1/x?generation=7", "only the latest version"),
+            ("https://minio.example/models/x?X-Amz-Signature=HUSH", "--endpoint"),
         ] {
             let error = parse(text).unwrap_err().to_string();
-            assert!(error.contains(words), "{text}: {error}");
+            assert!(error.contains(words) && !error.contains("HUSH"), "{text}: {error}");
         }
     }
 }

@@ -91,7 +91,7 @@ fn a_replaced_setting_need_not_be_valid() {
     // One file for two versions of the agent.
     let both = r#"{"ossPath": "oss://old/", "from": "oss://new/", "endpoint": "h", "modelDir": "/m"}"#;
     let config = with_file(both, Flags::default(), &Environment::default()).unwrap();
-    assert_eq!(config.oss.bucket, "old");
+    assert_eq!(config.sources[0].bucket, "old");
 }
 
 #[test]
@@ -109,15 +109,15 @@ fn flags_beat_environment_beats_file() {
     let json =
         r#"{"ossPath": "oss://file/x/", "endpoint": "file.example", "modelDir": "/file", "region": "file"}"#;
     let from_file = with_file(json, Flags::default(), &Environment::default()).unwrap();
-    assert_eq!((from_file.oss.bucket.as_str(), from_file.oss.prefix.as_str()), ("file", "x/"));
+    assert_eq!((from_file.sources[0].bucket.as_str(), from_file.sources[0].prefix.as_str()), ("file", "x/"));
     let env = Environment::from([("OSS_PATH", "oss://env/"), ("OSS_REGION", "env"), ("MODEL_DIR", "/env")]);
     let from_env = with_file(json, Flags::default(), &env).unwrap();
-    assert_eq!(from_env.oss.bucket, "env");
-    assert_eq!(from_env.oss.endpoint, "file.example");
+    assert_eq!(from_env.sources[0].bucket, "env");
+    assert_eq!(from_env.sources[0].endpoint, "file.example");
     let flags = Flags { from: vec!["oss://flag/".into()], region: Some("flag".into()), ..Flags::default() };
     let from_flags = with_file(json, flags, &env).unwrap();
-    assert_eq!(from_flags.oss.bucket, "flag");
-    assert_eq!(from_flags.oss.region.as_deref(), Some("flag"));
+    assert_eq!(from_flags.sources[0].bucket, "flag");
+    assert_eq!(from_flags.sources[0].region.as_deref(), Some("flag"));
     assert_eq!(from_flags.store.model_dir, PathBuf::from("/env"));
 }
 
@@ -135,25 +135,25 @@ fn values_are_normalized_alike_in_file_and_environment() {
     let from_env = resolve(&Flags::default(), &Environment::from(typed)).unwrap();
     let from_file = with_file(json, Flags::default(), &Environment::from([("HOME", "/home/u")])).unwrap();
     for config in [&from_env, &from_file] {
-        assert_eq!((config.oss.bucket.as_str(), config.oss.prefix.as_str()), ("models", "r1/"));
+        assert_eq!((config.sources[0].bucket.as_str(), config.sources[0].prefix.as_str()), ("models", "r1/"));
         assert_eq!(
-            (config.oss.endpoint.as_str(), config.oss.region.as_deref()),
+            (config.sources[0].endpoint.as_str(), config.sources[0].region.as_deref()),
             ("http://127.0.0.1:9", Some("cn-beijing"))
         );
         assert_eq!(config.store.model_dir, Path::new("/home/u/m"));
     }
     assert!(
-        from_file.oss.request_payer
-            && from_file.oss.addressing == Some(ossc_origin::AddressingStyle::Path)
+        from_file.sources[0].request_payer
+            && from_file.sources[0].addressing == Some(ossc_origin::AddressingStyle::Path)
             && !from_file.warm_page_cache
             && from_env.warm_page_cache
     );
-    assert_eq!(from_file.oss.include, ["*.{json,txt}", "a"]);
+    assert_eq!(from_file.sources[0].include, ["*.{json,txt}", "a"]);
     let address =
         Flags { from: vec!["https://models.oss-cn-beijing.aliyuncs.com/r1/".into()], ..Flags::default() };
     let config = resolve(&address, &Environment::from([("MODEL_DIR", "/m")])).unwrap();
     assert_eq!(
-        (config.oss.endpoint.as_str(), config.oss.prefix.as_str()),
+        (config.sources[0].endpoint.as_str(), config.sources[0].prefix.as_str()),
         ("https://oss-cn-beijing.aliyuncs.com", "r1/")
     );
 }
@@ -173,14 +173,14 @@ fn proxy_password_is_rejected_on_the_command_line() {
     for (json, env) in [(file.as_str(), env.clone()), ("{}", env.clone().with("OSSC_ORIGIN_PROXY", address))]
     {
         let config = with_file(json, Flags::default(), &env).unwrap();
-        assert_eq!(config.oss.proxy, Some(ossc_origin::Secret::new(address)));
+        assert_eq!(config.sources[0].proxy, Some(ossc_origin::Secret::new(address)));
         assert!(!format!("{config:?}").contains("hush"));
     }
     let flag = |text: &str| Flags { origin_proxy: Some(text.to_owned()), ..Flags::default() };
     let error = with_file("{}", flag(address), &env).unwrap_err().to_string();
     assert!(error.contains("OSSC_ORIGIN_PROXY") && !error.contains("hush"), "{error}");
     let config = with_file(&file, flag("proxy.example:1"), &env).unwrap();
-    assert_eq!(config.oss.proxy, Some(ossc_origin::Secret::new("proxy.example:1")));
+    assert_eq!(config.sources[0].proxy, Some(ossc_origin::Secret::new("proxy.example:1")));
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn auto_credentials_follow_the_environment() {
         let mut all: Vec<_> = base_env().to_vec();
         all.extend_from_slice(pairs);
         let env = all.into_iter().fold(Environment::default(), |env, (k, v)| env.with(k, v));
-        resolve(&Flags::default(), &env).map(|config| config.oss.credentials)
+        resolve(&Flags::default(), &env).map(|config| config.sources[0].credentials.clone())
     };
     assert!(matches!(with(&[]), Ok(CredentialSource::Anonymous)));
     assert!(matches!(
@@ -310,7 +310,7 @@ fn auto_credentials_follow_the_environment() {
     ));
     assert!(matches!(
         with(&[("OSS_ACCESS_KEY_ID", "id"), ("OSS_ACCESS_KEY_SECRET", "secret")]),
-        Ok(CredentialSource::Static(_))
+        Ok(CredentialSource::Static(..))
     ));
     assert!(matches!(with(&[("OSS_ACCESS_KEY_ID", "id")]), Err(Error::IncompleteKeyPair { .. })));
     assert!(matches!(with(&[("ALIBABA_CLOUD_ECS_METADATA", "role")]), Ok(CredentialSource::InstanceRole(_))));
@@ -340,7 +340,7 @@ fn credentials_file_precedence() {
         ("{}", Flags::default(), &unit, &of_unit),
         (r#"{"credentials": "file"}"#, Flags::default(), &unit, &of_unit),
     ] {
-        match with_file(json, flags, env).unwrap().oss.credentials {
+        match with_file(json, flags, env).unwrap().sources.remove(0).credentials {
             CredentialSource::File(path) => assert_eq!(path, wanted),
             other => panic!("{wanted:?}: {other:?}"),
         }
@@ -350,12 +350,12 @@ fn credentials_file_precedence() {
     let env = Environment::from(base_env()).with("CREDENTIALS_DIRECTORY", empty.path().to_str().unwrap());
     let config = with_file(r#"{"ecsRole": "json"}"#, Flags::default(), &env).unwrap();
     assert!(
-        matches!(config.oss.credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("json"))
+        matches!(config.sources[0].clone().credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("json"))
     );
     let env = env.with("ALIBABA_CLOUD_ECS_METADATA", "env");
     let config = with_file(r#"{"ecsRole": "json"}"#, Flags::default(), &env).unwrap();
     assert!(
-        matches!(config.oss.credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("env"))
+        matches!(config.sources[0].clone().credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("env"))
     );
 }
 

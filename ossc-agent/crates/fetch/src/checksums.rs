@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use super::source::{Body, Source};
 use super::sync::Lock;
 use ossc_base::{Digest, FileId};
-use ossc_store::File;
+use ossc_modeldir::File;
 
 /// Most requests for checksums beside those of the connections. Further files get theirs when they are full.
 const MAX_REQUESTS: usize = 32;

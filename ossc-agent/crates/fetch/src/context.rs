@@ -22,8 +22,8 @@ use super::sync::Lock;
 use super::write_slots::WriteSlots;
 use super::{Config, Event, FetchCallback};
 use ossc_base::{BlockSize, FileId};
+use ossc_modeldir::{File, Store};
 use ossc_peer::Peers;
-use ossc_store::{File, Store};
 use ossc_sys::process;
 
 /// Connections take at most one in this many of the free descriptors. The gate leaves them as many.

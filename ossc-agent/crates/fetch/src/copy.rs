@@ -17,7 +17,7 @@ use super::queue::ControlFlow;
 use super::scheduler::BlockPicker;
 use super::{Fetcher, StartError};
 use ossc_base::{BlockIndex, Extent, FileId, lock};
-use ossc_store::{File, Store};
+use ossc_modeldir::{File, Store};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer, reopen_direct};
 use ossc_sys::{pages, privileges};
@@ -104,7 +104,7 @@ enum CopyError {
     Disk(#[from] io::Error),
     /// The model file cannot be written. The copy is not damaged.
     #[error(transparent)]
-    Write(#[from] ossc_store::Error),
+    Write(#[from] ossc_modeldir::Error),
 }
 
 impl Fetcher {
@@ -218,7 +218,7 @@ fn read(
     copy: &FileCopy,
     block: BlockIndex,
     buffer: &mut AlignedBuffer,
-    mut sink: impl FnMut(u64, &[u8]) -> Result<(), ossc_store::Error>,
+    mut sink: impl FnMut(u64, &[u8]) -> Result<(), ossc_modeldir::Error>,
 ) -> Result<u64, CopyError> {
     let FileCopy { file, direct } = copy;
     let range = file.layout().range_of(block);

@@ -3,8 +3,8 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
+use ossc_modeldir::{File, ReceiveError};
 use ossc_origin::Sink;
-use ossc_store::{File, ReceiveError};
 
 /// Takes bytes of one block, in order.
 pub(super) struct FileSink<'a> {
@@ -12,11 +12,11 @@ pub(super) struct FileSink<'a> {
     /// Offset of the next byte.
     pub(super) offset: u64,
     /// Why the file did not take bytes. The body then reports an error, too.
-    pub(super) error: Option<ossc_store::Error>,
+    pub(super) error: Option<ossc_modeldir::Error>,
 }
 
 impl FileSink<'_> {
-    fn fail(&mut self, error: ossc_store::Error) -> io::Error {
+    fn fail(&mut self, error: ossc_modeldir::Error) -> io::Error {
         self.error = Some(error);
         io::Error::other("the file does not take the bytes")
     }

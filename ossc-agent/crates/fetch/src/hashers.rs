@@ -1,5 +1,5 @@
 //! Threads that calculate digests while files are loaded. They follow the first ready blocks of each file, whose bytes are in
-//! the page cache, and give way to connections and readers. `store` has the digests; a CRC-64 needs no thread.
+//! the page cache, and give way to connections and readers. `modeldir` has the digests; a CRC-64 needs no thread.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
 use ossc_base::{FileId, lock};
-use ossc_store::{Error, File};
+use ossc_modeldir::{Error, File};
 use ossc_sys::{privileges, process};
 
 /// The threads, which exist while they have work.

@@ -54,8 +54,8 @@ use self::source::Source;
 use self::worker::Connector;
 use self::worker_threads::WorkerThreads;
 use ossc_base::{BlockIndex, ByteRange, FileId, Nic, Priority};
+use ossc_modeldir::Store;
 use ossc_peer::Peers;
-use ossc_store::Store;
 
 /// Synchronization primitives for `sync`.
 mod primitives {
@@ -355,7 +355,7 @@ impl Fetcher {
     /// Called by the agent after the eviction succeeded or failed, or after a file was compared ([`File::compare`]). An
     /// evicted file is not fetched again until a reader, a peer or an operator requests it.
     ///
-    /// [`File::compare`]: ossc_store::File::compare
+    /// [`File::compare`]: ossc_modeldir::File::compare
     pub fn end_eviction(&self, file: FileId) {
         self.shared.queue.end_eviction(file, |block| self.is_ready(file, block));
     }

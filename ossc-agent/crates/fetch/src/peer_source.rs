@@ -30,7 +30,7 @@ pub(super) enum PeerFetch {
     /// The load is shutting down.
     Shutdown,
     /// The file cannot be written.
-    WriteFailed(ossc_store::Error),
+    WriteFailed(ossc_modeldir::Error),
 }
 
 /// Fetches an extent from peers, if it is a single block and they have it.

@@ -121,7 +121,7 @@ impl Drop for Load {
 fn open_store(dir: &Path, sizes: &[u64]) -> Arc<Store> {
     let objects = (0..).zip(sizes).map(|(number, size)| object(&format!("part-{number}"), *size)).collect();
     let config =
-        ossc_store::Config { model_dir: dir.join("model"), block_size: Some(BlockSize::MIN_AUTOMATIC) };
+        ossc_modeldir::Config { model_dir: dir.join("model"), block_size: Some(BlockSize::MIN_AUTOMATIC) };
     Arc::new(Store::open(&config, objects).unwrap())
 }
 

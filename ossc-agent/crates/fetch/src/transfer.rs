@@ -25,7 +25,7 @@ use super::source::{Body, RequestError, RetryAction, Source};
 use super::stall_detector::{Timeout, WaitKind};
 use super::write_slots::WritePermit;
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout, error_chain};
-use ossc_store::File;
+use ossc_modeldir::File;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::ALIGNMENT;
 

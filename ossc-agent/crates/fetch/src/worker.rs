@@ -29,7 +29,8 @@ use super::source::{RequestError, RetryAction, Source};
 use super::transfer::{Transfer, TransferError};
 use ossc_base::{ByteRange, Extent, FileId, Priority, error_chain};
 use ossc_flow::ConnectionController;
-use ossc_store::File;
+use ossc_modeldir::File;
+use ossc_origin::Error as OriginError;
 
 /// Longest wait before a request is sent again that a reader waits for, so that it notices the end of an outage.
 const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
@@ -218,7 +219,7 @@ impl<S: Source + 'static> Worker<S> {
             self.request_sizer = RequestSizer::default();
         }
         let mut retry = Retry::new(shared.retry_policy);
-        let (mut tries, mut moves) = (0, 0);
+        let (mut tries, mut moves, mut had_no_ranges) = (0, 0, false);
         loop {
             tries += 1;
             self.source.set_purpose(priority, tries);
@@ -281,6 +282,22 @@ impl<S: Source + 'static> Worker<S> {
                     return shared.fail_extent(file, &transfer, cause);
                 }
             };
+            let of_origin = error.cause.downcast_ref::<OriginError>();
+            let is_invalid = matches!(of_origin, Some(OriginError::Protocol { .. }));
+            // Once may be the fault of one cache.
+            if matches!(of_origin, Some(OriginError::NoRanges { .. }))
+                && std::mem::replace(&mut had_no_ranges, true)
+            {
+                let Some(rest) = shared.queue.claim_stream(file.id()) else { return };
+                tracing::warn!(
+                    event = "ranges_ignored",
+                    object = file.object().key,
+                    "the server ignores the header Range; fetching the file in order, over one connection"
+                );
+                transfer = Transfer::new(&shared, file, rest);
+                transfer.choose_chunk_size(self.request_sizer.is_fast());
+                continue;
+            }
             if transfer.remaining().blocks.len() < blocks {
                 retry.progressed();
             }
@@ -306,9 +323,13 @@ impl<S: Source + 'static> Worker<S> {
                 transfer.on_retryable_failure(&*error.cause);
             }
             let Some(wait) = wait else {
-                if error.action == RetryAction::GiveUp {
+                let readers_wait =
+                    error.action != RetryAction::GiveUp && shared.retry_policy.reader_timeout.is_some();
+                // A load that ends when it is complete does not wait for a server whose responses are all invalid.
+                if error.action == RetryAction::GiveUp || is_invalid && readers_wait {
                     shared.send_event(Event::Refused(file.id(), error_chain(&*error.cause)));
-                } else if shared.retry_policy.reader_timeout.is_some() {
+                }
+                if readers_wait {
                     return shared.queue.back_off(transfer.remaining(), shared.retry_policy.retry_pause);
                 }
                 let cause = |key, range| Cause::Origin { key, range, source: error.cause };

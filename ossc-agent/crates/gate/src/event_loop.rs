@@ -39,7 +39,7 @@ use super::opener::OpenPolicy;
 use super::single_reads;
 use ossc_base::{Access, AccessKind, ByteRange};
 use ossc_keeper::{InheritedEvent, PendingRead};
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{EventBuffer, MAX_BATCH_EVENTS, MalformedRecord, PermissionEvent};
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::procfs::is_own_thread;

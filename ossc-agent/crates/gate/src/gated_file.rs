@@ -1,10 +1,10 @@
-//! What the gate needs of a file. `ossc_store::File` implements this trait, and tests bring their own implementation.
+//! What the gate needs of a file. `ossc_modeldir::File` implements this trait, and tests bring their own implementation.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 
 use ossc_base::{ByteRange, FileId, Layout};
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 
 /// A file whose readers are held.
 pub trait GatedFile: Send + Sync {
@@ -33,7 +33,7 @@ pub trait GatedFile: Send + Sync {
     }
 }
 
-impl GatedFile for ossc_store::File {
+impl GatedFile for ossc_modeldir::File {
     fn id(&self) -> FileId {
         self.id()
     }

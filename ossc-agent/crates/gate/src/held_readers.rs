@@ -20,7 +20,7 @@ use super::gated_file::GatedFile;
 use super::metrics::WaitingReader;
 use ossc_base::{ByteRange, millis};
 use ossc_keeper::PendingRead;
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 use ossc_sys::fanotify::PermissionEvent;
 
 /// Logs the first line of its kind at this level, and all others at level debug.

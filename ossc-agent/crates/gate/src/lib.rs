@@ -57,7 +57,7 @@ pub use self::single_reads::example_descriptors;
 pub use self::visibility::HiddenReaders;
 use ossc_base::{Access, ByteRange};
 use ossc_keeper::{InheritedEvent, PendingEvents};
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{Group, Mark};
 use ossc_sys::privileges;
 

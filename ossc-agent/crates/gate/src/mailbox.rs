@@ -11,7 +11,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use super::gated_file::GatedFile;
 use ossc_keeper::InheritedEvent;
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 
 pub(super) enum Message {
     /// The file is about to be marked.

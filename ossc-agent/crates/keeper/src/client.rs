@@ -17,7 +17,7 @@ use super::protocol::{self, Message, SOCKET};
 use super::service;
 use super::shutdown::{Shutdown, is_container_ending};
 use ossc_base::lock;
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 use ossc_sys::fanotify::Group;
 use ossc_sys::{lease, unix_socket};
 

@@ -12,7 +12,7 @@ use nix::sys::stat::fstat;
 use nix::unistd::ftruncate;
 
 use super::reachability::{self, DELETED};
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{EventBuffer, Group, MAX_BATCH_EVENTS, Mark, PermissionEvent};
 use ossc_sys::{lease, procfs};
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use nix::errno::Errno;
 
 use ossc_base::ByteRange;
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{self, EventBuffer, MAX_BATCH_BYTES};
 use ossc_sys::memfd::{SharedMemory, WORD_BYTES};
 use ossc_sys::process::MAX_OPEN_FILES;

@@ -21,7 +21,7 @@ use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-use ossc_store::{ControlSocket, Inode};
+use ossc_modeldir::{ControlSocket, Inode};
 use ossc_sys::unix_socket;
 
 /// Socket through which an agent reaches the keeper of a model directory.

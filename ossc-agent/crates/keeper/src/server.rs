@@ -348,7 +348,7 @@ impl KeeperProcess {
         // Agents of earlier versions close the connection before they have another keeper.
         let may_get_replaced = self.has_resigned
             && self.successor.is_none()
-            && ossc_store::check_unlocked(self.model_dir.path(), Duration::ZERO)
+            && ossc_modeldir::check_unlocked(self.model_dir.path(), Duration::ZERO)
                 .is_err_and(|error| is_busy(&error));
         if self.has_resigned && self.is_replaced() || !may_get_replaced && self.hand_over() {
             self.phase = Phase::Replaced;
@@ -363,8 +363,8 @@ impl KeeperProcess {
 }
 
 /// Whether an agent has the lock of the model directory.
-fn is_busy(error: &ossc_store::Error) -> bool {
-    matches!(error, ossc_store::Error::Busy { .. })
+fn is_busy(error: &ossc_modeldir::Error) -> bool {
+    matches!(error, ossc_modeldir::Error::Busy { .. })
 }
 
 fn answer(socket: BorrowedFd<'_>, message: Message, fds: &[BorrowedFd<'_>]) {

@@ -28,7 +28,7 @@ use super::connection::{Connection, spawn_keeper};
 use super::protocol::{self, Message, Received, VERSION};
 use super::shutdown::{OWN_NAME, STOPPING_NAME, is_container_ending};
 use super::supervisor::{end_keepers, reap};
-use ossc_store::unauthorized_uid;
+use ossc_modeldir::unauthorized_uid;
 use ossc_sys::{systemd, unix_socket};
 
 /// Where agents look for the service.

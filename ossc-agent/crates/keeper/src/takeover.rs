@@ -14,7 +14,7 @@ use super::error::Error;
 use super::files::inode_of;
 use super::pending_events::{InheritedEvent, PendingEvents, PendingRead};
 use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET};
-use ossc_store::{ConnectOutcome, Inode, unauthorized_uid};
+use ossc_modeldir::{ConnectOutcome, Inode, unauthorized_uid};
 use ossc_sys::fanotify::Group;
 use ossc_sys::{process, unix_socket};
 

@@ -21,7 +21,7 @@ use super::{
     Takeover,
 };
 use ossc_base::ByteRange;
-use ossc_store::{ConnectOutcome, Inode, STATE_DIR};
+use ossc_modeldir::{ConnectOutcome, Inode, STATE_DIR};
 use ossc_sys::fanotify::{EventBuffer, Group, Mark};
 use ossc_sys::unix_socket;
 

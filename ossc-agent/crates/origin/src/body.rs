@@ -19,6 +19,7 @@ use super::piece_buffer::PieceBuffer;
 use super::request_observer::ObservedRequest;
 use super::response::ResponseHead;
 use super::sink::Sink;
+use ossc_base::Digest;
 
 /// Longest wait for the end of the chunks.
 const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
@@ -46,7 +47,7 @@ pub struct Body<'a> {
     keep_alive: bool,
     /// Present if the body arrives in chunks, until the last one has ended.
     chunks: Option<ChunkedDecoder>,
-    digest: Option<ossc_base::Digest>,
+    digest: Option<Digest>,
     has_checksums: bool,
     pieces: PieceBuffer,
     /// Bytes that were not received yet.
@@ -73,6 +74,7 @@ impl<'a> Body<'a> {
         response: Response,
         length: u64,
         request_timeout: Duration,
+        (digest, has_checksums): (Option<Digest>, bool),
     ) -> Self {
         let Response { stream, head, observed } = response;
         Self {
@@ -82,8 +84,8 @@ impl<'a> Body<'a> {
             stream: Some(stream),
             keep_alive: head.keep_alive,
             chunks: head.is_chunked().then(ChunkedDecoder::default),
-            digest: head.digest.clone(),
-            has_checksums: head.is_whole_requested,
+            digest,
+            has_checksums,
             remaining: length,
             pieces: PieceBuffer::default(),
             min_rate: MinRateCheck::new(request_timeout * 3 / 2),
@@ -93,15 +95,15 @@ impl<'a> Body<'a> {
 }
 
 impl Body<'_> {
-    /// Whether the request has asked for the checksum of the object, so that a HEAD would not tell more.
+    /// Whether another request would tell nothing more about the digest of the object.
     #[must_use]
     pub fn has_checksums(&self) -> bool {
         self.has_checksums
     }
 
-    /// CRC-64 of the whole object, if the response had it.
+    /// Digest of the whole object, if the response had it.
     #[must_use]
-    pub fn object_digest(&self) -> Option<&ossc_base::Digest> {
+    pub fn object_digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
 

@@ -1,25 +1,95 @@
-//! Checked settings of the client. The `config` part builds them from JSON, environment and flags; this file reads
-//! none of these. `Client::new` takes them and reports invalid ones before anything is sent. Secrets are wiped on drop
-//! and never printed.
+//! Settings of one source of a model, and the table row that describes its kind.
+//!
+//! The crate `config` fills in what all kinds share, and [`Kind::configure`] the rest. Secrets are wiped on drop and never
+//! printed.
 
-use std::path::PathBuf;
+use std::ffi::CStr;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::credentials::{CredentialSource, InstanceRole};
-use super::dialect::Dialect;
-use super::endpoint::AddressingStyle;
+use super::clock::ServerClock;
+use super::credentials::cache::CredentialCache;
+use super::credentials::instance_role::InstanceRole;
+use super::credentials::source::CredentialSource;
+use super::dial::Dialer;
+use super::endpoint::{AddressingStyle, Endpoint};
+use super::error::Error;
+use super::location::{Location, Parsed};
 use super::provider::Provider;
+use super::proxy::Proxy;
+use super::proxy_variables::ProxyVariables;
+use super::request_observer::RequestObserver;
 use super::secret::Secret;
-use ossc_base::{Nic, Polynomial};
+use super::session::{Session, Signer};
+use super::settings::{SettingError, Settings, Variables};
+use super::source::Source;
+use super::tls;
+use ossc_base::Nic;
 
 /// Default of [`Config::request_timeout`] (py SDK v2 `defaults.py`: read timeout 20 s).
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Settings of one client: one bucket, one prefix.
+/// A kind of source. Each has a folder in `sources`, and a row in its table.
+pub struct Kind {
+    /// Scheme of its usual URLs.
+    pub scheme: &'static str,
+    /// What messages call a server of this kind.
+    pub noun: &'static str,
+    /// What messages call a URL of this kind.
+    pub url_noun: &'static str,
+    /// Variables of its own clients, and the keys of the configuration file that they replace. Of several for one key, the last
+    /// one counts. No other kind gets them, so that keys and endpoints of one cloud never go to another.
+    pub variables: &'static [(&'static str, &'static str)],
+    /// Whether one of them does not count for this location.
+    pub ignores: fn(variable: &str, &Location, &dyn Variables) -> bool,
+    /// Its variables whose values are secret.
+    pub secret_variables: &'static [&'static CStr],
+    /// One account has the buckets at all endpoints.
+    pub has_global_keys: bool,
+    /// The cache of its clients, if it is a hub.
+    pub hub: Option<ClientCache>,
+    /// Completes endpoint and region, and chooses the credentials.
+    pub configure: fn(&mut Config, &mut Settings<'_>) -> Result<(), SettingError>,
+    /// What to do about the error of a listing, or of a read. None if the error says it.
+    pub advice: fn(&Error, &Config, is_listing: bool) -> Option<String>,
+    /// None if the URL is not of this kind.
+    pub(crate) parse_url: fn(&str) -> Option<Parsed>,
+    /// The provider at an endpoint.
+    pub(crate) provider: fn(endpoint: &str) -> &'static Provider,
+    /// Checks the settings, and sends nothing.
+    pub(crate) open: fn(&Config, Arc<RequestObserver>) -> Result<Box<dyn Source>, Error>,
+}
+
+/// Where the clients of a hub keep models.
+#[derive(Debug, Clone, Copy)]
+pub struct ClientCache {
+    /// The branch of a URL that names none.
+    pub default_revision: &'static str,
+    /// Variables that forbid the clients any request.
+    pub offline_variables: &'static [&'static str],
+    /// The folder of a repository.
+    pub folder: fn(repository: &str, &dyn Variables, home: Option<&Path>) -> Option<PathBuf>,
+}
+
+impl PartialEq for Kind {
+    fn eq(&self, other: &Self) -> bool {
+        self.scheme == other.scheme
+    }
+}
+
+impl fmt::Debug for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.scheme)
+    }
+}
+
+/// Settings of one source: one bucket, one prefix.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Protocol of the store.
-    pub dialect: Dialect,
+    /// Kind of the source.
+    pub kind: &'static Kind,
     /// Branch, tag or commit of a hub's repository; None = the default branch.
     pub revision: Option<String>,
     /// Endpoint as the user wrote it, e.g. `oss-cn-hangzhou-internal.aliyuncs.com` or `http://127.0.0.1:9000`. Without
@@ -45,6 +115,8 @@ pub struct Config {
     pub exclude: Vec<String>,
     /// HTTP proxy for requests to the endpoint, `http://[user:password@]host:port`; None = no proxy.
     pub proxy: Option<Secret>,
+    /// Proxies in the environment, which count without `proxy`.
+    pub proxy_variables: ProxyVariables,
     /// PEM file of trusted root certificates in addition to the system's.
     pub ca_file: Option<PathBuf>,
     /// Source of the access keys.
@@ -53,19 +125,24 @@ pub struct Config {
     /// listing page or metadata response must be complete within 1.5 times this.
     pub request_timeout: Duration,
     /// Addresses or interfaces that small requests (listing, metadata, credentials) are sent from in turn; empty = the
-    /// kernel chooses. Each [`super::Connection`] gets its own.
-    pub sources: Vec<Nic>,
+    /// kernel chooses. Each connection gets its own.
+    pub nics: Vec<Nic>,
 }
 
 impl Config {
     /// URL of the model, such as `oss://bucket/prefix/` or `hf://org/name@revision/`.
     #[must_use]
     pub fn url(&self) -> String {
-        format!("{}://{}/{}", Provider::of(self).scheme, self.bucket_with_revision(), self.prefix)
+        format!(
+            "{}://{}/{}",
+            (self.kind.provider)(&self.endpoint).scheme,
+            self.bucket_with_revision(),
+            self.prefix
+        )
     }
 
     /// Bucket or repository, as URLs name it.
-    pub(super) fn bucket_with_revision(&self) -> String {
+    pub(crate) fn bucket_with_revision(&self) -> String {
         let revision = self.revision.as_ref().map(|revision| format!("@{revision}")).unwrap_or_default();
         format!("{}{revision}", self.bucket)
     }
@@ -74,13 +151,43 @@ impl Config {
     /// name have the same checksums of blocks.
     #[must_use]
     pub fn bucket_id(&self) -> String {
-        let kind = match (self.dialect, Provider::of(self).polynomial) {
-            (Dialect::Oss, _) => "",
-            (Dialect::S3, Polynomial::Nvme) => "s3:",
-            (Dialect::S3, Polynomial::Xz) => "s3-xz:",
-            (Dialect::HuggingFace, _) => "hf:",
-            (Dialect::ModelScope, _) => "ms:",
-        };
-        format!("{kind}{}", self.bucket)
+        format!("{}{}", (self.kind.provider)(&self.endpoint).id_prefix, self.bucket)
+    }
+
+    /// Whether the source is a hub, which has repositories with revisions instead of buckets.
+    #[must_use]
+    pub fn is_hub(&self) -> bool {
+        self.kind.hub.is_some()
+    }
+
+    /// The session for requests to this endpoint. Reads the trust stores if TLS is needed.
+    pub(crate) fn session(
+        &self,
+        endpoint: Endpoint,
+        signer: impl Signer + 'static,
+        observer: Arc<RequestObserver>,
+    ) -> Result<Session, Error> {
+        // The error does not quote the address, because it may contain a password.
+        let proxy = self.proxy.as_ref().map(Proxy::parse).transpose();
+        let proxy = proxy.map_err(|reason| Error::setting("origin proxy", "***", reason))?.map(Arc::new);
+        let of_variables = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
+        let first_hop = proxy.clone().or_else(of_variables);
+        // A hub may redirect to an https address.
+        let needs_tls = endpoint.authority().tls || self.credentials.needs_tls() || self.is_hub();
+        let tls = needs_tls.then(|| tls::client_config(self.ca_file.as_deref())).transpose()?;
+        let mut dialer = Dialer::new(tls, self.nics.clone(), observer);
+        dialer.proxies = self.proxy_variables.clone();
+        let clock = ServerClock::default();
+        Ok(Session {
+            endpoint: endpoint.with_proxy(first_hop),
+            proxy,
+            prefix: self.prefix.clone(),
+            signer: Box::new(signer),
+            credentials: CredentialCache::new(self.credentials.clone(), clock.clone()),
+            clock,
+            dialer,
+            request_timeout: self.request_timeout,
+            paused_until: Default::default(),
+        })
     }
 }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rustls::InvalidMessage;
 use rustls::pki_types::ServerName;
+use rustls::{CertificateError, InvalidMessage};
 use tokio::net::TcpStream;
 
 use self::pool::ConnectionPool;
@@ -21,6 +21,7 @@ pub use self::stream::Stream;
 use super::address;
 use super::authority::Authority;
 use super::proxy;
+use super::proxy_variables::ProxyVariables;
 use super::request_observer::RequestObserver;
 use super::stream::MaybeTlsStream;
 use super::timeout::with_timeout;
@@ -42,6 +43,8 @@ pub(super) struct Dialer {
     /// [`Dialer::next_source`] returns these in turn.
     sources: Vec<Nic>,
     next_source: AtomicUsize,
+    /// For all servers but those for which a setting names a proxy.
+    pub(super) proxies: ProxyVariables,
     /// Records each request. It is here because every sender of requests has a dialer.
     pub(super) observer: Arc<RequestObserver>,
 }
@@ -59,6 +62,7 @@ impl Dialer {
             pool: ConnectionPool::default(),
             sources,
             next_source: AtomicUsize::new(0),
+            proxies: ProxyVariables::default(),
             observer,
         }
     }
@@ -103,8 +107,9 @@ impl Dialer {
         let mut found = resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
         let is_local = |found: &[SocketAddr]| found.iter().any(|address| address::is_local(address.ip()));
         if let Some(hub) = hub
+            && to.proxy.is_none()
             && is_local(&found)
-            && !is_local(&resolve(hub).await?)
+            && (hub.proxy.is_some() || !is_local(&resolve(hub).await?))
         {
             let reason = format!("{name}: the hub redirects to this machine or its metadata service");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
@@ -150,15 +155,17 @@ impl Dialer {
         let name = ServerName::try_from(to.host.clone()).map_err(io::Error::other)?;
         let connected = TlsStream::connect(config, name, stream);
         let stream = with_timeout(CONNECT_TIMEOUT, connected).await.map_err(|error| {
-            let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-            let is_plain = matches!(tls, Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)));
-            if !is_plain {
-                return error;
-            }
-            io::Error::new(
-                error.kind(),
-                "the server does not use TLS; if it is an http server, write http:// before its name in the endpoint",
-            )
+            let advice = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+                Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+                    "the server does not use TLS; if it is an http server, write http:// before its name in the endpoint"
+                        .to_owned()
+                }
+                Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) => {
+                    format!("{error}; to trust the server, give its certificate or that of its authority with --ca-file")
+                }
+                _ => return error,
+            };
+            io::Error::new(error.kind(), advice)
         })?;
         Ok(Stream::new(MaybeTlsStream::Tls(Box::new(stream))))
     }

@@ -3,7 +3,6 @@
 //! and those of `fetch`) and the gate branch on these methods only, never on error codes. Messages say what failed,
 //! on which object and why, and for the usual codes what to do.
 
-mod codes;
 mod credentials;
 mod service;
 
@@ -63,6 +62,9 @@ pub enum Error {
          without compression"
     )]
     Unpacked { target: String },
+    /// The server sends the whole object instead of a range.
+    #[error("{target}: the server ignores the header Range")]
+    NoRanges { target: String },
     /// The object is not the version that was listed.
     #[error("{target}: object replaced during the load: expected ETag {expected}, found {found}")]
     Changed { target: String, expected: String, found: String },
@@ -98,7 +100,9 @@ impl Error {
             Self::Service(error) => error.is_retryable(),
             Self::Credentials(error) => error.is_retryable(),
             Self::Transport { source, .. } => !proxy::is_permanent(source),
-            Self::Stalled { .. } | Self::ShortBody { .. } | Self::Protocol { .. } => true,
+            Self::Stalled { .. } | Self::ShortBody { .. } | Self::Protocol { .. } | Self::NoRanges { .. } => {
+                true
+            }
             Self::Setting { .. }
             | Self::CaFile { .. }
             | Self::NoRoots
@@ -147,6 +151,12 @@ impl Error {
             Self::Service(error) => error.errno(),
             _ => Errno::EIO,
         }
+    }
+
+    /// Whether the response is not one of a store or a hub.
+    pub(crate) fn is_foreign(&self) -> bool {
+        let has_no_code = self.service().is_some_and(|service| service.code == "BadErrorResponse");
+        has_no_code || matches!(self, Self::Listing { .. } | Self::Protocol { .. })
     }
 
     /// The error that the store returned, if any: code, request id, EC, status.

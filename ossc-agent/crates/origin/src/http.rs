@@ -18,9 +18,9 @@ use zeroize::Zeroizing;
 
 use super::authority::Authority;
 use super::dial::{Dialer, Stream};
-use super::object_headers::REQUEST_ID_HEADERS;
+use super::headers::REQUEST_ID_HEADERS;
 use super::proxy::Proxy;
-use super::request_observer::{ObservedRequest, RequestInfo};
+use super::request_observer::{ObservedRequest, Operation, RequestInfo};
 use super::timeout::with_timeout;
 use super::user_agent::AGENT;
 
@@ -112,6 +112,18 @@ pub(super) async fn exchange(dialer: &Dialer, request: Request<'_>, limits: Limi
             Err(error)
         }
     }
+}
+
+/// A GET to a service that issues credentials. The query is not logged.
+pub(super) async fn get_credentials(
+    dialer: &Dialer,
+    authority: &Authority,
+    target: &str,
+    headers: &[(&str, &str)],
+) -> io::Result<Response> {
+    let info = RequestInfo::control(Operation::Credentials, target.split('?').next().unwrap_or(target), 1);
+    let request = Request { method: Method::GET, authority, target, headers, body: Bytes::new(), info };
+    exchange(dialer, request, Limits { timeout: Duration::from_secs(5), max_body_bytes: 64 << 10 }).await
 }
 
 fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> {

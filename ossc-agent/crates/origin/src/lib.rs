@@ -1,6 +1,6 @@
 //! Client of object storage and model hubs: lists objects, and reads them with ranged GETs.
 //!
-//! It speaks OSS, S3 and the protocols of two hubs; `Dialect`, `provider` and `hub` say what differs. The agent makes one
+//! `sources` has a folder for each kind of source, behind the trait in `source`; the rest is shared. The agent makes one
 //! `Client` per model; each fetch worker has its own `Connection`s from it. The client checks every response against its
 //! request before it hands out a byte. Errors classify themselves (`Error::is_retryable` and its like). `fetch` chooses the
 //! ranges and retries failed reads.
@@ -9,7 +9,6 @@
 //! with its own current-thread runtime.
 
 mod address;
-pub mod aliyun_endpoint;
 mod audit;
 mod authority;
 mod body;
@@ -21,27 +20,33 @@ mod config;
 mod connection;
 mod credentials;
 mod dial;
-mod dialect;
 mod endpoint;
 mod error;
+mod future;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/origin.rs"]
 pub mod fuzzing;
+mod headers;
 mod http;
-mod hub;
 mod list;
-mod locate;
-mod object_headers;
+mod located;
+mod location;
 mod piece_buffer;
 mod probe;
 mod provider;
 mod proxy;
+mod proxy_variables;
 mod request_observer;
 mod response;
 mod retry;
+mod route;
 mod secret;
+mod session;
+mod settings;
 mod sign;
 mod sink;
+mod source;
+mod sources;
 mod stream;
 mod timeout;
 mod tls;
@@ -55,21 +60,25 @@ mod tests;
 pub use self::audit::{AuditLog, PeerRequest};
 pub use self::body::Body;
 pub use self::client::Client;
-pub use self::config::{Config, DEFAULT_REQUEST_TIMEOUT};
+pub use self::config::{ClientCache, Config, DEFAULT_REQUEST_TIMEOUT, Kind};
 pub use self::connection::Connection;
-pub use self::credentials::{
-    AwsProfile, ContainerRole, CredentialSource, Credentials, ECS_URL, InstanceRole, Oidc, instance_role,
-};
+pub use self::credentials::instance_role::{InstanceRole, MetadataService};
+pub use self::credentials::keys::Credentials;
+pub use self::credentials::oidc::Oidc;
+pub use self::credentials::source::{CredentialSource, SharedProvider};
 pub use self::dial::Stream;
-pub use self::dialect::Dialect;
-pub use self::endpoint::{AddressingStyle, check_bucket};
+pub use self::endpoint::AddressingStyle;
 pub use self::error::{CredentialsError, Error, ServiceError};
-pub use self::list::Listing;
+pub use self::list::listed::Listing;
+pub use self::location::Location;
 pub use self::piece_buffer::PieceBuffer;
 pub use self::probe::EndpointProbe;
+pub use self::proxy_variables::ProxyVariables;
 pub use self::request_observer::Observers;
 pub use self::secret::Secret;
+pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sink::Sink;
+pub use self::sources::{HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
 pub use self::stream::MaybeTlsStream;
 pub use self::timeout::with_timeout;
 pub use self::tls_stream::TlsStream;

@@ -12,6 +12,7 @@ use super::clock;
 use super::error::Error;
 use super::http::{self, Limits};
 use super::request_observer::{Operation, RequestInfo};
+use super::source::Source;
 
 /// Limit for name lookup, connection, TLS and response.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,10 +28,21 @@ pub struct EndpointProbe {
     pub clock_offset_seconds: Option<i64>,
 }
 
+/// For the client of one source.
 impl Client {
+    fn source(&self) -> Result<&dyn Source, Error> {
+        let only = self.sources.first().map(|located| &*located.source);
+        only.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
+    }
+
+    /// Asks a hub for the repository once: a listing waits while the hub limits requests, and this returns the error.
+    pub async fn probe_rate_limit(&self) -> Result<(), Error> {
+        self.source()?.probe_rate_limit().await
+    }
+
     /// Addresses of the endpoint's host name, or of the proxy's if one is set.
     pub async fn resolve_endpoint(&self) -> Result<Vec<SocketAddr>, Error> {
-        let authority = self.inner.endpoint.authority();
+        let authority = self.source()?.session().endpoint.authority();
         let lookup = tokio::net::lookup_host(authority.next_hop()).await;
         let found =
             lookup.map_err(|error| Error::transport(&authority.host_header(), "name lookup", error))?;
@@ -40,12 +52,12 @@ impl Client {
     /// Region for which requests are signed: the one of the settings, unless the store named another.
     #[must_use]
     pub fn region(&self) -> Option<&str> {
-        self.inner.endpoint.region()
+        self.source().ok()?.session().endpoint.region()
     }
 
     /// Sends one request to the endpoint. Any response counts as success.
     pub async fn probe_endpoint(&self) -> Result<EndpointProbe, Error> {
-        let authority = self.inner.endpoint.authority();
+        let authority = self.source()?.session().endpoint.authority();
         let host = authority.host_header();
         let request = http::Request {
             method: Method::HEAD,
@@ -57,7 +69,7 @@ impl Client {
         };
         let started_at = Instant::now();
         let limits = Limits { timeout: TIMEOUT, max_body_bytes: MAX_RESPONSE_BYTES };
-        let response = http::exchange(&self.inner.dialer, request, limits)
+        let response = http::exchange(&self.source()?.session().dialer, request, limits)
             .await
             .map_err(|error| Error::transport(&host, "HEAD /", error))?;
         let date = response.header("date").and_then(|date| httpdate::parse_http_date(date).ok());

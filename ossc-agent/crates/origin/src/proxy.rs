@@ -1,7 +1,7 @@
 //! HTTP proxy support: address, authentication and CONNECT tunnels. For an http endpoint, each request goes to the
 //! proxy with the whole URL in its first line (`authority`, RFC 9112 section 3.2.2). For an https endpoint, this file
 //! opens a tunnel (CONNECT, RFC 9110 section 9.3.6), with TLS to the store inside. In either case the `Host` header and the
-//! signature are those for the store. Driven by `dial`. Requests for access keys do not use the proxy.
+//! signature are those for the store. Driven by `dial`. `proxy_variables` chooses one from the environment.
 
 use std::fmt;
 use std::io;

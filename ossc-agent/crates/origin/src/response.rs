@@ -1,15 +1,13 @@
-//! Parses and validates the head of a response on the data path. It is strict on purpose: a response is used only if it
-//! is a 206 with a known length and exactly the requested range, of an object with the size and ETag that were listed.
-//! A server that ignores `Range` answers 200 with the whole object, whose first bytes in the wrong place would be
-//! silent corruption. Only a request for a whole object, and one to a hub, may get a 200. Pure.
+//! Parses and validates the head of a response on the data path.
+//!
+//! It is strict on purpose: a response is used only if it has a known length and exactly the requested range, of an object with
+//! the size and ETag that were listed. A server that ignores `Range` sends the whole object, whose first bytes in the wrong
+//! place would be silent corruption. Pure.
 
 use std::sync::OnceLock;
 
-use super::error::{Error, ErrorResponse, ServiceError};
-use super::object_headers::{
-    self, CHECKSUM_TYPE_HEADER, CRC64_HEADERS, EC_HEADERS, NVME_HEADER, OBJECT_TYPE_HEADER, REGION_HEADER,
-    REQUEST_ID_HEADERS, RETRY_HEADERS, SYMLINK,
-};
+use super::error::{Error, ErrorResponse};
+use super::headers::{self, EC_HEADERS, REGION_HEADER, REQUEST_ID_HEADERS, RETRY_HEADERS};
 use super::provider::Provider;
 use super::proxy::Proxy;
 use super::secret::Secret;
@@ -18,8 +16,6 @@ use ossc_base::{ByteRange, ETag, Object};
 /// Longest response head, bytes. OSS's are under 1 KiB, plus at most 8 KiB of user metadata (help.aliyun.com "object
 /// metadata").
 pub(super) const MAX_HEAD: usize = 16 << 10;
-/// Largest file that is taken where a hub ignores `Range`, bytes. Larger ones would be sent again for each range.
-const MAX_WHOLE_FILE: u64 = 64 << 20;
 /// Most headers of a response; OSS sends about 20, and the user's `x-oss-meta-*`.
 const MAX_HEADERS: usize = 128;
 
@@ -29,18 +25,12 @@ pub(super) struct ResponseHead {
     pub(super) status: u16,
     /// `Content-Length`.
     pub(super) content_length: Option<u64>,
-    /// CRC-64/XZ of the whole object; None for a symbolic link, whose checksum is not that of the bytes.
-    pub(super) crc64: Option<u64>,
-    pub(super) digest: Option<ossc_base::Digest>,
-    /// The request was for the whole object and its checksums, without `Range`.
-    pub(super) is_whole_requested: bool,
-    nvme: Option<String>,
-    checksum_type: Option<String>,
+    /// The headers without a field of their own, with names in lower case.
+    others: Vec<(String, String)>,
     /// Whether the server accepts another request on this connection.
     pub(super) keep_alive: bool,
     /// `Transfer-Encoding`.
     transfer_encoding: Option<String>,
-    is_symlink: bool,
     /// The store has unpacked the object (cloud.google.com "Transcoding of gzip-compressed files").
     is_unpacked: bool,
     content_range: Option<String>,
@@ -71,7 +61,6 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, Strin
     for header in response.headers.iter() {
         head.parse_header(header.name, String::from_utf8_lossy(header.value).trim())?;
     }
-    head.crc64 = head.crc64.filter(|_| !head.is_symlink);
     // Any other body ends with the connection.
     head.keep_alive &= head.content_length.is_some() || head.is_chunked();
     Ok(Some((head, length)))
@@ -117,25 +106,26 @@ impl ResponseHead {
             "etag" => self.etag = Some(value.to_owned()),
             "location" => self.location = Some(Secret::new(value)),
             "date" => self.date = Some(value.to_owned()),
-            OBJECT_TYPE_HEADER => self.is_symlink = value == SYMLINK,
             "x-goog-stored-content-encoding" => self.is_unpacked = value == "gzip",
             "content-encoding" => self.is_encoded = !value.eq_ignore_ascii_case("identity"),
             name if EC_HEADERS.contains(&name) => self.ec = Some(value.to_owned()),
             name if RETRY_HEADERS.contains(&name) => self.retry_after = Some(value.to_owned()),
-            NVME_HEADER => self.nvme = Some(value.to_owned()),
-            CHECKSUM_TYPE_HEADER => self.checksum_type = Some(value.to_owned()),
             REGION_HEADER => self.region = Some(value.to_owned()),
-            name if CRC64_HEADERS.contains(&name) => self.crc64 = value.parse().ok(),
             name if REQUEST_ID_HEADERS.contains(&name) => self.request_id = Some(value.to_owned()),
-            _ => {}
+            name => self.others.push((name.to_owned(), value.to_owned())),
         }
         Ok(())
     }
 
-    /// CRC-64/NVME of the whole object. With a range, it might be that of a part.
-    pub(super) fn crc64_nvme(&self) -> Option<u64> {
-        object_headers::crc64_nvme(self.nvme.as_deref(), self.checksum_type.as_deref())
-            .filter(|_| self.is_whole_requested)
+    /// The ETag, or the first header of this name that has no field of its own.
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        let other = || self.others.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
+        if name == "etag" { self.etag.as_deref() } else { other() }
+    }
+
+    /// Whether the body is the whole object. Some servers send a range with status 200 (`rclone serve s3`).
+    pub(super) fn is_whole(&self) -> bool {
+        self.status == 200 && self.content_range.is_none()
     }
 
     /// The id that the store gave the request.
@@ -158,15 +148,14 @@ impl ResponseHead {
         self.transfer_encoding.as_deref() == Some("chunked")
     }
 
-    /// The error that the store reports in this response.
-    pub(super) fn service_error(
-        &self,
+    /// The parts of an error response.
+    pub(super) fn error<'a>(
+        &'a self,
         provider: &'static Provider,
-        target: &str,
-        body: &[u8],
-        proxy: Option<&Proxy>,
-    ) -> Error {
-        let response = ErrorResponse {
+        body: &'a [u8],
+        proxy: Option<&'a Proxy>,
+    ) -> ErrorResponse<'a> {
+        ErrorResponse {
             provider,
             status: self.status,
             request_id: self.request_id.as_deref(),
@@ -177,15 +166,14 @@ impl ResponseHead {
             region: self.region.as_deref(),
             proxy,
             body,
-        };
-        Error::Service(Box::new(ServiceError::new("GET", target, &response)))
+        }
     }
 
     /// Checks that the body is exactly `range` of `object`. A `Content-Encoding` is accepted, because it is only
     /// metadata stored with the object; range, size and version show that the bytes are the object's own.
     ///
     /// For a file of a hub, `pin` has the ETag of the first response. Mirrors send none; the address names the version,
-    /// too. A hub may ignore `Range` for a small file, and sends the whole one.
+    /// too. A server that ignores `Range` sends the whole object, which is then checked as that.
     pub(super) fn check_range(
         &self,
         target: &str,
@@ -200,13 +188,13 @@ impl ResponseHead {
         if self.status == 200 && self.is_unpacked {
             return Err(Error::Unpacked { target: target.to_owned() });
         }
-        let ignores_range = pin.is_some() && object.size <= MAX_WHOLE_FILE && !self.is_encoded;
+        let is_whole = self.is_whole();
+        // A proxy may have compressed a whole object.
         let is_as_stored = !self.is_encoded || self.content_length.is_some();
-        let is_whole = self.status == 200 && (ignores_range || self.is_whole_requested && is_as_stored);
-        if self.status != 206 && !is_whole {
+        if !matches!(self.status, 200 | 206) || is_whole && !is_as_stored {
             return refuse(format!("status {} to a range request instead of 206", self.status));
         }
-        let etag = self.etag.as_deref().and_then(object_headers::parse_etag);
+        let etag = self.etag.as_deref().and_then(headers::parse_etag);
         if etag.is_none() && pin.is_none() {
             return refuse("no usable ETag".to_owned());
         }

@@ -41,7 +41,11 @@ mod tests {
 
     fn service(status: u16, code: &str) -> Error {
         let body = format!("<Error><Code>{code}</Code></Error>");
-        let facts = ErrorResponse { status, body: body.as_bytes(), ..ErrorResponse::default() };
+        let facts = ErrorResponse {
+            status,
+            body: body.as_bytes(),
+            ..ErrorResponse::new(&crate::sources::oss::codes::PROVIDER, 0)
+        };
         Error::Service(Box::new(ServiceError::new("GET", "oss://b/", &facts)))
     }
 

@@ -37,7 +37,7 @@ impl MaybeTlsStream {
     /// If the kernel refuses to watch the socket.
     pub fn reattach(self) -> io::Result<Self> {
         Ok(match self {
-            Self::Plain(socket) => Self::Plain(reattach(socket)?),
+            Self::Plain(socket) => Self::Plain(TcpStream::from_std(socket.into_std()?)?),
             Self::Tls(stream) => Self::Tls(Box::new(stream.reattach()?)),
         })
     }
@@ -78,11 +78,6 @@ impl MaybeTlsStream {
             }
         }
     }
-}
-
-/// [`MaybeTlsStream::reattach`] for a socket.
-pub(super) fn reattach(socket: TcpStream) -> io::Result<TcpStream> {
-    TcpStream::from_std(socket.into_std()?)
 }
 
 impl AsyncRead for MaybeTlsStream {

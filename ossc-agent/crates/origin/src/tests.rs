@@ -1,9 +1,11 @@
-//! Tests of the OSS client against small servers with canned responses. `control` covers listings and metadata, `data`
+//! Tests of the client against small servers with canned responses. `conformance` has what each kind
+//! of source must do. `control` covers listings and metadata, `data`
 //! ranged GETs, `gateways` other forms of their responses, `hubs` model hubs, `locate` the discovery of region and addressing style, `tls`
 //! https, `proxy` clients behind a proxy, `s3` what S3 does in another way, `stores` each store as the
 //! test server behaves like it, and `parser_properties` unexpected bytes. `server` is the mock server, which
 //! the tests of the credential sources use too.
 
+mod conformance;
 mod control;
 mod data;
 mod gateways;
@@ -25,7 +27,7 @@ const ETAG: &str = "\"5B3C1A2E053D763E1B002CC607C5A0FE-26\"";
 
 fn config(endpoint: &str, prefix: &str) -> Config {
     Config {
-        dialect: Dialect::Oss,
+        kind: &OSS,
         revision: None,
         endpoint: endpoint.to_owned(),
         bucket: BUCKET.to_owned(),
@@ -39,9 +41,10 @@ fn config(endpoint: &str, prefix: &str) -> Config {
         exclude: Vec::new(),
         proxy: None,
         ca_file: None,
-        credentials: CredentialSource::Static(keys("AK1")),
+        credentials: CredentialSource::Static(keys("AK1"), ["ID", "KEY"]),
         request_timeout: config::DEFAULT_REQUEST_TIMEOUT,
-        sources: Vec::new(),
+        proxy_variables: ProxyVariables::default(),
+        nics: Vec::new(),
     }
 }
 

@@ -7,9 +7,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::pki_types::CertificateDer;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::error::Error;
 use ossc_base::text;
@@ -34,40 +37,102 @@ pub(super) fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>,
             "cannot read some of the system's root certificates"
         );
     }
-    roots.add_parsable_certificates(system.certs);
+    roots.add_parsable_certificates(system.certs.iter().cloned());
+    let mut trusted = system.certs;
     if let Some(path) = ca_file {
-        add_ca_file(&mut roots, path).map_err(|source| Error::CaFile { path: path.to_owned(), source })?;
+        let added = add_ca_file(&mut roots, path)
+            .map_err(|source| Error::CaFile { path: path.to_owned(), source })?;
+        trusted.extend(added);
     }
     if roots.is_empty() {
         return Err(Error::NoRoots);
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
+    let verifier = Verifier { chains: chains.map_err(|_| Error::NoRoots)?, trusted };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(Error::Tls)?
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN_HTTP_1_1.to_vec()];
     Ok(Arc::new(config))
 }
 
-/// Adds all certificates of a PEM or DER file. A file without any is an error, because the user expects it to add one.
-fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<()> {
+/// Adds all certificates of a PEM or DER file, and returns them. A file without any is an error, because the user expects it
+/// to add one.
+fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let bytes = small_file::read(path, MAX_FILE_BYTES)?;
     // Windows also saves certificates as plain DER.
-    if bytes.starts_with(&DER_SEQUENCE) {
-        return roots.add(CertificateDer::from(bytes.to_vec())).map_err(io::Error::other);
-    }
-    let mut count = 0_u32;
-    for certificate in CertificateDer::pem_slice_iter(&text::to_utf_8(&bytes)) {
-        let certificate = certificate.map_err(io::Error::other)?;
-        roots.add(certificate).map_err(io::Error::other)?;
-        count += 1;
-    }
-    if count == 0 {
+    let certificates: Vec<_> = if bytes.starts_with(&DER_SEQUENCE) {
+        vec![CertificateDer::from(bytes.to_vec())]
+    } else {
+        CertificateDer::pem_slice_iter(&text::to_utf_8(&bytes))
+            .collect::<Result<_, _>>()
+            .map_err(io::Error::other)?
+    };
+    if certificates.is_empty() {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the file has no PEM certificate"));
     }
-    Ok(())
+    certificates
+        .iter()
+        .try_for_each(|certificate| roots.add(certificate.clone()))
+        .map_err(io::Error::other)?;
+    Ok(certificates)
+}
+
+/// Verifies as rustls does. Like OpenSSL, it also accepts a server that presents a trusted root itself, which is what
+/// `openssl req -x509` makes.
+#[derive(Debug)]
+struct Verifier {
+    chains: Arc<WebPkiServerVerifier>,
+    trusted: Vec<CertificateDer<'static>>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        match self.chains.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
+            // webpki has checked the period of validity before (`check_issuer_independent_properties`).
+            Err(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
+                if format!("{cause:?}").contains("CaUsedAsEndEntity")
+                    && self.trusted.iter().any(|root| **root == **end_entity) =>
+            {
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            verified => verified,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chains.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chains.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
+    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,6 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
 use super::buffer_pool::{PooledBuffer, SMALL_BYTES};
-use super::stream::reattach;
 use ossc_sys::file::ALIGNMENT;
 
 #[cfg(test)]
@@ -127,9 +126,9 @@ impl TlsStream {
         self.records.session.common().peer_certificates().unwrap_or_default()
     }
 
-    /// As [`super::stream::MaybeTlsStream::reattach`].
+    /// Moves the stream to the runtime of this thread.
     pub(super) fn reattach(self) -> io::Result<Self> {
-        Ok(Self { socket: reattach(self.socket)?, records: self.records })
+        Ok(Self { socket: TcpStream::from_std(self.socket.into_std()?)?, records: self.records })
     }
 
     pub(super) fn socket(&self) -> &TcpStream {

@@ -19,8 +19,8 @@ use super::scheduler::PeerScheduler;
 use super::upload_slots::UploadSlots;
 use super::{BlockProvider, OrderExchange, lock, membership, protocol, smart_ban};
 use ossc_base::{BlockIndex, FileId};
+use ossc_modeldir::Store;
 use ossc_origin::AuditLog;
-use ossc_store::Store;
 
 pub(super) struct PeerContext {
     pub(super) me: Name,
@@ -100,7 +100,7 @@ impl PeerContext {
     }
 
     /// File and checksum of a ready block, and the node that read the block from the origin.
-    pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&ossc_store::File, u64, Name)> {
+    pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&ossc_modeldir::File, u64, Name)> {
         let found = self.store.file(file)?;
         let crc64 = found.block_crc64(block)? ^ u64::from(self.test_hooks.corrupt_checksums);
         let fetched_by = lock(&self.provenance)

@@ -65,8 +65,8 @@ use self::refusal::RefusalLog;
 use self::scheduler::PeerScheduler;
 use self::upload_slots::UploadSlots;
 use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
+use ossc_modeldir::Store;
 use ossc_origin::AuditLog;
-use ossc_store::Store;
 use ossc_sys::privileges;
 
 /// Most threads of the runtime: at 100 Gbit/s, sendfile keeps one or two busy.
@@ -339,7 +339,7 @@ fn expected_hashes(
     store: &Store,
 ) -> Result<Vec<Vec<blake3::Hash>>, Error> {
     let manifest = Manifest::read_and_verify(&files.manifest, &files.public_key)?;
-    let blocks = |file: &ossc_store::File| {
+    let blocks = |file: &ossc_modeldir::File| {
         let (object, layout) = (file.object(), file.layout());
         let hashes = manifest.blocks(bucket, object, layout).ok_or_else(|| {
             let (key, etag, block_size) = (&object.key, object.etag.as_str(), layout.block_size().bytes());

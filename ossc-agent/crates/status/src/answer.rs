@@ -22,7 +22,7 @@ use super::{old_names, prometheus};
 use ossc_base::text::escape_control;
 use ossc_base::{FileId, with_palette};
 use ossc_fetch::FileState;
-use ossc_store::{EvictOutcome, File};
+use ossc_modeldir::{EvictOutcome, File};
 
 /// Longest body of a request, in bytes: more than any path has (PATH_MAX, limits.h).
 const MAX_BODY: usize = 8 << 10;

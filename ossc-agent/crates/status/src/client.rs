@@ -17,7 +17,7 @@ use super::CONTROL_SOCKET;
 use super::answer::{EvictResult, PrefetchResult};
 use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
-use ossc_store::ConnectOutcome;
+use ossc_modeldir::ConnectOutcome;
 
 /// An agent answers within milliseconds, even on a machine that is busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -129,7 +129,7 @@ impl Client {
             ConnectOutcome::NotFound => return Err(Error::NoAgent(model_dir())),
             ConnectOutcome::Refused => return Err(Error::AgentDied(model_dir())),
         };
-        if let Some(uid) = ossc_store::unauthorized_uid(socket.as_fd()).map_err(connect)? {
+        if let Some(uid) = ossc_modeldir::unauthorized_uid(socket.as_fd()).map_err(connect)? {
             return Err(Error::UnauthorizedUser(model_dir(), uid));
         }
         socket.set_nonblocking(true).map_err(connect)?;

@@ -18,8 +18,8 @@ use super::{as_f64, as_u64};
 use ossc_base::text::printable;
 use ossc_base::{BlockIndex, FileId, Layout, lock};
 use ossc_fetch::{BlockState, ConnectionStats, Fetcher, FileCounts, FileState, PriorityStats};
+use ossc_modeldir::Store;
 use ossc_peer::{PeerStats, PeerSummary, Peers};
-use ossc_store::Store;
 use ossc_sys::kernel_lock::LockState;
 use ossc_sys::procfs;
 use ossc_telemetry::metrics;
@@ -369,7 +369,7 @@ impl StatusCollector {
     fn files(&self) -> Vec<FileStatus> {
         let LoadComponents { store, fetcher, .. } = &self.components;
         let waiting = self.gate().waiting(MAX_LISTED);
-        let view = |(file, state): (&Arc<ossc_store::File>, FileState)| {
+        let view = |(file, state): (&Arc<ossc_modeldir::File>, FileState)| {
             let layout = file.layout();
             let mut blocks: Vec<u8> = fetcher.block_states(file.id()).into_iter().map(block_symbol).collect();
             for reader in waiting.iter().filter(|reader| reader.file == file.id()) {
@@ -408,12 +408,12 @@ fn sharing(peers: &Peers) -> PeerSharing {
 }
 
 /// Files that other programs deleted, replaced or resized.
-fn displaced(files: &[Arc<ossc_store::File>]) -> Vec<DisplacedFile> {
-    let displaced = |file: &Arc<ossc_store::File>| {
+fn displaced(files: &[Arc<ossc_modeldir::File>]) -> Vec<DisplacedFile> {
+    let displaced = |file: &Arc<ossc_modeldir::File>| {
         let what = match file.external_change()? {
-            ossc_store::ExternalChange::Deleted => "deleted",
-            ossc_store::ExternalChange::Replaced => "replaced",
-            ossc_store::ExternalChange::Resized => "resized",
+            ossc_modeldir::ExternalChange::Deleted => "deleted",
+            ossc_modeldir::ExternalChange::Replaced => "replaced",
+            ossc_modeldir::ExternalChange::Resized => "resized",
         };
         Some(DisplacedFile { name: file.object().name.clone(), what: what.to_owned() })
     };

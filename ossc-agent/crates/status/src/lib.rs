@@ -28,7 +28,7 @@ pub use terminal::Terminal;
 pub use text::text;
 pub use window::{WindowSize, text_for_window};
 
-use ossc_store::ControlSocket;
+use ossc_modeldir::ControlSocket;
 
 /// Socket by which root queries and controls the agent.
 const CONTROL_SOCKET: ControlSocket = ControlSocket::stream("status");

@@ -119,7 +119,7 @@ async fn serve(
             let [slots, query_slots] = [(); 2].map(|()| Arc::new(Semaphore::new(MAX_CONNECTIONS)));
             loop {
                 let Some((stream, _)) = accepted_or_delay(socket.accept().await).await else { continue };
-                match ossc_store::unauthorized_uid(stream.as_fd()) {
+                match ossc_modeldir::unauthorized_uid(stream.as_fd()) {
                     Ok(None) if may_control(stream.as_fd()) => {
                         serve_connection(&state, Listener::Socket, stream, &slots)
                     }

@@ -1,7 +1,7 @@
 //! File system operations for the store. They open files without ever leaving a directory, report the type and the free
 //! space of a file system, preallocate files, and set the attribute that marks a file as the agent's own.
 //!
-//! Used by `store`. Every function returns the kernel's error unchanged; the store adds the name of the file and what
+//! Used by `modeldir`. Every function returns the kernel's error unchanged; the store adds the name of the file and what
 //! to do. No decisions are made here.
 
 mod aligned_buffer;

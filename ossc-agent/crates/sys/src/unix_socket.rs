@@ -1,7 +1,7 @@
 //! Unix sockets that pass file descriptors between an agent and its keeper. Messages are sent whole, with descriptors
 //! attached (unix(7), `SOCK_SEQPACKET` and `SCM_RIGHTS`).
 //!
-//! Used by `keeper`, and by `store` for named sockets. A listening socket has a name in a directory that is given by
+//! Used by `keeper`, and by `modeldir` for named sockets. A listening socket has a name in a directory that is given by
 //! its descriptor, so that the length of the path never matters (`sun_path` has 108 bytes). The caller decides what a
 //! message means and which peer to trust. Errors are those of the kernel.
 

@@ -10,7 +10,7 @@ use nix::libc::O_PATH;
 
 use super::Error;
 use ossc_base::FileId;
-use ossc_store::STATE_DIR;
+use ossc_modeldir::STATE_DIR;
 use ossc_sys::file_tree::FileTree;
 
 /// A file to trace. Its index in the list of all files is its id.

@@ -153,16 +153,16 @@ fn a_link_of_a_user_leads_only_where_the_user_may_write() {
 #[test]
 fn a_model_directory_that_becomes_a_link_is_still_the_one_that_is_filled() {
     let (scratch, cache) = loaded(&[]);
-    let start = ossc_store::StartOptions {
+    let start = ossc_modeldir::StartOptions {
         directory: Some(open_model_dir(&cache).unwrap()),
-        ..ossc_store::StartOptions::default()
+        ..ossc_modeldir::StartOptions::default()
     };
     let (moved, other) = (scratch.path().join("moved"), scratch.path().join("other"));
     fs::create_dir(&other).unwrap();
     fs::rename(cache.model_dir(), &moved).unwrap();
     symlink(&other, cache.model_dir()).unwrap();
-    let config = ossc_store::Config { model_dir: cache.model_dir(), block_size: None };
-    let store = ossc_store::Store::open_with(&config, vec![object("a", 'a')], start).unwrap();
+    let config = ossc_modeldir::Config { model_dir: cache.model_dir(), block_size: None };
+    let store = ossc_modeldir::Store::open_with(&config, vec![object("a", 'a')], start).unwrap();
     store.publish_all().unwrap();
     assert!(moved.join("a").exists());
     assert_eq!(fs::read_dir(other).unwrap().count(), 0);

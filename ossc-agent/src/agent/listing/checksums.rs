@@ -18,7 +18,7 @@ pub(in crate::agent) async fn add_checksums(
     model_dir: &Path,
     objects: &mut [Object],
 ) -> Result<(), Error> {
-    let indices = ossc_store::objects_needing_checksum(model_dir, objects)?;
+    let indices = ossc_modeldir::objects_needing_checksum(model_dir, objects)?;
     if !indices.is_empty() {
         tracing::info!(
             event = "checksums_requested",

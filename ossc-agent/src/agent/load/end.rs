@@ -10,8 +10,8 @@ use crate::agent::protection::ReaderProtection;
 use crate::agent::{Error, hub_cache};
 use ossc_config::Config;
 use ossc_keeper::Shutdown;
+use ossc_modeldir::File;
 use ossc_peer::Peers;
-use ossc_store::File;
 
 /// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
 /// in all, and in these, the keeper must have ended as well.

@@ -14,8 +14,8 @@ use crate::agent::{pipeline, reexec};
 use ossc_base::FileId;
 use ossc_config::OnChange;
 use ossc_keeper::Shutdown;
+use ossc_modeldir::File;
 use ossc_status::LoadProgress;
-use ossc_store::File;
 use ossc_sys::signals::CaughtSignal;
 use ossc_telemetry::spans;
 

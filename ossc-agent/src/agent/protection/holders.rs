@@ -14,7 +14,7 @@ use crate::agent::Error;
 use crate::agent::service::FdStore;
 use ossc_gate::Gate;
 use ossc_keeper::Keeper;
-use ossc_store::File;
+use ossc_modeldir::File;
 
 /// Holds the readers of the files that it was given.
 pub(super) trait Holder {

@@ -16,7 +16,7 @@ use super::read_only::ReadOnlyPrograms;
 use ossc_base::{ByteRange, FileId, Layout, error_chain, lock, millis};
 use ossc_bpf::lock::{HeldCalls, KernelLock, Leftovers, LockError};
 use ossc_gate::{GatedFile, Mode};
-use ossc_store::{File, Inode, STATE_DIR};
+use ossc_modeldir::{File, Inode, STATE_DIR};
 use ossc_sys::kernel_lock::LockState;
 use ossc_sys::privileges::{self, Capability};
 

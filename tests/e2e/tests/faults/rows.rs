@@ -221,7 +221,6 @@ fn persistent_faults(when: FaultPosition) -> Vec<Row> {
         ("503 ServiceUnavailable, permanent", error(503, "ServiceUnavailable"), &["503 ServiceUnavailable"]),
         ("403 AccessDenied", error(403, "AccessDenied"), &["AccessDenied", "GetObject"]),
         ("403 InvalidObjectState", error(403, "InvalidObjectState"), &["archived"]),
-        ("200 with the whole object, permanent", Fault::FullBody, &["status 200"]),
         ("body ends early, permanent", Fault::Short { after }, &["before the end of the range"]),
         ("stall in the body, permanent", Fault::Stall { after: Some(after), time: None }, &["stalled"]),
         ("one byte per second, permanent", Fault::Drip { rate: 1 }, &["stalled"]),
@@ -234,6 +233,8 @@ fn persistent_faults(when: FaultPosition) -> Vec<Row> {
             Row::new(name, when, ExpectedOutcome::Recovers(cause)).with_fault(fault, PERSISTENT_HITS)
         })
         .collect();
+    let whole = Row::new("200 with the whole object, permanent", when, ExpectedOutcome::Completes(None));
+    rows.push(whole.with_fault(Fault::FullBody, PERSISTENT_HITS));
     let mut garbled = Row::new("an invalid TLS record, permanent", when, ExpectedOutcome::Recovers(&[]));
     garbled.tls = true;
     rows.push(garbled.with_fault(Fault::Garble { after }, PERSISTENT_HITS));

@@ -62,8 +62,8 @@ fn connector_environment_variables_are_honoured() {
         ("HTTP_SOURCE_IP", "10.0.0.1,10.0.0.2"),
     ]);
     let config = with_file("{}", Flags::default(), &env).unwrap();
-    match &config.oss.credentials {
-        CredentialSource::Static(keys) => {
+    match &config.sources[0].credentials {
+        CredentialSource::Static(keys, _) => {
             let (access_key_secret, token) = (Secret::new("secret"), Some(Secret::new("token")));
             let access_key_id = "id".to_owned();
             let wanted =
@@ -73,9 +73,9 @@ fn connector_environment_variables_are_honoured() {
         other => panic!("{other:?}"),
     }
     // `oss/endpoint.rs` tests which scheme an endpoint without one gets.
-    assert_eq!(config.oss.endpoint, "oss-cn-beijing-internal.aliyuncs.com");
-    assert_eq!(config.oss.region.as_deref(), Some("cn-beijing"));
-    assert_eq!((config.oss.bucket.as_str(), config.oss.prefix.as_str()), ("models", "qwen/"));
+    assert_eq!(config.sources[0].endpoint, "oss-cn-beijing-internal.aliyuncs.com");
+    assert_eq!(config.sources[0].region.as_deref(), Some("cn-beijing"));
+    assert_eq!((config.sources[0].bucket.as_str(), config.sources[0].prefix.as_str()), ("models", "qwen/"));
     assert_eq!(config.store.model_dir, Path::new("/models/qwen"));
     let nics: Vec<Nic> = ["10.0.0.1", "10.0.0.2"].map(|nic| nic.parse().unwrap()).into();
     assert_eq!(config.fetch.nics, nics);
@@ -109,7 +109,7 @@ fn empty_connector_settings_are_unset() {
             (LogLevel::Info, EvictionLimits::default()),
             "{json}"
         );
-        assert_eq!((config.oss.region, config.fetch.nics), (None, Vec::new()), "{json}");
+        assert_eq!((config.sources[0].region.clone(), config.fetch.nics), (None, Vec::new()), "{json}");
     }
 }
 
@@ -135,7 +135,7 @@ fn ineffective_connector_settings_cause_warnings() {
 #[test]
 fn credentials_file_of_the_connector_variable_is_used() {
     let env = Environment::from(base_env()).with("OSS_AUTHORIZATION_FILE_PATH", "/run/secrets/oss");
-    match resolve(&Flags::default(), &env).unwrap().oss.credentials {
+    match resolve(&Flags::default(), &env).unwrap().sources.remove(0).credentials {
         CredentialSource::File(path) => assert_eq!(path, Path::new("/run/secrets/oss")),
         other => panic!("{other:?}"),
     }
@@ -148,7 +148,7 @@ fn credentials_file_in_home_is_used() {
     std::fs::create_dir(path.parent().unwrap()).unwrap();
     std::fs::write(&path, "").unwrap();
     let env = Environment::from(base_env()).with("HOME", home.path().to_str().unwrap());
-    match resolve(&Flags::default(), &env).unwrap().oss.credentials {
+    match resolve(&Flags::default(), &env).unwrap().sources.remove(0).credentials {
         CredentialSource::File(found) => assert_eq!(found, path),
         other => panic!("{other:?}"),
     }

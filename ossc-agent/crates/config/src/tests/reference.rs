@@ -16,16 +16,18 @@ const CONFIGURATION: &str = include_str!("../../../../../docs/configuration.md")
 const PEERS: &str = include_str!("../../../../../docs/peers.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
-const READERS: [&str; 6] = [
-    include_str!("../aws_credentials.rs"),
-    include_str!("../credentials.rs"),
+const READERS: [&str; 8] = [
+    include_str!("../../../origin/src/sources/oss.rs"),
+    include_str!("../../../origin/src/sources/oss/settings.rs"),
+    include_str!("../../../origin/src/sources/s3.rs"),
+    include_str!("../../../origin/src/sources/s3/settings.rs"),
     include_str!("../merge.rs"),
     include_str!("../resolve.rs"),
-    include_str!("../source_url.rs"),
+    include_str!("../source.rs"),
     include_str!("../peers.rs"),
 ];
-/// Variables of the service manager, of the shell, and of the OSS Connector, which only cause warnings.
-const NOT_SETTINGS: [&str; 4] = ["CREDENTIALS_DIRECTORY", "HOME", "LD_PRELOAD", "ENABLE_CONNECTOR"];
+/// Variables of the shell, and of the OSS Connector, which only cause warnings.
+const NOT_SETTINGS: [&str; 3] = ["HOME", "LD_PRELOAD", "ENABLE_CONNECTOR"];
 
 /// Keeps the names of a struct's fields.
 struct Fields<'a>(&'a mut Vec<&'static str>);
@@ -151,7 +153,7 @@ fn documented_variables_match_the_code() {
     let words = code.flat_map(|code| code.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')));
     let named: BTreeSet<&str> = words
         .filter(|word| {
-            ["OSS_", "OSSC_", "ALIBABA_", "AWS_", "HTTP_", "MODEL_"]
+            ["OSS_", "OSSC_", "ALIBABA_", "AWS_", "GCE_", "HTTP_SOURCE", "MODEL_"]
                 .iter()
                 .any(|start| word.starts_with(start))
         })

@@ -11,13 +11,13 @@ fn env(pairs: &[(&str, &str)]) -> Environment {
 }
 
 fn of(pairs: &[(&str, &str)]) -> ossc_origin::Config {
-    with_file("{}", Flags::default(), &env(pairs)).unwrap().oss
+    with_file("{}", Flags::default(), &env(pairs)).unwrap().sources.remove(0)
 }
 
 /// Name of the source's variant.
 fn source(pairs: &[(&str, &str)]) -> String {
     let shown = format!("{:?}", of(pairs).credentials);
-    shown.split(['(', ' ']).next().unwrap().to_owned()
+    shown.trim_start_matches("Provider(SharedProvider(").split(['(', ' ']).next().unwrap().to_owned()
 }
 
 #[test]
@@ -31,13 +31,13 @@ fn environment_of_an_aws_user_is_honoured() {
         ("AWS_ENDPOINT_URL_S3", "http://minio:9000"),
         ("AWS_CA_BUNDLE", "/ca.pem"),
     ]);
-    assert_eq!((config.dialect, config.bucket.as_str()), (ossc_origin::Dialect::S3, "models"));
+    assert_eq!((config.kind, config.bucket.as_str()), (&ossc_origin::S3, "models"));
     assert_eq!(
         (config.endpoint.as_str(), config.region.as_deref()),
         ("http://minio:9000", Some("eu-west-1"))
     );
     assert_eq!(config.ca_file.as_deref(), Some(Path::new("/ca.pem")));
-    assert!(matches!(config.credentials, CredentialSource::Static(keys) if keys.access_key_id == "id"));
+    assert!(matches!(config.credentials, CredentialSource::Static(keys, _) if keys.access_key_id == "id"));
     let ignored =
         of(&[("AWS_ENDPOINT_URL", "http://other:1"), ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")]);
     assert_eq!(ignored.endpoint, "");
@@ -71,10 +71,10 @@ fn settings_of_one_store_do_not_reach_another() {
     assert!(matches!(to_google.credentials, CredentialSource::Anonymous));
     let minio = r#"{"from": "s3://file/", "endpoint": "http://minio:9000"}"#;
     let config = with_file(minio, Flags::default(), &env(&[("OSSC_FROM", "gs://models/")])).unwrap();
-    assert_eq!(config.oss.endpoint, "https://storage.googleapis.com");
+    assert_eq!(config.sources[0].endpoint, "https://storage.googleapis.com");
     let file = r#"{"ossPath": "oss://file/", "endpoint": "http://oss:1", "region": "cn-beijing", "credentialsFile": "/c"}"#;
     let off = [("AWS_EC2_METADATA_DISABLED", "true")];
-    let config = with_file(file, Flags::default(), &env(&off)).unwrap().oss;
+    let config = with_file(file, Flags::default(), &env(&off)).unwrap().sources.remove(0);
     assert_eq!((config.bucket.as_str(), config.endpoint.as_str(), config.region), ("models", "", None));
     assert!(matches!(config.credentials, CredentialSource::Anonymous));
 }
@@ -125,21 +125,23 @@ fn each_source_has_the_settings_of_its_own_store() {
     };
     let shown = |config: &Config| -> Vec<String> {
         let key = |source: &ossc_origin::Config| match &source.credentials {
-            CredentialSource::Static(keys) => keys.access_key_id.clone(),
-            CredentialSource::AwsProfile(profile) => format!("profile {}", profile.name),
+            CredentialSource::Static(keys, _) => keys.access_key_id.clone(),
+            found @ CredentialSource::Provider(_) => {
+                found.name().split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ")
+            }
             _ => String::new(),
         };
         let show = |source| {
             let ossc_origin::Config { bucket, endpoint, region, .. }: &ossc_origin::Config = source;
             format!("{bucket} {endpoint} {} {}", region.as_deref().unwrap_or("-"), key(source))
         };
-        config.sources().map(show).collect()
+        config.sources.iter().map(show).collect()
     };
     let wanted = ["one http://minio:1 here of-minio", "two http://oss:1 - of-oss"];
     let flags = Flags { from: vec!["s3://one/a b, c/".into(), "oss://two/x/".into()], ..Flags::default() };
     let config = load("{}", flags, &[]);
     assert_eq!(shown(&config), wanted);
-    assert_eq!(config.oss.prefix, "a b, c/");
+    assert_eq!(config.sources[0].prefix, "a b, c/");
     assert_eq!(shown(&load("{}", Flags::default(), &[("OSSC_FROM", "s3://one/, oss://two/")])), wanted);
     let list = r#"{"from": ["s3://one", "oss://two"]}"#;
     assert_eq!(shown(&load(list, Flags::default(), &[("OSSC_FROM", "")])), wanted);
@@ -180,7 +182,7 @@ fn old_and_new_names_of_a_setting_are_one() {
     let file = r#"{"ossPath": "oss://file/", "endpoint": "e"}"#;
     let bucket = |json, flags, pairs: &[(&str, &str)]| {
         let env = [("MODEL_DIR", "/m")].iter().chain(pairs).copied().collect();
-        with_file(json, flags, &env).unwrap().oss.bucket
+        with_file(json, flags, &env).unwrap().sources.remove(0).bucket
     };
     assert_eq!(bucket(file, Flags::default(), &[]), "file");
     assert_eq!(bucket(file, Flags::default(), &[("OSS_PATH", "oss://old")]), "old");
@@ -202,6 +204,76 @@ fn the_endpoint_of_oss_in_a_file_is_for_no_other_store() {
         ("ms://a/b", "https://www.modelscope.cn"),
     ] {
         let env = [("OSSC_FROM", from), ("HOME", "/home/u")].into();
-        assert_eq!(with_file(file, Flags::default(), &env).unwrap().oss.endpoint, endpoint, "{from}");
+        assert_eq!(
+            with_file(file, Flags::default(), &env).unwrap().sources.remove(0).endpoint,
+            endpoint,
+            "{from}"
+        );
+    }
+}
+
+#[test]
+fn the_profile_has_more_than_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("config");
+    let text = "[profile \"a b\"]\n  Region: eu-west-1\n  use_fips_endpoint = true\n  ca_bundle = /ca.pem\n\
+                [profile ml]\nendpoint_url = http://ml:1\naws_access_key_id = a\naws_secret_access_key = b\n";
+    std::fs::write(&file, text).unwrap();
+    let file = ("AWS_CONFIG_FILE", file.to_str().unwrap());
+    let config = of(&[file, ("AWS_DEFAULT_PROFILE", "a b"), ("AWS_USE_DUALSTACK_ENDPOINT", "true")]);
+    assert_eq!(config.endpoint, "s3-fips.dualstack.eu-west-1.amazonaws.com");
+    assert_eq!(config.ca_file.as_deref(), Some(Path::new("/ca.pem")));
+    // As for the `aws` command, keys in the environment count more than AWS_PROFILE, and less than the flag.
+    let keys =
+        [file, ("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret"), ("AWS_PROFILE", "ml")];
+    assert_eq!(source(&keys), "Static");
+    let config =
+        with_file("{}", Flags { profile: Some("ml".to_owned()), ..Flags::default() }, &env(&keys)).unwrap();
+    assert!(
+        config.sources[0].endpoint == "http://ml:1"
+            && config.sources[0].credentials.name().starts_with("AWS profile ml ")
+    );
+}
+
+#[test]
+fn settings_that_are_not_used_are_named() {
+    let large = tempfile::NamedTempFile::new().unwrap();
+    large.as_file().set_len(17 << 20).unwrap();
+    let large = large.path().to_str().unwrap();
+    for (variable, value, words) in [
+        ("AWS_CONFIG_FILE", "/no/such", "/no/such is not used"),
+        ("AWS_CONFIG_FILE", large, large),
+        ("AWS_PROFILE", "typo", "no profile 'typo'"),
+        ("HTTPS_PROXY", "socks5://u:HUSH@proxy:1", "HTTPS_PROXY is not used"),
+        (
+            "OSSC_FROM",
+            "https://m-1.s3.amazonaws.com/x?X-Amz-Signature=HUSH",
+            "signature in the address of s3://m-1/x is not",
+        ),
+    ] {
+        let warnings = with_file("{}", Flags::default(), &env(&[(variable, value)])).unwrap().warnings;
+        assert!(
+            matches!(&warnings[..], [only] if only.contains(words) && !only.contains("HUSH")),
+            "{warnings:?}"
+        );
+    }
+    assert!(
+        with_file("{}", Flags::default(), &env(&[("AWS_CONFIG_FILE", "/dev/null")]))
+            .unwrap()
+            .warnings
+            .is_empty()
+    );
+}
+
+#[test]
+fn the_credential_of_a_unit_may_be_json() {
+    let folder = tempfile::tempdir().unwrap();
+    let unit = [("CREDENTIALS_DIRECTORY", folder.path().to_str().unwrap())];
+    for (text, wanted) in [
+        (r#"{"AccessKeyId": "a", "AccessKeySecret": "b"}"#, "File"),
+        ("[default]\naws_access_key_id = a", "AwsProfile"),
+    ] {
+        std::fs::write(folder.path().join("ossc"), text).unwrap();
+        assert_eq!(source(&unit), wanted);
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::{Queue, run_callbacks};
 use crate::{FetchError, FileState};
 use ossc_base::{BlockIndex, Extent, FileId, Priority};
-use ossc_store::File;
+use ossc_modeldir::File;
 
 impl Queue {
     /// Fails the first block of an extent for its current waiters; a later demand retries it. The other blocks go back

@@ -39,6 +39,12 @@ impl Queue {
         self.signal.notify_one();
     }
 
+    /// Exchanges an extent for the rest of its file, whose server sends no ranges. `None` if another request has that, and
+    /// with it the blocks of the extent.
+    pub(crate) fn claim_stream(&self, file: FileId) -> Option<Extent> {
+        Some(Extent { file, blocks: self.state.with(|state| state.scheduler.claim_stream(file))? })
+    }
+
     /// Records that a request for a block has failed and is sent again, or that its bytes arrive.
     pub(crate) fn set_failing(&self, file: FileId, block: BlockIndex, is_failing: bool) {
         let since = is_failing.then(Instant::now);

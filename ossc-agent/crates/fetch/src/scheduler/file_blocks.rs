@@ -51,6 +51,8 @@ pub(super) struct FileBlocks {
     read_up_to: u32,
     /// When a reader first asked for the whole file.
     asked_at: Option<Instant>,
+    /// One request has all pending blocks, because the server sends no ranges.
+    has_stream: bool,
     /// Blocks are handed out only while this is `Loading`. Never `Complete`, which the store knows.
     state: FileState,
 }
@@ -69,6 +71,7 @@ impl FileBlocks {
             failing_since: BTreeMap::new(),
             read_up_to: 0,
             asked_at: None,
+            has_stream: false,
             state: FileState::Loading,
         };
         file.add_missing(is_ready);
@@ -181,12 +184,28 @@ impl FileBlocks {
         Some(blocks)
     }
 
+    /// Hands out the rest of the file from its first pending block on, also the blocks that other requests have, which must
+    /// leave them to this one. `None` if a request has it already.
+    pub(super) fn claim_stream(&mut self) -> Option<Range<u32>> {
+        let first = self.states.iter().position(|state| *state != State::Idle)?;
+        if std::mem::replace(&mut self.has_stream, true) {
+            return None;
+        }
+        self.states
+            .iter_mut()
+            .filter(|state| **state == State::Missing)
+            .for_each(|state| *state = State::InFlight);
+        (self.missing, self.first_missing) = (0, self.layout.block_count());
+        Some(count(first)..self.layout.block_count())
+    }
+
     /// Records that a block is ready that was handed out. Returns how many blocks of the file are not ready yet, or
     /// `None` if the block was not in flight.
     pub(super) fn block_ready(&mut self, block: BlockIndex) -> Option<u32> {
         let state = self.states.get_mut(block.0 as usize).filter(|state| **state == State::InFlight)?;
         *state = State::Idle;
         self.pending -= 1;
+        self.has_stream &= self.pending > 0;
         (self.retry_at, self.demand_retry_at) = (None, None);
         self.failed_blocks.remove(&block.0);
         self.failing_since.remove(&block.0);
@@ -286,6 +305,8 @@ impl FileBlocks {
     fn set_missing(&mut self, block: BlockIndex) {
         if let Some(state) = self.states.get_mut(block.0 as usize) {
             *state = State::Missing;
+            // The stream has ended, or may have passed this block.
+            self.has_stream = false;
             self.missing += 1;
             self.first_missing = self.first_missing.min(block.0);
         }

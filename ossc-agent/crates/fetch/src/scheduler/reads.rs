@@ -1,8 +1,10 @@
 //! Schedules by the kind of a read: single ones get parts, and streams take turns. A stream is a reader of a file from its
 //! start on.
 
+use std::ops::Range;
 use std::time::Instant;
 
+use super::file_blocks::FileBlocks;
 use super::{BlockScheduler, RangeRequest, blocks_per_request};
 use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
 
@@ -10,6 +12,11 @@ use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
 const STREAM_AHEAD: u32 = 2;
 
 impl BlockScheduler {
+    /// Hands out the rest of a file to one request; see [`FileBlocks::claim_stream`].
+    pub(crate) fn claim_stream(&mut self, file: FileId) -> Option<Range<u32>> {
+        self.change(file, FileBlocks::claim_stream)?
+    }
+
     /// Whether a reader of this range needs little else of the file soon, and the file is being fetched.
     pub(crate) fn is_single_read(&self, file: FileId, range: ByteRange, now: Instant) -> bool {
         let is_single = self.files.get(file.index()).is_some_and(|file| file.is_single_read(range));

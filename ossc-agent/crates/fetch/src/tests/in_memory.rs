@@ -18,7 +18,7 @@ use crate::rate_limit::RateLimiter;
 use crate::source::{Body, RequestError, RetryAction};
 use crate::transfer::{Sender, Transfer};
 use ossc_base::BlockIndex;
-use ossc_store::File;
+use ossc_modeldir::File;
 
 /// Bytes that arrive at once.
 const PIECE: usize = 16 << 10;

@@ -29,7 +29,7 @@ use ossc_base::{BlockIndex, BlockSize, ByteRange, FileId, Layout, Priority};
 mod primitives;
 #[path = "../queue.rs"]
 mod queue;
-#[path = "../../../store/src/ready_map.rs"]
+#[path = "../../../modeldir/src/ready_map.rs"]
 mod ready_map;
 #[path = "../sync.rs"]
 mod sync;

@@ -17,7 +17,7 @@ pub(crate) enum TransferError {
     Moved {
         nic: usize,
     },
-    Write(ossc_store::Error),
+    Write(ossc_modeldir::Error),
 }
 
 impl From<RequestError> for TransferError {

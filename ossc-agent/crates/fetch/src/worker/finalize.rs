@@ -13,7 +13,7 @@ use crate::retry::Retry;
 use crate::source::{RetryAction, Source};
 use crate::{Event, nic_balancer};
 use ossc_base::{Algorithm, Digest, FileId, error_chain};
-use ossc_store::{File, FinalizeOutcome};
+use ossc_modeldir::{File, FinalizeOutcome};
 
 /// Wait before the origin is asked again for a checksum that it did not return.
 const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);

@@ -11,7 +11,7 @@ use super::Worker;
 use crate::parts::Part;
 use crate::source::{Body, RequestError, RetryAction, Source};
 use ossc_base::{Layout, Priority, error_chain};
-use ossc_store::File;
+use ossc_modeldir::File;
 
 /// The timeout of a part, in stall timeouts. Nothing shows whether others overtake it.
 const STALL_TIMEOUTS: u32 = 2;

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use crate::{Capacity, FetchReply, Gate, GatedFile, Mode, RangeAccuracy, RangeFetcher, new_group, probe};
 use ossc_base::{Access, BlockSize, ByteRange, FileId, Layout};
 use ossc_keeper::{InheritedEvent, PendingEvents, PendingRead};
-use ossc_store::Inode;
+use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{EventBuffer, Group, Mark, PermissionEvent};
 
 /// A disk file system that accepts pre-content marks.

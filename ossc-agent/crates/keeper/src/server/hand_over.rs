@@ -31,7 +31,7 @@ pub(super) struct Listener {
 impl Listener {
     pub(super) fn new(socket: OwnedFd, model_dir: &Path) -> Self {
         let with_inode = |state_dir| socket_inode(&state_dir).map(|inode| (state_dir, inode));
-        Self { socket, name: ossc_store::state_dir(model_dir).ok().and_then(with_inode) }
+        Self { socket, name: ossc_modeldir::state_dir(model_dir).ok().and_then(with_inode) }
     }
 
     /// Whether an agent has given the name to the socket of another keeper.

@@ -14,7 +14,7 @@ use nix::sys::stat::Mode;
 
 use super::{Config, answer};
 use crate::protocol::{self, Message, Received};
-use ossc_store::model_link;
+use ossc_modeldir::model_link;
 
 /// Longest path in bytes (PATH_MAX, limits.h).
 const PATH_MAX: u64 = 4096;
@@ -77,8 +77,10 @@ impl ModelDir {
     }
 
     /// Hides the incomplete files, and removes the link of a model that had some.
-    pub(super) fn hide_incomplete(&self) -> Result<(), ossc_store::Error> {
-        ossc_store::hide_incomplete_with(&self.path, Duration::ZERO, |_| model_link::remove_named(&self.name))
+    pub(super) fn hide_incomplete(&self) -> Result<(), ossc_modeldir::Error> {
+        ossc_modeldir::hide_incomplete_with(&self.path, Duration::ZERO, |_| {
+            model_link::remove_named(&self.name)
+        })
     }
 }
 

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use super::{AgentState, KeeperProcess, Phase};
 use crate::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET};
-use ossc_store::unauthorized_uid;
+use ossc_modeldir::unauthorized_uid;
 use ossc_sys::unix_socket;
 
 impl KeeperProcess {

@@ -6,18 +6,25 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
-use crate::client::{CHECKSUM_MODE, ClientInner};
-use crate::credentials::Credentials;
-use crate::dialect::Dialect;
+use crate::credentials::keys::Credentials;
 use crate::error::Error;
-use crate::hub::Route;
-use crate::object_headers;
+use crate::headers::parse_etag;
 use crate::proxy::Proxy;
+use crate::route::Route;
+use crate::session::{Headers, Session};
 use crate::user_agent::AGENT;
 use ossc_base::{ByteRange, ETag, Object};
 
 /// How long a signature is reused. OSS and S3 accept one for 15 minutes (`RequestTimeTooSkewed`).
 const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);
+
+/// How a GET asks for its bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Form {
+    /// It has no range.
+    pub(super) is_whole: bool,
+    pub(super) headers: Headers,
+}
 
 /// A signed request head for one version of an object, valid for any range of it.
 pub(super) struct SignedHead {
@@ -27,8 +34,7 @@ pub(super) struct SignedHead {
     clock_offset: i64,
     /// Where a hub has the file.
     pub(super) route: Option<Arc<Route>>,
-    /// It asks for the whole object and its checksums.
-    pub(super) is_whole: bool,
+    pub(super) form: Form,
     signed_at: Instant,
     /// Everything before the `Range` header. Contains the security token.
     text: Zeroizing<String>,
@@ -36,27 +42,22 @@ pub(super) struct SignedHead {
 
 impl SignedHead {
     pub(super) fn new(
-        client: &ClientInner,
+        client: &Session,
         target: &str,
         object: &Object,
         credentials: Option<Arc<Credentials>>,
         route: Option<Arc<Route>>,
-        is_whole: bool,
+        form: Form,
     ) -> Result<Self, Error> {
-        let etag = object_headers::parse_etag(object.etag.as_str())
+        let etag = parse_etag(object.etag.as_str())
             .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
-        let headers: &[_] = match client.endpoint.provider.dialect {
-            Dialect::Oss => &[("x-oss-range-behavior", "standard")],
-            _ if is_whole => &[CHECKSUM_MODE],
-            _ => &[],
-        };
         let clock_offset = client.clock.offset_seconds();
         // A token must not leave the hub, and a signed address needs none.
         let signing = credentials.as_deref().filter(|_| route.as_ref().is_none_or(|route| route.is_at_hub));
-        let headers = client.signed_headers("GET", &object.key, &[], headers, signing)?;
+        let headers = client.signed_headers("GET", &object.key, &[], form.headers, signing)?;
         let (to, path) = match &route {
             Some(route) => (&route.server, Cow::Borrowed(route.target())),
-            None => (client.endpoint.authority(), client.endpoint.path(&client.bucket, &object.key).into()),
+            None => (client.endpoint.authority(), client.endpoint.path(&object.key).into()),
         };
         // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file.
         let if_match = if route.is_some() { String::new() } else { format!("if-match: {etag}\r\n") };
@@ -76,7 +77,7 @@ impl SignedHead {
             credentials,
             clock_offset,
             route,
-            is_whole,
+            form,
             signed_at: Instant::now(),
             text,
         })
@@ -85,7 +86,7 @@ impl SignedHead {
     /// The request for a range. S3 sends checksums only without `Range` (docs.aws.amazon.com "Checking object integrity").
     pub(super) fn request(&self, range: ByteRange) -> Zeroizing<String> {
         let (text, first, last) = (&*self.text, range.start(), range.end().saturating_sub(1));
-        Zeroizing::new(if self.is_whole {
+        Zeroizing::new(if self.form.is_whole {
             format!("{text}\r\n")
         } else {
             format!("{text}range: bytes={first}-{last}\r\n\r\n")

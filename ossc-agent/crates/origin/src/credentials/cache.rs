@@ -6,7 +6,8 @@
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::{CredentialSource, Credentials};
+use super::keys::Credentials;
+use super::source::CredentialSource;
 use crate::clock::ServerClock;
 use crate::dial::Dialer;
 use crate::error::CredentialsError;
@@ -25,7 +26,7 @@ pub(crate) type ActiveCredentials = Option<Arc<Credentials>>;
 /// A credential source and the keys that it returned last.
 #[derive(Debug)]
 pub(crate) struct CredentialCache {
-    source: CredentialSource,
+    pub(crate) source: CredentialSource,
     clock: ServerClock,
     cached: RwLock<Option<CachedCredentials>>,
     /// Locked by the one caller that queries the source.

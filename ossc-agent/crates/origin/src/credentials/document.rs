@@ -7,13 +7,13 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use std::time::SystemTime;
 
-use super::Credentials;
+use super::keys::Credentials;
 use crate::secret::Secret;
 
 /// `{"AccessKeyId", "AccessKeySecret", "SecurityToken", "Expiration"}`, or with AWS's names for the secret and the token.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct CredentialsDocument {
+pub(crate) struct CredentialsDocument {
     #[serde(default)]
     access_key_id: String,
     #[serde(default, alias = "SecretAccessKey")]
@@ -24,12 +24,12 @@ pub(super) struct CredentialsDocument {
     expiration: Option<String>,
     /// Only in responses of the metadata service: `Success` or a reason.
     #[serde(default)]
-    pub(super) code: Option<String>,
+    pub(crate) code: Option<String>,
 }
 
 impl CredentialsDocument {
     /// The credentials, or which field is wrong.
-    pub(super) fn into_credentials(self) -> Result<Credentials, &'static str> {
+    pub(crate) fn into_credentials(self) -> Result<Credentials, &'static str> {
         let access_key_secret = self.access_key_secret.ok_or("AccessKeySecret is missing")?;
         let expiration = match self.expiration.as_deref() {
             None | Some("") => None,

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use jiff::Timestamp;
 use zeroize::Zeroizing;
 
-use super::Credentials;
+use super::keys::Credentials;
 use crate::error::{CredentialsError, sanitize_for_log};
 use crate::secret::Secret;
 use ossc_base::Json;
@@ -25,17 +25,17 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 /// 1, and to files without sections.
 const SECTIONS: [&str; 3] = ["default", "credentials", ""];
 /// Prefixes of the key names in variables and in the options of ossfs 2.
-const KEY_NAME_PREFIXES: [&str; 3] = ["alibabacloud", "oss", "aliyun"];
+const KEY_NAME_PREFIXES: [&str; 4] = ["alibabacloud", "oss", "aliyun", "aws"];
 /// Values of `type` and `mode` in the tools' files that mean an access key.
 const ACCESS_KEY_TYPES: [&str; 5] = ["", "accesskey", "ak", "sts", "ststoken"];
 
-pub(super) async fn read(path: &Path) -> Result<Credentials, CredentialsError> {
+pub(crate) async fn read(path: &Path) -> Result<Credentials, CredentialsError> {
     parse(&read_text(path, |path| File::open(path)).await?)
         .map_err(|reason| CredentialsError::transient(format!("file {}", path.display()), reason))
 }
 
 /// The text of a file that may contain secrets.
-pub(super) async fn read_text(
+pub(crate) async fn read_text(
     path: &Path,
     open: fn(&Path) -> std::io::Result<File>,
 ) -> Result<Zeroizing<String>, CredentialsError> {
@@ -50,7 +50,7 @@ pub(super) async fn read_text(
 }
 
 /// Detects the format and parses it. The error never quotes a value that may be secret.
-pub(super) fn parse(text: &str) -> Result<Credentials, String> {
+pub(crate) fn parse(text: &str) -> Result<Credentials, String> {
     if text.trim_start().starts_with(['{', '/']) {
         let json = Json::parse(text).map_err(|error| format!("the file is not valid JSON: {error}"))?;
         parse_json(&json)
@@ -78,7 +78,7 @@ impl ParsedKeys {
         match name {
             "type" | "mode" => self.kind = value.to_owned(),
             "accesskeyid" => self.id = (!value.is_empty()).then(|| value.to_owned()),
-            "accesskeysecret" => self.secret = secret(),
+            "accesskeysecret" | "secretaccesskey" => self.secret = secret(),
             "securitytoken" | "ststoken" | "sessiontoken" => self.token = secret(),
             "expiration" if !value.is_empty() => {
                 let time: Result<Timestamp, _> = value.parse();
@@ -194,7 +194,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
 }
 
 /// A value without its trailing comment. Keys contain neither blanks nor quotes.
-pub(super) fn strip_comment(value: &str) -> &str {
+pub(crate) fn strip_comment(value: &str) -> &str {
     let value = value.trim();
     let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''));
     if let Some(quote) = quote

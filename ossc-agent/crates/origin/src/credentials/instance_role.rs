@@ -11,8 +11,8 @@ use bytes::Bytes;
 use hyper::Method;
 use zeroize::Zeroizing;
 
-use super::Credentials;
 use super::document::CredentialsDocument;
+use super::keys::Credentials;
 use crate::authority::Authority;
 use crate::dial::Dialer;
 use crate::error::{CredentialsError, sanitize_for_log};
@@ -32,14 +32,14 @@ pub struct MetadataService {
 }
 
 /// The service of ECS instances of Alibaba Cloud.
-pub static ALIBABA_CLOUD: MetadataService = MetadataService {
+pub(crate) static ALIBABA_CLOUD: MetadataService = MetadataService {
     role: "ECS RAM role",
     url: "http://100.100.100.200",
     roles_path: "/latest/meta-data/ram/security-credentials/",
     token_header: "x-aliyun-ecs-metadata-token",
 };
 /// The service of EC2 instances of AWS.
-pub static AWS: MetadataService = MetadataService {
+pub(crate) static AWS: MetadataService = MetadataService {
     role: "EC2 instance role",
     url: "http://169.254.169.254",
     roles_path: "/latest/meta-data/iam/security-credentials/",
@@ -72,14 +72,14 @@ impl InstanceRole {
         Self { service, base_url: service.url.to_owned(), role: None, allow_v1: true }
     }
 
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         match &self.role {
             Some(role) => format!("{} {role}", self.service.role),
             None => self.service.role.to_owned(),
         }
     }
 
-    pub(super) async fn fetch(&self, dialer: &Dialer) -> Result<Credentials, CredentialsError> {
+    pub(crate) async fn fetch(&self, dialer: &Dialer) -> Result<Credentials, CredentialsError> {
         let (service, token) = self.connect(dialer).await?;
         let MetadataService { roles_path, token_header, .. } = self.service;
         let headers: Vec<(&str, &str)> = token.iter().map(|token| (*token_header, token.as_str())).collect();
@@ -157,7 +157,7 @@ impl InstanceRole {
 }
 
 /// The keys in the service's response, or why there are none.
-pub(super) fn parse_credentials(body: &[u8]) -> Result<Credentials, String> {
+pub(crate) fn parse_credentials(body: &[u8]) -> Result<Credentials, String> {
     let document: CredentialsDocument =
         serde_json::from_slice(body).map_err(|_| "the response of the metadata service is not JSON")?;
     match document.code.as_deref() {

@@ -13,9 +13,8 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use super::Credentials;
 use super::document::CredentialsDocument;
-use crate::Dialect;
+use super::keys::Credentials;
 use crate::authority::Authority;
 use crate::clock::ServerClock;
 use crate::dial::Dialer;
@@ -30,7 +29,7 @@ use ossc_sys::small_file;
 /// Global address of STS; each region and VPC has its own, `sts[-vpc].<region>.aliyuncs.com`.
 const STS_URL: &str = "https://sts.aliyuncs.com";
 /// Requested lifetime of the keys, seconds: the default maximum of a role's session.
-pub(super) const DURATION_SECONDS: &str = "3600";
+pub(crate) const DURATION_SECONDS: &str = "3600";
 /// Largest token file, bytes; a token has a few KiB.
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), max_body_bytes: 64 << 10 };
@@ -38,8 +37,8 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), max_body_bytes
 /// A role to assume with an OIDC token.
 #[derive(Debug, Clone)]
 pub struct Oidc {
-    /// Whose STS it is.
-    pub dialect: Dialect,
+    /// The STS is that of AWS, or compatible with it; else that of Alibaba Cloud.
+    pub is_aws: bool,
     /// `acs:ram::<account>:role/<name>`, or `arn:aws:iam::...`.
     pub role_arn: String,
     /// `acs:ram::<account>:oidc-provider/<name>`; AWS needs none.
@@ -55,7 +54,7 @@ pub struct Oidc {
 impl Default for Oidc {
     fn default() -> Self {
         Self {
-            dialect: Dialect::Oss,
+            is_aws: false,
             role_arn: String::new(),
             provider_arn: String::new(),
             token_file: PathBuf::new(),
@@ -94,11 +93,11 @@ impl Oidc {
         }
     }
 
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         format!("OIDC role {}", self.role_arn)
     }
 
-    pub(super) async fn fetch(
+    pub(crate) async fn fetch(
         &self,
         dialer: &Dialer,
         clock: &ServerClock,
@@ -113,11 +112,11 @@ impl Oidc {
         let bytes = bytes.map_err(|error| unreadable(error.to_string()))?;
         let token = text::decode(&bytes).map_err(|error| unreadable(error.to_string()))?;
         let token = Zeroizing::new(text::unquote(&token).to_owned());
-        let (action, version, token_name) = match self.dialect {
-            Dialect::Oss => ("AssumeRoleWithOIDC", "2015-04-01", "OIDCToken"),
-            _ => ("AssumeRoleWithWebIdentity", "2011-06-15", "WebIdentityToken"),
+        let (action, version, token_name) = match self.is_aws {
+            false => ("AssumeRoleWithOIDC", "2015-04-01", "OIDCToken"),
+            true => ("AssumeRoleWithWebIdentity", "2011-06-15", "WebIdentityToken"),
         };
-        let build = |_: &Authority, now: SystemTime| {
+        let build = |_: &Authority, path: &str, now: SystemTime| {
             let now = Timestamp::try_from(now).map_err(|error| error.to_string())?;
             let timestamp = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
             let mut query = vec![("Action", action), ("Version", version)];
@@ -127,18 +126,22 @@ impl Oidc {
                 ("RoleSessionName", &self.session_name),
                 ("DurationSeconds", DURATION_SECONDS),
             ];
-            match self.dialect {
-                Dialect::Oss => {
+            match self.is_aws {
+                false => {
                     query.extend([("Format", "JSON"), ("Timestamp", &timestamp)]);
                     form.push(("OIDCProviderArn", &self.provider_arn));
                 }
                 // The protocol has all parameters in the body.
-                _ => form.append(&mut query),
+                true => form.append(&mut query),
             }
             let form_type = Zeroizing::new("application/x-www-form-urlencoded".to_owned());
             Ok(StsRequest {
                 method: Method::POST,
-                target: if query.is_empty() { "/".to_owned() } else { format!("/?{}", uri::query(&query)) },
+                target: if query.is_empty() {
+                    path.to_owned()
+                } else {
+                    format!("{path}?{}", uri::query(&query))
+                },
                 headers: vec![("content-type", form_type)],
                 body: Bytes::from(uri::query(&form)),
             })
@@ -149,37 +152,40 @@ impl Oidc {
 }
 
 /// The service that issues temporary keys.
-pub(super) struct Sts<'a> {
+pub(crate) struct Sts<'a> {
     /// Name of the credential source, for messages.
-    pub(super) name: &'a str,
-    pub(super) url: &'a str,
-    pub(super) action: &'static str,
+    pub(crate) name: &'a str,
+    pub(crate) url: &'a str,
+    pub(crate) action: &'static str,
 }
 
 /// A request to STS, whose time is part of it.
-pub(super) struct StsRequest {
-    pub(super) method: Method,
+pub(crate) struct StsRequest {
+    pub(crate) method: Method,
     /// Path and query.
-    pub(super) target: String,
-    pub(super) headers: Vec<Header>,
-    pub(super) body: Bytes,
+    pub(crate) target: String,
+    pub(crate) headers: Vec<Header>,
+    pub(crate) body: Bytes,
 }
 
 impl Sts<'_> {
-    /// Sends the request that `build` makes for this server and time, and returns the keys in the response. If the clock may
+    /// Sends the request that `build` makes for this server, path and time, and returns the keys in the response. If the clock may
     /// be the reason of a refusal, sends it once more with the time of the server.
-    pub(super) async fn request_keys(
+    pub(crate) async fn request_keys(
         &self,
         dialer: &Dialer,
         clock: &ServerClock,
-        build: impl Fn(&Authority, SystemTime) -> Result<StsRequest, String>,
+        build: impl Fn(&Authority, &str, SystemTime) -> Result<StsRequest, String>,
     ) -> Result<Credentials, CredentialsError> {
         let permanent = |reason| CredentialsError::permanent(self.name.to_owned(), reason);
         let transient = |reason| CredentialsError::transient(self.name.to_owned(), reason);
-        let authority = Authority::parse(self.url).map_err(|reason| permanent(reason.to_owned()))?;
+        let (server, base) = uri::split_address(self.url);
+        let authority =
+            dialer.proxies.apply(Authority::parse(server).map_err(|reason| permanent(reason.to_owned()))?);
+        let path = if base.is_empty() { "/" } else { base };
         let mut attempt = 1;
         let response = loop {
-            let request = build(&authority, clock.now()).map_err(permanent)?;
+            let request = build(&authority, path, clock.now()).map_err(permanent)?;
             let headers: Vec<(&str, &str)> =
                 request.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
             let request = http::Request {
@@ -210,8 +216,8 @@ impl Sts<'_> {
 
 /// Why an STS response contains no keys.
 #[derive(Debug)]
-pub(super) struct StsError {
-    pub(super) reason: String,
+pub(crate) struct StsError {
+    pub(crate) reason: String,
     kind: FailureKind,
 }
 
@@ -225,7 +231,7 @@ enum FailureKind {
 }
 
 /// The keys in an STS response.
-pub(super) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials, StsError> {
+pub(crate) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials, StsError> {
     let transient = |reason| StsError { reason, kind: FailureKind::Transient };
     let response = if body.trim_ascii_start().starts_with(b"<") {
         let text = Zeroizing::new(String::from_utf8_lossy(body).into_owned());

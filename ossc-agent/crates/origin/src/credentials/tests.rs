@@ -4,11 +4,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use super::*;
+use super::cache::CredentialCache;
+use super::{file, instance_role};
 use crate::clock::ServerClock;
+use crate::dial::Dialer;
+use crate::sources::s3::container::ContainerRole;
+use crate::sources::s3::profile::AwsProfile;
 use crate::tests::server::{MockResponse, MockServer, ReceivedRequest};
+use crate::{CredentialSource, Credentials, CredentialsError, InstanceRole, Oidc, Secret};
 
 fn ok(body: &str) -> MockResponse {
     status(200, body)
@@ -152,7 +157,10 @@ async fn a_role_is_assumed_with_the_keys_of_another_profile() {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name);
     let server = MockServer::start(|seen| {
-        let role = |arn: &str| request_line(seen).contains(&format!("&RoleArn={arn}&RoleSessionName=me&"));
+        let role = |arn: &str| {
+            request_line(seen) == "POST /"
+                && seen.body.contains(&format!("&RoleArn={arn}&RoleSessionName=me&"))
+        };
         let is_signed_by = |id: &str| seen.head.contains(&format!(" Credential={id}/"));
         let keys = |id: &str| {
             ok(&format!(
@@ -181,12 +189,13 @@ async fn a_role_is_assumed_with_the_keys_of_another_profile() {
     let config = [role("outer", "inner"), role("inner", "default"), role("other", "default")].concat();
     std::fs::write(file("config"), config).unwrap();
     let profile = |name: &str| {
-        CredentialSource::AwsProfile(AwsProfile {
+        CredentialSource::provider(AwsProfile {
             name: name.to_owned(),
             credentials_file: file("credentials"),
             config_file: file("config"),
-            region: None,
+
             sts_url: Some(server.url.clone()),
+            ..AwsProfile::default()
         })
     };
     let keys = fetch(profile("outer")).await.unwrap();
@@ -226,10 +235,11 @@ async fn sts_gets_the_time_of_its_own_clock() {
         name: "default".to_owned(),
         credentials_file: file("credentials"),
         config_file: file("config"),
-        region: None,
+
         sts_url: Some(server.url.clone()),
+        ..AwsProfile::default()
     };
-    for source in [CredentialSource::Oidc(oidc), CredentialSource::AwsProfile(profile)] {
+    for source in [CredentialSource::Oidc(oidc), CredentialSource::provider(profile)] {
         assert_eq!(fetch(source).await.unwrap().access_key_id, "STS.1");
     }
     assert_eq!(server.requests().len(), 4);
@@ -270,7 +280,7 @@ async fn aws_sources_return_keys() {
         ),
     });
     let oidc = |role: &str| Oidc {
-        dialect: crate::Dialect::S3,
+        is_aws: true,
         role_arn: role.to_owned(),
         token_file: token_file.clone(),
         sts_url: server.url.clone(),
@@ -281,7 +291,7 @@ async fn aws_sources_return_keys() {
         |url: &str| ContainerRole { url: url.to_owned(), token: None, token_file: Some(token_file.clone()) };
     for source in [
         CredentialSource::InstanceRole(instance),
-        CredentialSource::ContainerRole(container(&format!("{}/v1/credentials", server.url))),
+        CredentialSource::provider(container(&format!("{}/v1/credentials", server.url))),
         CredentialSource::Oidc(oidc("arn:aws:iam::1:role/r")),
     ] {
         let keys = fetch(source).await.unwrap();
@@ -293,8 +303,7 @@ async fn aws_sources_return_keys() {
     let error = fetch(CredentialSource::Oidc(oidc("r"))).await.unwrap_err().to_string();
     assert!(error.ends_with("STS answered 403 AccessDenied: no"), "{error}");
     // The token is not sent in clear to a server that may be anywhere.
-    let error =
-        fetch(CredentialSource::ContainerRole(container("http://metadata.example/x"))).await.unwrap_err();
+    let error = fetch(CredentialSource::provider(container("http://metadata.example/x"))).await.unwrap_err();
     assert!(error.to_string().contains("https"), "{error}");
 }
 
@@ -354,7 +363,7 @@ async fn credentials_invalid_in_a_header_are_rejected() {
             security_token: token.map(Secret::new),
             expiration: None,
         };
-        let error = fetch(CredentialSource::Static(keys)).await.unwrap_err();
+        let error = fetch(CredentialSource::Static(keys, ["ID", "KEY"])).await.unwrap_err();
         assert!(!error.is_retryable(), "{error}");
     }
 }

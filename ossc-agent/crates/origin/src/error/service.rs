@@ -1,5 +1,5 @@
 //! Parses the error responses of stores. The error is an XML document in the body, or, with OSS, base64 in the
-//! `x-oss-err` header where a response has no body (HEAD). Programs branch on `Code`; `codes` has the table. `EC` of OSS
+//! `x-oss-err` header where a response has no body (HEAD). Programs branch on `Code`; `provider` has the table. `EC` of OSS
 //! is finer, is meant for people, and may change (help.aliyun.com "error responses"). If the document cannot be read, the
 //! error keeps the status and the first bytes of the body.
 
@@ -11,9 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use nix::errno::Errno;
 use serde::Deserialize;
 
-use super::codes::{self, PUBLIC_ENDPOINT, Reaction};
-use crate::dialect::Dialect;
-use crate::provider::Provider;
+use crate::provider::{Provider, Reaction};
 use crate::proxy::{self, Proxy};
 
 /// Longest excerpt of an unreadable error body in the message, bytes.
@@ -21,24 +19,6 @@ const EXCERPT_BYTES: usize = 256;
 
 /// Longest wait that a response may ask for, seconds; Hugging Face counts requests for 300 s.
 const MAX_WAIT_SECONDS: u64 = 600;
-const REQUESTER_PAYS: &str = "the requester pays for requests to this bucket: set --request-payer, with credentials of the \
-                              account that pays";
-/// Advice for values of `EC` that are more specific than the code (help.aliyun.com has a page for each).
-const ADVICE: [(&str, &str); 6] = [
-    (
-        "0003-00000101",
-        "a policy of the bucket denies the request; often it admits only certain VPCs or addresses: use the internal \
-         endpoint from such a VPC, or change the policy",
-    ),
-    (
-        "0003-00000401",
-        "the policy of this machine's VPC does not allow the bucket: add the bucket to the policy",
-    ),
-    ("0003-00000701", REQUESTER_PAYS),
-    ("0003-00000702", REQUESTER_PAYS),
-    ("0003-00000703", REQUESTER_PAYS),
-    ("0048-00000401", PUBLIC_ENDPOINT),
-];
 
 /// An error response of the store, or of the proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,10 +42,10 @@ pub struct ServiceError {
     pub(crate) proxy: Option<String>,
     /// `Date` of the response, to correct the clock offset.
     pub(crate) date: Option<String>,
-    /// The request had signature V1.
-    pub(crate) is_signed_v1: bool,
-    /// A setting that is probably wrong, and what to write instead.
-    pub(crate) wrong_setting: Option<String>,
+    /// Settings that are probably wrong, and what to write instead.
+    pub(crate) wrong_settings: Vec<String>,
+    /// A server that the source has named refuses an address that is valid, which says nothing about the credentials.
+    pub(crate) is_outage: bool,
     /// The region of the bucket, if the response names it.
     pub(crate) region: Option<String>,
     /// How long to wait before the next request, if the response says it.
@@ -75,7 +55,7 @@ pub struct ServiceError {
 }
 
 /// The parts of a response that describe an error, from `http` or from the data path.
-#[derive(Debug, Default, Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct ErrorResponse<'a> {
     pub(crate) provider: &'static Provider,
     pub(crate) status: u16,
@@ -94,6 +74,14 @@ pub(crate) struct ErrorResponse<'a> {
     /// The proxy that forwarded the request.
     pub(crate) proxy: Option<&'a Proxy>,
     pub(crate) body: &'a [u8],
+}
+
+impl ErrorResponse<'_> {
+    /// A response without headers and body.
+    pub(crate) fn new(provider: &'static Provider, status: u16) -> Self {
+        let (request_id, ec, retry_after, err, date, region) = Default::default();
+        Self { provider, status, request_id, ec, retry_after, err, date, region, proxy: None, body: &[] }
+    }
 }
 
 /// The error document. All fields may be missing.
@@ -128,11 +116,11 @@ impl ServiceError {
         } else {
             sanitize_for_log(&document.message)
         };
-        let dialect = response.provider.dialect;
-        let mut ec = response.ec;
-        if document.code.is_empty() && (dialect.is_hub() || dialect == Dialect::S3 && text.is_empty()) {
-            let code = ec.take_if(|_| dialect.is_hub());
-            document.code = code.unwrap_or(code_of_status(dialect, response.status)).to_owned();
+        let (provider, mut ec) = (response.provider, response.ec);
+        if document.code.is_empty() && (provider.is_web_api || text.is_empty()) {
+            let of_status = provider.status_codes.iter().find(|(status, _)| *status == response.status);
+            let code = ec.take_if(|_| provider.is_web_api).or(of_status.map(|(_, code)| *code));
+            document.code = code.unwrap_or_default().to_owned();
         }
         let bad = document.code.is_empty();
         if let Some(endpoint) = document.endpoint {
@@ -153,8 +141,8 @@ impl ServiceError {
             // Hugging Face sends its limits with each response.
             retry_after: response.retry_after.filter(|_| response.status == 429).and_then(parse_wait),
             region: response.region.or(document.region.as_deref()).map(sanitize_for_log),
-            is_signed_v1: false,
-            wrong_setting: None,
+            wrong_settings: Vec::new(),
+            is_outage: false,
             string_to_sign: document.string_to_sign,
         }
     }
@@ -167,7 +155,8 @@ impl ServiceError {
 
     /// What the client does about the error.
     fn reaction(&self) -> Reaction {
-        match (codes::find(self.provider.dialect, &self.code).0, self.status) {
+        match (self.provider.reaction(&self.code).0, self.status) {
+            _ if self.is_outage => Reaction::Retry,
             (Reaction::ByStatus, 429) => Reaction::SlowDown,
             (Reaction::ByStatus, 401 | 408 | 500..) => Reaction::Retry,
             (Reaction::ByStatus, 404 | 412) if self.proxy.is_none() => Reaction::Changed,
@@ -202,6 +191,12 @@ impl ServiceError {
         self.operation == "HEAD" && self.status == 403
     }
 
+    /// Whether the store does not accept the access key or its signature.
+    #[must_use]
+    pub fn is_about_keys(&self) -> bool {
+        ["InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken"].contains(&self.code.as_str())
+    }
+
     /// Whether a signed address may have ended.
     pub(crate) fn is_refused_address(&self) -> bool {
         matches!(self.status, 300..400 | 400 | 401 | 403 | 410)
@@ -214,7 +209,7 @@ impl ServiceError {
 
     pub(super) fn errno(&self) -> Errno {
         match self.status {
-            _ if self.proxy.is_some() => Errno::EIO,
+            _ if self.proxy.is_some() || self.is_outage => Errno::EIO,
             401 | 403 => Errno::EACCES,
             404 => Errno::ENOENT,
             412 => Errno::ESTALE,
@@ -236,13 +231,16 @@ impl ServiceError {
         if self.proxy.is_some() {
             return proxy::advice(self.status).trim_start_matches("; ");
         }
-        if let Some((_, advice)) = ADVICE.iter().find(|(ec, _)| *ec == self.ec) {
+        if self.is_outage {
+            return "the hub's storage refuses an address that the hub has just issued: this is a fault of the hub";
+        }
+        if let Some((_, advice)) = self.provider.finer_codes.iter().find(|(ec, _)| *ec == self.ec) {
             return advice;
         }
         if [&self.code, &self.message].iter().any(|text| text.to_ascii_lowercase().contains("kms")) {
             return "the object is encrypted with a KMS key: the credentials also need kms:Decrypt for that key";
         }
-        codes::find(self.provider.dialect, &self.code).1
+        self.provider.reaction(&self.code).1
     }
 }
 
@@ -260,16 +258,9 @@ impl fmt::Display for ServiceError {
             write!(f, ", EC {}", self.ec)?;
         }
         f.write_str(")")?;
-        for advice in [self.advice(), self.wrong_setting.as_deref().unwrap_or_default()] {
-            if !advice.is_empty() {
-                write!(f, "; {advice}")?;
-            }
-        }
-        if self.is_signed_v1 && (400..500).contains(&self.status) && self.status != 404 {
-            f.write_str(
-                "; the request was signed with signature V1, which OSS refuses for new accounts and buckets: set \
-                 OSS_REGION, such as cn-hangzhou, for V4",
-            )?;
+        let advice = std::iter::once(self.advice()).chain(self.wrong_settings.iter().map(String::as_str));
+        for advice in advice.filter(|advice| !advice.is_empty()) {
+            write!(f, "; {advice}")?;
         }
         Ok(())
     }
@@ -280,24 +271,6 @@ fn parse_wait(text: &str) -> Option<Duration> {
     let seconds = text.rsplit_once("t=").map_or(text, |(_, seconds)| seconds);
     let seconds = seconds.trim().parse().ok().filter(|seconds| *seconds <= MAX_WAIT_SECONDS)?;
     Some(Duration::from_secs(seconds))
-}
-
-/// The code that S3 means by a status without a body, as it answers a HEAD, or a hub by one without a code.
-fn code_of_status(dialect: Dialect, status: u16) -> &'static str {
-    match status {
-        401 if dialect.is_hub() => "Unauthorized",
-        403 if dialect.is_hub() => "Forbidden",
-        404 if dialect.is_hub() => "NotFound",
-        _ if dialect.is_hub() => "",
-        301 => "PermanentRedirect",
-        307 => "TemporaryRedirect",
-        400 => "BadRequest",
-        403 => "AccessDenied",
-        404 => "NoSuchKey",
-        412 => "PreconditionFailed",
-        503 => "SlowDown",
-        _ => "",
-    }
 }
 
 /// The message in the JSON document of a hub's error.

@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::*;
+use crate::sources::oss::codes::PROVIDER;
 
 const NO_SUCH_KEY: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error xmlns=\"http://doc.oss\">\
     <Code>NoSuchKey</Code><Message>The specified key does not exist.</Message>\
@@ -21,7 +22,7 @@ fn service_error(status: u16, code: &str) -> Error {
     Error::Service(Box::new(parse(&ErrorResponse {
         status,
         body: body.as_bytes(),
-        ..ErrorResponse::default()
+        ..ErrorResponse::new(&PROVIDER, 0)
     })))
 }
 
@@ -29,8 +30,8 @@ fn service_error(status: u16, code: &str) -> Error {
 fn error_document_is_read_from_body_or_header() {
     let header = STANDARD.encode(NO_SUCH_KEY);
     for facts in [
-        ErrorResponse { status: 404, body: NO_SUCH_KEY.as_bytes(), ..ErrorResponse::default() },
-        ErrorResponse { status: 404, err: Some(&header), ..ErrorResponse::default() },
+        ErrorResponse { status: 404, body: NO_SUCH_KEY.as_bytes(), ..ErrorResponse::new(&PROVIDER, 0) },
+        ErrorResponse { status: 404, err: Some(&header), ..ErrorResponse::new(&PROVIDER, 0) },
     ] {
         assert_eq!(
             parse(&facts).to_string(),
@@ -48,7 +49,7 @@ fn unreadable_error_body_keeps_status_headers_and_excerpt() {
         request_id: Some("RID"),
         ec: Some("0001"),
         body: body.as_bytes(),
-        ..ErrorResponse::default()
+        ..ErrorResponse::new(&PROVIDER, 0)
     });
     assert_eq!(
         (error.code.as_str(), error.request_id.as_str(), error.ec.as_str()),
@@ -98,7 +99,8 @@ fn error_codes_map_to_retry_throttle_and_errno() {
 fn string_to_sign_is_kept_with_the_token_masked() {
     let body = "<Error><Code>SignatureDoesNotMatch</Code>\
         <StringToSign>GET\n\nx-oss-security-token:secret\n/b/k</StringToSign></Error>";
-    let error = parse(&ErrorResponse { status: 403, body: body.as_bytes(), ..ErrorResponse::default() });
+    let error =
+        parse(&ErrorResponse { status: 403, body: body.as_bytes(), ..ErrorResponse::new(&PROVIDER, 0) });
     assert_eq!(error.string_to_sign().as_deref(), Some("GET\n\nx-oss-security-token:***\n/b/k"));
 }
 
@@ -106,7 +108,8 @@ fn string_to_sign_is_kept_with_the_token_masked() {
 fn wrong_endpoint_error_names_the_bucket_endpoint() {
     let body = "<Error><Code>AccessDenied</Code><Message>must be addressed using the specified endpoint\
         </Message><Endpoint>oss-cn-beijing.aliyuncs.com</Endpoint></Error>";
-    let error = parse(&ErrorResponse { status: 403, body: body.as_bytes(), ..ErrorResponse::default() });
+    let error =
+        parse(&ErrorResponse { status: 403, body: body.as_bytes(), ..ErrorResponse::new(&PROVIDER, 0) });
     assert!(error.message.ends_with("(endpoint of the bucket: oss-cn-beijing.aliyuncs.com)"), "{error}");
 }
 
@@ -120,15 +123,10 @@ fn error_advice_names_the_setting_to_change() {
         ("AccessDenied", "", "", "oss:GetObject"),
     ] {
         let body = format!("<Error><Code>{code}</Code><Message>{message}</Message><EC>{ec}</EC></Error>");
-        let mut error =
-            parse(&ErrorResponse { status: 403, body: body.as_bytes(), ..ErrorResponse::default() });
+        let error =
+            parse(&ErrorResponse { status: 403, body: body.as_bytes(), ..ErrorResponse::new(&PROVIDER, 0) });
         assert!(error.to_string().contains(words), "{error}");
         assert!(!error.to_string().contains("OSS_REGION"), "{error}");
-        error.is_signed_v1 = true;
-        assert!(
-            error.to_string().contains("signature V1") && error.to_string().contains("OSS_REGION"),
-            "{error}"
-        );
     }
     let error = Error::NoObject { target: "oss://b/a%20b/".to_owned() };
     assert!(error.to_string().contains("percent-encoding such as %20"), "{error}");
@@ -137,6 +135,7 @@ fn error_advice_names_the_setting_to_change() {
 #[test]
 fn error_response_cannot_inject_log_lines() {
     let body = "<Error><Code>A&#10;B</Code><Message>m&#13;&#10;n</Message><EC>&#27;[0m</EC></Error>";
-    let error = parse(&ErrorResponse { status: 400, body: body.as_bytes(), ..ErrorResponse::default() });
+    let error =
+        parse(&ErrorResponse { status: 400, body: body.as_bytes(), ..ErrorResponse::new(&PROVIDER, 0) });
     assert!(!error.to_string().contains(char::is_control), "{error:?}");
 }

@@ -2,10 +2,10 @@
 //! behind, and names that no file can have. Pure except for the log, which names the objects that are left out.
 //!
 //! An object that cannot be stored as a file is left out, unless it could be a part of the model. Such an object is
-//! kept, and `store` refuses the load with its name and the reason. Empty placeholders such as `.keep` are files like
+//! kept, and `modeldir` refuses the load with its name and the reason. Empty placeholders such as `.keep` are files like
 //! any other: they cost nothing, and a copy without them would differ from the bucket.
 
-use super::ListedObject;
+use super::listed::ListedObject;
 use super::patterns::{FilterResult, ObjectFilter};
 use crate::error::sanitize_for_log;
 use ossc_base::{ByteSize, Object, validate_object_name};
@@ -37,14 +37,14 @@ const MAX_LOGGED_NAMES: usize = 5;
 
 /// Objects that are left out for the same reason.
 #[derive(Debug, Default)]
-pub(super) struct SkippedObjects {
+pub(crate) struct SkippedObjects {
     names: Vec<String>,
-    pub(super) objects: usize,
-    pub(super) bytes: u64,
+    pub(crate) objects: usize,
+    pub(crate) bytes: u64,
 }
 
 impl SkippedObjects {
-    pub(super) fn add(&mut self, listed: &ListedObject) {
+    pub(crate) fn add(&mut self, listed: &ListedObject) {
         self.add_with(listed, "");
     }
 
@@ -56,13 +56,13 @@ impl SkippedObjects {
         }
     }
 
-    pub(super) fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         summarize_names(&self.names, self.objects)
     }
 }
 
 /// The first names of `count` objects, for a log line.
-pub(super) fn summarize_names(first: &[String], count: usize) -> String {
+pub(crate) fn summarize_names(first: &[String], count: usize) -> String {
     let names = first.iter().take(MAX_LOGGED_NAMES).cloned().collect::<Vec<_>>().join(", ");
     match count.saturating_sub(MAX_LOGGED_NAMES) {
         0 => names,
@@ -71,16 +71,26 @@ pub(super) fn summarize_names(first: &[String], count: usize) -> String {
 }
 
 /// Whether the name is that of weights or of their index, so that the model is incomplete without it.
-pub(super) fn is_weight(name: &str) -> bool {
+pub(crate) fn is_weight(name: &str) -> bool {
     let name = name.trim_end_matches('/').to_ascii_lowercase();
     WEIGHT_SUFFIXES.iter().any(|end| name.ends_with(end))
 }
 
+/// The objects of a model, and those that patterns leave out.
+pub(crate) type Selection = (Vec<ListedObject>, Vec<Object>);
+
+/// As [`select_model_objects`], but fails if that leaves nothing of a listing.
+pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Result<Selection, String> {
+    let count = listed.len();
+    let (chosen, excluded) = select_model_objects(listed, patterns);
+    if chosen.is_empty() && count > 0 {
+        return Err(format!("all of its {count} objects are left out; check --include and --exclude"));
+    }
+    Ok((chosen, excluded))
+}
+
 /// Selects the objects of the model. Also returns those that patterns leave out. `listed` is in key order.
-pub(super) fn select_model_objects(
-    listed: Vec<ListedObject>,
-    patterns: &ObjectFilter,
-) -> (Vec<ListedObject>, Vec<Object>) {
+fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Selection {
     let are_parents: Vec<bool> = listed.iter().map(|one| has_children(&listed, &one.object.name)).collect();
     let are_hadoop_markers: Vec<bool> = listed.iter().map(|one| is_hadoop_marker(&listed, one)).collect();
     let (mut tool_files, mut excluded) = (SkippedObjects::default(), SkippedObjects::default());
@@ -176,7 +186,7 @@ fn is_hadoop_marker(sorted: &[ListedObject], one: &ListedObject) -> bool {
     folder.is_some_and(|folder| folder.is_empty() || has_children(sorted, folder))
 }
 
-/// Why the object cannot be stored as a file. `store` checks all names again.
+/// Why the object cannot be stored as a file. `modeldir` checks all names again.
 fn invalid_name_reason(one: &ListedObject, is_parent: bool) -> Option<&'static str> {
     let name = one.object.name.as_str();
     let path = name.strip_suffix('/').unwrap_or(name);
@@ -192,13 +202,13 @@ fn invalid_name_reason(one: &ListedObject, is_parent: bool) -> Option<&'static s
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::time::SystemTime;
 
     use super::*;
     use ossc_base::{ETag, Object};
 
-    pub(in crate::list) fn listed(name: &str, size: u64) -> ListedObject {
+    pub(crate) fn listed(name: &str, size: u64) -> ListedObject {
         let object = Object {
             key: format!("m/{name}"),
             name: name.to_owned(),

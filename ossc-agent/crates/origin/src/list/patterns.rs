@@ -30,7 +30,7 @@ const HUGGINGFACE_CACHE: &str = ".cache/huggingface";
 const MATCH_ALL: [&str; 3] = ["*", "**", "**/*"];
 
 /// Whether a name belongs to a file that tools leave beside a model.
-pub(super) fn is_default_excluded(name: &str) -> bool {
+pub(crate) fn is_default_excluded(name: &str) -> bool {
     let is_one = |part: &str| {
         DEFAULT_EXCLUDES.contains(&part)
             || DEFAULT_EXCLUDE_PREFIXES.iter().any(|start| part.starts_with(start))
@@ -42,7 +42,7 @@ pub(super) fn is_default_excluded(name: &str) -> bool {
 
 /// Result for one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FilterResult {
+pub(crate) enum FilterResult {
     Included,
     /// Left by a tool, and not included by any pattern.
     DefaultExcluded,
@@ -69,7 +69,7 @@ struct GlobList {
 
 /// Which patterns have matched a name.
 #[derive(Debug)]
-pub(super) struct MatchedPatterns {
+pub(crate) struct MatchedPatterns {
     include: Vec<bool>,
     exclude: Vec<bool>,
 }
@@ -89,12 +89,12 @@ impl ObjectFilter {
     }
 
     /// Whether the user has given no pattern.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.is_allowlist && self.include.texts.is_empty() && self.exclude.texts.is_empty()
     }
 
     /// Initial state for [`Self::classify`].
-    pub(super) fn no_matches(&self) -> MatchedPatterns {
+    pub(crate) fn no_matches(&self) -> MatchedPatterns {
         MatchedPatterns {
             include: vec![false; self.include.texts.len()],
             exclude: vec![false; self.exclude.texts.len()],
@@ -103,7 +103,7 @@ impl ObjectFilter {
 
     /// Whether an object of this name belongs to the model. A file that tools leave beside models needs a pattern that
     /// names it, or one that matches everything: `*.safetensors` does not include `._model.safetensors`.
-    pub(super) fn classify(&self, name: &str, used: &mut MatchedPatterns) -> FilterResult {
+    pub(crate) fn classify(&self, name: &str, used: &mut MatchedPatterns) -> FilterResult {
         if !self.exclude.matches(name, &mut used.exclude).is_empty() {
             return FilterResult::Excluded;
         }
@@ -124,7 +124,7 @@ impl ObjectFilter {
     }
 
     /// Patterns that have matched no name.
-    pub(super) fn unmatched(&self, used: &MatchedPatterns) -> Vec<&str> {
+    pub(crate) fn unmatched(&self, used: &MatchedPatterns) -> Vec<&str> {
         let include = self.include.texts.iter().zip(&used.include);
         let exclude = self.exclude.texts.iter().zip(&used.exclude);
         include.chain(exclude).filter(|(_, used)| !**used).map(|(text, _)| text.as_str()).collect()

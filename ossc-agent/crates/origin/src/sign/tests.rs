@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
+use std::time::SystemTime;
+
 use super::*;
+use crate::Credentials;
 use crate::secret::Secret;
 use ossc_base::text::hex;
 
@@ -162,8 +165,7 @@ fn v4_cases() -> Vec<V4Case> {
 #[test]
 fn v4_agrees_with_the_sdks() {
     for case in v4_cases() {
-        let added =
-            sign(Dialect::Oss, Some(REGION), &case.request, &credentials(case.token), frozen()).unwrap();
+        let added = v4::sign(&v4::OSS, &case.request, REGION, &credentials(case.token), frozen()).unwrap();
         assert_eq!(
             authorization(&added),
             format!(
@@ -249,7 +251,7 @@ fn v1_agrees_with_the_sdks() {
         ),
     ];
     for (name, request, token, text, signature) in cases {
-        let added = sign(Dialect::Oss, None, &request, &credentials(token), frozen()).unwrap();
+        let added = v1::sign(&request, &credentials(token), frozen()).unwrap();
         assert_eq!(authorization(&added), format!("OSS {KEY_ID}:{signature}"), "{name}");
         let headers: Vec<(&str, &str)> = request
             .headers
@@ -304,7 +306,7 @@ fn s3_signs_host_path_and_all_headers_of_amazon_and_lists_them() {
         path: "/examplebucket/a%20b",
         ..request("GET", "a b", &[], &headers)
     };
-    let added = sign(Dialect::S3, None, &request, &credentials(Some(TOKEN)), frozen()).unwrap();
+    let added = v4::sign(&v4::S3, &request, "us-east-1", &credentials(Some(TOKEN)), frozen()).unwrap();
     assert!(
         authorization(&added).starts_with(
             "AWS4-HMAC-SHA256 Credential=AKIDTESTEXAMPLE0001/20260102/us-east-1/s3/aws4_request,SignedHeaders=host;\
@@ -325,7 +327,9 @@ fn requests_to_sts_are_signed_as_by_boto() {
     ];
     let request =
         Request { host: "sts.eu-west-1.amazonaws.com", path: "/", ..request("GET", "", &query, &[]) };
-    let added = v4::sign(&v4::STS, &request, "eu-west-1", &credentials(Some(TOKEN)), frozen()).unwrap();
+    // SHA-256 of no bytes.
+    let scheme = v4::sts("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855");
+    let added = v4::sign(&scheme, &request, "eu-west-1", &credentials(Some(TOKEN)), frozen()).unwrap();
     assert!(
         authorization(&added).ends_with(
             "SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-security-token,\

@@ -11,7 +11,7 @@ use sha1::Sha1;
 use zeroize::Zeroizing;
 
 use super::{Header, Request, header_lines, mac};
-use crate::credentials::Credentials;
+use crate::credentials::keys::Credentials;
 use crate::error::Error;
 use crate::secret::Secret;
 
@@ -19,7 +19,7 @@ use crate::secret::Secret;
 /// nor `max-keys`, `list-type` and `encoding-type`).
 const SIGNED_PARAMETERS: [&str; 3] = ["continuation-token", "location", "symlink"];
 
-pub(super) fn sign(
+pub(crate) fn sign(
     request: &Request<'_>,
     credentials: &Credentials,
     now: SystemTime,

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use super::{Header, Request, header_lines, mac};
-use crate::credentials::Credentials;
+use crate::credentials::keys::Credentials;
 use crate::error::Error;
 use crate::secret::Secret;
 use crate::uri;
@@ -21,12 +21,9 @@ use ossc_base::text::hex;
 /// Value of the header with the hash of the body for stores, which need no hash.
 pub(super) const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
-/// SHA-256 of an empty body.
-const EMPTY_PAYLOAD: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
-
 /// What differs between the signatures of two protocols.
 #[derive(Debug)]
-pub(crate) struct Scheme {
+pub(crate) struct Scheme<'a> {
     pub(super) algorithm: &'static str,
     /// Prefix of the secret in the derivation of the key.
     key_prefix: &'static str,
@@ -37,14 +34,14 @@ pub(crate) struct Scheme {
     header_prefix: &'static str,
     hash_header: &'static str,
     /// Value of that header.
-    payload_hash: &'static str,
+    payload_hash: &'a str,
     date_header: &'static str,
     token_header: &'static str,
     /// The request line and the host are signed as sent, and the signed headers are listed.
     is_as_sent: bool,
 }
 
-pub(super) const OSS: Scheme = Scheme {
+pub(crate) const OSS: Scheme<'static> = Scheme {
     algorithm: "OSS4-HMAC-SHA256",
     key_prefix: "aliyun_v4",
     service: "oss",
@@ -57,7 +54,7 @@ pub(super) const OSS: Scheme = Scheme {
     is_as_sent: false,
 };
 
-pub(super) const S3: Scheme = Scheme {
+pub(crate) const S3: Scheme<'static> = Scheme {
     algorithm: "AWS4-HMAC-SHA256",
     key_prefix: "AWS4",
     service: "s3",
@@ -70,13 +67,15 @@ pub(super) const S3: Scheme = Scheme {
     is_as_sent: true,
 };
 
-/// The service of AWS that issues temporary keys, for requests without a body.
-pub(crate) const STS: Scheme = Scheme { service: "sts", payload_hash: EMPTY_PAYLOAD, ..S3 };
+/// The service of AWS that issues temporary keys, for a request whose body has this SHA-256.
+pub(crate) fn sts(payload_hash: &str) -> Scheme<'_> {
+    Scheme { service: "sts", payload_hash, ..S3 }
+}
 
 /// Credential scope: the day, region and service that a signature is valid for.
 #[derive(Debug)]
-pub(super) struct Scope {
-    scheme: &'static Scheme,
+pub(super) struct Scope<'a> {
+    scheme: &'a Scheme<'a>,
     /// `YYYYMMDDTHHMMSSZ`.
     pub(super) time: String,
     /// `YYYYMMDD`.
@@ -84,8 +83,8 @@ pub(super) struct Scope {
     region: String,
 }
 
-impl Scope {
-    pub(super) fn new(scheme: &'static Scheme, now: SystemTime, region: &str) -> Result<Self, Error> {
+impl<'a> Scope<'a> {
+    pub(super) fn new(scheme: &'a Scheme<'a>, now: SystemTime, region: &str) -> Result<Self, Error> {
         let now = Timestamp::try_from(now)
             .map_err(|_| Error::Signing { reason: "the clock of this machine is out of range: set it" })?;
         Ok(Self {
@@ -103,7 +102,7 @@ impl Scope {
 }
 
 pub(crate) fn sign(
-    scheme: &'static Scheme,
+    scheme: &Scheme<'_>,
     request: &Request<'_>,
     region: &str,
     credentials: &Credentials,
@@ -136,7 +135,7 @@ pub(crate) fn sign(
     Ok(added)
 }
 
-impl Scheme {
+impl Scheme<'_> {
     fn is_signed(&self, name: &str) -> bool {
         name.starts_with(self.header_prefix) || name == "content-type" || name == "content-md5"
     }
@@ -153,7 +152,7 @@ impl Scheme {
     }
 }
 
-pub(super) fn canonical_request(scheme: &Scheme, request: &Request<'_>) -> Zeroizing<String> {
+pub(super) fn canonical_request(scheme: &Scheme<'_>, request: &Request<'_>) -> Zeroizing<String> {
     let mut headers = request.headers.to_vec();
     let (path, query) = if scheme.is_as_sent {
         headers.push(("host", request.host));
@@ -171,13 +170,13 @@ pub(super) fn canonical_request(scheme: &Scheme, request: &Request<'_>) -> Zeroi
     ))
 }
 
-pub(super) fn string_to_sign(scope: &Scope, canonical: &str) -> String {
+pub(super) fn string_to_sign(scope: &Scope<'_>, canonical: &str) -> String {
     let hash = hex(&Sha256::digest(canonical.as_bytes()));
     format!("{}\n{}\n{}\n{hash}", scope.scheme.algorithm, scope.time, scope.name())
 }
 
 /// Lower-case hex of the string to sign under the key derived for the scope.
-pub(super) fn signature(scope: &Scope, secret: &Secret, string_to_sign: &str) -> Result<String, Error> {
+pub(super) fn signature(scope: &Scope<'_>, secret: &Secret, string_to_sign: &str) -> Result<String, Error> {
     let Scheme { key_prefix, service, scope_end, .. } = scope.scheme;
     let root = Zeroizing::new(format!("{key_prefix}{}", secret.expose()));
     let mut key = Zeroizing::new(root.as_bytes().to_vec());

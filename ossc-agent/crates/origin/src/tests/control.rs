@@ -160,7 +160,11 @@ async fn head_and_listing_agree_on_object_names() {
     for (prefix, key, name) in
         [("m/", "m/sub/x", "sub/x"), ("m", "m/sub/x", "sub/x"), ("", "m/x", "m/x"), ("m/x", "m/x", "x")]
     {
-        let object = Client::new(config(&server.url, prefix)).unwrap().inner.head(key).await.unwrap();
+        let object = Client::new(config(&server.url, prefix))
+            .unwrap()
+            .head(&Object { key: key.to_owned(), ..object(0) })
+            .await
+            .unwrap();
         assert_eq!((object.key.as_str(), object.name.as_str()), (key, name));
     }
 }
@@ -171,7 +175,7 @@ async fn cname_requests_omit_the_bucket_from_the_path() {
     let endpoint = server.url.replace("127.0.0.1", "localhost");
     let client =
         Client::new(Config { addressing: Some(AddressingStyle::Cname), ..config(&endpoint, "") }).unwrap();
-    client.inner.head("m/x y").await.unwrap();
+    client.head(&Object { key: "m/x y".to_owned(), ..object(0) }).await.unwrap();
     let seen = server.requests().remove(0);
     assert!(seen.head.starts_with("HEAD /m/x%20y HTTP/1.1\r\n"), "{}", seen.head);
     assert!(header(&seen.head, "host").is_some_and(|host| host.starts_with("localhost:")));
@@ -183,7 +187,7 @@ async fn head_errors_are_read_from_the_error_header() {
     let headers = format!("x-oss-err: {}\r\nx-oss-request-id: RID\r\n", STANDARD.encode(document));
     let server = MockServer::start(move |_| response(403, &headers, ""));
     let client = Client::new(config(&server.url, "")).unwrap();
-    let error = client.inner.head("m/x").await.unwrap_err();
+    let error = client.head(&Object { key: "m/x".to_owned(), ..object(0) }).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "HEAD oss://examplebucket/m/x: OSS answered 403 InvalidObjectState: archived (request id RID, EC 0003); \
@@ -200,7 +204,11 @@ async fn head_rejects_invalid_metadata() {
     ] {
         let headers = HEAD_OF_OBJECT.replace(from, to);
         let server = MockServer::start(move |_| response(200, &headers, ""));
-        let error = Client::new(config(&server.url, "")).unwrap().inner.head("m/x").await.unwrap_err();
+        let error = Client::new(config(&server.url, ""))
+            .unwrap()
+            .head(&Object { key: "m/x".to_owned(), ..object(0) })
+            .await
+            .unwrap_err();
         assert!(matches!(error, Error::Protocol { .. }), "{error}");
     }
 }

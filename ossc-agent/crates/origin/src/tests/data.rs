@@ -150,10 +150,11 @@ async fn an_object_that_the_store_unpacks_is_refused_for_good() {
 #[tokio::test]
 async fn ranged_get_rejects_mismatched_responses() {
     let range = ByteRange::new(100, 200);
-    let whole = format!("HTTP/1.1 200 OK\r\nContent-Length: {SIZE}\r\nETag: {ETAG}\r\n\r\n");
+    let whole = format!("HTTP/1.1 200 OK\r\nContent-Length: 100\r\nETag: {ETAG}\r\n\r\n");
     let right = head_for(range);
     let cases = [
-        ("whole object", whole, "status 200"),
+        ("whole object of another size", whole, "Content-Length"),
+        ("other status", right.replace(" 206", " 203"), "status 203"),
         ("other start", right.replace("bytes 100-", "bytes 0-"), "Content-Range"),
         ("other end", right.replace("-199/", "-198/"), "Content-Range"),
         ("other total", right.replace(&format!("/{SIZE}"), "/300"), "Content-Range"),

@@ -27,11 +27,11 @@ fn start(store: Store, hub: HubConfig) -> (Server, Config) {
     server.put(LARGE, oss_server::Object::synthetic(1, SIZE));
     server.put("pytorch_model.bin", oss_server::Object::synthetic(2, SIZE));
     let config = Config {
-        dialect: if store == Store::ModelScope { Dialect::ModelScope } else { Dialect::HuggingFace },
+        kind: if store == Store::ModelScope { &MODELSCOPE } else { &HUGGING_FACE },
         bucket,
         include: vec!["*.json".to_owned(), "*.safetensors".to_owned()],
         region: None,
-        credentials: CredentialSource::Token(Secret::new(ACCESS_KEY_SECRET)),
+        credentials: CredentialSource::Token(Secret::new(ACCESS_KEY_SECRET), "TOKEN"),
         ..config(&server.endpoint(), "")
     };
     (server, config)
@@ -81,8 +81,8 @@ async fn files_of_hubs_are_read_from_their_storage() {
                 );
                 assert_eq!(bytes.len() as u64, range.len());
             }
-            let has_checksum = connection.object_digest(&objects[0]).await.unwrap().is_some();
-            assert_eq!(has_checksum, store == Store::ModelScope);
+            let digest = connection.object_digest(&objects[0]).await.unwrap().unwrap();
+            assert_eq!(digest.algorithm(), ossc_base::Algorithm::Sha256);
         }
         assert_eq!(questions(&server), 1, "{store:?}");
     }
@@ -109,10 +109,12 @@ async fn modelscope_is_told_the_region_of_this_machine() {
         let length = body.len();
         MockResponse::Send(format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}").into_bytes())
     });
-    let service =
-        InstanceRole { base_url: server.url.clone(), ..InstanceRole::new(&instance_role::ALIBABA_CLOUD) };
+    let service = InstanceRole {
+        base_url: server.url.clone(),
+        ..InstanceRole::new(&credentials::instance_role::ALIBABA_CLOUD)
+    };
     let config = Config {
-        dialect: Dialect::ModelScope,
+        kind: &MODELSCOPE,
         bucket: "org/name".to_owned(),
         region: None,
         metadata_service: Some(service),
@@ -153,9 +155,34 @@ async fn an_address_that_has_ended_is_renewed_once() {
     let (server, config) = start(Store::HuggingFace, HubConfig { lifetime: -1, ..HubConfig::default() });
     let client = Client::new(config).unwrap();
     let object = client.list().await.unwrap().remove(0);
-    let error = read(&mut client.connection(None), &object, range).await.unwrap_err().to_string();
-    assert!(error.contains("403 AccessDenied: Request has expired: ***"), "{error}");
+    let error = read(&mut client.connection(None), &object, range).await.unwrap_err();
+    assert!(
+        error.is_retryable() && error.errno() == nix::errno::Errno::EIO,
+        "an outage of the hub's storage"
+    );
+    let error = error.to_string();
+    assert!(
+        error.contains("403 AccessDenied: Request has expired: ***") && !error.contains("token"),
+        "{error}"
+    );
     assert_eq!(questions(&server), 2);
+}
+
+#[tokio::test]
+async fn a_listing_with_hidden_ids_is_that_of_a_gated_model() {
+    let server = MockServer::start(|seen| {
+        let files =
+            format!(r#"[{{"type":"file","path":"a.bin","size":9,"lfs":{{"oid":"{}"}}}}]"#, "*".repeat(64));
+        let body = if seen.head.contains("/tree/") { &files } else { r#"{"sha":"c0"}"# };
+        MockResponse::Send(
+            format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes(),
+        )
+    });
+    let credentials = CredentialSource::Anonymous;
+    let config =
+        Config { kind: &HUGGING_FACE, bucket: "a/b".to_owned(), credentials, ..config(&server.url, "") };
+    let error = Client::new(config).unwrap().list().await.unwrap_err();
+    assert!(error.to_string().contains("HF_TOKEN") && error.errno() == nix::errno::Errno::EACCES, "{error}");
 }
 
 #[tokio::test]
@@ -176,7 +203,7 @@ async fn no_request_is_sent_before_the_limit_of_a_hub_has_ended() {
     let range = ByteRange::new(0, 9);
     let mut at_storage = client.connection(None);
     read(&mut at_storage, &objects[0], range).await.unwrap();
-    client.inner.hub.as_ref().unwrap().pause(Duration::from_secs(600));
+    client.sources[0].source.session().pause(Duration::from_secs(600));
     assert!(server.log().wait_idle(Duration::from_secs(60)));
     server.log().clear();
     for object in &objects[1..] {
@@ -211,7 +238,7 @@ async fn a_slow_hub_is_asked_once_even_if_the_request_is_given_up() {
         }
     });
     let config = Config {
-        dialect: Dialect::HuggingFace,
+        kind: &HUGGING_FACE,
         bucket: "org/name".to_owned(),
         region: None,
         credentials: CredentialSource::Anonymous,
@@ -248,7 +275,7 @@ async fn the_address_in_a_redirect_is_in_no_message() {
         )
     });
     let config = Config {
-        dialect: Dialect::HuggingFace,
+        kind: &HUGGING_FACE,
         bucket: "org/name".to_owned(),
         region: None,
         credentials: CredentialSource::Anonymous,
@@ -273,7 +300,7 @@ async fn refusals_of_a_hub_say_what_to_do() {
     );
     assert!(!error.is_retryable());
     let revision = Some("refs/pr/1".to_owned());
-    let token = |text| CredentialSource::Token(Secret::new(text));
+    let token = |text| CredentialSource::Token(Secret::new(text), "TOKEN");
     for (config, part) in [
         (
             Config { bucket: "org/other".to_owned(), ..anonymous.clone() },

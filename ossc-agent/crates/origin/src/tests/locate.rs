@@ -52,7 +52,7 @@ async fn missing_region_is_discovered_once() {
         ["none"; 2]
     );
     let refused = "<Error><Code>AccessDenied</Code></Error>";
-    assert_eq!(signed_regions_after_listing(refused, |_| ()).await, ["OSS AK1"; 4]);
+    assert_eq!(signed_regions_after_listing(refused, |_| ()).await, ["OSS AK1"; 3]);
 }
 
 #[tokio::test]
@@ -64,4 +64,18 @@ async fn region_is_discovered_before_the_first_read() {
         connection.get(&object(7), ByteRange::new(0, 7)).await.map(drop).unwrap_err();
     }
     assert_eq!(signed_regions(&server), ["OSS AK1", "cn-beijing", "cn-beijing"]);
+}
+
+#[tokio::test]
+async fn a_refused_signature_v1_is_named() {
+    let server = MockServer::start(|_| MockResponse::Send(error_reply(403, "AccessDenied", "")));
+    for signature_v1 in [false, true] {
+        let error = Client::new(Config { signature_v1, ..config(&server.url, "") })
+            .unwrap()
+            .list()
+            .await
+            .unwrap_err();
+        let is_named = ["signature V1", "OSS_REGION"].map(|words| error.to_string().contains(words));
+        assert_eq!(is_named, [signature_v1; 2], "{error}");
+    }
 }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::ErrorResponse;
-use crate::{list, response};
+use crate::response;
 use ossc_base::ByteRange;
 
 const HEAD: &str = "HTTP/1.1 206 Partial Content\r\nContent-Length: 100\r\nContent-Range: bytes 100-199/1000\r\n\
@@ -48,7 +48,7 @@ proptest! {
 
     #[test]
     fn pages(bytes in arbitrary_or_corrupted(PAGE)) {
-        if let Ok(page) = list::parse(&bytes, "m/", Default::default()) {
+        if let Ok(page) = sources::bucket::page::parse(&bytes, "m/", sources::bucket::page::Paging::Encoded, Default::default()) {
             prop_assert!(page.objects.iter().all(|listed| listed.object.key.starts_with("m/")));
         }
     }
@@ -56,7 +56,7 @@ proptest! {
     #[test]
     fn errors(bytes in arbitrary_or_corrupted(ERROR), status in any::<u16>()) {
         let err = String::from_utf8_lossy(&bytes).into_owned();
-        let facts = ErrorResponse { status, err: Some(&err), body: &bytes, ..ErrorResponse::default() };
+        let facts = ErrorResponse { status, err: Some(&err), body: &bytes, ..ErrorResponse::new(&crate::sources::oss::codes::PROVIDER, 0) };
         let error = Error::Service(Box::new(ServiceError::new("GET", "oss://b/k", &facts)));
         prop_assert!(!error.to_string().contains(char::is_control));
     }

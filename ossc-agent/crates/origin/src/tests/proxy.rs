@@ -46,7 +46,7 @@ async fn http_proxy_gets_absolute_urls_signed_for_the_origin() {
     });
     // Only a proxy could resolve this name.
     let client = client("http://oss.invalid:81", &server.url);
-    assert_eq!(client.inner.head(KEY).await.unwrap().size, 2);
+    assert_eq!(client.head(&Object { key: KEY.to_owned(), ..object(0) }).await.unwrap().size, 2);
     let mut connection = client.connection(Some("127.0.0.9".parse().unwrap()));
     let mut body = connection.get(&object(2), ByteRange::new(0, 2)).await.unwrap();
     assert_eq!(body.next(2).await.unwrap(), Some(&b"ab"[..]));

@@ -7,7 +7,7 @@ use ossc_base::{ByteRange, Polynomial};
 const NO_REGION: &str = "HTTP/1.1 403 X\r\nContent-Length: 0\r\n\r\n";
 
 fn s3(server: &MockServer) -> Config {
-    Config { dialect: Dialect::S3, ..config(&server.url, "m/") }
+    Config { kind: &S3, ..config(&server.url, "m/") }
 }
 
 fn reply(status: u16, headers: &str, body: &str) -> MockResponse {
@@ -145,7 +145,7 @@ async fn a_head_refused_for_its_time_is_signed_again() {
         }
         _ => reply(403, "Date: Wed, 01 Jan 2020 00:00:00 GMT\r\n", ""),
     });
-    Client::new(s3(&server)).unwrap().inner.head("a").await.unwrap();
+    Client::new(s3(&server)).unwrap().head(&Object { key: "a".to_owned(), ..object(0) }).await.unwrap();
     assert_eq!(server.requests().len(), 2);
 }
 
@@ -188,10 +188,16 @@ async fn a_head_asks_for_the_checksum_unless_the_store_refuses_that() {
     });
     let client = Client::new(s3(&server)).unwrap();
     // The check value of CRC-64/NVME, <https://reveng.sourceforge.io/crc-catalogue/17plus.htm>.
-    assert_eq!(client.inner.head("whole").await.unwrap().crc64(), Some(0xAE8B_1486_0A79_9888));
-    assert_eq!(client.inner.head("parts").await.unwrap().crc64(), None);
+    assert_eq!(
+        client.head(&Object { key: "whole".to_owned(), ..object(0) }).await.unwrap().crc64(),
+        Some(0xAE8B_1486_0A79_9888)
+    );
+    assert_eq!(client.head(&Object { key: "parts".to_owned(), ..object(0) }).await.unwrap().crc64(), None);
     for _ in 0..2 {
-        assert_eq!(client.inner.head("plain").await.unwrap().crc64(), None);
+        assert_eq!(
+            client.head(&Object { key: "plain".to_owned(), ..object(0) }).await.unwrap().crc64(),
+            None
+        );
     }
     assert_eq!(server.requests().len(), 5, "the second time it does not ask");
 }
@@ -219,4 +225,74 @@ async fn errors_name_the_store_and_what_to_do() {
             "{error}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_composite_checksum_gets_the_size_of_its_parts_if_they_are_equal() {
+    for (first, last, wanted) in [(8, 4, Some(8)), (7, 4, None), (20, 20, None)] {
+        let server = MockServer::start(move |seen| {
+            let (status, size) = if has(seen, "partNumber=1 ") {
+                (206, first)
+            } else if has(seen, "partNumber=3 ") {
+                (206, last)
+            } else {
+                (200, 20)
+            };
+            let object = "ETag: \"ab-3\"\r\nLast-Modified: Fri, 02 Jan 2026 03:04:05 GMT\r\nx-amz-checksum-crc32: y/Q5Jg==-3";
+            MockResponse::Send(
+                format!("HTTP/1.1 {status} X\r\n{object}\r\nContent-Length: {size}\r\n\r\n").into_bytes(),
+            )
+        });
+        let digest = Client::new(s3(&server)).unwrap().head(&object(20)).await.unwrap().digest;
+        assert_eq!(digest.map(|digest| digest.part_size().unwrap().get()), wanted, "{first} {last}");
+    }
+}
+
+#[tokio::test]
+async fn a_range_with_status_200_from_an_endpoint_with_a_path_is_taken() {
+    let server =
+        MockServer::start(|_| reply(200, &format!("ETag: {ETAG}\r\nContent-Range: bytes 2-4/9\r\n"), "345"));
+    let client = Client::new(Config { endpoint: format!("{}/s3", server.url), ..s3(&server) }).unwrap();
+    let mut connection = client.connection(None);
+    let mut body = connection.get(&object(9), ossc_base::ByteRange::new(2, 5)).await.unwrap();
+    assert_eq!(body.next(9).await.unwrap(), Some(&b"345"[..]));
+    assert_eq!(server.request_lines(), ["GET /s3/examplebucket/models/a%20b.gguf HTTP/1.1"]);
+}
+
+#[tokio::test]
+async fn a_region_that_was_opened_later_is_followed() {
+    let server = MockServer::start(|seen| match seen.head.contains("/af-south-1/") {
+        true => page(&["m/a"], ""),
+        false => reply(
+            400,
+            "x-amz-bucket-region: af-south-1\r\n",
+            "<Error><Code>IllegalLocationConstraintException</Code></Error>",
+        ),
+    });
+    assert_eq!(Client::new(s3(&server)).unwrap().list().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn google_gets_the_token_of_the_machine() {
+    let server = MockServer::start(|seen| match header(&seen.head, "metadata-flavor") {
+        Some("Google") if has(seen, "/default/token") => {
+            reply(200, "", r#"{"access_token": "TOK", "expires_in": 3599}"#)
+        }
+        _ if header(&seen.head, "authorization") == Some("Bearer TOK") => page(&["m/a"], ""),
+        _ => error(403, "AccessDenied", ""),
+    });
+    let mut config = Config { endpoint: "https://storage.googleapis.com".to_owned(), ..s3(&server) };
+    let env = vec![("GCE_METADATA_HOST", server.url.trim_start_matches("http://"))];
+    (S3.configure)(&mut config, &mut Settings { has_endpoint_in_url: true, ..Settings::new(&env) }).unwrap();
+    let client = Client::new(Config { endpoint: server.url.clone(), ..config }).unwrap();
+    assert_eq!(client.list().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn the_proxy_of_the_environment_gets_the_requests() {
+    let proxy = MockServer::start(|_| page(&["m/a"], ""));
+    let mut config = Config { endpoint: "http://store.invalid".to_owned(), ..s3(&proxy) };
+    (S3.configure)(&mut config, &mut Settings::new(&vec![("http_proxy", proxy.url.as_str())])).unwrap();
+    assert_eq!(Client::new(config).unwrap().list().await.unwrap().len(), 1);
+    assert!(proxy.request_lines()[0].starts_with("GET http://store.invalid/examplebucket/?"));
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Dialect as Store, Fault, Rule, Server};
 
 use super::*;
-use crate::provider::{self, Provider};
+use crate::request_observer::RequestObserver;
+use crate::sources::s3::endpoint::resolve;
 use ossc_base::{ByteRange, Polynomial};
 
 /// Keys that a store could encode wrongly, in order.
@@ -27,20 +28,25 @@ fn start(store: Store) -> (Server, Config) {
         expiration: None,
     };
     let config = Config {
-        dialect: if store.is_s3() { Dialect::S3 } else { Dialect::Oss },
+        kind: if store.is_s3() { &S3 } else { &OSS },
         bucket: "test-bucket".to_owned(),
         region: None,
         request_payer: true,
-        credentials: CredentialSource::Static(credentials),
+        credentials: CredentialSource::Static(credentials, ["ID", "KEY"]),
         ..config(&server.endpoint(), "m/")
     };
     (server, config)
 }
 
-/// A client that takes the server for one of this provider.
-fn client(config: Config, provider: &'static Provider) -> Client {
+/// A client that takes the server for the one at this host.
+fn client(config: Config, host: Option<&str>) -> Client {
+    let Some(host) = host.filter(|host| !host.is_empty()) else { return Client::new(config).unwrap() };
+    let mut endpoint = resolve(&config.endpoint, &config.bucket, None, None).unwrap();
+    endpoint.provider = (S3.provider)(host);
+    let source =
+        crate::sources::s3::bucket::at(endpoint, &config, RequestObserver::new(Observers::default(), &[]));
     let mut client = Client::new(config).unwrap();
-    Arc::get_mut(&mut client.inner).unwrap().endpoint.provider = provider;
+    Arc::get_mut(&mut Arc::get_mut(&mut client.sources).unwrap()[0]).unwrap().source = source.unwrap();
     client
 }
 
@@ -58,7 +64,7 @@ async fn every_store_is_listed_read_and_verified_as_far_as_it_can_be() {
         (Store::B2, Some("s3.us-west-004.backblazeb2.com"), None),
     ] {
         let (_server, config) = start(store);
-        let client = client(config, host.map_or(&provider::OSS, Provider::of_s3_host));
+        let client = client(config, host);
         let objects = client.list().await.unwrap();
         assert_eq!(objects.iter().map(|object| object.key.as_str()).collect::<Vec<_>>(), KEYS, "{store:?}");
         let mut connection = client.connection(None);
@@ -72,7 +78,11 @@ async fn every_store_is_listed_read_and_verified_as_far_as_it_can_be() {
                 crc64.update(object.key.as_bytes());
                 object.digest_of(crc64.value())
             });
-            assert_eq!(connection.object_digest(object).await.unwrap(), expected, "{store:?}");
+            assert_eq!(
+                connection.object_digest(object).await.unwrap().filter(|digest| digest.crc64().is_some()),
+                expected,
+                "{store:?}"
+            );
         }
     }
 }
@@ -121,7 +131,7 @@ async fn archived_objects_are_readable_after_a_restore() {
 async fn objects_of_several_stores_are_one_model() {
     let ((oss, first), (s3, second)) = (start(Store::Oss), start(Store::S3));
     s3.put("m/a.bin", oss_server::Object::bytes("of S3"));
-    let all = |second| Client::new(first.clone()).unwrap().with_sources(&[second]).unwrap();
+    let all = |second| Client::for_sources([&first, &second], Observers::default()).unwrap();
     // The patterns of one store do not apply to the other.
     let client = all(Config { include: vec!["a.bin".to_owned()], ..second.clone() });
     let objects = client.list().await.unwrap();

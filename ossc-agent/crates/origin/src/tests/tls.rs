@@ -13,7 +13,14 @@ use ossc_base::ByteRange;
 
 /// Server settings with a self-signed certificate for 127.0.0.1, and that certificate as PEM.
 fn certificate() -> (Arc<ServerConfig>, String) {
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    certificate_with(|_| ())
+}
+
+fn certificate_with(change: impl FnOnce(&mut rcgen::CertificateParams)) -> (Arc<ServerConfig>, String) {
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    change(&mut params);
+    let signing_key = rcgen::KeyPair::generate().unwrap();
+    let made = rcgen::CertifiedKey { cert: params.self_signed(&signing_key).unwrap(), signing_key };
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
@@ -72,4 +79,35 @@ async fn tls_rejects_an_untrusted_certificate() {
     let error = client.connection(None).get(&object(10), ByteRange::new(0, 10)).await.unwrap_err();
     assert!(matches!(error, Error::Transport { step: "connecting", .. }), "{error:?}");
     assert_eq!(server.requests().len(), 0);
+}
+
+#[tokio::test]
+async fn a_server_may_present_the_trusted_authority_itself() {
+    // `openssl req -x509` makes such a certificate.
+    let authority = |name: &str, until| {
+        certificate_with(|params| {
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            params.subject_alt_names = vec![rcgen::SanType::IpAddress(name.parse().unwrap())];
+            params.not_after = rcgen::date_time_ymd(until, 1, 1);
+        })
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (name, until, is_in_file, refusal) in [
+        ("127.0.0.1", 2999, true, None),
+        ("127.0.0.1", 2999, false, Some("--ca-file")),
+        ("127.0.0.2", 2999, true, Some("not valid for name")),
+        ("127.0.0.1", 2020, true, Some("expired")),
+    ] {
+        let (tls, pem) = authority(name, until);
+        std::fs::write(&file, if is_in_file { pem } else { authority(name, until).1 }).unwrap();
+        let server = serve(tls);
+        let client =
+            Client::new(Config { ca_file: Some(file.path().into()), ..config(&server.url, "") }).unwrap();
+        let error = client.connection(None).get(&object(1_500_000), ByteRange::new(0, 1_500_000)).await.err();
+        let error = error.map(|error| ossc_base::error_chain(&error));
+        assert!(
+            refusal.map_or(error.is_none(), |words| error.iter().any(|error| error.contains(words))),
+            "{error:?}"
+        );
+    }
 }

@@ -1,4 +1,4 @@
-//! Measures and frees the memory and disk space of a file. Used by `store`. The caller checks whether a process still
+//! Measures and frees the memory and disk space of a file. Used by `modeldir`. The caller checks whether a process still
 //! uses the file.
 
 use std::fs::File;

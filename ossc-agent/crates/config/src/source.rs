@@ -1,0 +1,105 @@
+//! Checks the settings of one source of the model. Its kind completes them.
+
+use std::ffi::CStr;
+
+use super::file_patterns::patterns;
+use super::limits::{MAX_TIMEOUT_SECONDS, duration};
+use super::source_url::{self, SourceUrl};
+use super::{Addressing, Config, Environment, Error, Flags, hub};
+use ossc_base::Nic;
+use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, Settings};
+
+/// `is_profile_flag`: the command line names the profile.
+pub(super) fn check(
+    settings: &Flags,
+    env: &Environment,
+    nics: &[Nic],
+    is_profile_flag: bool,
+    warnings: &mut Vec<String>,
+) -> Result<ossc_origin::Config, Error> {
+    let url = settings.from.first().ok_or(Error::Missing {
+        what: "model path",
+        flag: "--from (hf://ORG/NAME, oss://BUCKET/PREFIX/) or --oss-path",
+        env: "OSSC_FROM or OSS_PATH",
+        key: "from",
+    })?;
+    let SourceUrl { kind, location } = source_url::parse(url)?;
+    let mut config = ossc_origin::Config {
+        kind,
+        revision: location.revision,
+        endpoint: settings.endpoint.clone().unwrap_or_default(),
+        bucket: location.bucket,
+        prefix: location.prefix,
+        metadata_service: None,
+        region: settings.region.clone(),
+        signature_v1: signature_v1(settings)?,
+        addressing: match settings.addressing {
+            _ if settings.cname => Some(AddressingStyle::Cname),
+            _ if settings.path_style => Some(AddressingStyle::Path),
+            Some(Addressing::Path) => Some(AddressingStyle::Path),
+            Some(Addressing::Host) => Some(AddressingStyle::VirtualHost),
+            Some(Addressing::Auto) | None => None,
+        },
+        request_payer: settings.request_payer,
+        include: patterns("OSSC_INCLUDE", &settings.include)?,
+        exclude: patterns("OSSC_EXCLUDE", &settings.exclude)?,
+        proxy: settings.origin_proxy.as_deref().map(ossc_origin::Secret::new),
+        proxy_variables: Default::default(),
+        ca_file: settings.ca_file.clone(),
+        credentials: CredentialSource::Anonymous,
+        request_timeout: match settings.request_timeout_sec {
+            Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
+            None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,
+        },
+        nics: nics.to_vec(),
+    };
+    let mut of_kind = Settings {
+        env,
+        credentials: settings.credentials.as_deref().unwrap_or("auto"),
+        credentials_file: settings.credentials_file.as_deref(),
+        profile: settings.profile.as_deref(),
+        is_profile_flag: is_profile_flag && settings.profile.is_some(),
+        ecs_role: settings.ecs_role.as_deref(),
+        has_endpoint_in_url: location.endpoint.is_some(),
+        home: env.home_dir(),
+        engine_home: hub::home_dir(env, !settings.command.is_empty()),
+        warnings: std::mem::take(warnings),
+    };
+    (kind.configure)(&mut config, &mut of_kind)?;
+    *warnings = of_kind.warnings;
+    if source_url::is_presigned(url) && !config.is_hub() {
+        let (url, keys) = (config.url(), config.credentials.name());
+        warnings
+            .push(format!("the signature in the address of {url} is not used; the credentials are: {keys}"));
+    }
+    Ok(config)
+}
+
+/// Whether signature V1 is requested.
+fn signature_v1(settings: &Flags) -> Result<bool, Error> {
+    let Some(text) = &settings.signature_version else { return Ok(false) };
+    match text.trim_start_matches(['v', 'V']) {
+        "1" => Ok(true),
+        "4" => Ok(false),
+        _ => Err(Error::invalid_value("signature version", text, "write 4 or 1")),
+    }
+}
+
+/// Environment variables whose values are secret.
+#[must_use]
+pub fn secret_variables() -> Vec<&'static CStr> {
+    secrets_of(|_| true)
+}
+
+/// The secret variables that only this load uses. A COMMAND gets the keys for other stores than OSS, and the tokens of hubs, with
+/// which engines ask for the model by its name.
+#[must_use]
+pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
+    let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);
+    secrets_of(|kind| *kind == OSS || is_used(kind) && (kind.hub.is_none() || config.command.is_empty()))
+}
+
+fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {
+    let of_kinds = KINDS.iter().filter(|kind| is_selected(kind)).flat_map(|kind| kind.secret_variables);
+    of_kinds.copied().chain([c"OSSC_ORIGIN_PROXY"]).collect()
+}

@@ -1,0 +1,28 @@
+//! Names of response headers that several kinds of source send, and the check of an ETag.
+
+use ossc_base::ETag;
+
+/// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS and Google Cloud Storage.
+pub(crate) const REQUEST_ID_HEADERS: [&str; 7] = [
+    "x-oss-request-id",
+    "x-amz-request-id",
+    "x-amzn-requestid",
+    "x-cos-request-id",
+    "x-tos-request-id",
+    "x-obs-request-id",
+    "x-guploader-uploadid",
+];
+/// Headers with a finer code of an error: `EC` of OSS, the only code of Hugging Face.
+pub(crate) const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
+/// Headers with the seconds until a limit ends: `55`, and `"resolvers";r=0;t=55` of Hugging Face.
+pub(crate) const RETRY_HEADERS: [&str; 2] = ["retry-after", "ratelimit"];
+/// Header with the region of the bucket, also on S3's error responses.
+pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
+/// Largest object that OSS stores, 48.8 TB (help.aliyun.com "limits"); a larger size means a broken response.
+pub(crate) const MAX_OBJECT_BYTES: u64 = 48_800_000_000_000;
+
+/// The ETag, if it can be sent back in a header.
+pub(crate) fn parse_etag(raw: &str) -> Option<ETag> {
+    let usable = !raw.is_empty() && raw.bytes().all(|byte| byte.is_ascii_graphic());
+    usable.then(|| ETag::new(raw))
+}

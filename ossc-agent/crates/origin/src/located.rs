@@ -1,0 +1,48 @@
+//! A source whose region and addressing style are discovered once, before its first request.
+
+use std::sync::Arc;
+
+use tokio::sync::OnceCell;
+
+use super::config::Config;
+use super::error::Error;
+use super::list::patterns::ObjectFilter;
+use super::request_observer::RequestObserver;
+use super::source::Source;
+use ossc_base::Object;
+
+/// One source of a model. All clones and connections of a client share it.
+#[derive(Debug)]
+pub(crate) struct LocatedSource {
+    pub(crate) source: Box<dyn Source>,
+    /// Selects the objects to list.
+    pub(crate) filter: ObjectFilter,
+    is_located: OnceCell<()>,
+}
+
+/// All sources of a model, by `SourceId`.
+pub(crate) type Sources = Arc<[Arc<LocatedSource>]>;
+
+impl LocatedSource {
+    pub(crate) fn new(config: &Config, observer: Arc<RequestObserver>) -> Result<Self, Error> {
+        let source = (config.kind.open)(config, observer)?;
+        Ok(Self {
+            source,
+            filter: ObjectFilter::new(&config.include, &config.exclude)?,
+            is_located: OnceCell::new(),
+        })
+    }
+
+    /// Locates the source, unless an earlier call has done so. After a failure, the next call tries again.
+    pub(crate) async fn locate_once(&self) {
+        self.is_located
+            .get_or_try_init(|| async { self.source.locate().await.then_some(()).ok_or(()) })
+            .await
+            .ok();
+    }
+}
+
+/// The source that has listed an object.
+pub(crate) fn source_of<'a>(sources: &'a Sources, object: &Object) -> Result<&'a Arc<LocatedSource>, Error> {
+    sources.get(usize::from(object.source.0)).ok_or_else(|| Error::NoObject { target: object.key.clone() })
+}

@@ -1,0 +1,81 @@
+//! The location that the URL of a model names, and the parts of an address as consoles copy it.
+
+use percent_encoding::percent_decode_str;
+
+/// Location of a model in its store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Location {
+    /// Bucket, or `ORG/NAME` of a repository.
+    pub bucket: String,
+    /// May be empty; has no leading slash, otherwise as written.
+    pub prefix: String,
+    /// Branch, tag or commit of a hub's model, if the URL names one.
+    pub revision: Option<String>,
+    /// The endpoint, if the URL names one.
+    pub endpoint: Option<String>,
+    /// The region, if the URL names one.
+    pub region: Option<String>,
+    /// The profile in the shared files of AWS's clients, if the URL names one: `s3://PROFILE@BUCKET/PREFIX/`.
+    pub profile: Option<String>,
+}
+
+/// A location, or what is wrong with its URL.
+pub(crate) type Parsed = Result<Location, &'static str>;
+
+impl Location {
+    /// Splits `BUCKET/PREFIX`.
+    pub(crate) fn in_bucket(path: &str) -> Self {
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        Self { bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..Self::default() }
+    }
+}
+
+/// An http or https URL.
+pub(crate) struct WebAddress<'a> {
+    /// In lower case.
+    pub(crate) scheme: String,
+    /// In lower case.
+    pub(crate) host: String,
+    /// With its colon, or empty.
+    pub(crate) port: &'a str,
+    /// Encoded, without the first slash.
+    pub(crate) path: &'a str,
+    query: &'a str,
+}
+
+impl<'a> WebAddress<'a> {
+    /// None for another scheme.
+    pub(crate) fn parse(text: &'a str) -> Option<Self> {
+        let (scheme, rest) = text.split_once(':')?;
+        let scheme =
+            Some(scheme.to_ascii_lowercase()).filter(|scheme| scheme == "http" || scheme == "https")?;
+        let rest = rest.trim_start_matches('/').split('#').next()?;
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = host.split_at(host.find(':').unwrap_or(host.len()));
+        Some(Self { scheme, host: host.trim_end_matches('.').to_ascii_lowercase(), port, path, query })
+    }
+
+    /// A parameter of the query, decoded.
+    pub(crate) fn parameter(&self, name: &str) -> Result<Option<String>, &'static str> {
+        let mut pairs = self.query.split('&').filter_map(|pair| pair.split_once('='));
+        pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| decode(value)).transpose()
+    }
+
+    /// The decoded path. Refuses the address of one version of an object, because a listing has only the latest.
+    pub(crate) fn object_path(&self) -> Result<String, &'static str> {
+        if self.parameter("versionId")?.or(self.parameter("generation")?).is_some() {
+            return Err(
+                "only the latest version of an object can be loaded: remove the version from the URL, or copy that \
+                        version to another key",
+            );
+        }
+        decode(self.path)
+    }
+}
+
+/// Decodes a part of a URL.
+pub(crate) fn decode(text: &str) -> Result<String, &'static str> {
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded.map(|text| text.into_owned()).map_err(|_| "the path in the URL is not UTF-8")
+}

@@ -1,0 +1,157 @@
+//! Address of a file: at the hub itself, or a signed one in its storage.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::authority::Authority;
+use crate::secret::Secret;
+use crate::uri;
+use ossc_base::ETag;
+
+/// Most redirects of one request, such as those of a renamed repository.
+pub(crate) const MAX_REDIRECTS: u32 = 5;
+/// How long a signed address is used if it does not say when it ends.
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(10 * 60);
+/// Shortest time between two requests for an address, in case a clock is wrong.
+const MIN_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Where to request the bytes of a file.
+pub(crate) struct Route {
+    pub(crate) server: Authority,
+    /// Path and query. Whoever knows a signed one may read the file.
+    target: Secret,
+    /// The hub sends the bytes itself, and wants the token.
+    pub(crate) is_at_hub: bool,
+    /// None = it does not end.
+    until: Option<Instant>,
+    /// ETag of the first response. It is not that of the listing.
+    pub(crate) pin: Arc<OnceLock<ETag>>,
+}
+
+impl Route {
+    /// An address at the hub.
+    pub(crate) fn at_hub(server: Authority, target: &str) -> Self {
+        Self { server, target: Secret::new(target), is_at_hub: true, until: None, pin: Arc::default() }
+    }
+
+    /// The address in a `Location` header of the server `from`. The error does not quote it.
+    pub(crate) fn parse(
+        location: &str,
+        from: &Authority,
+        hub: &Authority,
+        now: SystemTime,
+    ) -> Result<Self, &'static str> {
+        if location.is_empty() || !location.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err("no address");
+        }
+        let (server, target) = if location.starts_with('/') && !location.starts_with("//") {
+            (from.clone(), location)
+        } else {
+            let (address, target) = uri::split_address(location);
+            (Authority { proxy: hub.proxy.clone(), ..Authority::parse(address)? }, target)
+        };
+        if target.is_empty() {
+            return Err("no path");
+        }
+        if from.tls && !server.tls {
+            return Err("it leads from https to http");
+        }
+        if server == *hub {
+            return Ok(Self::at_hub(server, target));
+        }
+        let until = Some(Instant::now() + lifetime(target, now));
+        Ok(Self { server, target: Secret::new(target), is_at_hub: false, until, pin: Arc::default() })
+    }
+
+    /// Path and query.
+    pub(crate) fn target(&self) -> &str {
+        self.target.expose()
+    }
+
+    pub(crate) fn has_expired(&self) -> bool {
+        self.until.is_some_and(|until| until <= Instant::now())
+    }
+
+    /// Removes the signature from the text of a response, which becomes part of messages.
+    pub(crate) fn redact(&self, body: &[u8]) -> Vec<u8> {
+        let query = self.target().split_once('?').map_or("", |(_, query)| query);
+        let text = String::from_utf8_lossy(body);
+        if query.is_empty() {
+            text.into_owned()
+        } else {
+            text.replace(query, "***").replace(&query.replace('&', "&amp;"), "***")
+        }
+        .into_bytes()
+    }
+}
+
+impl fmt::Debug for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Route").field("server", &self.server).finish_non_exhaustive()
+    }
+}
+
+/// How long to use a signed address: nine tenths of its time. CloudFront and OSS write the end as `Expires=1767323045`, S3
+/// writes `X-Amz-Expires=3600`.
+fn lifetime(target: &str, now: SystemTime) -> Duration {
+    let parameters = target.split(['?', '&']).filter_map(|pair| pair.split_once('='));
+    let ends = parameters.filter(|(name, _)| name.to_ascii_lowercase().ends_with("expires"));
+    let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let seconds = ends
+        .filter_map(|(_, value)| value.parse::<u64>().ok())
+        .map(|end| if end > 1_000_000_000 { end.saturating_sub(now) } else { end });
+    let lifetime = seconds.min().map_or(DEFAULT_LIFETIME, Duration::from_secs);
+    (lifetime / 10 * 9).clamp(MIN_LIFETIME, Duration::from_secs(24 * 3600))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirects_to_other_servers_are_secret_and_end() {
+        let hub = Authority::parse("https://hub.example").unwrap();
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(2_000_000_000);
+        for (location, is_at_hub, host, target) in [
+            ("/api/x?a=b", true, "hub.example", "/api/x?a=b"),
+            ("https://HUB.example:443/y", true, "hub.example", "/y"),
+            ("https://hub.example:8443/y", false, "hub.example", "/y"),
+            (
+                "https://cdn.example/z?Expires=2000000100&Signature=SIG",
+                false,
+                "cdn.example",
+                "/z?Expires=2000000100&Signature=SIG",
+            ),
+        ] {
+            let route = Route::parse(location, &hub, &hub, now).unwrap();
+            let found = (route.is_at_hub, route.server.host.as_str(), route.target());
+            assert_eq!(found, (is_at_hub, host, target), "{location}");
+            assert_eq!(route.until.is_none(), is_at_hub);
+            assert!(!format!("{route:?}").contains("SIG"));
+        }
+        for wrong in [
+            "",
+            "x",
+            "//a/b",
+            "ftp://a/b",
+            "http://hub.example/y",
+            "https:///a",
+            "https://a",
+            "https://a?b=/",
+            "https://a/b c",
+            "https://a/b\r\nx: y",
+        ] {
+            assert!(Route::parse(wrong, &hub, &hub, now).is_err(), "{wrong}");
+        }
+        for (target, seconds) in [
+            ("/a?Expires=2000000100&S=1", 90),
+            ("/a?X-Amz-Expires=3600&x-id=GetObject", 3240),
+            ("/a?Expires=1", 10),
+            ("/a?Expires=1999999999", 10),
+            ("/a", 540),
+        ] {
+            assert_eq!(lifetime(target, now).as_secs(), seconds, "{target}");
+        }
+    }
+}

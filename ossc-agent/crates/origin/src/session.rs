@@ -1,0 +1,332 @@
+//! Signed requests to one source, for listings and metadata, with their retries.
+//!
+//! `AuthRecovery` corrects clock skew and region and renews rejected credentials, once per request, for these requests and
+//! for the data path. All connections of a source share its session.
+
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use hyper::Method;
+use zeroize::Zeroizing;
+
+use super::clock::ServerClock;
+use super::credentials::cache::CredentialCache;
+use super::credentials::keys::Credentials;
+use super::dial::Dialer;
+use super::endpoint::Endpoint;
+use super::error::{Error, ErrorResponse, ServiceError, sanitize_for_log};
+use super::headers::{EC_HEADERS, REGION_HEADER, RETRY_HEADERS};
+use super::http::{self, Limits, Response};
+use super::proxy::Proxy;
+use super::request_observer::{Operation, RequestInfo};
+use super::retry::RetryState;
+use super::sign::{self, Header};
+use super::uri;
+use ossc_base::{ETag, Object, error_chain, lock, millis};
+
+/// Largest response body, bytes: 1000 keys of 1024 bytes, percent-encoded, with their metadata, are under 5 MiB.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// How often a request is sent again because a hub had reached its limit.
+const MAX_WAITS: u32 = 3;
+
+/// Headers with fixed values.
+pub(crate) type Headers = &'static [(&'static str, &'static str)];
+
+/// Authenticates the requests of one kind of source.
+pub(crate) trait Signer: Debug + Send + Sync {
+    /// Headers of each request, also of an anonymous one.
+    fn headers(&self) -> Headers {
+        &[]
+    }
+
+    /// The headers that sign a request.
+    fn sign(
+        &self,
+        request: &sign::Request<'_>,
+        region: Option<&str>,
+        credentials: &Credentials,
+        now: SystemTime,
+    ) -> Result<Vec<Header>, Error>;
+
+    /// Settings that probably cause this error, and what to write instead.
+    fn wrong_settings(&self, _: &Endpoint, _: &ServiceError, _is_signed: bool) -> Vec<String> {
+        Vec::new()
+    }
+}
+
+/// Everything that a request to one source needs.
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) endpoint: Endpoint,
+    /// The proxy that a setting names.
+    pub(crate) proxy: Option<Arc<Proxy>>,
+    pub(crate) prefix: String,
+    pub(crate) signer: Box<dyn Signer>,
+    pub(crate) clock: ServerClock,
+    pub(crate) credentials: CredentialCache,
+    pub(crate) dialer: Dialer,
+    /// Silence of the server after which a request fails.
+    pub(crate) request_timeout: Duration,
+    /// When the server takes requests again, after it has refused one because of its limit.
+    pub(crate) paused_until: Mutex<Option<Instant>>,
+}
+
+impl Session {
+    /// `oss://bucket/key`, for messages.
+    pub(crate) fn object_url(&self, key: &str) -> String {
+        let Endpoint { provider, bucket, .. } = &self.endpoint;
+        format!("{}://{bucket}/{}", provider.scheme, sanitize_for_log(key))
+    }
+
+    /// The error for a listing below `prefix` that cannot be used.
+    pub(crate) fn bad_listing(&self, prefix: &str, reason: &str) -> Error {
+        Error::Listing { target: self.object_url(prefix), reason: sanitize_for_log(reason) }
+    }
+
+    /// `headers`, those of each request, and those that sign the request.
+    pub(crate) fn signed_headers(
+        &self,
+        method: &str,
+        key: &str,
+        query: &[(&str, &str)],
+        headers: &[(&'static str, &str)],
+        credentials: Option<&Credentials>,
+    ) -> Result<Vec<Header>, Error> {
+        let headers = &[headers, self.signer.headers()].concat();
+        let mut signed: Vec<Header> =
+            headers.iter().map(|(name, value)| (*name, Zeroizing::new((*value).to_owned()))).collect();
+        if let Some(credentials) = credentials {
+            let endpoint = &self.endpoint;
+            let (bucket, host, path) =
+                (&endpoint.bucket, &endpoint.authority().host_header(), &endpoint.path(key));
+            let request = sign::Request { method, bucket, key, host, path, query, headers };
+            signed.extend(self.signer.sign(&request, endpoint.region(), credentials, self.clock.now())?);
+        }
+        Ok(signed)
+    }
+
+    /// The error in a response, with the settings that probably cause it.
+    pub(crate) fn service_error(
+        &self,
+        operation: &'static str,
+        target: &str,
+        response: &ErrorResponse<'_>,
+        is_signed: bool,
+    ) -> ServiceError {
+        let mut error = ServiceError::new(operation, target, response);
+        error.wrong_settings = self.signer.wrong_settings(&self.endpoint, &error, is_signed);
+        if is_signed && (error.is_about_keys() || error.status == 401) && !error.is_from_proxy() {
+            error
+                .wrong_settings
+                .push(format!("the credentials come from {}", self.credentials.source.name()));
+        }
+        error
+    }
+
+    /// The error for an object that has another ETag now.
+    pub(crate) fn changed(&self, object: &Object, found: &ETag) -> Error {
+        let (expected, found) = (object.etag.to_string(), found.to_string());
+        Error::Changed { target: self.object_url(&object.key), expected, found }
+    }
+
+    /// Name of an object below the prefix. If the prefix is the key of the object itself: the last part of the key.
+    pub(crate) fn name<'a>(&self, key: &'a str) -> &'a str {
+        let prefix = self.prefix.as_str();
+        let below = key.strip_prefix(prefix);
+        let is_directory = prefix.is_empty() || prefix.ends_with('/');
+        let name = if is_directory { below } else { below.and_then(|rest| rest.strip_prefix('/')) };
+        name.unwrap_or_else(|| key.rsplit('/').next().unwrap_or(key))
+    }
+
+    /// Has all requests to the server wait, as it has asked for. They do so even if the load gives up the refused one.
+    pub(crate) fn pause(&self, wait: Duration) {
+        let (now, mut until) = (Instant::now(), lock(&self.paused_until));
+        if until.is_none_or(|until| until <= now) {
+            tracing::warn!(
+                event = "hub_limit_reached",
+                wait_ms = millis(wait),
+                "the hub limits the number of requests; waiting as long as it asks for. With a token it allows more"
+            );
+        }
+        *until = (*until).max(Some(now + wait));
+    }
+
+    /// Waits until the server takes requests again, if it has asked for a pause.
+    pub(crate) async fn wait_for_pause(&self) {
+        let until = *lock(&self.paused_until);
+        let wait = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
+        if !wait.is_zero() {
+            // Others wait for the same moment.
+            tokio::time::sleep(wait.mul_f64(1.0 + fastrand::f64() / 10.0)).await;
+        }
+    }
+
+    /// [`Self::send`] for a bucket or its object.
+    pub(crate) async fn request(
+        &self,
+        method: Method,
+        key: &str,
+        query: &[(&str, &str)],
+        headers: &[(&'static str, &str)],
+    ) -> Result<Response, Error> {
+        self.send(&ControlRequest { method, key, query, headers, hub_target: None }).await
+    }
+
+    /// Sends a request until it succeeds (200), or until a retry cannot help.
+    pub(crate) async fn send(&self, request: &ControlRequest<'_>) -> Result<Response, Error> {
+        let mut recovery = AuthRecovery::default();
+        let mut retry = RetryState::default();
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let error = match self.attempt(request, attempt, &mut recovery).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            if recovery.recover(self, &error).await {
+                continue;
+            }
+            let Some(wait) = retry.next_delay(&error, fastrand::f64()) else { return Err(error) };
+            tracing::warn!(
+                event = "control_request_failed",
+                error = error_chain(&error),
+                wait_ms = millis(wait),
+                "a listing or metadata request failed; trying again"
+            );
+            tokio::time::sleep(wait).await;
+            // A later attempt may recover again: one server with a wrong clock must not fail all attempts that follow.
+            recovery = AuthRecovery::default();
+        }
+    }
+
+    /// Sends a request once.
+    pub(crate) async fn attempt(
+        &self,
+        request: &ControlRequest<'_>,
+        attempt: u32,
+        recovery: &mut AuthRecovery,
+    ) -> Result<Response, Error> {
+        let &ControlRequest { ref method, key, query, headers, hub_target } = request;
+        self.wait_for_pause().await;
+        let credentials = self.credentials.get(&self.dialer).await?;
+        recovery.last_credentials.clone_from(&credentials);
+        let operation = if *method == Method::HEAD { "HEAD" } else { "GET" };
+        let headers = self.signed_headers(operation, key, query, headers, credentials.as_deref())?;
+        let headers: Vec<(&str, &str)> =
+            headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let path = || self.endpoint.path(key);
+        let target = match hub_target {
+            Some(target) => target.to_owned(),
+            None if query.is_empty() => path(),
+            None => format!("{}?{}", path(), uri::query(query)),
+        };
+        let prefix = query.iter().find(|(name, _)| *name == "prefix").map_or(key, |(_, prefix)| prefix);
+        let kind = if key.is_empty() { Operation::List } else { Operation::Head };
+        let request = http::Request {
+            method: method.clone(),
+            authority: self.endpoint.authority(),
+            target: &target,
+            headers: &headers,
+            body: Bytes::new(),
+            info: RequestInfo::control(kind, prefix, attempt),
+        };
+        let url = self.object_url(prefix);
+        // Stores answer in milliseconds, and a page of 1000 keys is a megabyte at most.
+        let limits = Limits { timeout: self.request_timeout * 3 / 2, max_body_bytes: MAX_RESPONSE_BYTES };
+        let mut response = http::exchange(&self.dialer, request, limits)
+            .await
+            .map_err(|error| Error::transport(&url, operation, error))?;
+        let is_redirect = hub_target.is_some() && (300..400).contains(&response.status);
+        // A part of an object has status 206.
+        if matches!(response.status, 200 | 206) || is_redirect {
+            return Ok(response);
+        }
+        let error_response = ErrorResponse {
+            provider: self.endpoint.provider,
+            status: response.status,
+            request_id: response.request_id(),
+            ec: response.any_header(&EC_HEADERS),
+            retry_after: response.any_header(&RETRY_HEADERS),
+            err: response.header("x-oss-err"),
+            date: response.header("date"),
+            region: response.header(REGION_HEADER),
+            proxy: self.endpoint.authority().forward_proxy(),
+            body: &response.body,
+        };
+        let error = self.service_error(operation, &url, &error_response, credentials.is_some());
+        Err(response.observed.fail(Error::Service(Box::new(error))))
+    }
+}
+
+/// A small request: for a listing, for metadata, or for the address of a file.
+#[derive(Debug)]
+pub(crate) struct ControlRequest<'a> {
+    pub(crate) method: Method,
+    /// Key of the object; "" for the bucket.
+    pub(crate) key: &'a str,
+    pub(crate) query: &'a [(&'a str, &'a str)],
+    pub(crate) headers: &'a [(&'static str, &'a str)],
+    /// Path and query of a request to a hub, whose redirects are no errors; None for a bucket.
+    pub(crate) hub_target: Option<&'a str>,
+}
+
+/// Corrects clock skew and region and renews rejected credentials, each once per attempt of a request.
+#[derive(Debug, Default)]
+pub(crate) struct AuthRecovery {
+    /// Credentials of the last attempt.
+    pub(crate) last_credentials: Option<Arc<Credentials>>,
+    /// Number of responses of a hub that had reached its limit.
+    waits: u32,
+    has_corrected_clock: bool,
+    has_corrected_region: bool,
+    has_renewed_credentials: bool,
+}
+
+impl AuthRecovery {
+    /// Whether the cause of `error` was corrected, so that the request should be signed and sent again.
+    pub(crate) async fn recover(&mut self, client: &Session, error: &Error) -> bool {
+        let Some(service) = error.service() else { return false };
+        if let Some(wait) = service.retry_after.filter(|_| client.endpoint.provider.is_web_api)
+            && self.waits < MAX_WAITS
+        {
+            self.waits += 1;
+            client.pause(wait);
+            return true;
+        }
+        if let Some(text) = service.string_to_sign() {
+            tracing::debug!(
+                event = "signature_mismatched",
+                string_to_sign = text,
+                object = service.target,
+                "the signature does not match; string_to_sign is the text that the store signed"
+            );
+        }
+        // The response to a HEAD does not say why.
+        let is_clock_wrong = || {
+            service.is_unexplained_refusal()
+                && service.date.as_deref().is_some_and(|date| client.clock.is_skewed_from(date))
+        };
+        if !self.has_corrected_clock && (service.is_clock_skewed() || is_clock_wrong()) {
+            self.has_corrected_clock = true;
+            return service.date.as_deref().is_some_and(|date| client.clock.sync_to_date_header(date));
+        }
+        if service.is_wrong_region() && !self.has_corrected_region {
+            self.has_corrected_region = true;
+            let Some(region) = service.region.as_deref() else { return false };
+            tracing::info!(
+                event = "region_corrected",
+                region,
+                "signing requests for the region that the store names"
+            );
+            return client.endpoint.set_region(region);
+        }
+        if error.is_expired_credentials() && !self.has_renewed_credentials {
+            self.has_renewed_credentials = true;
+            let Some(used) = &self.last_credentials else { return false };
+            return client.credentials.renew_rejected(used, &client.dialer).await;
+        }
+        false
+    }
+}

@@ -1,0 +1,185 @@
+//! What a kind of source gets to choose its endpoint and credentials: variables and merged settings.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::credentials::keys::Credentials;
+use super::credentials::source::CredentialSource;
+use super::proxy::Proxy;
+use super::proxy_variables::ProxyVariables;
+use super::secret::Secret;
+use ossc_base::text::{parse_bool, unquote};
+
+/// Name of the credential that a systemd unit passes (`LoadCredential=`, systemd.exec(5)).
+const SYSTEMD_CREDENTIAL: &str = "ossc";
+
+/// The environment of the process, which the crate `config` reads.
+pub trait Variables {
+    /// The variable as set; may be empty.
+    fn get_raw(&self, name: &str) -> Option<&str>;
+
+    /// The variable if it is not empty, without quotes and comments.
+    fn get(&self, name: &str) -> Option<&str>;
+
+    /// The path that people mean by this value of the setting `name`.
+    fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError>;
+
+    /// The variable as a truth value.
+    fn get_bool(&self, name: &str) -> Option<bool> {
+        self.get(name).and_then(parse_bool)
+    }
+}
+
+/// A setting that a source cannot work with. The crate `config` words the message.
+#[derive(Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "as in the errors of `config`")]
+pub enum SettingError {
+    /// A required setting is missing.
+    Missing { what: &'static str, flag: &'static str, env: &'static str, key: &'static str },
+    /// A value that its setting does not accept.
+    InvalidValue { name: &'static str, value: String, wanted: String },
+    /// Only one half of a key pair is set.
+    IncompleteKeyPair { given: &'static str, missing: &'static str },
+}
+
+impl SettingError {
+    /// The source of credentials that the user has chosen lacks these variables.
+    pub(crate) fn no_credentials(what: &'static str, env: &'static str) -> Self {
+        Self::Missing { what, flag: "--credentials with another source", env, key: "credentials" }
+    }
+
+    pub(crate) fn invalid(name: &'static str, value: &str, wanted: impl Into<String>) -> Self {
+        Self::InvalidValue { name, value: value.to_owned(), wanted: wanted.into() }
+    }
+}
+
+/// The settings from which a source of credentials is chosen.
+pub struct Settings<'a> {
+    /// The environment.
+    pub env: &'a dyn Variables,
+    /// `--credentials`, or `auto`.
+    pub credentials: &'a str,
+    /// `--credentials-file`.
+    pub credentials_file: Option<&'a Path>,
+    /// `--profile`.
+    pub profile: Option<&'a str>,
+    /// The profile is named on the command line, which counts more than keys in the environment.
+    pub is_profile_flag: bool,
+    /// `--ecs-role`.
+    pub ecs_role: Option<&'a str>,
+    /// The URL of the source names its server.
+    pub has_endpoint_in_url: bool,
+    /// Home directory of the user of this process.
+    pub home: Option<PathBuf>,
+    /// Home directory of the user who runs the engine, which may be the caller of sudo.
+    pub engine_home: Option<PathBuf>,
+    /// Sentences for the log about settings that have no effect.
+    pub warnings: Vec<String>,
+}
+
+impl<'a> Settings<'a> {
+    /// Nothing is set but these variables.
+    #[must_use]
+    pub fn new(env: &'a dyn Variables) -> Self {
+        Self {
+            env,
+            credentials: "auto",
+            credentials_file: None,
+            profile: None,
+            is_profile_flag: false,
+            ecs_role: None,
+            has_endpoint_in_url: false,
+            home: None,
+            engine_home: None,
+            warnings: Vec::new(),
+        }
+    }
+
+    pub(crate) fn warn(&mut self, warning: String) {
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
+    /// The proxies in the environment. One that cannot be used is left out with a warning.
+    pub(crate) fn proxy_variables(&mut self) -> ProxyVariables {
+        let env = self.env;
+        // A variable in lower case counts even if it is empty.
+        let find = |name: &str| {
+            [name.to_ascii_lowercase(), name.to_owned()].into_iter().find(|name| env.get_raw(name).is_some())
+        };
+        let value = |name: &str| find(name).and_then(|name| Some((env.get(&name)?, name)));
+        let [http, https] = ["HTTP_PROXY", "HTTPS_PROXY"].map(|name| {
+            let (text, name) = value(name).or_else(|| value("ALL_PROXY"))?;
+            let warn = |reason| self.warn(format!("{name} is not used: {reason}"));
+            Proxy::parse(&Secret::new(text)).map_err(warn).ok().map(Arc::new)
+        });
+        ProxyVariables {
+            http,
+            https,
+            no_proxy: value("NO_PROXY").map(|(text, _)| text.to_ascii_lowercase()).unwrap_or_default(),
+        }
+    }
+
+    /// The file of `--credentials-file`.
+    pub(crate) fn named_file(&self) -> Result<Option<PathBuf>, SettingError> {
+        self.credentials_file.map(|path| self.env.path("credentials file", path)).transpose()
+    }
+
+    /// The file that systemd passes, if there is one.
+    pub(crate) fn unit_file(&self) -> Option<PathBuf> {
+        let file = Path::new(self.env.get("CREDENTIALS_DIRECTORY")?).join(SYSTEMD_CREDENTIAL);
+        file.is_file().then_some(file)
+    }
+
+    /// Whether the variable is set and empty, which asks for anonymous access, as with the OSS Connector.
+    pub(crate) fn is_set_empty(&self, name: &str) -> bool {
+        self.env.get_raw(name).is_some_and(|value| unquote(value).is_empty())
+    }
+
+    /// A key or token. These contain no blanks, so that everything behind one is a comment.
+    pub(crate) fn first_word(&self, name: &str) -> Option<&'a str> {
+        self.env.get(name)?.split_whitespace().next()
+    }
+
+    /// A pair of keys, and the token of temporary ones.
+    pub(crate) fn key_pair(
+        &self,
+        [id, secret, token]: [&'static str; 3],
+    ) -> Result<Option<CredentialSource>, SettingError> {
+        match (self.first_word(id), self.first_word(secret)) {
+            (Some(key), Some(value)) => {
+                let keys = Credentials {
+                    access_key_id: key.to_owned(),
+                    access_key_secret: Secret::new(value),
+                    security_token: self.first_word(token).map(Secret::new),
+                    expiration: None,
+                };
+                Ok(Some(CredentialSource::Static(keys, [id, secret])))
+            }
+            (Some(_), None) => Err(SettingError::IncompleteKeyPair { given: id, missing: secret }),
+            (None, Some(_)) => Err(SettingError::IncompleteKeyPair { given: secret, missing: id }),
+            (None, None) => Ok(None),
+        }
+    }
+}
+
+/// Whether the firmware names this maker of the machine.
+pub(crate) fn is_machine_of(vendor: &str) -> bool {
+    std::fs::read_to_string("/sys/class/dmi/id/sys_vendor").is_ok_and(|found| found.trim() == vendor)
+}
+
+#[cfg(test)]
+impl Variables for Vec<(&str, &str)> {
+    fn get_raw(&self, name: &str) -> Option<&str> {
+        self.iter().rev().find(|(known, _)| *known == name).map(|(_, value)| *value)
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.get_raw(name).filter(|value| !value.is_empty())
+    }
+
+    fn path(&self, _: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
+        Ok(given.to_owned())
+    }
+}

@@ -1,0 +1,27 @@
+//! The table of the kinds of sources.
+//!
+//! Each kind has a folder with its URLs, variables, credentials, listing and error codes. `bucket` has what OSS and S3 share,
+//! and `hub` what the hubs share. `tests/conformance.rs` has the tests that each kind must pass.
+
+pub(crate) mod bucket;
+pub(crate) mod hub;
+pub(crate) mod huggingface;
+pub(crate) mod modelscope;
+pub(crate) mod oss;
+pub(crate) mod s3;
+
+pub use self::huggingface::HUGGING_FACE;
+pub use self::modelscope::MODELSCOPE;
+pub use self::oss::OSS;
+pub use self::s3::S3;
+use super::config::Kind;
+use super::location::Location;
+
+/// All kinds. A URL belongs to the first one that knows it.
+pub static KINDS: &[&Kind] = &[&OSS, &S3, &HUGGING_FACE, &MODELSCOPE];
+
+/// The kind of a URL, and the location that it names or what is wrong with it. None if no kind knows the URL.
+#[must_use]
+pub fn parse_url(text: &str) -> Option<(&'static Kind, Result<Location, &'static str>)> {
+    KINDS.iter().find_map(|kind| Some((*kind, (kind.parse_url)(text)?)))
+}

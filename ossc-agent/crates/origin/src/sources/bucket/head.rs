@@ -1,0 +1,57 @@
+//! Reads an object's size, ETag, time and storage class from the response to a HEAD.
+//!
+//! A response without size, ETag or time describes nothing that could be loaded, and is refused.
+
+use crate::error::Error;
+use crate::headers::{MAX_OBJECT_BYTES, parse_etag};
+use crate::http::Response;
+use crate::list::listed::ListedObject;
+use crate::session::Session;
+use crate::source::HeaderLookup;
+use ossc_base::{Digest, Object, Polynomial, SourceId};
+
+/// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
+/// copied objects. The second one is that of COS (tencentcloud.com "CRC64 Check").
+const CRC64_HEADERS: [&str; 2] = ["x-oss-hash-crc64ecma", "x-cos-hash-crc64ecma"];
+/// Header with the type of the object; `Symlink` for a symbolic link.
+const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
+/// Type of a symbolic link. Size, version and storage class in the response are then those of the link's target, and
+/// all other headers the link's own (help.aliyun.com "HeadObject"), so its checksum proves nothing.
+pub(crate) const SYMLINK: &str = "Symlink";
+
+/// Whether an object must be restored before it can be read. This depends on its storage class, and on `x-oss-restore`
+/// or `RestoreInfo`, which exist after a restore was requested. S3 reads GLACIER_IR at once.
+pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
+    let is_restored = restore.is_some_and(|restore| restore.contains("ongoing-request=\"false\""));
+    let is_archive =
+        storage_class.ends_with("Archive") || matches!(storage_class, "GLACIER" | "DEEP_ARCHIVE");
+    is_archive && !is_restored
+}
+
+/// The CRC-64/XZ in a response; None for a symbolic link, whose checksum is not that of the bytes.
+pub(crate) fn crc64_xz(header: HeaderLookup<'_>) -> Option<Digest> {
+    let crc64 = CRC64_HEADERS.into_iter().find_map(header)?.parse().ok()?;
+    (header(OBJECT_TYPE_HEADER) != Some(SYMLINK)).then(|| Digest::from_crc64(Polynomial::Xz, crc64))
+}
+
+/// The object that a response describes, without a digest. For a symbolic link: its target.
+pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result<ListedObject, Error> {
+    let missing = |name| Error::protocol(&session.object_url(key), format!("no usable {name}"));
+    let size = response.header("content-length").and_then(|text| text.parse().ok());
+    let modified = response.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
+    let object = Object {
+        key: key.to_owned(),
+        name: session.name(key).to_owned(),
+        size: size.filter(|size| *size <= MAX_OBJECT_BYTES).ok_or_else(|| missing("Content-Length"))?,
+        etag: response.header("etag").and_then(parse_etag).ok_or_else(|| missing("ETag"))?,
+        modified: modified.ok_or_else(|| missing("Last-Modified"))?,
+        digest: None,
+        polynomial: session.endpoint.provider.polynomial,
+        source: SourceId::default(),
+    };
+    let is_symlink = response.header(OBJECT_TYPE_HEADER) == Some(SYMLINK);
+    let class = response.any_header(&["x-oss-storage-class", "x-amz-storage-class"]).unwrap_or_default();
+    let restore = response.any_header(&["x-oss-restore", "x-amz-restore"]);
+    // The response does not say whether a link's target is restored.
+    Ok(ListedObject { object, is_symlink, is_archived: !is_symlink && is_archived(class, restore) })
+}

@@ -1,0 +1,176 @@
+//! Lists the objects of a model in a bucket, and resolves symbolic links among them.
+
+use std::collections::HashSet;
+use std::io;
+
+use hyper::Method;
+use tokio::task::JoinSet;
+
+use super::page::{Cursor, Paging, parse};
+use crate::error::Error;
+use crate::list::choose::{Selection, is_weight, select_some};
+use crate::list::listed::ListedObject;
+use crate::list::patterns::ObjectFilter;
+use crate::session::Session;
+
+/// Keys per page: the most that OSS returns.
+const MAX_KEYS: &str = "1000";
+/// Most objects below a prefix. With more, the URL usually names a whole bucket by mistake.
+const MAX_OBJECTS: usize = 200_000;
+/// Most pages of a listing. Empty pages need not be the last, but so many pages mean that the server repeats itself.
+const MAX_PAGES: usize = 10_000;
+/// Symbolic links that are resolved at the same time.
+const SYMLINK_CONCURRENCY: usize = 32;
+
+/// A bucket that can be listed. Clones share their state.
+pub(crate) trait Bucket: Clone + Send + Sync + 'static {
+    const PAGING: Paging;
+
+    /// The same as `Source::session`.
+    fn bucket_session(&self) -> &Session;
+
+    /// Metadata of one object, with its digest. For a symbolic link: those of its target.
+    fn stat(&self, key: &str) -> impl Future<Output = Result<ListedObject, Error>> + Send;
+
+    /// The same as the first request to the store.
+    fn first_stat(&self, key: &str) -> impl Future<Output = Result<ListedObject, Error>> + Send {
+        self.stat(key)
+    }
+}
+
+/// The objects at the prefix. Without a trailing slash, it is one object or a folder. An empty object beside a folder of the same
+/// name is the folder's marker.
+pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection, Error> {
+    let session = bucket.bucket_session();
+    let prefix = session.prefix.as_str();
+    if prefix.is_empty() || prefix.ends_with('/') {
+        return list_folder(bucket, prefix, filter).await;
+    }
+    let folder = format!("{prefix}/");
+    match bucket.first_stat(prefix).await {
+        Ok(one) if one.object.size > 0 => Ok((vec![one], Vec::new())),
+        Ok(one) => {
+            let below = list_folder(bucket, &folder, filter).await?;
+            if below.0.is_empty() {
+                return Ok((vec![one], Vec::new()));
+            }
+            tracing::info!(
+                event = "folder_markers_skipped",
+                object = session.object_url(prefix),
+                "left out an empty object that only marks a folder; the files in the folder are loaded"
+            );
+            Ok(below)
+        }
+        // No such object, or permission only for the objects below it: the prefix may be a folder.
+        Err(Error::Service(error)) if error.code != "NoSuchBucket" && matches!(error.status, 403 | 404) => {
+            tracing::debug!(
+                event = "folder_assumed",
+                %error,
+                "the path names no readable object; listing it as a folder"
+            );
+            list_folder(bucket, &folder, filter).await
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection, Error> {
+    let session = bucket.bucket_session();
+    let listed = list_all_pages(session, prefix, B::PAGING).await?;
+    let (chosen, excluded) =
+        select_some(listed, filter).map_err(|reason| session.bad_listing(prefix, &reason))?;
+    Ok((resolve_symlinks(bucket, chosen).await?, excluded))
+}
+
+/// All objects below a prefix, in key order.
+async fn list_all_pages(session: &Session, prefix: &str, paging: Paging) -> Result<Vec<ListedObject>, Error> {
+    let refuse = |reason: String| session.bad_listing(prefix, &reason);
+    let is_plain = paging == Paging::Plain;
+    let mut objects: Vec<ListedObject> = Vec::new();
+    let mut cursor: Option<Cursor> = None;
+    let mut seen = HashSet::new();
+    for _ in 0..MAX_PAGES {
+        let mut query = vec![("max-keys", MAX_KEYS)];
+        query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
+        query.extend((!is_plain).then_some(("encoding-type", "url")));
+        match &cursor {
+            None => query.push(("list-type", "2")),
+            Some(Cursor::Token(token)) => query.extend([("list-type", "2"), ("continuation-token", token)]),
+            Some(Cursor::Marker(marker)) => query.push(("marker", marker)),
+        }
+        let response = session.request(Method::GET, "", &query, &[]).await?;
+        let page =
+            parse(&response.body, prefix, paging, session.endpoint.provider.polynomial).map_err(refuse)?;
+        // Some stores that speak S3 return the same pages again and again, with new tokens.
+        let first = page.objects.first().filter(|_| is_plain).map(|first| first.object.key.clone());
+        let token = match &page.next {
+            Some(Cursor::Token(token)) => Some(format!("token {token}")),
+            _ => None,
+        };
+        if first.into_iter().chain(token).any(|mark| !seen.insert(mark)) {
+            match (cursor, objects.last()) {
+                (Some(Cursor::Token(_)), Some(last)) if is_plain => {
+                    cursor = Some(Cursor::Marker(last.object.key.clone()));
+                    continue;
+                }
+                _ => return Err(refuse("the store returned the same page twice".to_owned())),
+            }
+        }
+        objects.extend(page.objects);
+        if objects.len() > MAX_OBJECTS {
+            return Err(refuse(format!(
+                "it has more than {MAX_OBJECTS} objects; check that the path names a model, not a whole bucket"
+            )));
+        }
+        cursor = page.next;
+        if cursor.is_none() {
+            objects.sort_by(|a, b| a.object.key.cmp(&b.object.key));
+            objects.dedup_by(|a, b| a.object.key == b.object.key);
+            return Ok(objects);
+        }
+    }
+    Err(refuse(format!("it has more than {MAX_PAGES} pages")))
+}
+
+/// Gives symbolic links the size and version of their targets, and finds out which archived objects of S3 are restored,
+/// because its listing does not say it. A link without a readable target is left out, unless it is a weight file.
+async fn resolve_symlinks<B: Bucket>(
+    bucket: &B,
+    listed: Vec<ListedObject>,
+) -> Result<Vec<ListedObject>, Error> {
+    let needs_head = |one: &ListedObject| one.is_symlink || one.is_archived && B::PAGING == Paging::Plain;
+    let keys: Vec<String> =
+        listed.iter().filter(|one| needs_head(one)).map(|one| one.object.key.clone()).collect();
+    if keys.is_empty() {
+        return Ok(listed);
+    }
+    let (mut keys, mut tasks, mut found) = (keys.into_iter(), JoinSet::new(), Vec::new());
+    loop {
+        for key in keys.by_ref().take(SYMLINK_CONCURRENCY - tasks.len()) {
+            let bucket = bucket.clone();
+            tasks.spawn(async move { (bucket.stat(&key).await, key) });
+        }
+        let Some(done) = tasks.join_next().await else { break };
+        let join_error = |error| {
+            Error::transport(
+                &bucket.bucket_session().object_url(""),
+                "resolving a symbolic link",
+                io::Error::other(error),
+            )
+        };
+        match done.map_err(join_error)? {
+            (Ok(one), _) => found.push(one),
+            (Err(Error::Service(error)), key) if (400..500).contains(&error.status) && !is_weight(&key) => {
+                tracing::warn!(
+                    event = "symlink_skipped",
+                    %error,
+                    "left out a symbolic link whose target cannot be read; check the link in the bucket"
+                );
+            }
+            (Err(error), _) => return Err(error),
+        }
+    }
+    found.extend(listed.into_iter().filter(|one| !needs_head(one)));
+    found.sort_by(|a, b| a.object.key.cmp(&b.object.key));
+    Ok(found)
+}

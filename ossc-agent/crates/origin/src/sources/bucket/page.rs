@@ -1,0 +1,242 @@
+//! Parses pages of a bucket's listing into checked objects.
+//!
+//! A page that cannot be right (a size no object can have, a key that is not UTF-8, no continuation token) is refused as a whole:
+//! a model with a file missing is worse than none. Documents: help.aliyun.com "ListObjectsV2 (GetBucketV2)",
+//! docs.aws.amazon.com "ListObjectsV2" and "ListObjects". Pure.
+
+use std::borrow::Cow;
+use std::time::SystemTime;
+
+use jiff::Timestamp;
+use serde::Deserialize;
+
+use super::head;
+use crate::error::sanitize_for_log;
+use crate::headers::{MAX_OBJECT_BYTES, parse_etag};
+use crate::list::listed::ListedObject;
+use crate::uri;
+use ossc_base::{Object, Polynomial, SourceId};
+
+/// How a store lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Paging {
+    /// Keys and tokens are percent-encoded on request, and each page but the last has a token.
+    Encoded,
+    /// Nothing is to be encoded, because S3 writes a space as `+`, and some stores encode without saying so. Tokens are opaque,
+    /// and may be missing or lead back, so that only a marker leads on. The listing does not show restored objects.
+    Plain,
+}
+
+/// Content of one page.
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(crate) objects: Vec<ListedObject>,
+    /// None = this is the last one.
+    pub(crate) next: Option<Cursor>,
+}
+
+/// How to ask for the next page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Cursor {
+    /// By the token of the last page.
+    Token(String),
+    /// By the last key, as in version 1 of the listing.
+    Marker(String),
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename = "ListBucketResult", rename_all = "PascalCase")]
+struct ListBucketResult {
+    #[serde(default)]
+    encoding_type: Option<String>,
+    is_truncated: bool,
+    #[serde(default)]
+    next_continuation_token: Option<String>,
+    #[serde(default)]
+    contents: Vec<Entry>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Entry {
+    key: String,
+    last_modified: String,
+    #[serde(rename = "ETag")]
+    etag: String,
+    /// Normal, Multipart, Appendable or Symlink.
+    #[serde(rename = "Type", default)]
+    kind: String,
+    size: u64,
+    #[serde(default)]
+    storage_class: String,
+    #[serde(default)]
+    restore_info: Option<String>,
+}
+
+/// Parses a page of the listing below `base`, which is removed from the names. Objects named exactly `base` (the
+/// directory's own marker) are left out. The error says what is wrong, in one line whatever the keys are.
+pub(crate) fn parse(body: &[u8], base: &str, paging: Paging, polynomial: Polynomial) -> Result<Page, String> {
+    parse_document(body, base, paging, polynomial).map_err(|reason| sanitize_for_log(&reason))
+}
+
+fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomial) -> Result<Page, String> {
+    let text = std::str::from_utf8(body).map_err(|_| "the response is not UTF-8")?;
+    let document: ListBucketResult =
+        quick_xml::de::from_str(text).map_err(|error| format!("the response is not a listing: {error}"))?;
+    let encoded = document.encoding_type.as_deref() == Some("url");
+    let decode = |text: &str| -> Result<String, String> {
+        if !encoded {
+            return Ok(text.to_owned());
+        }
+        uri::decode(text).map(Cow::into_owned).ok_or_else(|| format!("key {text} is not UTF-8"))
+    };
+    let token = document.next_continuation_token.as_deref().filter(|token| !token.is_empty());
+    let next = match (token, document.contents.last()) {
+        _ if !document.is_truncated => None,
+        // S3's token is opaque, and never encoded.
+        (Some(token), _) if paging == Paging::Plain => Some(Cursor::Token(token.to_owned())),
+        (Some(token), _) => Some(Cursor::Token(decode(token)?)),
+        (None, Some(last)) if paging == Paging::Plain => Some(Cursor::Marker(decode(&last.key)?)),
+        _ => return Err("there are more pages, but the response has no continuation token".to_owned()),
+    };
+    let mut objects = Vec::with_capacity(document.contents.len());
+    for entry in &document.contents {
+        let object = entry.object(decode(&entry.key)?, base, polynomial)?;
+        let is_symlink = entry.kind == head::SYMLINK;
+        let is_archived = head::is_archived(&entry.storage_class, entry.restore_info.as_deref());
+        objects.extend((!object.name.is_empty()).then_some(ListedObject { object, is_symlink, is_archived }));
+    }
+    Ok(Page { objects, next })
+}
+
+impl Entry {
+    fn object(&self, key: String, base: &str, polynomial: Polynomial) -> Result<Object, String> {
+        let Some(name) = key.strip_prefix(base).map(str::to_owned) else {
+            return Err(format!("key {key} is not below the requested prefix"));
+        };
+        if self.size > MAX_OBJECT_BYTES {
+            return Err(format!("{key} has a size of {} bytes, more than a store can have", self.size));
+        }
+        let etag = parse_etag(&self.etag).ok_or_else(|| format!("{key} has no usable ETag"))?;
+        let modified: Timestamp =
+            self.last_modified.parse().map_err(|_| format!("{key} has no usable LastModified"))?;
+        let modified = SystemTime::from(modified);
+        let source = SourceId::default();
+        Ok(Object { key, name, size: self.size, etag, modified, digest: None, polynomial, source })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(body: &[u8], base: &str) -> Result<Page, String> {
+        super::parse(body, base, Paging::Encoded, Polynomial::Xz)
+    }
+
+    fn page(encoding: &str, truncated: &str, contents: &str) -> String {
+        format!(
+            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<ListBucketResult xmlns=\"http://doc.oss\">\
+             <Name>b</Name><Prefix>m%2F</Prefix><MaxKeys>1000</MaxKeys>{encoding}{truncated}\
+             <KeyCount>1</KeyCount>{contents}\
+             <CommonPrefixes><Prefix>m%2Fsub%2F</Prefix></CommonPrefixes></ListBucketResult>"
+        )
+    }
+
+    fn entry(key: &str, size: &str) -> String {
+        format!(
+            "<Contents><Key>{key}</Key><LastModified>2026-01-02T03:04:05.000Z</LastModified>\
+             <ETag>&quot;5B3C-26&quot;</ETag><Type>Multipart</Type><Size>{size}</Size>\
+             <StorageClass>Standard</StorageClass><Owner><ID>1</ID></Owner></Contents>"
+        )
+    }
+
+    const URL: &str = "<EncodingType>url</EncodingType>";
+    const LAST: &str = "<IsTruncated>false</IsTruncated>";
+
+    #[test]
+    fn listing_decodes_keys_only_with_encoding_type_url() {
+        for (encoding, key, name) in
+            [(URL, "m%2Fa%2Bb%20c.gguf", "a+b c.gguf"), ("", "m/a%20b&amp;.gguf", "a%20b&.gguf")]
+        {
+            let page = parse(page(encoding, LAST, &entry(key, "77")).as_bytes(), "m/").unwrap();
+            let object = &page.objects[0].object;
+            assert_eq!((object.name.as_str(), object.size, object.etag.as_str()), (name, 77, "\"5B3C-26\""));
+            assert_eq!(httpdate::fmt_http_date(object.modified), "Fri, 02 Jan 2026 03:04:05 GMT");
+            assert_eq!(page.next, None);
+        }
+    }
+
+    #[test]
+    fn listing_keeps_directory_markers_except_the_prefix() {
+        let contents = [entry("m%2F", "0"), entry("m%2Fsub%2F", "0"), entry("m%2Fsub%2Fx", "1")].concat();
+        let page = parse(page(URL, LAST, &contents).as_bytes(), "m/").unwrap();
+        let names: Vec<&str> = page.objects.iter().map(|listed| listed.object.name.as_str()).collect();
+        assert_eq!(names, ["sub/", "sub/x"]);
+    }
+
+    #[test]
+    fn listing_detects_symlinks_and_archived_objects() {
+        let class = |class: &str| entry("m%2Fa", "1").replace("Standard", class);
+        let restore = |ongoing: &str| {
+            let info = format!("</StorageClass><RestoreInfo>ongoing-request=\"{ongoing}\"</RestoreInfo>");
+            class("ColdArchive").replace("</StorageClass>", &info)
+        };
+        for (contents, expected) in [
+            (class("Standard"), (false, false)),
+            (class("IA"), (false, false)),
+            (class("Archive"), (false, true)),
+            (class("GLACIER"), (false, true)),
+            (class("GLACIER_IR"), (false, false)),
+            (class("DeepColdArchive"), (false, true)),
+            (restore("true"), (false, true)),
+            (restore("false"), (false, false)),
+            (entry("m%2Fa", "0").replace("Multipart", "Symlink"), (true, false)),
+            (entry("m%2Fa", "0").replace("<Type>Multipart</Type>", ""), (false, false)),
+        ] {
+            let page = parse(page(URL, LAST, &contents).as_bytes(), "m/").unwrap();
+            assert_eq!((page.objects[0].is_symlink, page.objects[0].is_archived), expected, "{contents}");
+        }
+    }
+
+    #[test]
+    fn truncated_listing_needs_a_continuation_token() {
+        let more = "<IsTruncated>true</IsTruncated><NextContinuationToken>a%2Fb</NextContinuationToken>";
+        let next = |paging| {
+            super::parse(page("", more, "").as_bytes(), "m/", paging, Polynomial::Nvme).unwrap().next
+        };
+        assert_eq!(
+            parse(page(URL, more, "").as_bytes(), "m/").unwrap().next,
+            Some(Cursor::Token("a/b".to_owned()))
+        );
+        let s3 = Paging::Plain;
+        assert_eq!(next(s3), Some(Cursor::Token("a%2Fb".to_owned())), "it is opaque");
+        for truncated in
+            ["<IsTruncated>true</IsTruncated>", "<IsTruncated>true</IsTruncated><NextContinuationToken/>"]
+        {
+            assert!(parse(page(URL, truncated, "").as_bytes(), "m/").is_err(), "{truncated}");
+            let version_1 = page("", truncated, &entry("m/a%b+c d", "1"));
+            let next = super::parse(version_1.as_bytes(), "m/", s3, Polynomial::Nvme).unwrap().next;
+            assert_eq!(next, Some(Cursor::Marker("m/a%b+c d".to_owned())));
+        }
+    }
+
+    #[test]
+    fn listing_rejects_invalid_documents() {
+        let bodies = [
+            page(URL, LAST, &entry("m%2Fa", "18446744073709551615")),
+            page(URL, LAST, &entry("m%2Fa", "-1")),
+            page(URL, LAST, &entry("m%2F%FF", "1")),
+            page(URL, LAST, &entry("other", "1")),
+            page(URL, LAST, &entry("m%2Fa", "1").replace("5B3C-26", "a&#10;b")),
+            page(URL, LAST, &entry("m%2Fa", "1").replace("2026", "soon")),
+            page(URL, "", &entry("m%2Fa", "1")),
+            "<html>".to_owned(),
+            "<Error><Code>X</Code></Error>".to_owned(),
+        ];
+        for body in bodies {
+            assert!(parse(body.as_bytes(), "m/").is_err(), "{body}");
+        }
+        assert!(parse(b"\xFF", "m/").is_err());
+    }
+}

@@ -1,0 +1,82 @@
+//! Error codes of the hubs, and what the doctor says about an error. Pure.
+
+use crate::config::Config;
+use crate::credentials::source::CredentialSource;
+use crate::error::Error;
+use crate::provider::{Provider, Reaction, Row};
+use ossc_base::Polynomial;
+
+/// `X-Error-Code` of Hugging Face (huggingface_hub `hf_raise_for_status`), and the client's own names for a status without
+/// a code.
+const CODES: &[Row] = &[
+    (
+        "GatedRepo",
+        Reaction::Refuse,
+        "accept the terms of the model on its web page, and set the token of that account, such as HF_TOKEN",
+    ),
+    (
+        "RepoNotFound",
+        Reaction::Refuse,
+        "check the name of the model; a private one needs a token, such as HF_TOKEN",
+    ),
+    ("RevisionNotFound", Reaction::Refuse, "the model has no such branch, tag or commit"),
+    ("Unauthorized", Reaction::RenewKeys, "the model is private, or the token is not valid"),
+    ("NotFound", Reaction::ByStatus, "check the names of model, revision and file"),
+    ("Forbidden", Reaction::Refuse, "the account of the token may not read the model"),
+    // Those of the storage: S3's, and the end of OSS's.
+    ("SlowDown", Reaction::SlowDown, ""),
+    ("LimitExceeded", Reaction::SlowDown, ""),
+];
+
+/// The provider for a hub. ModelScope stores its files in OSS, which sends their CRC-64/XZ.
+pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix: &'static str) -> Provider {
+    let status_codes = &[(401, "Unauthorized"), (403, "Forbidden"), (404, "NotFound")];
+    Provider {
+        name,
+        scheme,
+        id_prefix,
+        polynomial: Polynomial::Xz,
+        codes: CODES,
+        finer_codes: &[],
+        status_codes,
+        is_web_api: true,
+    }
+}
+
+/// What to do about an error. `token` and `address` are the variables of the hub's clients.
+pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str) -> Option<String> {
+    let (endpoint, model) = (&source.endpoint, &source.bucket);
+    let answer = error.service().map(|service| (service.status, service.code.as_str()));
+    Some(match answer {
+        _ if error.service().is_some_and(|service| service.is_outage) => return None,
+        _ if error.is_throttled() => {
+            let wait = error.service().and_then(|service| service.retry_after);
+            let wait = wait.map_or("a few minutes".to_owned(), |wait| format!("{} s", wait.as_secs()));
+            let more = match source.credentials {
+                CredentialSource::Token(..) => String::new(),
+                _ => format!("; with a token ({token}), the hub allows more requests"),
+            };
+            format!("wait {wait}{more}")
+        }
+        Some((_, "GatedRepo")) => {
+            format!("accept the terms of the model at {endpoint}/{model}, and set {token} of that account")
+        }
+        Some((_, "RepoNotFound")) => format!(
+            "there is no model {model}, or it is private: check the name, or set {token} of an account that may read it"
+        ),
+        Some((_, "RevisionNotFound")) => {
+            let revision = source.revision.as_deref().unwrap_or_default();
+            format!(
+                "the model has no branch, tag or commit '{revision}': correct it, or leave out '@{revision}'"
+            )
+        }
+        Some((401 | 403, _)) => {
+            format!("check that the token ({token}) is valid and its account may read {model}")
+        }
+        Some((404, _)) => format!("check the name {model}, and that {endpoint} is a hub ({address})"),
+        _ if error.is_foreign() => {
+            format!("{endpoint} does not answer as a hub: correct --endpoint or {address}")
+        }
+        _ => return None,
+    })
+}

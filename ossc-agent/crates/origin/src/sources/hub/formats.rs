@@ -1,0 +1,129 @@
+//! Leaves out further copies of the weights in a hub's repository. Many repositories have the same weights for several
+//! frameworks, and vLLM, SGLang and transformers read one of them. Pure except for the log. `--include` and `--exclude`
+//! replace this choice.
+
+use std::collections::HashSet;
+
+use crate::list::choose::SkippedObjects;
+use crate::list::listed::ListedObject;
+use ossc_base::{ByteSize, Object};
+
+/// Folders with copies for other programs.
+const COPY_FOLDERS: [&str; 6] = ["onnx", "openvino", "coreml", "original", "metal", "flax"];
+/// Ends of weight files for programs other than PyTorch.
+const OTHER_SUFFIXES: [&str; 11] = [
+    ".msgpack",
+    ".h5",
+    ".ot",
+    ".onnx",
+    ".onnx_data",
+    ".tflite",
+    ".mlmodel",
+    ".gguf",
+    ".ggml",
+    ".nemo",
+    ".pdparams",
+];
+/// Ends of weight files that PyTorch itself writes. They are weights if the name says so: `training_args.bin` has none.
+const PYTORCH_SUFFIXES: [&str; 5] = [".bin", ".bin.index.json", ".pt", ".pth", ".ckpt"];
+const WEIGHT_WORDS: [&str; 2] = ["model", "consolidated"];
+
+/// Format of a weight file, the preferred one first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Format {
+    Safetensors,
+    /// The whole model in the files of its authors, beside those of transformers.
+    Consolidated,
+    PyTorch,
+    Other,
+}
+
+impl Format {
+    /// None for a file that has no weights.
+    fn of(name: &str) -> Option<Self> {
+        let name = name.to_ascii_lowercase();
+        let (folder, file) = name.rsplit_once('/').unwrap_or(("", &name));
+        let ends_with = |ends: &[&str]| ends.iter().any(|end| file.ends_with(end));
+        if folder.split('/').any(|part| COPY_FOLDERS.contains(&part)) || ends_with(&OTHER_SUFFIXES) {
+            Some(Self::Other)
+        } else if ends_with(&[".safetensors", ".safetensors.index.json"]) {
+            Some(if file.starts_with("consolidated") { Self::Consolidated } else { Self::Safetensors })
+        } else {
+            let is_weight =
+                ends_with(&PYTORCH_SUFFIXES) && WEIGHT_WORDS.iter().any(|word| file.contains(word));
+            is_weight.then_some(Self::PyTorch)
+        }
+    }
+}
+
+/// Splits the listing of a repository into the files of the model, and copies of its weights.
+pub(super) fn leave_out_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
+    let folder = |name: &str| name.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
+    let mut found = HashSet::new();
+    for one in &listed {
+        let name = one.object.name.as_str();
+        found.extend(
+            Format::of(name).filter(|format| *format < Format::Other).map(|format| (folder(name), format)),
+        );
+    }
+    let is_copy = |one: &ListedObject| {
+        let name = one.object.name.as_str();
+        match Format::of(name) {
+            None | Some(Format::Safetensors) => false,
+            Some(Format::Other) => !found.is_empty(),
+            // Another folder may have another part of the model.
+            Some(own) => found.iter().any(|(other, format)| *format < own && *other == folder(name)),
+        }
+    };
+    let (copies, chosen): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_copy);
+    let mut skipped = SkippedObjects::default();
+    copies.iter().for_each(|one| skipped.add(one));
+    if skipped.objects > 0 {
+        tracing::info!(
+            event = "copies_skipped",
+            objects = skipped.objects,
+            bytes = %ByteSize(skipped.bytes),
+            names = skipped.summary(),
+            "left out copies of the weights in other formats; to load them, name the files with --include"
+        );
+    }
+    (chosen, copies.into_iter().map(|one| one.object).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::list::choose::tests::listed;
+
+    #[test]
+    fn one_format_of_the_weights_is_loaded() {
+        for (chosen, copies) in [
+            // openai-community/gpt2
+            (
+                "config.json merges.txt model.safetensors",
+                "64-fp16.tflite flax_model.msgpack onnx/config.json onnx/decoder_model.onnx pytorch_model.bin rust_model.ot \
+                 tf_model.h5",
+            ),
+            // meta-llama/Llama-3.1-8B, mistralai/Mistral-7B-v0.3
+            (
+                "model-00001-of-00004.safetensors model.safetensors.index.json tokenizer.json",
+                "original/consolidated.00.pth original/params.json consolidated.safetensors",
+            ),
+            // sentence-transformers: one part has other files than the rest.
+            (
+                "1_Pooling/config.json 2_Dense/pytorch_model.bin model.safetensors training_args.bin",
+                "openvino/openvino_model.xml",
+            ),
+            ("pytorch_model-00001-of-00002.bin pytorch_model.bin.index.json", "tf_model.h5"),
+            ("consolidated.safetensors params.json tekken.json", ""),
+            ("config.json onnx/model.onnx onnx/model_quantized.onnx", ""),
+            ("README.md model-Q4_K_M.gguf model-Q8_0.gguf", ""),
+        ] {
+            let all = chosen.split(' ').chain(copies.split(' ')).filter(|name| !name.is_empty());
+            let (found, left_out) = leave_out_copies(all.map(|name| listed(name, 1)).collect());
+            let found: Vec<_> = found.iter().map(|one| one.object.name.as_str()).collect();
+            assert_eq!(found.join(" "), chosen);
+            assert_eq!(left_out.len(), copies.split_whitespace().count());
+        }
+    }
+}

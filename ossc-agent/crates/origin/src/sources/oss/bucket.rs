@@ -1,0 +1,217 @@
+//! A bucket of OSS: its signatures, its region and its symbolic links.
+//!
+//! Signature V4 needs the region. If neither the settings nor the endpoint name it, the bucket is asked with signature V1.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use hyper::Method;
+use serde::Deserialize;
+
+use super::domain::region_id;
+use super::endpoint::{advice_on_setting, resolve};
+use crate::authority::Authority;
+use crate::config::Config;
+use crate::credentials::keys::Credentials;
+use crate::endpoint::Endpoint;
+use crate::error::{Error, ServiceError};
+use crate::future::BoxFuture;
+use crate::list::choose::Selection;
+use crate::list::listed::ListedObject;
+use crate::list::patterns::ObjectFilter;
+use crate::request_observer::RequestObserver;
+use crate::session::{AuthRecovery, ControlRequest, Headers, Session, Signer};
+use crate::sign::{Header, Request, v1, v4};
+use crate::source::{HeaderLookup, Source};
+use crate::sources::bucket::head::{self, crc64_xz};
+use crate::sources::bucket::listing::{self, Bucket};
+use crate::sources::bucket::page::Paging;
+use crate::timeout::with_timeout;
+use crate::uri;
+use ossc_base::{Digest, Object, error_chain};
+
+#[derive(Debug, Clone, Copy)]
+struct OssSigner {
+    /// Sign with V1 even if the region is known.
+    is_v1: bool,
+    is_requester_pays: bool,
+}
+
+#[derive(Debug, Clone)]
+struct OssBucket {
+    session: Arc<Session>,
+    signer: OssSigner,
+}
+
+/// The response of GetBucketLocation, with a region such as `oss-cn-hangzhou`.
+#[derive(Debug, Deserialize)]
+#[serde(rename = "LocationConstraint")]
+struct LocationConstraint {
+    #[serde(rename = "$text", default)]
+    region: String,
+}
+
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
+    let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
+    let signer = OssSigner { is_v1: config.signature_v1, is_requester_pays: config.request_payer };
+    Ok(Box::new(OssBucket { session: config.session(endpoint, signer, observer)?.into(), signer }))
+}
+
+impl Signer for OssSigner {
+    fn headers(&self) -> Headers {
+        if self.is_requester_pays { &[("x-oss-request-payer", "requester")] } else { &[] }
+    }
+
+    fn sign(
+        &self,
+        request: &Request<'_>,
+        region: Option<&str>,
+        credentials: &Credentials,
+        now: SystemTime,
+    ) -> Result<Vec<Header>, Error> {
+        match region.filter(|_| !self.is_v1) {
+            Some(region) => v4::sign(&v4::OSS, request, region, credentials, now),
+            None => v1::sign(request, credentials, now),
+        }
+    }
+
+    fn wrong_settings(&self, endpoint: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
+        let is_v1 = is_signed && (self.is_v1 || endpoint.region().is_none());
+        let of_v1 = (is_v1 && (400..500).contains(&error.status) && error.status != 404).then_some(
+            "the request was signed with signature V1, which OSS refuses for new accounts and buckets: set OSS_REGION, such as \
+             cn-hangzhou, for V4",
+        );
+        advice_on_setting(endpoint, &error.code, &error.ec)
+            .into_iter()
+            .chain(of_v1.map(str::to_owned))
+            .collect()
+    }
+}
+
+impl Source for OssBucket {
+    fn session(&self) -> &Session {
+        &self.session
+    }
+
+    fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>> {
+        Box::pin(listing::list(self, filter))
+    }
+
+    fn locate(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let session = &*self.session;
+            discover_style(session).await;
+            let needs_region = session.endpoint.region().is_none() && !self.signer.is_v1;
+            let is_signed = async { matches!(session.credentials.get(&session.dialer).await, Ok(Some(_))) };
+            !needs_region || !is_signed.await || discover_region(session).await
+        })
+    }
+
+    fn head<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
+        Box::pin(async { Ok(self.stat(&object.key).await?.object) })
+    }
+
+    fn get_headers(&self, _: bool) -> Headers {
+        &[("x-oss-range-behavior", "standard")]
+    }
+
+    fn digest_in(&self, header: HeaderLookup<'_>, _: bool) -> (Option<Digest>, bool) {
+        (crc64_xz(header), true)
+    }
+}
+
+impl Bucket for OssBucket {
+    const PAGING: Paging = Paging::Encoded;
+
+    fn bucket_session(&self) -> &Session {
+        &self.session
+    }
+
+    async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
+        let mut found = self.stat_itself(key).await?;
+        if found.is_symlink {
+            found.object.digest = self.digest_of_target(&found.object).await;
+        }
+        Ok(found)
+    }
+}
+
+impl OssBucket {
+    async fn stat_itself(&self, key: &str) -> Result<ListedObject, Error> {
+        let response = self.session.request(Method::HEAD, key, &[], &[]).await?;
+        let mut found = head::parse(&self.session, key, &response)?;
+        found.object.digest = crc64_xz(&|name| response.header(name));
+        Ok(found)
+    }
+
+    /// Checksum of a symbolic link's target, which a HEAD of the link does not return. None if the credentials may not
+    /// read the target by its own key.
+    async fn digest_of_target(&self, link: &Object) -> Option<Digest> {
+        let response = self.session.request(Method::GET, &link.key, &[("symlink", "")], &[]).await.ok()?;
+        let target =
+            self.stat_itself(&uri::decode(response.header("x-oss-symlink-target")?)?).await.ok()?.object;
+        // The link may have another target by now.
+        target.digest.filter(|_| target.etag == link.etag)
+    }
+}
+
+/// Switches to path style if the host name with the bucket does not exist.
+async fn discover_style(session: &Session) {
+    if let Some(path_style) = session.endpoint.path_style_candidate()
+            && !resolves(session, session.endpoint.authority()).await
+            && resolves(session, path_style).await
+            // The network may have come between the two look-ups.
+            && !resolves(session, session.endpoint.authority()).await
+    {
+        tracing::info!(
+            event = "path_style_selected",
+            endpoint = path_style.host,
+            bucket = session.endpoint.bucket,
+            "the host name BUCKET.ENDPOINT does not exist; putting the bucket into the path of requests. If the \
+                 endpoint is a domain name bound to the bucket, set --cname"
+        );
+        session.endpoint.switch_to_path_style();
+    }
+}
+
+async fn resolves(session: &Session, authority: &Authority) -> bool {
+    let lookup = tokio::net::lookup_host(authority.next_hop());
+    with_timeout(session.request_timeout, lookup).await.is_ok_and(|mut found| found.next().is_some())
+}
+
+/// False if the store could not be reached.
+async fn discover_region(session: &Session) -> bool {
+    let mut recovery = AuthRecovery::default();
+    let query = &[("location", "")];
+    let request = ControlRequest { method: Method::GET, key: "", query, headers: &[], hub_target: None };
+    let outcome = loop {
+        match session.attempt(&request, 1, &mut recovery).await {
+            Err(error) if recovery.recover(session, &error).await => {}
+            outcome => break outcome,
+        }
+    };
+    let why = match outcome {
+        Ok(response) => {
+            let text = String::from_utf8_lossy(&response.body);
+            let location = quick_xml::de::from_str(&text).map(|location: LocationConstraint| location.region);
+            match location.ok().as_deref().and_then(region_id) {
+                Some(region) => {
+                    tracing::info!(event = "region_discovered", region, "OSS returned the bucket's region");
+                    session.endpoint.set_region(&region);
+                    return true;
+                }
+                None => "the response contains no region".to_owned(),
+            }
+        }
+        // The listing fails for the same reason and reports it.
+        Err(error) if error.service().is_none() => return false,
+        Err(error) => error_chain(&error).to_string(),
+    };
+    tracing::warn!(
+        event = "region_unknown",
+        why,
+        "cannot find out the bucket's region; using signature V1, which OSS refuses for new accounts and \
+             buckets: set OSS_REGION, such as cn-hangzhou"
+    );
+    true
+}

@@ -1,0 +1,170 @@
+//! Parses the domain names of Alibaba Cloud's own OSS endpoints into bucket and region.
+//!
+//! Forms: help.aliyun.com "OSS regions and endpoints", go SDK v2 `endpoints.go`. Used for endpoints, and for an
+//! `OSS_PATH` that is the URL of an object.
+
+/// Parent domain of all endpoints.
+const DOMAIN: &str = ".aliyuncs.com";
+/// Suffixes behind the region in other endpoints of it: for its VPCs, and the public one of finance regions.
+const ENDPOINT_SUFFIXES: [&str; 3] = ["-internal", "-pub", "-vpc"];
+/// Regions `cn-CITY`, which people call by the city alone.
+const CITIES: [&str; 14] = [
+    "beijing",
+    "chengdu",
+    "fuzhou",
+    "guangzhou",
+    "hangzhou",
+    "heyuan",
+    "hongkong",
+    "huhehaote",
+    "nanjing",
+    "qingdao",
+    "shanghai",
+    "shenzhen",
+    "wulanchabu",
+    "zhangjiakou",
+];
+/// First words of region ids. They tell a region alone from any other host name.
+const REGION_PREFIXES: [&str; 8] = ["cn", "ap", "us", "eu", "me", "sa", "na", "af"];
+
+/// The parts of an endpoint's domain name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AliyunEndpoint {
+    /// The bucket in front of the endpoint.
+    pub(crate) bucket: Option<String>,
+    /// The endpoint alone.
+    pub(crate) endpoint: String,
+    /// Region id, as signatures need it; None for acceleration endpoints.
+    pub(crate) region: Option<String>,
+}
+
+impl AliyunEndpoint {
+    /// Parses a host name; None if it is not an OSS endpoint of Alibaba Cloud. Letter case does not matter.
+    pub(crate) fn parse(host: &str) -> Option<Self> {
+        let host = host.to_ascii_lowercase();
+        let labels: Vec<&str> = host.strip_suffix(DOMAIN)?.split('.').collect();
+        let (before, service, region) = match labels[..] {
+            // Dual-stack endpoints and regional accelerators.
+            [ref before @ .., region, service @ ("oss" | "oss-data-acc")] => {
+                (before, format!("{region}.{service}"), region)
+            }
+            [ref before @ .., service] => {
+                // `vpc100-oss-cn-hangzhou` is an old form of VPC endpoints.
+                let at = service.find("oss-").filter(|at| *at == 0 || service.starts_with("vpc"))?;
+                (before, service.to_owned(), service.get(at + 4..)?)
+            }
+            [] => return None,
+        };
+        let bucket = match before {
+            // With `s3.` in front, the same endpoint speaks the S3 protocol.
+            [] | ["s3"] => None,
+            [bucket] | [bucket, "s3"] => Some((*bucket).to_owned()),
+            _ => return None,
+        };
+        Some(Self { bucket, endpoint: format!("{service}{DOMAIN}"), region: region_id(region) })
+    }
+}
+
+/// The region id from any of its forms: `cn-beijing`, `oss-cn-beijing`, `cn-beijing-internal`, an endpoint.
+pub(crate) fn region_id(text: &str) -> Option<String> {
+    let text = text.trim_end_matches('.').to_ascii_lowercase();
+    if text.contains('.') {
+        return AliyunEndpoint::parse(&text)?.region;
+    }
+    let name = text.strip_prefix("oss-").unwrap_or(&text);
+    let id =
+        ENDPOINT_SUFFIXES.iter().find_map(|way| name.strip_suffix(way)).unwrap_or(name).replace('_', "-");
+    // Region ids begin with a two-letter country or group code; this excludes `accelerate`.
+    let bytes = id.as_bytes();
+    let is_region = bytes.len() > 3
+        && bytes[..2].iter().all(u8::is_ascii_lowercase)
+        && bytes[2] == b'-'
+        && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-');
+    is_region.then_some(id)
+}
+
+/// The region id that people mean by the name of a city, `beijing`.
+pub(crate) fn region_of_city(text: &str) -> Option<String> {
+    let city = text.to_ascii_lowercase();
+    CITIES.contains(&city.as_str()).then(|| format!("cn-{city}"))
+}
+
+/// The endpoint for a region that was given instead of an endpoint: `cn-beijing`, `oss-cn-beijing-internal`.
+pub(crate) fn endpoint_of_region(text: &str) -> Option<String> {
+    let text = text.to_ascii_lowercase();
+    let name = text.strip_prefix("oss-").unwrap_or(&text);
+    let is_plain = REGION_PREFIXES.iter().any(|area| name.split('-').next() == Some(area));
+    (is_plain && !text.contains('.') && region_id(&text).is_some()).then(|| format!("oss-{name}{DOMAIN}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliyun_endpoint_parses_every_form() {
+        for (host, bucket, endpoint, region) in [
+            ("oss-cn-beijing.aliyuncs.com", "", "oss-cn-beijing", "cn-beijing"),
+            ("OSS-CN-Beijing-Internal.aliyuncs.com", "", "oss-cn-beijing-internal", "cn-beijing"),
+            ("models.oss-cn-beijing.aliyuncs.com", "models", "oss-cn-beijing", "cn-beijing"),
+            ("models.s3.oss-cn-beijing.aliyuncs.com", "models", "oss-cn-beijing", "cn-beijing"),
+            ("s3.oss-us-west-1-internal.aliyuncs.com", "", "oss-us-west-1-internal", "us-west-1"),
+            ("ap-southeast-1.oss.aliyuncs.com", "", "ap-southeast-1.oss", "ap-southeast-1"),
+            ("models.cn-hangzhou.oss.aliyuncs.com", "models", "cn-hangzhou.oss", "cn-hangzhou"),
+            (
+                "cn-beijing-internal.oss-data-acc.aliyuncs.com",
+                "",
+                "cn-beijing-internal.oss-data-acc",
+                "cn-beijing",
+            ),
+            (
+                "m-1.cn-beijing-internal.oss-data-acc.aliyuncs.com",
+                "m-1",
+                "cn-beijing-internal.oss-data-acc",
+                "cn-beijing",
+            ),
+            ("oss-accelerate.aliyuncs.com", "", "oss-accelerate", ""),
+            ("models.oss-accelerate-overseas.aliyuncs.com", "models", "oss-accelerate-overseas", ""),
+            ("vpc100-oss-cn-hangzhou.aliyuncs.com", "", "vpc100-oss-cn-hangzhou", "cn-hangzhou"),
+            (
+                "oss-cn-north-2-gov-1-internal.aliyuncs.com",
+                "",
+                "oss-cn-north-2-gov-1-internal",
+                "cn-north-2-gov-1",
+            ),
+            (
+                "oss-cn-shanghai-finance-1-pub.aliyuncs.com",
+                "",
+                "oss-cn-shanghai-finance-1-pub",
+                "cn-shanghai-finance-1",
+            ),
+        ] {
+            let found = AliyunEndpoint::parse(host).unwrap_or_else(|| panic!("{host}"));
+            let endpoint = format!("{endpoint}{DOMAIN}");
+            assert_eq!(
+                (
+                    found.bucket.as_deref().unwrap_or(""),
+                    found.endpoint,
+                    found.region.as_deref().unwrap_or("")
+                ),
+                (bucket, endpoint, region),
+                "{host}"
+            );
+        }
+        for host in
+            ["aliyuncs.com", "sts.aliyuncs.com", "oss.example.com", "a.b.oss-cn-beijing.aliyuncs.com", ""]
+        {
+            assert_eq!(AliyunEndpoint::parse(host), None, "{host}");
+        }
+    }
+
+    #[test]
+    fn region_id_resolves_to_its_endpoint() {
+        assert_eq!(endpoint_of_region("cn-beijing").as_deref(), Some("oss-cn-beijing.aliyuncs.com"));
+        let inside = Some("oss-cn-beijing-internal.aliyuncs.com");
+        assert_eq!(endpoint_of_region("OSS-cn-beijing-internal").as_deref(), inside);
+        for other in ["localhost", "my-minio", "oss", "oss-accelerate", "oss.example.com"] {
+            assert_eq!(endpoint_of_region(other), None, "{other}");
+        }
+    }
+}

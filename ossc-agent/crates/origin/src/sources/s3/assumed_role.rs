@@ -1,0 +1,110 @@
+//! Temporary keys of a role that is assumed with other keys.
+//!
+//! A profile of AWS's clients describes it by `role_arn` and `source_profile`. The request to STS is signed with the other
+//! keys. It is a POST with a form, as the `aws` command sends it: MinIO takes no other. Protocol: docs.aws.amazon.com "AssumeRole".
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use hyper::Method;
+use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
+
+use super::stores::DEFAULT_REGION;
+use crate::authority::Authority;
+use crate::clock::ServerClock;
+use crate::credentials::keys::Credentials;
+use crate::credentials::oidc::{DURATION_SECONDS, Sts, StsRequest};
+use crate::dial::Dialer;
+use crate::error::CredentialsError;
+use crate::sign::{self, v4};
+use crate::sources::oss::domain::region_id;
+use crate::uri;
+use ossc_base::text::hex;
+
+const ACTION: &str = "AssumeRole";
+const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
+
+/// A role to assume.
+#[derive(Debug, Clone)]
+pub(super) struct AssumedRole {
+    /// `arn:aws:iam::<account>:role/<name>`
+    pub(super) role_arn: String,
+    /// Name of the session in audit logs.
+    pub(super) session_name: String,
+    /// Secret between the owners of two accounts, if the role needs one.
+    pub(super) external_id: Option<String>,
+    /// Region of STS.
+    pub(super) region: Option<String>,
+    /// Address of STS.
+    pub(super) sts_url: String,
+}
+
+impl AssumedRole {
+    /// Assumes the role with these keys.
+    pub(super) async fn fetch(
+        &self,
+        keys: &Credentials,
+        dialer: &Dialer,
+        clock: &ServerClock,
+    ) -> Result<Credentials, CredentialsError> {
+        let mut query = vec![
+            ("Action", ACTION),
+            ("Version", "2011-06-15"),
+            ("RoleArn", &self.role_arn),
+            ("RoleSessionName", &self.session_name),
+            ("DurationSeconds", DURATION_SECONDS),
+        ];
+        query.extend(self.external_id.as_deref().map(|id| ("ExternalId", id)));
+        let body = Bytes::from(uri::query(&query));
+        let build = |sts: &Authority, path: &str, now: SystemTime| {
+            let (host, region) = (&sts.host_header(), &self.signing_region(&sts.host));
+            let request = sign::Request {
+                method: "POST",
+                bucket: "",
+                key: "",
+                host,
+                path,
+                query: &[],
+                headers: &[FORM],
+            };
+            let signed = v4::sign(&v4::sts(&hex(&Sha256::digest(&body))), &request, region, keys, now);
+            let mut headers = signed.map_err(|error| error.to_string())?;
+            headers.push((FORM.0, Zeroizing::new(FORM.1.to_owned())));
+            Ok(StsRequest { method: Method::POST, target: path.to_owned(), headers, body: body.clone() })
+        };
+        let sts = Sts { name: &format!("role {}", self.role_arn), url: &self.sts_url, action: ACTION };
+        sts.request_keys(dialer, clock, build).await
+    }
+
+    /// The region to sign for: that of the address if it is one of AWS, which accepts no other, else that of the profile.
+    fn signing_region(&self, host: &str) -> String {
+        let is_aws = host.contains(".amazonaws.com");
+        let region = if is_aws { host.split('.').find_map(region_id) } else { self.region.clone() };
+        region.unwrap_or_else(|| DEFAULT_REGION.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_signed_for_the_region_of_the_address() {
+        let role = AssumedRole {
+            role_arn: "arn".to_owned(),
+            session_name: "me".to_owned(),
+            external_id: None,
+            region: Some("eu-west-1".to_owned()),
+            sts_url: String::new(),
+        };
+        for (host, region) in [
+            ("sts.amazonaws.com", "us-east-1"),
+            ("sts.cn-north-1.amazonaws.com.cn", "cn-north-1"),
+            ("vpce-0a-1b.sts.us-east-2.vpce.amazonaws.com", "us-east-2"),
+            ("my-sts.example", "eu-west-1"),
+        ] {
+            assert_eq!(role.signing_region(host), region, "{host}");
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! A bucket of a store that speaks S3: its signatures, its region and its checksums.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use hyper::Method;
+use zeroize::Zeroizing;
+
+use super::checksums::{Offered, offered};
+use super::endpoint::resolve;
+use super::stores::DEFAULT_REGION;
+use crate::address::is_host_name;
+use crate::config::Config;
+use crate::credentials::keys::Credentials;
+use crate::endpoint::Endpoint;
+use crate::error::Error;
+use crate::future::BoxFuture;
+use crate::headers::REGION_HEADER;
+use crate::http::{self, Limits};
+use crate::list::choose::Selection;
+use crate::list::listed::ListedObject;
+use crate::list::patterns::ObjectFilter;
+use crate::request_observer::{Operation, RequestInfo, RequestObserver};
+use crate::session::{Headers, Session, Signer};
+use crate::sign::{Header, Request, v4};
+use crate::source::{HeaderLookup, Source};
+use crate::sources::bucket::head::{self, crc64_xz};
+use crate::sources::bucket::listing::{self, Bucket};
+use crate::sources::bucket::page::Paging;
+use ossc_base::{Digest, Object, Polynomial};
+
+/// Asks for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).
+const CHECKSUM_MODE: Headers = &[("x-amz-checksum-mode", "ENABLED")];
+/// Largest response that the region is read from, bytes.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+#[derive(Debug)]
+struct S3Signer {
+    is_requester_pays: bool,
+}
+
+#[derive(Debug, Clone)]
+struct S3Bucket {
+    session: Arc<Session>,
+    /// The store has not refused `CHECKSUM_MODE`.
+    asks_for_checksum: Arc<AtomicBool>,
+}
+
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
+    at(
+        resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?,
+        config,
+        observer,
+    )
+}
+
+/// The bucket at a resolved endpoint.
+pub(crate) fn at(
+    endpoint: Endpoint,
+    config: &Config,
+    observer: Arc<RequestObserver>,
+) -> Result<Box<dyn Source>, Error> {
+    let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme).into();
+    let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
+    Ok(Box::new(S3Bucket { session: session.into(), asks_for_checksum }))
+}
+
+impl Signer for S3Signer {
+    fn headers(&self) -> Headers {
+        if self.is_requester_pays { &[("x-amz-request-payer", "requester")] } else { &[] }
+    }
+
+    fn sign(
+        &self,
+        request: &Request<'_>,
+        region: Option<&str>,
+        credentials: &Credentials,
+        now: SystemTime,
+    ) -> Result<Vec<Header>, Error> {
+        match credentials.bearer_token() {
+            Some(token) => Ok(vec![("authorization", Zeroizing::new(format!("Bearer {token}")))]),
+            None => v4::sign(&v4::S3, request, region.unwrap_or(DEFAULT_REGION), credentials, now),
+        }
+    }
+}
+
+impl Source for S3Bucket {
+    fn session(&self) -> &Session {
+        &self.session
+    }
+
+    fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>> {
+        Box::pin(listing::list(self, filter))
+    }
+
+    fn locate(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.session.endpoint.region().is_some() || discover_region(&self.session).await })
+    }
+
+    fn head<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
+        Box::pin(async { Ok(self.stat(&object.key).await?.object) })
+    }
+
+    fn get_headers(&self, is_whole: bool) -> Headers {
+        if is_whole && self.asks_for_checksum.load(Ordering::Relaxed) { CHECKSUM_MODE } else { &[] }
+    }
+
+    fn on_refused_headers(&self) {
+        self.asks_for_checksum.store(false, Ordering::Relaxed);
+    }
+
+    /// With a range, a checksum might be that of a part.
+    fn needs_digest_request(&self) -> bool {
+        self.session.endpoint.provider.polynomial == Polynomial::Nvme
+    }
+
+    fn digest_in(&self, header: HeaderLookup<'_>, is_whole: bool) -> (Option<Digest>, bool) {
+        if !self.needs_digest_request() {
+            return (crc64_xz(header), true);
+        }
+        match is_whole.then(|| offered(header)) {
+            Some(Some(Offered::Whole(digest))) => (Some(digest), true),
+            Some(None) => (None, true),
+            Some(Some(Offered::Composite(..))) | None => (None, false),
+        }
+    }
+}
+
+impl Bucket for S3Bucket {
+    const PAGING: Paging = Paging::Plain;
+
+    fn bucket_session(&self) -> &Session {
+        &self.session
+    }
+
+    async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
+        let headers = self.get_headers(true);
+        let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
+        if !headers.is_empty() && has_status(&response, &[400]) {
+            response = self.session.request(Method::HEAD, key, &[], &[]).await;
+            self.asks_for_checksum.fetch_and(response.is_err(), Ordering::Relaxed);
+        }
+        let response = response?;
+        let mut found = head::parse(&self.session, key, &response)?;
+        let offered = match self.needs_digest_request() {
+            true => offered(&|name| response.header(name)),
+            false => crc64_xz(&|name| response.header(name)).map(Offered::Whole),
+        };
+        found.object.digest = match offered {
+            Some(Offered::Whole(digest)) => Some(digest),
+            Some(Offered::Composite(digest, parts)) => {
+                self.part_size(&found.object, parts).await.map(|size| digest.by_parts(size))
+            }
+            None => None,
+        };
+        Ok(found)
+    }
+
+    async fn first_stat(&self, key: &str) -> Result<ListedObject, Error> {
+        let found = self.stat(key).await;
+        if !has_status(&found, &[400, 403]) {
+            return found;
+        }
+        // The response to a HEAD has no error code. That to a GET corrects clock and region, if one of them is wrong.
+        self.session
+            .request(Method::GET, "", &[("list-type", "2"), ("max-keys", "1"), ("prefix", key)], &[])
+            .await
+            .ok();
+        self.stat(key).await
+    }
+}
+
+impl S3Bucket {
+    /// The size of the parts of an object, by those of the first and the last one. None if the store does not tell them, or if
+    /// the other parts cannot all be as large as the first.
+    async fn part_size(&self, object: &Object, parts: u32) -> Option<NonZeroU64> {
+        if parts == 1 {
+            return NonZeroU64::new(object.size);
+        }
+        let size_of = |number: u32| async move {
+            let number = number.to_string();
+            let response = self
+                .session
+                .request(Method::HEAD, &object.key, &[("partNumber", &number)], &[])
+                .await
+                .ok()?;
+            response.header("content-length")?.parse::<u64>().ok()
+        };
+        let (first, last) = tokio::join!(size_of(1), size_of(parts));
+        let (first, last) = first.zip(last).filter(|(first, last)| (1..=*first).contains(last))?;
+        let size = first.checked_mul(u64::from(parts - 1))?.checked_add(last)?;
+        NonZeroU64::new(first).filter(|_| size == object.size)
+    }
+}
+
+fn has_status<T>(result: &Result<T, Error>, statuses: &[u16]) -> bool {
+    result.as_ref().err().and_then(Error::service).is_some_and(|error| statuses.contains(&error.status))
+}
+
+/// Asks for the region with an unsigned HEAD, whose refusal names it, too. False if the store could not be reached.
+async fn discover_region(session: &Session) -> bool {
+    let request = http::Request {
+        method: Method::HEAD,
+        authority: session.endpoint.authority(),
+        target: &session.endpoint.path(""),
+        headers: &[],
+        body: Bytes::new(),
+        info: RequestInfo::control(Operation::Probe, "/", 1),
+    };
+    let limits = Limits { timeout: session.request_timeout, max_body_bytes: MAX_RESPONSE_BYTES };
+    // The listing fails for the same reason and reports it.
+    let Ok(response) = http::exchange(&session.dialer, request, limits).await else { return false };
+    let region = response.header(REGION_HEADER).filter(|region| is_host_name(region));
+    tracing::debug!(event = "region_discovered", region, "the store returned the bucket's region");
+    // A server that fails says nothing about the region.
+    let Some(region) = region.or((response.status < 500).then_some(DEFAULT_REGION)) else {
+        return false;
+    };
+    session.endpoint.set_region(region)
+}

@@ -1,0 +1,101 @@
+//! Finds the best checksum of an object in the headers of S3 and Google Cloud Storage.
+//!
+//! Documents: docs.aws.amazon.com "Checking object integrity for data uploads", cloud.google.com "Hashes and ETags". Pure.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::source::HeaderLookup;
+use ossc_base::{Algorithm, Digest, Polynomial};
+
+/// Headers with a checksum in base64, the cheapest to calculate first.
+const HEADERS: [(&str, Algorithm); 5] = [
+    ("x-amz-checksum-crc64nvme", Algorithm::Crc64(Polynomial::Nvme)),
+    ("x-amz-checksum-crc32c", Algorithm::Crc32c),
+    ("x-amz-checksum-crc32", Algorithm::Crc32),
+    ("x-amz-checksum-sha256", Algorithm::Sha256),
+    ("x-amz-checksum-sha1", Algorithm::Sha1),
+];
+
+/// A checksum that a store offers.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Offered {
+    /// That of all bytes.
+    Whole(Digest),
+    /// That of the checksums of so many parts, whose size the headers do not say.
+    Composite(Digest, u32),
+}
+
+/// For the response to a HEAD, or to a GET without a range.
+pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
+    let etag = header("etag")?.trim_matches('"');
+    let parts_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
+    let of_s3 = |(name, algorithm): (&str, Algorithm)| {
+        let value = header(name)?;
+        let digest = decode(algorithm, value.split('-').next()?)?;
+        let is_crc64 = digest.crc64().is_some();
+        // Garage and MinIO do not always send the type. A CRC-64 has no composite form.
+        let parts = match header("x-amz-checksum-type") {
+            Some("FULL_OBJECT") => parts_in(value),
+            Some("COMPOSITE") => Some(parts_in(value).or(parts_in(etag))?),
+            _ => parts_in(value).or(parts_in(etag).filter(|_| !is_crc64)),
+        };
+        match parts {
+            None => Some(Offered::Whole(digest)),
+            Some(parts) => (!is_crc64).then_some(Offered::Composite(digest, parts)),
+        }
+    };
+    let of_google = || {
+        let crc32c = header("x-goog-hash")?.split(',').find_map(|hash| hash.trim().strip_prefix("crc32c="));
+        decode(Algorithm::Crc32c, crc32c?)
+    };
+    // The ETag of an object that was encrypted with a key of KMS or of the customer is no MD5, nor is that of several parts.
+    let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
+        || header("x-amz-server-side-encryption-customer-algorithm").is_some();
+    let md5 = || Digest::from_hex(Algorithm::Md5, etag).filter(|_| !has_own_key);
+    HEADERS.into_iter().find_map(of_s3).or_else(|| of_google().or_else(md5).map(Offered::Whole))
+}
+
+fn decode(algorithm: Algorithm, base64: &str) -> Option<Digest> {
+    Digest::new(algorithm, &STANDARD.decode(base64).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_best_checksum_of_all_bytes_or_of_the_parts_is_found() {
+        const MD5: &str = "\"25f9e794323b453885f5181f1b624d0b\"";
+        const PARTS: &str = "\"25f9e794323b453885f5181f1b624d0b-3\"";
+        let (crc64, crc32) =
+            (("x-amz-checksum-crc64nvme", "rosUhgp5mIg="), ("x-amz-checksum-crc32", "y/Q5Jg=="));
+        let kind = |kind| ("x-amz-checksum-type", kind);
+        for (etag, headers, wanted) in [
+            (PARTS, vec![crc64], "CRC-64 ae8b14860a799888"),
+            (PARTS, vec![crc32, crc64, kind("FULL_OBJECT")], "CRC-64 ae8b14860a799888"),
+            (PARTS, vec![crc64, kind("COMPOSITE")], ""),
+            (MD5, vec![crc32], "CRC32 cbf43926"),
+            (PARTS, vec![crc32, kind("FULL_OBJECT")], "CRC32 cbf43926"),
+            (PARTS, vec![crc32], "CRC32 cbf43926 of 3"),
+            (PARTS, vec![("x-amz-checksum-crc32c", "4waSgw==-3"), kind("COMPOSITE")], "CRC32C e3069283 of 3"),
+            (PARTS, vec![("x-goog-hash", "crc32c=4waSgw==, md5=x")], "CRC32C e3069283"),
+            (MD5, vec![("x-amz-checksum-crc32", "too short")], "MD5 25f9e794323b453885f5181f1b624d0b"),
+            (MD5, vec![("x-amz-server-side-encryption", "aws:kms")], ""),
+            (MD5, vec![("x-amz-server-side-encryption-customer-algorithm", "AES256")], ""),
+            (PARTS, vec![], ""),
+        ] {
+            let find = |name: &str| {
+                headers.iter().chain([&("etag", etag)]).find(|(known, _)| *known == name).map(|pair| pair.1)
+            };
+            let found = match offered(&find) {
+                Some(Offered::Whole(digest)) => format!("{} {digest}", digest.algorithm()),
+                Some(Offered::Composite(digest, parts)) => {
+                    format!("{} {digest} of {parts}", digest.algorithm())
+                }
+                None => String::new(),
+            };
+            assert_eq!(found, wanted, "{etag} {headers:?}");
+        }
+    }
+}

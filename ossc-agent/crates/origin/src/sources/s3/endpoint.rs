@@ -1,0 +1,144 @@
+//! Resolves the endpoint of a store that speaks S3.
+//!
+//! AWS and a few others want the bucket in the host name. Own servers mostly have no such names, so they get path style.
+
+use std::net::IpAddr;
+
+use super::stores::{DEFAULT_REGION, Store};
+use crate::address::is_host_name;
+use crate::authority::Authority;
+use crate::endpoint::{AddressingStyle, Endpoint};
+use crate::error::Error;
+use crate::sources::bucket::url::check_name;
+use crate::sources::oss::domain::region_id;
+use crate::uri;
+
+/// Names of AWS's ordinary endpoints before the region (docs.aws.amazon.com "Amazon S3 endpoints and quotas").
+const AWS_SERVICES: [&str; 4] = ["s3", "s3.dualstack", "s3-fips", "s3-fips.dualstack"];
+
+/// Resolves an endpoint for one bucket; "" means AWS. A given `style` wins over the endpoint's.
+pub(crate) fn resolve(
+    text: &str,
+    bucket: &str,
+    style: Option<AddressingStyle>,
+    region: Option<&str>,
+) -> Result<Endpoint, Error> {
+    check_bucket(bucket).map_err(|reason| Error::setting("bucket", bucket, reason))?;
+    if let Some(region) = region.filter(|region| !is_host_name(region)) {
+        return Err(Error::setting("region", region, "write the id of the region, such as eu-west-1"));
+    }
+    let of_aws = aws_host("s3", region);
+    let (server, path) =
+        uri::split_address(Some(text.trim()).filter(|text| !text.is_empty()).unwrap_or(&of_aws));
+    let mut authority =
+        Authority::parse(server).map_err(|reason| Error::setting("endpoint", text, reason))?;
+    // People also paste the address of the bucket.
+    let path = path.trim_end_matches('/');
+    let base = path.strip_suffix(bucket).and_then(|rest| rest.strip_suffix('/')).unwrap_or(path);
+    if !base.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#')) {
+        return Err(Error::setting(
+            "endpoint",
+            server,
+            "its path must be percent-encoded, and have no query",
+        ));
+    }
+    let store = Store::at(server);
+    if store.is_known()
+        && style != Some(AddressingStyle::Cname)
+        && let Some(host) = authority.host.strip_prefix(bucket).and_then(|host| host.strip_prefix('.'))
+    {
+        authority.host = host.to_owned();
+    }
+    // An endpoint that names its region serves no other one.
+    let region = store.region_of(&authority.host).or_else(|| region.map(str::to_owned));
+    // The certificate of a provider does not cover names with more dots.
+    let is_label = bucket.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
+    let is_in_host = store.is_virtual_host && is_label && authority.host.parse::<IpAddr>().is_err();
+    let style =
+        style.unwrap_or(if is_in_host { AddressingStyle::VirtualHost } else { AddressingStyle::Path });
+    let mut endpoint = Endpoint::new(&store.provider, authority, bucket, style, region);
+    (endpoint.base, endpoint.host_in_region) = (base.to_owned(), aws_host_in_region);
+    Ok(endpoint)
+}
+
+/// The host of a service of AWS in a region; without one, that for buckets of unknown regions.
+pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
+    let dot_cn = if region.is_some_and(|region| region.starts_with("cn-")) { ".cn" } else { "" };
+    let region = region.or((service != "s3").then_some(DEFAULT_REGION));
+    let region = region.map(|region| format!(".{region}")).unwrap_or_default();
+    format!("{service}{region}.amazonaws.com{dot_cn}")
+}
+
+/// The same endpoint in another region, if it is an ordinary one of AWS.
+fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
+    let name = host.strip_suffix(".cn").unwrap_or(host).strip_suffix(".amazonaws.com")?;
+    let service = name
+        .rsplit_once('.')
+        .filter(|(_, last)| region_id(last).is_some())
+        .map_or(name, |(service, _)| service);
+    AWS_SERVICES.contains(&service).then(|| aws_host(service, Some(region)))
+}
+
+/// Checks the name of a bucket. Old buckets of AWS and those of other stores have more characters than AWS allows today.
+pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
+    check_name(name)?;
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
+    let is_valid = (3..=255).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with('.');
+    is_valid.then_some(()).ok_or("the bucket name must be 3 to 255 of A-Z, a-z, 0-9, '-', '.' and '_'")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn s3_endpoint_resolves_host_path_and_region() {
+        use AddressingStyle::{Cname, Path, VirtualHost};
+        for (text, bucket, style, region, host, path) in [
+            ("", "buck", None, None, "buck.s3.amazonaws.com", "/k"),
+            ("", "buck", None, Some("eu-west-1"), "buck.s3.eu-west-1.amazonaws.com", "/k"),
+            ("", "a.b", None, Some("eu-west-1"), "s3.eu-west-1.amazonaws.com", "/a.b/k"),
+            ("buck.s3.eu-west-1.amazonaws.com", "buck", None, None, "buck.s3.eu-west-1.amazonaws.com", "/k"),
+            ("http://127.0.0.1:9000", "buck", None, None, "127.0.0.1:9000", "/buck/k"),
+            ("https://minio.example:9000/buck/", "buck", None, None, "minio.example:9000", "/buck/k"),
+            ("http://host/s3/", "buck", None, None, "host", "/s3/buck/k"),
+            ("http://host/s3/buck", "buck", None, None, "host", "/s3/buck/k"),
+            ("", "buck", None, Some("cn-north-1"), "buck.s3.cn-north-1.amazonaws.com.cn", "/k"),
+            ("http://minio", "minio", None, None, "minio", "/minio/k"),
+            ("https://minio.example", "buck", Some(VirtualHost), None, "buck.minio.example", "/k"),
+            ("https://cdn.example", "buck", Some(Cname), None, "cdn.example", "/k"),
+            ("s3.amazonaws.com", "buck", Some(Path), None, "s3.amazonaws.com", "/buck/k"),
+            ("cos.ap-beijing.myqcloud.com", "buck-1", None, None, "buck-1.cos.ap-beijing.myqcloud.com", "/k"),
+            ("https://storage.googleapis.com", "a_b", None, None, "storage.googleapis.com", "/a_b/k"),
+        ] {
+            let endpoint = resolve(text, bucket, style, region).unwrap();
+            let found = (endpoint.authority().host_header(), endpoint.path("k"));
+            assert_eq!(found, (host.to_owned(), path.to_owned()), "{text}");
+        }
+        for bucket in ["ab", "a/b", "data--use1-az4--x-s3", "a b"] {
+            assert!(resolve("", bucket, None, None).is_err(), "{bucket}");
+        }
+        assert!(resolve("http://host/a b", "buck", None, None).is_err());
+    }
+
+    #[test]
+    fn the_endpoint_of_aws_follows_the_region_once() {
+        let host = |endpoint: &Endpoint| endpoint.authority().host_header();
+        let endpoint = resolve("", "buck", None, None).unwrap();
+        assert!(endpoint.set_region("eu-west-1"));
+        assert_eq!(host(&endpoint), "buck.s3.eu-west-1.amazonaws.com");
+        let endpoint = resolve("", "buck", None, Some("us-east-2")).unwrap();
+        assert!(endpoint.set_region("eu-west-1") && endpoint.set_region("eu-west-1"));
+        assert_eq!(
+            (host(&endpoint).as_str(), endpoint.region()),
+            ("buck.s3.eu-west-1.amazonaws.com", Some("eu-west-1"))
+        );
+        assert!(!endpoint.set_region("us-west-1"));
+        let fips = resolve("s3-fips.dualstack.us-east-1.amazonaws.com", "buck", None, None).unwrap();
+        assert!(fips.set_region("us-west-2"));
+        assert_eq!(host(&fips), "buck.s3-fips.dualstack.us-west-2.amazonaws.com");
+        let own = resolve("http://minio.example", "buck", None, None).unwrap();
+        assert!(own.set_region("home"));
+        assert_eq!(host(&own), "minio.example");
+    }
+}

@@ -1,0 +1,76 @@
+//! Parses the shared files of AWS's clients, as Python's configparser and botocore do.
+//!
+//! Keys have no letter case, and `=` or `:` behind them. A line that is indented further than the key above belongs to that key.
+
+use zeroize::Zeroizing;
+
+use crate::credentials::file::strip_comment;
+
+/// A value of the section whose name has these words. `key` is in lower case, and `a.b` for `b` nested in `a`.
+pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
+    // The key above, and its indentation.
+    let (mut is_inside, mut above) = (false, None::<(String, usize)>);
+    for line in text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with(['#', ';'])) {
+        if let Some(name) = section_name(line) {
+            (is_inside, above) = (is_section(name, section), None);
+            continue;
+        }
+        let Some((name, value)) = line.split_once(['=', ':']).filter(|_| is_inside) else { continue };
+        let (name, indentation) = (name.trim().to_ascii_lowercase(), line.len() - line.trim_start().len());
+        let is_found = match &above {
+            Some((parent, outer)) if indentation > *outer => key.split_once('.') == Some((parent, &name)),
+            _ => above.insert((name, indentation)).0 == key,
+        };
+        // A command may have quotes and `;` anywhere.
+        let value = if key == "credential_process" { value.trim() } else { strip_comment(value) };
+        if is_found && !value.is_empty() {
+            return Some(Zeroizing::new(value.to_owned()));
+        }
+    }
+    None
+}
+
+/// Whether the text has the section.
+pub(super) fn has_section(text: &str, section: &[&str]) -> bool {
+    text.lines().filter_map(section_name).any(|name| is_section(name, section))
+}
+
+fn section_name(line: &str) -> Option<&str> {
+    Some(line.trim().strip_prefix('[')?.split_once(']')?.0.trim())
+}
+
+/// Compares `NAME`, `profile NAME` or `profile "NAME"`.
+fn is_section(name: &str, section: &[&str]) -> bool {
+    match (section, name.split_once(char::is_whitespace)) {
+        ([only], _) => name == *only,
+        ([kind, wanted], Some((first, rest))) => {
+            first == *kind && rest.trim().trim_matches(['"', '\'']) == *wanted
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_read_as_the_aws_command_reads_them() {
+        for text in [
+            "[profile a b]\nregion = here",
+            "[profile \"a b\"]\r\nREGION=here\r\n",
+            "[ profile  'a b' ]\n  output = json\n  Region: here # a comment",
+            "[profile a]\nregion = a\n[profile a b]\ns3 =\n  region = nested\n; region = old\nregion = here",
+        ] {
+            assert_eq!(
+                find(text, &["profile", "a b"], "region").as_deref().map(String::as_str),
+                Some("here"),
+                "{text}"
+            );
+            assert!(has_section(text, &["profile", "a b"]) && !has_section(text, &["a b"]));
+        }
+        let nested = "[default]\n  s3 =\n    Addressing_Style = path\n  endpoint_url: http://a:1/?b=c";
+        assert_eq!(*find(nested, &["default"], "s3.addressing_style").unwrap(), "path");
+        assert_eq!(*find(nested, &["default"], "endpoint_url").unwrap(), "http://a:1/?b=c");
+    }
+}

@@ -1,0 +1,92 @@
+//! Runs the `credential_process` of a profile, as the user whose file names it.
+//!
+//! Root cannot change its user once it has dropped its capabilities, and keys are renewed later than that. So the first run for
+//! another user starts a shell of that user, which runs each line that it reads, and ends when the agent does.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::{ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use nix::unistd::{Uid, User, geteuid};
+use zeroize::Zeroizing;
+
+use crate::credentials::document::CredentialsDocument;
+use crate::credentials::keys::Credentials;
+use ossc_base::lock;
+
+/// Most bytes that a program may print.
+const MAX_OUTPUT_BYTES: u64 = 64 << 10;
+/// Writes the output of each command, a NUL, and its status on a line. It runs in the background, so that it is no child that the
+/// agent would wait for.
+const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
+
+/// The shell of another user, once it has started. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UserShell(Arc<Mutex<Option<Shell>>>);
+
+#[derive(Debug)]
+struct Shell {
+    user: Uid,
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
+}
+
+impl UserShell {
+    /// Runs a command that prints keys. The first call for another user needs CAP_SETUID and CAP_SETGID on its own thread.
+    pub(super) async fn run(&self, command: &str, user: Uid) -> Result<Credentials, String> {
+        let fail = |error: io::Error| format!("credential_process failed: {error}");
+        let kept = lock(&self.0).take().filter(|shell| shell.user == user);
+        let mut shell = kept.map_or_else(|| Shell::start(user), Ok).map_err(fail)?;
+        let (this, command) = (self.clone(), command.to_owned());
+        let run = move || {
+            let printed = shell.run(&command)?;
+            *lock(&this.0) = Some(shell).filter(|_| user != geteuid());
+            Ok(printed)
+        };
+        let (output, status) =
+            tokio::task::spawn_blocking(run).await.map_err(io::Error::other).flatten().map_err(fail)?;
+        let document: CredentialsDocument = serde_json::from_slice(&output)
+            .map_err(|_| format!("credential_process printed no JSON with keys (exit status: {status})"))?;
+        Ok(document.into_credentials()?)
+    }
+}
+
+impl Shell {
+    fn start(user: Uid) -> io::Result<Self> {
+        let mut command = Command::new("/bin/sh");
+        // The shell of this process's own user runs one command.
+        let script = if user == geteuid() { SCRIPT.trim_end_matches('&') } else { SCRIPT };
+        command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        if user != geteuid() {
+            let account = User::from_uid(user)?
+                .ok_or_else(|| io::Error::other(format!("user {user} has no account")))?;
+            command.uid(user.as_raw()).gid(account.gid.as_raw()).current_dir("/");
+            command.env("HOME", &account.dir).env("USER", &account.name).env("LOGNAME", &account.name);
+        }
+        let mut child = command.spawn()?;
+        let pipes = child.stdin.take().zip(child.stdout.take());
+        // The agent may have reaped the process already.
+        std::thread::Builder::new().spawn(move || child.wait().ok())?;
+        let (input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok(Self { user, input, output: BufReader::new(output) })
+    }
+
+    /// Returns output and status.
+    fn run(&mut self, command: &str) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
+        writeln!(self.input, "{command}")?;
+        let (mut limited, mut output, mut status) =
+            ((&mut self.output).take(MAX_OUTPUT_BYTES), Zeroizing::new(Vec::new()), String::new());
+        limited.read_until(0, &mut output)?;
+        if output.pop() != Some(0) {
+            return Err(io::Error::other(format!(
+                "it printed more than {MAX_OUTPUT_BYTES} bytes, or its shell has ended"
+            )));
+        }
+        limited.read_line(&mut status)?;
+        Ok((
+            output,
+            status.trim().parse::<u8>().map_or_else(|_| "unknown".to_owned(), |status| status.to_string()),
+        ))
+    }
+}

@@ -1,0 +1,312 @@
+//! Profiles in the shared files of the AWS command line: keys, region and endpoint.
+//!
+//! The files are read again whenever the cache asks, because tools such as `aws sso login` renew them. Format:
+//! docs.aws.amazon.com "Shared config and credentials files".
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{Uid, geteuid};
+use zeroize::Zeroizing;
+
+use super::assumed_role::AssumedRole;
+use super::endpoint::aws_host;
+use super::ini;
+use super::process::UserShell;
+use super::sso::SsoRole;
+use crate::clock::ServerClock;
+use crate::credentials::keys::Credentials;
+use crate::credentials::oidc::Oidc;
+use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::dial::Dialer;
+use crate::error::CredentialsError;
+use crate::future::BoxFuture;
+use crate::secret::Secret;
+use ossc_base::text;
+use ossc_sys::{small_file, user_path};
+
+/// Largest file, bytes: generated files have some 200 bytes for each of thousands of roles.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+/// Most roles that are assumed one after another; a profile may lead back to itself.
+const MAX_ROLES: usize = 5;
+/// Write permission of group and others (inode(7)).
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+/// Keys that say where the keys of a profile come from.
+const SOURCE_KEYS: [&str; 5] =
+    ["aws_access_key_id", "credential_process", "role_arn", "sso_session", "sso_start_url"];
+
+/// A profile, and the files that may have it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AwsProfile {
+    /// `default`, or that of `AWS_PROFILE`.
+    pub(crate) name: String,
+    /// `~/.aws/credentials`
+    pub(crate) credentials_file: PathBuf,
+    /// `~/.aws/config`
+    pub(crate) config_file: PathBuf,
+    /// Home directory with the cache of `aws sso login`.
+    pub(crate) home: PathBuf,
+    /// Region of the settings; None = that of the profile.
+    pub(crate) region: Option<String>,
+    /// Address of STS; None = that of the profile or of the region.
+    pub(crate) sts_url: Option<String>,
+    /// The same for the portal of IAM Identity Center.
+    pub(crate) sso_url: Option<String>,
+    /// The sources that `credential_source` may name.
+    pub(crate) named_sources: Vec<(&'static str, CredentialSource)>,
+    pub(crate) shell: UserShell,
+}
+
+/// A profile in both files, as they are at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct Section<'a> {
+    pub(super) name: &'a str,
+    pub(super) files: &'a SharedFiles,
+}
+
+/// The credentials file and the config file.
+pub(super) type SharedFiles = [io::Result<SharedFile>; 2];
+
+/// One of the two files. Text and owner come from one descriptor, because the user of a home directory can replace the file at any
+/// moment.
+pub(super) struct SharedFile {
+    path: PathBuf,
+    text: Zeroizing<String>,
+    /// The one user who has chosen the text, if there is only one.
+    author: Option<Uid>,
+}
+
+/// What a profile has.
+enum ProfileKeys {
+    Keys(Credentials),
+    Source(CredentialSource),
+    /// A command, and the user who has chosen it.
+    Process(Zeroizing<String>, Uid),
+    /// With the command that renews the login, if a user can be trusted with it.
+    Sso(SsoRole, Option<(String, Uid)>),
+}
+
+impl SharedFile {
+    fn read(path: &Path) -> io::Result<Self> {
+        let file = user_path::open(path)?;
+        let about = file.metadata()?;
+        // A user's link may lead to a file of root with text of that user in it, such as a log.
+        let is_direct = user_path::redirecting_user(path, &file)
+            .is_ok_and(|user| user.is_none_or(|user| user == about.uid()));
+        let author = (is_direct && about.mode() & WRITABLE_BY_OTHERS == 0).then(|| about.uid().into());
+        let bytes = small_file::read_open(&file, MAX_FILE_BYTES)?;
+        let text = text::decode(&bytes).map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(Self { path: path.to_owned(), text: Zeroizing::new(text.into_owned()), author })
+    }
+}
+
+impl Section<'_> {
+    /// The sections that may be the profile, each with its file, in the order of precedence.
+    fn candidates(&self) -> impl Iterator<Item = (&SharedFile, Vec<&str>)> {
+        let [credentials, config] = self.files;
+        let plain = (self.name == "default").then(|| (config, vec![self.name]));
+        let all =
+            [(credentials, vec![self.name]), (config, vec!["profile", self.name])].into_iter().chain(plain);
+        all.filter_map(|(file, section)| Some((file.as_ref().ok()?, section)))
+    }
+
+    /// A setting, such as `region`, or `s3.addressing_style` of a nested one.
+    pub(super) fn get(&self, key: &str) -> Option<String> {
+        self.get_secret(key).map(|value| value.as_str().to_owned())
+    }
+
+    fn get_secret(&self, key: &str) -> Option<Zeroizing<String>> {
+        self.candidates().find_map(|(file, section)| ini::find(&file.text, &section, key))
+    }
+
+    /// A setting in the section of this kind that the profile names by `link`.
+    fn get_linked(&self, kind: &str, link: &str, key: &str) -> Option<String> {
+        let [_, config] = self.files;
+        ini::find(&config.as_ref().ok()?.text, &[kind, &self.get(link)?], key)
+            .map(|value| value.as_str().to_owned())
+    }
+
+    /// The endpoint for a service (SDK reference, "Service-specific endpoints").
+    pub(super) fn endpoint_of(&self, service: &str) -> Option<String> {
+        self.get_linked("services", "services", &format!("{service}.endpoint_url"))
+            .or_else(|| self.get("endpoint_url"))
+    }
+
+    /// Whether a file has the profile.
+    pub(super) fn exists(&self) -> bool {
+        self.candidates().any(|(file, section)| ini::has_section(&file.text, &section))
+    }
+
+    /// Whether the profile says where keys come from.
+    pub(super) fn has_keys(&self) -> bool {
+        SOURCE_KEYS.iter().any(|key| self.get_secret(key).is_some())
+    }
+
+    /// The user whose rights a program of the profile gets: the one who has written the files.
+    fn author(&self) -> Result<Uid, String> {
+        let own = geteuid();
+        self.files.iter().flatten().try_fold(own, |chosen, file| match file.author {
+            Some(author) if author.is_root() || author == chosen => Ok(chosen),
+            Some(author) if chosen.is_root() => Ok(author),
+            _ => Err(format!(
+                "credential_process is not started, because other users can change {}",
+                file.path.display()
+            )),
+        })
+    }
+}
+
+impl CredentialProvider for AwsProfile {
+    fn name(&self) -> String {
+        format!(
+            "AWS profile {} in {} or {}",
+            self.name,
+            self.credentials_file.display(),
+            self.config_file.display()
+        )
+    }
+
+    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
+        Box::pin(async {
+            let fail = |reason| CredentialsError::transient(self.name(), reason);
+            let profile = self.clone();
+            let read = tokio::task::spawn_blocking(move || profile.read()).await;
+            let (source, roles) = read.unwrap_or_else(|error| Err(error.to_string())).map_err(fail)?;
+            let mut keys = match source {
+                ProfileKeys::Keys(keys) => keys,
+                ProfileKeys::Source(source) => source
+                    .fetch(dialer, clock)
+                    .await?
+                    .ok_or_else(|| fail("its source has no keys".to_owned()))?,
+                ProfileKeys::Process(command, user) => self.shell.run(&command, user).await.map_err(fail)?,
+                ProfileKeys::Sso(role, renewal) => {
+                    let expired =
+                        || fail("the login is missing or has expired: run `aws sso login`".to_owned());
+                    match role.cached_token(&self.home, clock.now()).await {
+                        Some(token) => role.fetch(&token, dialer).await.map_err(fail)?,
+                        None => {
+                            let (command, user) = renewal.ok_or_else(expired)?;
+                            self.shell.run(&command, user).await.map_err(|_| expired())?
+                        }
+                    }
+                }
+            };
+            for role in roles {
+                keys = role.fetch(&keys, dialer, clock).await?;
+            }
+            Ok(Some(keys))
+        })
+    }
+}
+
+impl AwsProfile {
+    /// Reads both files.
+    pub(super) fn files(&self) -> SharedFiles {
+        [&self.credentials_file, &self.config_file].map(|path| SharedFile::read(path))
+    }
+
+    /// The keys, and the roles to assume with them, one after another.
+    fn read(&self) -> Result<(ProfileKeys, Vec<AssumedRole>), String> {
+        let (files, mut name, mut roles) = (&self.files(), self.name.clone(), Vec::new());
+        let keys = loop {
+            let section = Section { name: &name, files };
+            let Some(role_arn) = section.get("role_arn") else { break self.keys(section) };
+            if let Some(token_file) = section.get("web_identity_token_file") {
+                let (token_file, sts_url) = (token_file.into(), self.role(section, role_arn.clone()).sts_url);
+                let role = Oidc { is_aws: true, role_arn, token_file, sts_url, ..Oidc::default() };
+                break Ok(ProfileKeys::Source(CredentialSource::Oidc(role)));
+            }
+            if roles.len() == MAX_ROLES {
+                return Err(format!("source_profile of {name} leads to too many other profiles"));
+            }
+            match (section.get("source_profile"), section.get("credential_source")) {
+                (Some(source), _) => {
+                    roles.push(self.role(section, role_arn));
+                    if source == name {
+                        break self.keys(section);
+                    }
+                    name = source;
+                }
+                (None, Some(wanted)) => {
+                    roles.push(self.role(section, role_arn));
+                    let found =
+                        self.named_sources.iter().find(|(known, _)| known.eq_ignore_ascii_case(&wanted));
+                    let found = found.map(|(_, source)| ProfileKeys::Source(source.clone()));
+                    break found.ok_or(format!(
+                        "credential_source {wanted} is unknown, or its variables are not set"
+                    ));
+                }
+                (None, None) => break self.keys(section),
+            }
+        };
+        roles.reverse();
+        let in_source =
+            |reason| if name == self.name { reason } else { format!("source_profile {name}: {reason}") };
+        Ok((keys.map_err(in_source)?, roles))
+    }
+
+    fn role(&self, section: Section<'_>, role_arn: String) -> AssumedRole {
+        let region = self.region.clone().or_else(|| section.get("region"));
+        let sts_url = self.sts_url.clone().or_else(|| section.endpoint_of("sts"));
+        AssumedRole {
+            role_arn,
+            session_name: section.get("role_session_name").unwrap_or_else(|| "ossc-agent".to_owned()),
+            external_id: section.get("external_id"),
+            sts_url: sts_url.unwrap_or_else(|| Oidc::aws_sts_url(region.as_deref())),
+            region,
+        }
+    }
+
+    /// Keys in the files, those of a login, or those that a program prints.
+    fn keys(&self, section: Section<'_>) -> Result<ProfileKeys, String> {
+        if let Some(access_key_id) = section.get("aws_access_key_id") {
+            let secret = |key| section.get_secret(key).map(|value| Secret::new(&value));
+            let access_key_secret =
+                secret("aws_secret_access_key").ok_or("aws_secret_access_key is missing")?;
+            let security_token = secret("aws_session_token").or_else(|| secret("aws_security_token"));
+            return Ok(ProfileKeys::Keys(Credentials {
+                access_key_id,
+                access_key_secret,
+                security_token,
+                expiration: None,
+            }));
+        }
+        if let Some(command) = section.get_secret("credential_process") {
+            return Ok(ProfileKeys::Process(command, section.author()?));
+        }
+        let Some(login) = section.get("sso_session").or_else(|| section.get("sso_start_url")) else {
+            return Err(match section.exists() {
+                true => {
+                    "it has no aws_access_key_id, credential_process, sso_session, or role_arn with a source"
+                }
+                false => "there is no such profile",
+            }
+            .to_owned());
+        };
+        let required = |key| {
+            section
+                .get_linked("sso-session", "sso_session", key)
+                .or_else(|| section.get(key))
+                .ok_or(format!("{key} is missing"))
+        };
+        let of_region = aws_host("portal.sso", Some(&required("sso_region")?));
+        let portal_url =
+            self.sso_url.clone().or_else(|| section.get_linked("services", "services", "sso.endpoint_url"));
+        let role = SsoRole {
+            login,
+            portal_url: portal_url.unwrap_or(of_region),
+            account_id: required("sso_account_id")?,
+            role_name: required("sso_role_name")?,
+        };
+        // The `aws` command renews the access token, and stores the next refresh token in its cache.
+        let command = format!(
+            "aws configure export-credentials --profile '{}' 2>/dev/null",
+            section.name.replace('\'', r"'\''")
+        );
+        Ok(ProfileKeys::Sso(role, section.author().ok().map(|user| (command, user))))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,218 @@
+//! Chooses endpoint, region and credentials for S3, from the settings of AWS's own clients.
+//!
+//! `auto` takes the first credentials that there are, in their order: key pair, web identity, shared files, container, instance
+//! (SDK reference, "Standardized credential providers"). The instance is asked only for endpoints of its own cloud: its keys are
+//! of no use elsewhere.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::container::{ContainerRole, ECS_URL};
+use super::endpoint::aws_host;
+use super::google::ServiceAccount;
+use super::profile::{AwsProfile, Section};
+use super::stores::{GOOGLE_ENDPOINT, Store};
+use crate::config::Config;
+use crate::credentials::instance_role::{AWS, InstanceRole};
+use crate::credentials::oidc::Oidc;
+use crate::credentials::source::CredentialSource;
+use crate::endpoint::AddressingStyle;
+use crate::location::Location;
+use crate::secret::Secret;
+use crate::settings::{SettingError, Settings, Variables, is_machine_of};
+use ossc_base::text::{self, parse_bool};
+use ossc_sys::{small_file, user_path};
+
+/// Variables of a key pair.
+const KEY_PAIR: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+/// Turns off all endpoints in variables and profiles.
+const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
+/// Largest credentials file in JSON, bytes.
+const MAX_JSON_BYTES: u64 = 64 << 10;
+
+/// The endpoint of `gs://` is known, and a profile in the URL has its own.
+pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) -> bool {
+    let is_named = location.endpoint.is_some() || location.profile.is_some();
+    let is_endpoint = variable.starts_with("AWS_ENDPOINT_URL");
+    is_endpoint && (is_named || env.get_bool(IGNORE_ENDPOINTS) == Some(true))
+        || is_named && variable.ends_with("_REGION")
+}
+
+pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+    let env = settings.env;
+    config.proxy_variables = settings.proxy_variables();
+    let mut profile = profile(settings, config.region.clone())?;
+    let files = &profile.files();
+    for (file, path) in files.iter().zip([&profile.credentials_file, &profile.config_file]) {
+        let is_default = path.starts_with(profile.home.join(".aws"));
+        if let Some(error) =
+            file.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound || !is_default)
+        {
+            settings.warn(format!("{} is not used: {error}", path.display()));
+        }
+    }
+    let name = profile.name.clone();
+    let section = Section { name: &name, files };
+    if settings.profile.is_some() && !section.exists() {
+        settings.warn(format!(
+            "the shared files of AWS's clients have no profile '{}'",
+            text::escape_control(&name)
+        ));
+    }
+    if !settings.has_endpoint_in_url {
+        apply_profile(config, section, env);
+    }
+    if config.ca_file.is_none() {
+        config.ca_file = section.get("ca_bundle").map(Into::into);
+    }
+    let store = Store::at(&config.endpoint);
+    // As for the `aws` command, an endpoint for all services is also that of STS.
+    let general = env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
+    profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(general).map(str::to_owned);
+    config.credentials = credentials(settings, config, profile, section.has_keys())?;
+    Ok(())
+}
+
+/// Takes from the profile what no other setting says.
+fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables) {
+    let is_on =
+        |variable, key| env.get_bool(variable).or_else(|| parse_bool(&section.get(key)?)) == Some(true);
+    config.region = config.region.take().or_else(|| section.get("region"));
+    if config.endpoint.is_empty() && !is_on(IGNORE_ENDPOINTS, "ignore_configured_endpoint_urls") {
+        config.endpoint = section.endpoint_of("s3").unwrap_or_default();
+    }
+    let fips = if is_on("AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint") { "-fips" } else { "" };
+    let is_dual = ["use_dualstack_endpoint", "s3.use_dualstack_endpoint"]
+        .iter()
+        .any(|key| is_on("AWS_USE_DUALSTACK_ENDPOINT", key));
+    if config.endpoint.is_empty() && (is_dual || !fips.is_empty()) {
+        config.endpoint = aws_host(
+            &format!("s3{fips}{}", if is_dual { ".dualstack" } else { "" }),
+            config.region.as_deref(),
+        );
+    }
+    config.addressing = config.addressing.or(match section.get("s3.addressing_style").as_deref() {
+        Some("path") => Some(AddressingStyle::Path),
+        Some("virtual") => Some(AddressingStyle::VirtualHost),
+        _ => None,
+    });
+}
+
+fn credentials(
+    settings: &Settings<'_>,
+    config: &Config,
+    mut profile: AwsProfile,
+    has_keys: bool,
+) -> Result<CredentialSource, SettingError> {
+    let env = settings.env;
+    let oidc =
+        oidc(env, profile.sts_url.clone().unwrap_or_else(|| Oidc::aws_sts_url(config.region.as_deref())));
+    let named = [
+        ("Environment", settings.key_pair(KEY_PAIR).ok().flatten()),
+        ("EcsContainer", container(env)),
+        ("Ec2InstanceMetadata", Some(instance(env))),
+    ];
+    profile.named_sources = named.into_iter().filter_map(|(name, source)| Some((name, source?))).collect();
+    // The credential of a unit, and others for OSS, are JSON.
+    let is_json = is_json(&profile.credentials_file);
+    let shared = if is_json {
+        CredentialSource::File(profile.credentials_file)
+    } else {
+        CredentialSource::provider(profile)
+    };
+    let missing = SettingError::no_credentials;
+    match settings.credentials.to_ascii_lowercase().as_str() {
+        "anonymous" => Ok(CredentialSource::Anonymous),
+        "env" => settings
+            .key_pair(KEY_PAIR)?
+            .ok_or(missing("access key", "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")),
+        "file" => Ok(shared),
+        "oidc" => {
+            oidc.ok_or(missing("role with a web identity", "AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE"))
+        }
+        "container" => {
+            container(env).ok_or(missing("role of the container", "AWS_CONTAINER_CREDENTIALS_FULL_URI"))
+        }
+        "instance" if config.endpoint == GOOGLE_ENDPOINT => Ok(service_account(env)),
+        "instance" => Ok(instance(env)),
+        "auto" if settings.is_profile_flag && has_keys => Ok(shared),
+        "auto" if settings.is_set_empty(KEY_PAIR[0]) => Ok(CredentialSource::Anonymous),
+        "auto" => {
+            let is_named = settings.profile.is_some() || settings.credentials_file.is_some() || is_json;
+            let found = if settings.has_endpoint_in_url {
+                // Keys that are meant for AWS do not go to Google.
+                let is_near = env.get("GCE_METADATA_HOST").is_some() || is_machine_of("Google");
+                let of_machine =
+                    || (is_near && config.endpoint == GOOGLE_ENDPOINT).then(|| service_account(env));
+                is_named.then_some(shared).or_else(of_machine)
+            } else {
+                let is_near = Store::at(&config.endpoint).is_aws()
+                    && env.get_bool("AWS_EC2_METADATA_DISABLED") != Some(true);
+                let of_machine = || container(env).or_else(|| is_near.then(|| instance(env)));
+                oidc.or((is_named || has_keys).then_some(shared)).or_else(of_machine)
+            };
+            Ok(settings.key_pair(KEY_PAIR)?.or(found).unwrap_or(CredentialSource::Anonymous))
+        }
+        _ => {
+            let wanted = "write auto, env, file, instance, container, oidc or anonymous";
+            Err(SettingError::invalid("credentials", settings.credentials, wanted))
+        }
+    }
+}
+
+fn is_json(path: &Path) -> bool {
+    let bytes = user_path::open(path).and_then(|file| small_file::read_open(&file, MAX_JSON_BYTES));
+    bytes.is_ok_and(|bytes| text::decode(&bytes).is_ok_and(|text| text.trim_start().starts_with('{')))
+}
+
+/// The profile, and the files that it may be in.
+fn profile(settings: &Settings<'_>, region: Option<String>) -> Result<AwsProfile, SettingError> {
+    let (env, home) = (settings.env, settings.home.clone().unwrap_or_default());
+    let credentials_file = settings.named_file()?.or_else(|| settings.unit_file());
+    let config_file =
+        env.get("AWS_CONFIG_FILE").map(|path| env.path("AWS_CONFIG_FILE", path.as_ref())).transpose()?;
+    Ok(AwsProfile {
+        name: settings.profile.unwrap_or("default").to_owned(),
+        credentials_file: credentials_file.unwrap_or_else(|| home.join(".aws/credentials")),
+        config_file: config_file.unwrap_or_else(|| home.join(".aws/config")),
+        sso_url: env.get("AWS_ENDPOINT_URL_SSO").map(str::to_owned),
+        home,
+        region,
+        ..AwsProfile::default()
+    })
+}
+
+fn oidc(env: &dyn Variables, sts_url: String) -> Option<CredentialSource> {
+    Some(CredentialSource::Oidc(Oidc {
+        is_aws: true,
+        role_arn: env.get("AWS_ROLE_ARN")?.to_owned(),
+        token_file: env.get("AWS_WEB_IDENTITY_TOKEN_FILE")?.into(),
+        session_name: env.get("AWS_ROLE_SESSION_NAME").unwrap_or("ossc-agent").to_owned(),
+        sts_url,
+        ..Oidc::default()
+    }))
+}
+
+fn service_account(env: &dyn Variables) -> CredentialSource {
+    CredentialSource::provider(ServiceAccount(
+        env.get("GCE_METADATA_HOST").unwrap_or("metadata.google.internal").to_owned(),
+    ))
+}
+
+fn container(env: &dyn Variables) -> Option<CredentialSource> {
+    let relative = env.get("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI").map(|path| format!("{ECS_URL}{path}"));
+    Some(CredentialSource::provider(ContainerRole {
+        url: relative.or_else(|| env.get("AWS_CONTAINER_CREDENTIALS_FULL_URI").map(str::to_owned))?,
+        token: env.get("AWS_CONTAINER_AUTHORIZATION_TOKEN").map(Secret::new),
+        token_file: env.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into),
+    }))
+}
+
+fn instance(env: &dyn Variables) -> CredentialSource {
+    let mut role = InstanceRole::new(&AWS);
+    role.allow_v1 = env.get_bool("AWS_EC2_METADATA_V1_DISABLED") != Some(true);
+    if let Some(url) = env.get("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
+        url.clone_into(&mut role.base_url);
+    }
+    CredentialSource::InstanceRole(role)
+}

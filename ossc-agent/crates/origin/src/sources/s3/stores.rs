@@ -1,0 +1,194 @@
+//! Stores that speak S3: their domains, regions, checksums and error codes.
+
+use crate::provider::{Provider, Reaction, Row};
+use crate::sources::oss::domain::region_id;
+use crate::{address, uri};
+use ossc_base::Polynomial;
+
+/// Endpoint of Google Cloud Storage for clients of S3.
+pub(super) const GOOGLE_ENDPOINT: &str = "https://storage.googleapis.com";
+/// Region to sign for if a store names none; most take any.
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
+
+/// What a store does in its own way.
+#[derive(Debug)]
+pub(super) struct Store {
+    pub(super) provider: Provider,
+    /// Domains of its endpoints.
+    domains: &'static [&'static str],
+    /// Word in front of the region in the names of its endpoints: `s3` in `s3.eu-west-1.amazonaws.com`.
+    service: &'static str,
+    /// The region of all buckets, where there is only one.
+    region: Option<&'static str>,
+    /// The bucket belongs into the host name.
+    pub(super) is_virtual_host: bool,
+}
+
+const PROVIDER: Provider = Provider {
+    name: "S3",
+    scheme: "s3",
+    id_prefix: "s3:",
+    polynomial: Polynomial::Nvme,
+    codes: CODES,
+    finer_codes: &[],
+    status_codes: &[
+        (301, "PermanentRedirect"),
+        (307, "TemporaryRedirect"),
+        (400, "BadRequest"),
+        (403, "AccessDenied"),
+        (404, "NoSuchKey"),
+        (412, "PreconditionFailed"),
+        (503, "SlowDown"),
+    ],
+    is_web_api: false,
+};
+/// A provider that sends a CRC-64/XZ with each response, as OSS does.
+const WITH_XZ: Provider = Provider { id_prefix: "s3-xz:", polynomial: Polynomial::Xz, ..PROVIDER };
+
+/// Any store that is not among the others, such as MinIO and Ceph.
+const ANY: Store =
+    Store { provider: PROVIDER, domains: &[], service: "s3", region: None, is_virtual_host: false };
+
+const fn named(name: &'static str) -> Provider {
+    Provider { name, ..PROVIDER }
+}
+
+/// The first one is AWS, and the last one stands for all others.
+static STORES: [Store; 9] = [
+    Store { domains: &[".amazonaws.com", ".amazonaws.com.cn"], is_virtual_host: true, ..ANY },
+    // cloud.google.com "Interoperability with other storage providers"
+    Store {
+        provider: Provider { scheme: "gs", ..named("Google Cloud Storage") },
+        domains: &["storage.googleapis.com"],
+        region: Some("auto"),
+        ..ANY
+    },
+    // developers.cloudflare.com "S3 API compatibility"
+    Store { provider: named("R2"), domains: &[".r2.cloudflarestorage.com"], region: Some("auto"), ..ANY },
+    // tencentcloud.com "Common Response Headers": `x-cos-hash-crc64ecma` is a CRC-64/XZ.
+    Store {
+        provider: Provider { name: "COS", ..WITH_XZ },
+        domains: &[".myqcloud.com", ".tencentcos.cn"],
+        service: "cos",
+        is_virtual_host: true,
+        ..ANY
+    },
+    // volcengine.com "TOS": no path style.
+    Store {
+        provider: named("TOS"),
+        domains: &[".volces.com", ".ivolces.com"],
+        service: "tos-s3",
+        is_virtual_host: true,
+        ..ANY
+    },
+    Store { provider: named("OBS"), domains: &[".myhuaweicloud.com"], service: "obs", ..ANY },
+    Store { provider: named("B2"), domains: &[".backblazeb2.com"], ..ANY },
+    // alibabacloud.com "Use Amazon S3 SDKs to access OSS": no path style.
+    Store {
+        provider: Provider { name: "OSS", ..WITH_XZ },
+        domains: &[".aliyuncs.com"],
+        service: "oss",
+        is_virtual_host: true,
+        ..ANY
+    },
+    ANY,
+];
+
+/// Codes of S3 (docs.aws.amazon.com "Error responses"), and those that compatible stores have beside them.
+const CODES: &[Row] = &[
+    (
+        "AccessDenied",
+        Reaction::ByStatus,
+        "the credentials need s3:GetObject and s3:ListBucket on this path; without credentials the bucket must be public",
+    ),
+    ("NoSuchBucket", Reaction::Refuse, "check the name of the bucket, and the endpoint"),
+    (
+        "InvalidAccessKeyId",
+        Reaction::RenewKeys,
+        "the store does not know the access key id: check keys and endpoint",
+    ),
+    (
+        "SignatureDoesNotMatch",
+        Reaction::ByStatus,
+        "check the secret access key; --log-level debug shows the text that the store signed",
+    ),
+    ("ExpiredToken", Reaction::RenewKeys, "renew the temporary credentials"),
+    ("TokenRefreshRequired", Reaction::RenewKeys, "renew the temporary credentials"),
+    ("InvalidToken", Reaction::RenewKeys, "access key and session token must come from the same response"),
+    // What a HEAD with an expired token gets, without any explanation.
+    ("BadRequest", Reaction::RenewKeys, "the credentials may have expired"),
+    ("SlowDown", Reaction::SlowDown, ""),
+    ("SlowDownRead", Reaction::SlowDown, ""),
+    ("RequestLimitExceeded", Reaction::SlowDown, ""),
+    ("AuthorizationHeaderMalformed", Reaction::SetRegion, "check the region"),
+    // A bucket in a region that was opened after March 2019, at the endpoint of another region.
+    ("IllegalLocationConstraintException", Reaction::SetRegion, "set the region of the bucket with --region"),
+    (
+        "PermanentRedirect",
+        Reaction::SetRegion,
+        "the bucket is at another endpoint: check endpoint and region",
+    ),
+    (
+        "TemporaryRedirect",
+        Reaction::SetRegion,
+        "the bucket is at another endpoint: check endpoint and region",
+    ),
+];
+
+impl Store {
+    /// The store at an endpoint; "" means AWS.
+    pub(super) fn at(endpoint: &str) -> &'static Self {
+        let [aws, .., other] = &STORES;
+        if endpoint.trim().is_empty() {
+            return aws;
+        }
+        let Ok((_, host, _)) = address::parse(uri::split_address(endpoint.trim()).0) else { return other };
+        STORES.iter().find(|store| store.domains.iter().any(|domain| host.ends_with(domain))).unwrap_or(other)
+    }
+
+    /// Whether it is S3 of AWS.
+    pub(super) fn is_aws(&self) -> bool {
+        self.domains.contains(&".amazonaws.com")
+    }
+
+    /// Whether the endpoint belongs to a provider that is known by its domain.
+    pub(super) fn is_known(&self) -> bool {
+        !self.domains.is_empty()
+    }
+
+    /// The region that the name of an endpoint contains.
+    pub(super) fn region_of(&self, host: &str) -> Option<String> {
+        if self.region.is_some() || !self.is_known() {
+            return self.region.map(str::to_owned);
+        }
+        let (_, rest) = host.split_once(self.service)?;
+        rest.split('.').find_map(|label| region_id(label.trim_start_matches('-')))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn provider_and_region_follow_from_the_endpoint() {
+        for (host, name, region) in [
+            ("s3.amazonaws.com", "S3", None),
+            ("s3.eu-west-1.amazonaws.com", "S3", Some("eu-west-1")),
+            ("s3-us-gov-west-1.amazonaws.com", "S3", Some("us-gov-west-1")),
+            ("s3.dualstack.ap-south-1.amazonaws.com", "S3", Some("ap-south-1")),
+            ("s3.cn-north-1.amazonaws.com.cn", "S3", Some("cn-north-1")),
+            ("storage.googleapis.com", "Google Cloud Storage", Some("auto")),
+            ("0a1b.r2.cloudflarestorage.com", "R2", Some("auto")),
+            ("cos.ap-beijing.myqcloud.com", "COS", Some("ap-beijing")),
+            ("tos-s3-cn-beijing.ivolces.com", "TOS", Some("cn-beijing")),
+            ("obs.cn-north-4.myhuaweicloud.com", "OBS", Some("cn-north-4")),
+            ("s3.us-west-004.backblazeb2.com", "B2", Some("us-west-004")),
+            ("s3.oss-cn-hangzhou-internal.aliyuncs.com", "OSS", Some("cn-hangzhou")),
+            ("s3.example.com", "S3", None),
+        ] {
+            let store = Store::at(host);
+            assert_eq!((store.provider.name, store.region_of(host).as_deref()), (name, region), "{host}");
+        }
+    }
+}
