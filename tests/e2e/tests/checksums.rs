@@ -12,6 +12,7 @@ use e2e::scratch::FileSystem;
 use e2e::syscall_breakpoint::{held_reads, tracer};
 use e2e::test_node::TestNode;
 use nix::sys::signal::{Signal, kill};
+use oss_server::Algorithm::{Crc32, Crc32c, Sha1, Sha256};
 use oss_server::{Config, Dialect, Fault, HubConfig, Object, Operation, Rule, synthetic};
 
 use crate::download::{MISSING, command, expect};
@@ -20,13 +21,23 @@ use crate::{MIB, reader_command};
 
 const MISMATCH: &str = "checksum_mismatched";
 const UNVERIFIED: &str = "not compared with a checksum";
+/// Size of the parts of an upload, which is no multiple of a block.
+const PART: Option<usize> = Some(1_500_000);
 
 /// Gives an object its checksum.
 type Upload = fn(Object) -> io::Result<Object>;
 
-const KINDS: [(&str, Dialect, Upload); 3] = [
+const KINDS: [(&str, Dialect, Upload); 11] = [
     ("CRC-64/XZ", Dialect::Oss, Ok),
     ("CRC-64/NVME", Dialect::S3, Ok),
+    ("CRC32", Dialect::S3, |object| object.checksum(Crc32, None)),
+    ("CRC32 by parts", Dialect::S3, |object| object.checksum(Crc32, PART)),
+    ("CRC32C by parts", Dialect::S3, |object| object.checksum(Crc32c, PART)),
+    ("CRC32C of Google", Dialect::Google, |object| object.checksum(Crc32c, None)),
+    ("SHA-1", Dialect::S3, |object| object.checksum(Sha1, None)),
+    ("SHA-256", Dialect::S3, |object| object.checksum(Sha256, None)),
+    ("SHA-256 by parts", Dialect::S3, |object| object.checksum(Sha256, PART)),
+    ("MD5", Dialect::Ceph, Object::md5_etag),
     ("SHA-256 and git's SHA-1", Dialect::HuggingFace, Ok),
 ];
 
@@ -118,6 +129,47 @@ fn copies_of_other_tools_are_taken_over_and_fetched_again_when_verify_finds_them
         ensure!(String::from_utf8_lossy(&output.stdout).contains("fetches the file again"), "{output:?}");
         download(site, exit::OK)?;
         expect(&verify(site, &["--deep"])?, exit::OK)?;
+        site.verify_files()
+    })
+}
+
+/// So it is after a load by a release that compared no CRC32.
+#[test]
+fn verify_finds_a_file_that_was_wrong_from_the_start() -> anyhow::Result<()> {
+    from_store(Dialect::S3, || {
+        let site = node(FileSystem::Ext4, model(), |object| Ok(object.multipart(4).without_crc64()))?;
+        let (server, weights) = (site.origin().server(), &site.origin().files()[0]);
+        server.faults().add(flip(weights, 77).times(1));
+        let (_, last_line) = download(&site, exit::OK)?;
+        ensure!(last_line.contains(&format!("2 files were {UNVERIFIED}")), "{last_line}");
+        let ended = site.agent().arg("--exit-when-complete").run()?;
+        ended.expect_event(ALL_COMPLETE, &[&format!("2 files were {UNVERIFIED}")])?;
+        server.put(
+            &weights.key(),
+            Object::synthetic(synthetic::seed_of(&weights.name), weights.size).checksum(Crc32, PART)?,
+        );
+        let output = verify(&site, &["--deep"])?;
+        expect(&output, DIFFERENT)?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(
+            text.contains("its CRC32 is") && text.contains(&format!("1 file was {UNVERIFIED}")),
+            "{text}"
+        );
+        site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+        site.verify_files()
+    })
+}
+
+#[test]
+fn an_etag_that_is_no_md5_fails_nothing() -> anyhow::Result<()> {
+    from_store(Dialect::Ceph, || {
+        let site = node(FileSystem::Tmpfs, model(), Ok)?;
+        for warnings in [1, 0] {
+            let (log, last_line) = download(&site, exit::OK)?;
+            ensure!(log.matches("etag_is_no_md5").count() == warnings, "{log}");
+            ensure!(last_line.contains(&format!("2 files were {UNVERIFIED}")), "{last_line}");
+            expect(&verify(&site, &["--deep"])?, exit::OK)?;
+        }
         site.verify_files()
     })
 }
