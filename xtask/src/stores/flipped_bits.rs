@@ -1,7 +1,7 @@
 //! Downloads from real S3 servers while one bit of each file changes on the way.
 //!
 //! The `aws` command and boto3 fill each server, with the checksums that they choose by themselves. A download ends right if
-//! its files are right, or if its last line says that it had nothing to compare the others with.
+//! its files are right. Where a server has no checksum, the last line must say so.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -58,11 +58,12 @@ pub(super) fn test(kinds: &[Kind], programs: &Path, scratch: &Path) -> Result<()
             let is_wrong = |name: &&str| fs::read(files.join(name)).ok() != fs::read(loaded.join(name)).ok();
             let wrong: Vec<_> = FILES.iter().map(|(name, _)| *name).filter(is_wrong).collect();
             println!("filled by {uploader}: {line}; wrong files: {wrong:?}");
-            let is_admitted = line.contains(&format!("; {} file", wrong.len()));
-            ensure!(
-                if wrong.is_empty() { !line.contains("not compared") } else { is_admitted },
-                "the line is untrue"
-            );
+            // SeaweedFS 4.18 sends no checksum of an upload in parts.
+            let may_be_wrong = |name: &&str| *kind == Kind::Seaweedfs && *name == "large.bin";
+            ensure!(wrong.iter().all(may_be_wrong), "a changed bit was not found");
+            let note = line.split("; ").find(|part| part.ends_with("not compared with a checksum"));
+            let unverified = note.map_or(Some("0"), |note| note.split(' ').next());
+            ensure!(unverified == Some(&wrong.len().to_string()), "the last line is untrue");
             if wrong.is_empty() {
                 let copy = dir.join(format!("{uploader}-sync"));
                 aws(&["sync", &url], &copy, None)?;
