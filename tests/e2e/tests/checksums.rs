@@ -180,8 +180,9 @@ fn a_resumed_load_finds_a_wrong_byte_of_the_first_run() -> anyhow::Result<()> {
         let site = node(FileSystem::Ext4, shards(1, 40 * MIB), Ok)?;
         let server = site.origin().server();
         server.faults().add(flip(&site.origin().files()[0], 5).times(1));
-        let refusal = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
-        let refusal = server.faults().add(Rule::new(refusal).operation(Operation::Get).at(40 * MIB - 1));
+        let last = 40 * MIB - 1;
+        let cut =
+            server.faults().add(Rule::new(Fault::Short { after: last }).operation(Operation::Get).at(last));
         let agent = site.agent().spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
         // The bytes behind the wrong one.
@@ -190,7 +191,7 @@ fn a_resumed_load_finds_a_wrong_byte_of_the_first_run() -> anyhow::Result<()> {
             .spawn(&site.targets())?
             .expect_correct(TIMEOUT)?;
         agent.interrupt()?.expect_status(exit::OK)?;
-        refusal.remove();
+        cut.remove();
         let ended = site.agent().arg("--exit-when-complete").run()?;
         ended.expect_status(exit::OK)?;
         ended.expect_event("files_laid_out", &["\"resumed\":1"])?;
