@@ -33,8 +33,9 @@ const NEED_PRE_CONTENT_EVENTS: [&str; 9] = [
     "ways_in::mounts::readers_beside_an_overlayfs_get_their_range_at_once",
     "privileges::reads_of_any_user_wait_for_their_own_bytes",
 ];
-/// Tests that load gigabytes or run a dozen agents at once, which exceeds their time limits on an emulated processor.
-const NEED_A_REAL_PROCESSOR: [&str; 3] = [
+/// Tests that load gigabytes, run a dozen agents at once or convert a real model, which takes an emulated processor too long.
+const NEED_A_REAL_PROCESSOR: [&str; 4] = [
+    "ways_in::mounts::llama_cpp_answers_from_a_model_on_overlayfs",
     "keeper_service::stops::two_hundred_seeded_stops_show_no_zeros",
     "memory::agent_memory_stays_below_its_limit",
     "hub::eight_nodes_read_the_model_once",
