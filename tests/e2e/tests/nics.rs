@@ -87,7 +87,9 @@ fn change_links_mid_load(
     run_in_own_thread(|| {
         let links = Links::new(&[100, 100])?;
         let site = site(&links, SHARD)?;
-        let agent = site.agent().env("HTTP_SOURCE_IP", links.addresses()).spawn()?;
+        // With a connection for each block, no request would be left to meet the change.
+        let agent = site.agent().option("--threads", "2").option("--connections", "8");
+        let agent = agent.env("HTTP_SOURCE_IP", links.addresses()).spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
         site.wait_sent_percent(20, TIMEOUT)?;
         change(&links, &site, &agent)?;
@@ -112,11 +114,14 @@ fn a_nic_is_tried_again_although_no_request_begins() -> anyhow::Result<()> {
     run_in_own_thread(|| {
         let links = Links::new(&[20, 20])?;
         let site = site(&links, SHARD)?;
+        let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+        let held = site.origin().server().faults().add(stall);
         // Each of the 8 connections gets one of the 8 blocks, for which the remaining NIC needs about 50 s.
         let agent = site.agent().env("HTTP_SOURCE_IP", links.addresses()).option("--block-size", "16M");
         let agent = agent.option("--threads", "2").option("--connections", "4").spawn()?;
-        site.wait_sent_percent(2, TIMEOUT)?;
+        ensure!(held.wait_held(8, TIMEOUT), "too few requests");
         links.kill(0)?;
+        held.remove();
         agent.wait_for(NIC_FAILED)?;
         links.set_rate(0, 1000)?;
         links.revive(0)?;
