@@ -19,14 +19,21 @@ const MINOR_BITS: u32 = 20;
 /// The inode behind a descriptor.
 pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
     let about = fstat(file)?;
+    let of_stat =
+        || io::Result::Ok(device_number(to_u32(major(about.st_dev))?, to_u32(minor(about.st_dev))?));
+    let file_system = fstatfs(file)?.filesystem_type();
+    // These show the number of their super block. Reading the mount table would take longer than loading a small file.
+    if [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, TMPFS_MAGIC].contains(&file_system)
+        && let Some(device) = of_stat()?
+    {
+        return Ok(Inode::new(device, about.st_ino));
+    }
     let mount = procfs::mount_id_in_table(file)?
         .ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mnt_id"))?;
     let device = match device_of(&procfs::own_mount_table()?, mount) {
         Some(device) => Some(device),
         // An earlier agent opened the file in its own mount namespace: systemd's sandbox creates one for each start.
-        None if fstatfs(file)?.filesystem_type() != BTRFS_SUPER_MAGIC => {
-            device_number(to_u32(major(about.st_dev))?, to_u32(minor(about.st_dev))?)
-        }
+        None if file_system != BTRFS_SUPER_MAGIC => of_stat()?,
         None => None,
     };
     let device =
