@@ -173,7 +173,7 @@ fn copy_dir(config: &Config) -> Option<&PathBuf> {
 
 /// Number of connections with which a load begins, from a near store and from a distant one.
 pub(super) fn initial_connections(config: &Config) -> RangeInclusive<u32> {
-    config.fetch.initial_connections()..=config.fetch.distant_connections()
+    config.fetch.initial_connections()..=config.fetch.distant_connections(u64::MAX)
 }
 
 /// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
@@ -182,8 +182,19 @@ pub(super) async fn list(
     client: &ossc_origin::Client,
     connections: RangeInclusive<u32>,
 ) -> Result<Listing, Error> {
+    let (began, opened) = (Instant::now(), *connections.end());
     let mut listing = client.list_and_connect(connections).await?;
     let hub = HubFiles::select(config, client, &mut listing).await?;
+    // Small objects need more connections, which are opened while the files are laid out.
+    if opened > 0 && began.elapsed() > ossc_origin::DISTANT_FROM {
+        let (bytes, count) =
+            (listing.objects.iter().map(|object| object.size).sum::<u64>(), listing.objects.len());
+        let wanted = config
+            .fetch
+            .distant_connections(bytes / count.max(1) as u64)
+            .min(count.try_into().unwrap_or(u32::MAX));
+        client.connect_ahead(wanted.saturating_sub(opened));
+    }
     Ok(Listing { objects: listing.objects, excluded: listing.excluded, is_recorded: false, hub })
 }
 

@@ -118,11 +118,11 @@ impl Config {
         connections::controller(self.max_connections.get(), self.threads.get()).limit()
     }
 
-    /// Connections that a load of large objects begins with if the store does not answer at once.
+    /// Connections that a load begins with if the store does not answer at once. `object_bytes` is the average size of an object.
     #[must_use]
-    pub fn distant_connections(&self) -> u32 {
+    pub fn distant_connections(&self, object_bytes: u64) -> u32 {
         let mut controller = connections::controller(self.max_connections.get(), self.threads.get());
-        controller.on_late_first_response(u64::MAX);
+        controller.on_late_first_response(object_bytes);
         controller.limit()
     }
 }

@@ -17,7 +17,7 @@ use ossc_base::{Nic, Object, SourceId};
 use ossc_telemetry::metrics;
 
 /// A store whose listing takes longer counts as distant. Those in the same data centre list a model in a few milliseconds.
-const DISTANT_FROM: Duration = Duration::from_millis(25);
+pub const DISTANT_FROM: Duration = Duration::from_millis(25);
 
 /// Lists objects, reads their metadata and makes connections. Cheap to clone; shared by all workers.
 #[derive(Debug, Clone)]
@@ -53,6 +53,11 @@ impl Client {
     #[must_use]
     pub fn connection(&self, nic: Option<Nic>) -> Connection {
         Connection::new(Arc::clone(&self.sources), nic)
+    }
+
+    /// Starts to open so many more connections to each source.
+    pub fn connect_ahead(&self, connections: u32) {
+        self.sources.iter().for_each(|located| connect_ahead(located, connections));
     }
 
     /// Current metadata of a listed object, with its digest if the source has one.

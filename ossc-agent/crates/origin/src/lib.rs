@@ -59,7 +59,7 @@ mod tests;
 
 pub use self::audit::{AuditLog, PeerRequest};
 pub use self::body::Body;
-pub use self::client::Client;
+pub use self::client::{Client, DISTANT_FROM};
 pub use self::config::{ClientCache, Config, DEFAULT_REQUEST_TIMEOUT, Kind};
 pub use self::connection::Connection;
 pub use self::credentials::instance_role::{InstanceRole, MetadataService};
