@@ -58,21 +58,12 @@ pub(super) fn test(kinds: &[Kind], programs: &Path, scratch: &Path) -> Result<()
             let is_wrong = |name: &&str| fs::read(files.join(name)).ok() != fs::read(loaded.join(name)).ok();
             let wrong: Vec<_> = FILES.iter().map(|(name, _)| *name).filter(is_wrong).collect();
             println!("filled by {uploader}: {line}; wrong files: {wrong:?}");
-            // SeaweedFS 4.18 sends no checksum of an upload in parts.
-            let may_be_wrong = |name: &&str| *kind == Kind::Seaweedfs && *name == "large.bin";
-            ensure!(wrong.iter().all(may_be_wrong), "a changed bit was not found");
-            let note = line.split("; ").find(|part| part.ends_with("not compared with a checksum"));
-            let unverified = note.map_or(Some("0"), |note| note.split(' ').next());
-            ensure!(unverified == Some(&wrong.len().to_string()), "the last line is untrue");
-            if wrong.is_empty() {
-                let copy = dir.join(format!("{uploader}-sync"));
-                aws(&["sync", &url], &copy, None)?;
-                let line = download(&url, port, &copy)?;
-                ensure!(
-                    line.contains("fetched 0 B"),
-                    "the files of `aws s3 sync` were not taken over: {line}"
-                );
-            }
+            ensure!(wrong.is_empty(), "a changed bit was not found");
+            ensure!(!line.contains("not compared"), "the last line is untrue");
+            let copy = dir.join(format!("{uploader}-sync"));
+            aws(&["sync", &url], &copy, None)?;
+            let line = download(&url, port, &copy)?;
+            ensure!(line.contains("fetched 0 B"), "the files of `aws s3 sync` were not taken over: {line}");
         }
     }
     Ok(())

@@ -30,10 +30,12 @@ use crate::source::{HeaderLookup, Source};
 use crate::sources::bucket::head::{self, crc64_xz};
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
-use ossc_base::{Digest, Object, Polynomial};
+use ossc_base::{Algorithm, Digest, Object, Polynomial};
 
 /// Asks for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).
 const CHECKSUM_MODE: Headers = &[("x-amz-checksum-mode", "ENABLED")];
+/// Size of the parts that the `aws` command and boto3 upload (`multipart_chunksize`). SeaweedFS does not tell it.
+const USUAL_PART_BYTES: u64 = 8 << 20;
 /// Largest response that the region is read from, bytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
@@ -152,7 +154,11 @@ impl Bucket for S3Bucket {
         found.object.digest = match offered {
             Some(Offered::Whole(digest)) => Some(digest),
             Some(Offered::Composite(digest, parts)) => {
-                self.part_size(&found.object, parts).await.map(|size| digest.by_parts(size))
+                // A wrong guess costs an MD5 one more fetch, but would fail the file with any other checksum.
+                let fits = digest.algorithm() == Algorithm::Md5
+                    && found.object.size.div_ceil(USUAL_PART_BYTES) == u64::from(parts);
+                let guess = NonZeroU64::new(USUAL_PART_BYTES).filter(|_| fits);
+                self.part_size(&found.object, parts).await.or(guess).map(|size| digest.by_parts(size))
             }
             None => None,
         };

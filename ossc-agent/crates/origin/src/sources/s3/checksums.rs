@@ -1,4 +1,4 @@
-//! Finds the best checksum of an object in the headers of S3 and Google Cloud Storage.
+//! Finds the best checksum of an object in the headers of a response.
 //!
 //! Documents: docs.aws.amazon.com "Checking object integrity for data uploads", cloud.google.com "Hashes and ETags". Pure.
 
@@ -49,11 +49,19 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         let crc32c = header("x-goog-hash")?.split(',').find_map(|hash| hash.trim().strip_prefix("crc32c="));
         decode(Algorithm::Crc32c, crc32c?)
     };
-    // The ETag of an object that was encrypted with a key of KMS or of the customer is no MD5, nor is that of several parts.
+    // The ETag of an object that was encrypted with a key of KMS or of the customer is no MD5. That of several parts is the MD5
+    // of their MD5s.
     let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
         || header("x-amz-server-side-encryption-customer-algorithm").is_some();
-    let md5 = || Digest::from_hex(Algorithm::Md5, etag).filter(|_| !has_own_key);
-    HEADERS.into_iter().find_map(of_s3).or_else(|| of_google().or_else(md5).map(Offered::Whole))
+    let md5 = || {
+        let digest = Digest::from_hex(Algorithm::Md5, etag.split('-').next()?).filter(|_| !has_own_key)?;
+        if etag.contains('-') {
+            Some(Offered::Composite(digest, parts_in(etag)?))
+        } else {
+            Some(Offered::Whole(digest))
+        }
+    };
+    HEADERS.into_iter().find_map(of_s3).or_else(|| of_google().map(Offered::Whole)).or_else(md5)
 }
 
 fn decode(algorithm: Algorithm, base64: &str) -> Option<Digest> {
@@ -74,7 +82,7 @@ mod tests {
         for (etag, headers, wanted) in [
             (PARTS, vec![crc64], "CRC-64 ae8b14860a799888"),
             (PARTS, vec![crc32, crc64, kind("FULL_OBJECT")], "CRC-64 ae8b14860a799888"),
-            (PARTS, vec![crc64, kind("COMPOSITE")], ""),
+            (PARTS, vec![crc64, kind("COMPOSITE")], "MD5 25f9e794323b453885f5181f1b624d0b of 3"),
             (MD5, vec![crc32], "CRC32 cbf43926"),
             (PARTS, vec![crc32, kind("FULL_OBJECT")], "CRC32 cbf43926"),
             (PARTS, vec![crc32], "CRC32 cbf43926 of 3"),
@@ -83,7 +91,7 @@ mod tests {
             (MD5, vec![("x-amz-checksum-crc32", "too short")], "MD5 25f9e794323b453885f5181f1b624d0b"),
             (MD5, vec![("x-amz-server-side-encryption", "aws:kms")], ""),
             (MD5, vec![("x-amz-server-side-encryption-customer-algorithm", "AES256")], ""),
-            (PARTS, vec![], ""),
+            ("25f9e794323b453885f5181f1b624d0b-x", vec![], ""),
         ] {
             let find = |name: &str| {
                 headers.iter().chain([&("etag", etag)]).find(|(known, _)| *known == name).map(|pair| pair.1)
