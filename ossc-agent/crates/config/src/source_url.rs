@@ -1,4 +1,4 @@
-//! Splits a list of URLs, and words the errors of the kinds of sources about one.
+//! Splits a list of URLs, and words the errors about a URL.
 
 use super::Error;
 use ossc_base::text::{escape_control, unquote};

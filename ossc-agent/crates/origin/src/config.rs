@@ -59,8 +59,11 @@ pub struct Kind {
     /// The provider at an endpoint.
     pub(crate) provider: fn(endpoint: &str) -> &'static Provider,
     /// Checks the settings, and sends nothing.
-    pub(crate) open: fn(&Config, Arc<RequestObserver>) -> Result<Box<dyn Source>, Error>,
+    pub(crate) open: fn(&Config, Arc<RequestObserver>) -> Opened,
 }
+
+/// A source, or what is wrong with its settings.
+type Opened = Result<Box<dyn Source>, Error>;
 
 /// Where the clients of a hub keep models.
 #[derive(Debug, Clone, Copy)]

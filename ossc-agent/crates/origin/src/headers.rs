@@ -1,4 +1,4 @@
-//! Names of response headers that several kinds of source send, and the check of an ETag.
+//! Response headers that several kinds of source send, and the check of an ETag.
 
 use ossc_base::ETag;
 

@@ -1,4 +1,4 @@
-//! The location that the URL of a model names, and the parts of an address as consoles copy it.
+//! The location that a model's URL names, and the parts of a web address.
 
 use percent_encoding::percent_decode_str;
 

@@ -1,4 +1,4 @@
-//! What a kind of source gets to choose its endpoint and credentials: variables and merged settings.
+//! Variables and settings from which a kind of source chooses its endpoint and credentials.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! An access key or a bearer token, and the check that it fits into a header.
+//! An access key or a bearer token.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,4 @@
-//! Lists a repository of Hugging Face at one commit, so that nothing changes during a load.
+//! Lists a repository of Hugging Face at one commit, which cannot change.
 //!
 //! Protocol: huggingface.co/docs/hub/api, and `file_download.py` of huggingface_hub.
 
