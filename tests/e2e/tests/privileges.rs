@@ -116,17 +116,25 @@ fn stalled_site() -> anyhow::Result<(TestNode, Rule)> {
     Ok((TestNode::new(FileSystem::Ext4, Config::default(), shards(1, 32 * MIB))?, stall))
 }
 
+/// The capabilities of the packaged unit, as an argument of `setpriv --bounding-set`.
+fn capabilities_of_the_unit() -> anyhow::Result<String> {
+    let unit = include_str!("../../../packaging/ossc-agent.service");
+    let names = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet="));
+    let names = names.context("the unit has no CapabilityBoundingSet")?;
+    Ok(format!("-all,{}", names.replace("CAP_", "+").replace(' ', ",").to_lowercase()))
+}
+
 /// A container of Docker has `CAP_DAC_OVERRIDE`, but not `CAP_DAC_READ_SEARCH`.
 #[test]
 fn reads_of_any_user_wait_for_their_own_bytes() -> anyhow::Result<()> {
-    for without in ["-mknod", "-dac_read_search", "-dac_override"] {
+    for capabilities in ["-mknod", "-dac_read_search", "-dac_override", &capabilities_of_the_unit()?] {
         let (site, stall) = stalled_site()?;
         let _stall = site.origin().server().faults().add(stall);
-        let agent = site.agent().wrapped_by(["setpriv", "--bounding-set", without]).spawn()?;
+        let agent = site.agent().wrapped_by(["setpriv", "--bounding-set", capabilities]).spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
         let reading = reader_command("pread", &site.scratch_dir()).tail(4096).ops(1);
         for reading in [reading.clone().root(), reading] {
-            reading.spawn(&site.targets())?.expect_correct(TIMEOUT).context(without)?;
+            reading.spawn(&site.targets())?.expect_correct(TIMEOUT).context(capabilities.to_owned())?;
         }
         agent.interrupt()?.expect_status(exit::OK)?;
         wait_keeper_exit(&site)?;

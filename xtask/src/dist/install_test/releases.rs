@@ -57,7 +57,7 @@ fn check(container: &Container, server: &Server) -> Result<()> {
     ensure!(seen("privileges") == "all required capabilities", "{report:#}");
     container.run("test -z \"$(ls /run/ossc-doctor* /run/systemd/system/ossc-doctor* 2>/dev/null)\"")?;
     container.run("systemctl start ossc-agent")?;
-    container.run(&format!("tail --bytes=1 /srv/model/{} >/dev/null", OBJECTS[2]))?;
+    container.run(&format!("runuser -u nobody -- tail --bytes=1 /srv/model/{} >/dev/null", OBJECTS[2]))?;
     // The container has a pid namespace of its own, which contains all readers.
     ensure!(seen("gate").contains("pre-content") || seen("gate").contains("pid namespace"), "{report:#}");
     ensure!(!has_event(container, "ossc-agent", "whole_file_required")?, "open(2) waits for the whole file");
