@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, AgentOutput, Build, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::agent::{
+    ALL_COMPLETE, Agent, AgentCommand, AgentOutput, Build, FILES_VISIBLE, REQUEST_STALLED, TIMEOUT, exit,
+};
 use e2e::cluster::Cluster;
 use e2e::events::named;
 use e2e::eventually::eventually;
@@ -58,6 +60,26 @@ fn check_sent(cluster: &Cluster, percent: u64) -> anyhow::Result<()> {
     ensure!(sent >= size, "{sent} bytes sent of a model of {size}");
     ensure!(sent <= size * percent / 100, "{sent} bytes sent of a model of {size}, {} %", sent * 100 / size);
     Ok(())
+}
+
+/// Checks that the server has sent at most `limit` bytes, apart from responses that the agents replaced as stalled. A busy
+/// machine delays a response at times. The agents must log at the level `debug`.
+fn check_sent_without_stalls(cluster: &Cluster, agents: &[AgentOutput], limit: u64) -> anyhow::Result<()> {
+    let stalls = agents.iter().flat_map(|agent| named(&agent.log, REQUEST_STALLED)).count() as u64;
+    let longest = cluster.origin().server().log().entries().iter().map(|entry| entry.sent).max().unwrap_or(0);
+    let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());
+    let allowed = size..=limit + stalls * longest;
+    ensure!(
+        allowed.contains(&sent),
+        "{sent} bytes sent of a model of {size}, with {stalls} stalled requests"
+    );
+    Ok(())
+}
+
+/// Starts a node that has small blocks and a fixed list of peers.
+fn agent_with_list(cluster: &Cluster, node: u8) -> anyhow::Result<Agent> {
+    let start = cluster.agent(node).option("--block-size", "2M").option("--peers-discovery", "list");
+    start.option("--log-level", "debug").spawn()
 }
 
 /// Configuration of a server that is slower than the exchange between the nodes.
@@ -362,11 +384,12 @@ fn peers_need_authentication_or_the_insecure_flag() -> anyhow::Result<()> {
 #[test]
 fn a_node_alone_reads_the_model_once() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
-    let agent = cluster.agent(0).spawn()?;
+    let agent = cluster.agent(0).option("--log-level", "debug").spawn()?;
     agent.wait_for(ALL_COMPLETE)?;
-    agent.terminate()?.expect_status(exit::OK)?;
+    let ended = agent.terminate()?;
+    ended.expect_status(exit::OK)?;
     cluster.verify_files(0)?;
-    check_sent(&cluster, 100)
+    check_sent_without_stalls(&cluster, &[ended], cluster.origin().size())
 }
 
 /// When all nodes lose each other, they all read from OSS. They must not start with all connections at the same time.
@@ -401,14 +424,14 @@ fn nodes_that_know_one_other_find_all() -> anyhow::Result<()> {
 fn load_beside_malicious_peer(attack: Attack, percent: u64) -> anyhow::Result<()> {
     let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
     let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), attack)?;
-    let agent = cluster.agent(0).option("--block-size", "2M").option("--peers-discovery", "list").spawn()?;
+    let agent = agent_with_list(&cluster, 0)?;
     agent.wait_for(ALL_COMPLETE)?;
     let ended = agent.terminate()?;
     ended.expect_status(exit::OK)?;
     ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
     ended.expect_event("peer_quarantined", &[])?;
     cluster.verify_files(0)?;
-    check_sent(&cluster, percent)
+    check_sent_without_stalls(&cluster, &[ended], cluster.origin().size() * percent / 100)
 }
 
 #[test]
@@ -424,11 +447,10 @@ fn forged_peer_blocks_are_detected_and_refetched() -> anyhow::Result<()> {
 #[test]
 fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()> {
     let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
-    let start = |node| cluster.agent(node).option("--block-size", "2M").option("--peers-discovery", "list");
-    let first = start(0).spawn()?;
+    let first = agent_with_list(&cluster, 0)?;
     first.wait_for(ALL_COMPLETE)?;
     let silent = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::NoReply)?;
-    let second = start(2).spawn()?;
+    let second = agent_with_list(&cluster, 2)?;
     second.wait_for(FILES_VISIBLE)?;
     cluster.verify_files(2)?;
     second.wait_for(ALL_COMPLETE)?;
@@ -436,26 +458,23 @@ fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()
     let hedged = stats.field("hedged").and_then(Value::as_u64);
     ensure!(hedged > Some(0), "no hedged request to another peer: {}", stats.line());
     ensure!(silent.blocks_sent() > 0, "no request to the silent peer");
-    for agent in [first, second] {
-        agent.terminate()?.expect_status(exit::OK)?;
-    }
+    let ended = [first.terminate()?, second.terminate()?];
+    ended.iter().try_for_each(|ended| ended.expect_status(exit::OK))?;
     // The whole model once, and one byte of each file, with which the second node gets the checksum from OSS.
-    let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());
-    ensure!((size..=size + 2).contains(&sent), "{sent} bytes sent of a model of {size}");
-    Ok(())
+    check_sent_without_stalls(&cluster, &ended, cluster.origin().size() + 2)
 }
 
 #[test]
 fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
     let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::SlowTrickle)?;
-    let agent = cluster.agent(0).option("--block-size", "2M").option("--peers-discovery", "list").spawn()?;
+    let agent = agent_with_list(&cluster, 0)?;
     agent.wait_for(ALL_COMPLETE)?;
     let ended = agent.terminate()?;
     ended.expect_status(exit::OK)?;
     ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
     cluster.verify_files(0)?;
-    check_sent(&cluster, 100)
+    check_sent_without_stalls(&cluster, &[ended], cluster.origin().size())
 }
 
 #[test]

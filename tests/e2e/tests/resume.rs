@@ -28,7 +28,8 @@ pub(crate) fn after_a_stop_only_what_is_missing_is_fetched() -> anyhow::Result<(
     let files = shards(2, 128 * MIB + 99);
     let site = TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, files)?;
 
-    let agent = site.agent().spawn()?;
+    // Bytes in the buffer of a socket count as sent, so the limit depends on the number of connections.
+    let agent = site.agent().option("--threads", "2").option("--connections", "2").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     site.wait_sent_percent(STOP_PERCENT, TIMEOUT)?;
     agent.interrupt()?.expect_status(exit::OK)?;

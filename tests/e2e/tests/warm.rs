@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::ensure;
 use e2e::agent::{ALL_COMPLETE, Build, exit};
+use e2e::eventually::eventually;
 use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::shards;
 use e2e::page_cache::{cached_bytes, drop_cache};
@@ -110,8 +111,13 @@ fn warming_leaves_the_page_cache_of_other_programs_alone() -> anyhow::Result<()>
     let other = site.scratch_dir().join("other-program.bin");
     std::fs::write(&other, vec![7; 48 << 20])?;
     drop_cache(&other)?;
-    let copy = inside().arg("cat").arg(&other).output()?;
-    ensure!(copy.stdout.len() == 48 << 20 && cached_bytes(&other)? > 24 * MIB);
+    // The kernel may evict pages of its own accord while the file is read.
+    eventually(|| {
+        let copy = inside().arg("cat").arg(&other).output()?;
+        let cached = cached_bytes(&other)?;
+        ensure!(copy.stdout.len() == 48 << 20 && cached > 40 * MIB, "{cached} bytes are cached");
+        Ok(())
+    })?;
 
     // Outside the cgroup, which would otherwise have to make room for the program.
     drop(std::fs::read(Build::UnderTest.binary()?)?);
