@@ -19,6 +19,7 @@ mod evictor;
 mod header_prefetch;
 mod holes;
 mod hub_cache;
+mod hub_choice;
 pub(crate) mod hub_files;
 mod in_memory;
 mod learn;
