@@ -1,4 +1,4 @@
-//! Prints docs/cli.md.
+//! Prints docs/reference/cli.md.
 
 fn main() {
     print!("{}", ossc_agent::cli::reference());

@@ -1,5 +1,5 @@
 //! ossc-agent as a library: the load, `ossc-agent doctor` and the command line.
-//! The lower parts are crates of their own, in `ossc-agent/crates` (docs/architecture.md).
+//! The lower parts are crates of their own, in `ossc-agent/crates` (docs/developers/architecture.md).
 
 // These macros panic if the output cannot be written (`cli::message`).
 #![deny(clippy::print_stdout, clippy::print_stderr)]

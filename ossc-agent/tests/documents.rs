@@ -1,4 +1,4 @@
-//! Checks that the documentation matches the command line. The pages docs/configuration.md and docs/peers.md must
+//! Checks that the documentation matches the command line. The pages docs/reference/configuration.md and docs/guides/peers.md must
 //! contain every flag of a load, and no unknown flag. The program must accept every `ossc-agent` command in any
 //! document.
 
@@ -21,10 +21,12 @@ fn read(name: &str) -> anyhow::Result<String> {
 /// The README and all documents for users.
 fn documents() -> anyhow::Result<Vec<(String, String)>> {
     let mut names = vec!["README.md".to_owned(), "README.zh-CN.md".to_owned()];
-    for entry in fs::read_dir(root().join("docs"))? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".md") {
-            names.push(format!("docs/{name}"));
+    for folder in ["guides", "concepts", "reference", "developers"] {
+        for entry in fs::read_dir(root().join("docs").join(folder))? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.ends_with(".md") {
+                names.push(format!("docs/{folder}/{name}"));
+            }
         }
     }
     names.into_iter().map(|name| Ok((name.clone(), read(&name)?))).collect()
@@ -52,7 +54,7 @@ fn named(text: &str) -> BTreeSet<String> {
 fn name_every_flag_of_a_load_and_none_that_is_not() -> anyhow::Result<()> {
     let command = ossc_agent::cli::command();
     let mut load = flags(&Command::new("load").args(command.get_arguments().cloned()));
-    let text = format!("{}\n{}", read("docs/configuration.md")?, read("docs/peers.md")?);
+    let text = format!("{}\n{}", read("docs/reference/configuration.md")?, read("docs/guides/peers.md")?);
     // Lines with cargo commands have flags of other programs.
     let named = named(&text.lines().filter(|line| !line.contains("cargo ")).collect::<Vec<_>>().join("\n"));
     for standard in ["--help", "--version"] {

@@ -1,4 +1,4 @@
-# Alerts on the metrics of ossc-agent (docs/status.md), for `rule_files:` of Prometheus. They assume that the scrape job
+# Alerts on the metrics of ossc-agent (docs/reference/monitoring.md), for `rule_files:` of Prometheus. They assume that the scrape job
 # of the agents is named "ossc".
 groups:
   - name: ossc

@@ -59,7 +59,7 @@ enum Command {
     Stores(stores::Options),
     /// Load a model on many nodes that share blocks, each in a network namespace behind a limited link (root)
     Cluster(cluster::Args),
-    /// Test the agent on several kernels, in emulated machines and on this one, and write docs/kernel-support.md (root)
+    /// Test the agent on several kernels, in emulated machines and on this one, and write docs/reference/kernels.md (root)
     Vm(vm::Args),
 }
 

@@ -4,7 +4,7 @@
 //! `kernel` downloads the kernels, `programs` has what runs on them, and `initramfs` and `machine` boot them.
 //! `end_to_end` and `unit_tests` run tests in them. Otherwise
 //! `ossc-kernel-check` of the end-to-end tests runs the checks, `expect` contains the expected results, and `document`
-//! writes docs/kernel-support.md. The output of the machines is kept in target/vm.
+//! writes docs/reference/kernels.md. The output of the machines is kept in target/vm.
 
 mod archive;
 pub(crate) mod document;
@@ -43,7 +43,7 @@ use report::Line;
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Kernels to check [default: all, with the results written to docs/kernel-support.md]
+    /// Kernels to check [default: all, with the results written to docs/reference/kernels.md]
     #[arg(value_enum)]
     kernels: Vec<KernelChoice>,
     /// Run the unit tests of the parts that depend on the kernel and the processor instead of the checks
@@ -119,7 +119,7 @@ pub(crate) enum KernelChoice {
 }
 
 impl KernelChoice {
-    /// Kernels of docs/kernel-support.md, in the order in which they are checked.
+    /// Kernels of docs/reference/kernels.md, in the order in which they are checked.
     pub(crate) const ALL: [Self; 5] = [Self::Local, Self::V7_2, Self::V6_12, Self::V6_1, Self::V5_10];
     /// Kernels of `cargo xtask test --all`. Debian keeps these as long as Debian 12.
     pub(crate) const INTEGRATION: [Self; 3] = [Self::Local, Self::V6_12, Self::V6_1];

@@ -1,4 +1,4 @@
-//! Generates docs/cli.md from the help texts of all commands. The example of the same name writes the file, and a test
+//! Generates docs/reference/cli.md from the help texts of all commands. The example of the same name writes the file, and a test
 //! here fails if it is out of date.
 
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ const WIDTH: usize = 100;
 const HEAD: &str = "# Commands
 
 The output of `ossc-agent --help`, and of `--help` for each command. To update this page, run
-`cargo run -p ossc-agent --example reference > docs/cli.md`. Environment variables and keys of the configuration
+`cargo run -p ossc-agent --example reference > docs/reference/cli.md`. Environment variables and keys of the configuration
 file are in [configuration.md](configuration.md).
 ";
 
@@ -42,11 +42,11 @@ mod tests {
 
     #[test]
     fn the_document_is_what_the_program_says() {
-        let (written, generated) = (include_str!("../../../docs/cli.md"), reference());
+        let (written, generated) = (include_str!("../../../docs/reference/cli.md"), reference());
         let line = written.lines().zip(generated.lines()).find(|(written, generated)| written != generated);
         assert!(
             written == generated,
-            "docs/cli.md differs ({line:?}): cargo run -p ossc-agent --example reference > docs/cli.md"
+            "docs/reference/cli.md differs ({line:?}): cargo run -p ossc-agent --example reference > docs/reference/cli.md"
         );
         for command in ["trace", "peers issue", "doctor", "plan show", "verify", "status", "evict"] {
             assert!(generated.contains(&format!("\n## ossc-agent {command}\n")), "{command}");

@@ -17,7 +17,7 @@ pub(super) fn check() -> Check {
         return Check::ok(NAME, "no other program receives opened files");
     }
     let advice = "a virus scanner sees zeros in incomplete model files, and accepts them: exempt the model directory, \
-                  and scan it after the load (docs/security.md)";
+                  and scan it after the load (docs/concepts/security.md)";
     Check::warn(NAME, format!("programs with fanotify marks: {}", found.join(", ")), advice)
 }
 

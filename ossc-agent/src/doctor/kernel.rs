@@ -71,7 +71,7 @@ fn mark_removal(dir: &Path) -> Option<Check> {
             name,
             "while a reader waits and another program removes its mark, the kernel lets later readers pass unasked \
              (CVE-2026-46150)",
-            "update the kernel; until then, do not stop a virus scanner during a load (docs/semantics.md, \"What remains\")",
+            "update the kernel; until then, do not stop a virus scanner during a load (docs/reference/readers.md, \"What remains\")",
         )
     } else {
         Check::ok(name, "readers wait also after other programs have removed theirs")
@@ -104,7 +104,7 @@ fn gate(dir: &Path) -> Check {
         Err(error) => Check::fail(
             "gate",
             error_chain(&error),
-            "no load starts without a gate; see docs/kernel-support.md",
+            "no load starts without a gate; see docs/reference/kernels.md",
         ),
     }
 }
@@ -136,7 +136,7 @@ fn btf() -> Check {
 /// Attaches a lock without files, and removes it.
 fn kernel_lock(dir: &Path) -> Check {
     let advice = "readers get zeros instead of errors if agent and keeper are killed at the same moment; see \
-        docs/semantics.md";
+        docs/reference/readers.md";
     let Ok(group) = ossc_gate::new_group() else {
         return Check::warn("kernel lock", "not tried, because there is no gate", advice);
     };

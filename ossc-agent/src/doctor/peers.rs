@@ -10,7 +10,7 @@ pub(super) async fn checks(config: &Config) -> Vec<Check> {
     match probe_seeds(config).await {
         Ok(seeds) => seeds.iter().flat_map(seed).collect(),
         Err(error) => {
-            let advice = "the agent does not start without these keys; see docs/peers.md";
+            let advice = "the agent does not start without these keys; see docs/guides/peers.md";
             vec![Check::fail("keys for peers", error_chain(&error), advice)]
         }
     }

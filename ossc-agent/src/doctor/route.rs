@@ -1,6 +1,6 @@
 //! Checks whether packets from a source address leave through the NIC that has it. Without a rule for each address, the
 //! kernel routes by destination alone, so that every connection leaves through the first NIC, whatever address it is
-//! bound to (docs/networking.md has the rules).
+//! bound to (docs/reference/network.md has the rules).
 
 use std::fs;
 use std::io;
@@ -50,7 +50,7 @@ fn route(name: String, source: IpAddr, target: Option<IpAddr>) -> Check {
         Err(error) => Check::fail(
             name,
             format!("{owner} has this address, but there is no route from it to {target}: {error}"),
-            "add a route for this address; see docs/networking.md",
+            "add a route for this address; see docs/reference/network.md",
         ),
     }
 }
@@ -72,7 +72,7 @@ fn check_interface(name: String, owner: &str, leaves_by: &str, speed: &str) -> C
     Check::fail(
         name,
         format!("{owner} has this address, but packets from it leave by {leaves_by}"),
-        "add a rule for this address: `ip rule add from ADDRESS lookup TABLE`; see docs/networking.md",
+        "add a rule for this address: `ip rule add from ADDRESS lookup TABLE`; see docs/reference/network.md",
     )
 }
 

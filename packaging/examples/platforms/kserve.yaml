@@ -50,7 +50,7 @@ spec:
         persistentVolumeClaim: {claimName: qwen3, readOnly: true}
 ---
 # Without any agent, for clusters that allow no privileged pods: a storage initializer that downloads each model from OSS
-# into the pod (docs/download.md).
+# into the pod (docs/guides/download.md).
 apiVersion: serving.kserve.io/v1alpha1
 kind: ClusterStorageContainer
 metadata:

@@ -18,7 +18,7 @@ defaults:
   folder: /var/lib/ossc-models # on a disk of the node, with space for the model
   inMemory: false # keep the model in memory instead of in the folder
   copy: false # of a model in memory: keep a copy in the folder, for the next start
-  config: {} # further settings, with the keys of docs/configuration.md, such as {exclude: ["*.bin"]}
+  config: {} # further settings, with the keys of docs/reference/configuration.md, such as {exclude: ["*.bin"]}
   priorityClassName: ""
   requests: {cpu: "2", memory: 256Mi} # of the agent. A model in memory counts as memory of the agent
   requestsAfterLoad: {} # such as {cpu: 50m}: the agent's requests when the model is complete (Kubernetes 1.33)

@@ -1,6 +1,6 @@
 //! Malicious peer for tests of block sharing. It claims to have every block, and sends zeros or nothing.
 //!
-//! It implements the protocol from its description in docs/peers.md, without the agent's code. It runs on its own
+//! It implements the protocol from its description in docs/developers/peer-protocol.md, without the agent's code. It runs on its own
 //! thread, which ends when the handle is dropped. It requests the list of objects from its victim.
 
 use std::io::{BufRead, BufReader, Read, Write};

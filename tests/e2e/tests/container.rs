@@ -74,7 +74,7 @@ fn supervisor_exits_when_the_agent_cannot_start() -> anyhow::Result<()> {
     agent_in_container(&site).option("--oss-path", "nonsense").run()?.expect_status(exit::USAGE)
 }
 
-/// The set-up of docs/kubernetes.md: one container mounts the tmpfs. The container of the agent sees it, and so does a
+/// The set-up of docs/guides/kubernetes.md: one container mounts the tmpfs. The container of the agent sees it, and so does a
 /// later container that has the directory as a volume.
 #[test]
 fn a_model_in_memory_is_mounted_by_one_container_and_read_by_another() -> anyhow::Result<()> {

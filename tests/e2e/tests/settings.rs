@@ -212,7 +212,7 @@ fn path_style_is_used_when_the_bucket_host_is_not_found() -> anyhow::Result<()> 
     Ok(())
 }
 
-/// The files of the tools in docs/moving.md.
+/// The files of the tools in docs/guides/migrating.md.
 #[test]
 fn credentials_files_of_other_tools_are_accepted() -> anyhow::Result<()> {
     let site = site()?;

@@ -1,6 +1,6 @@
 //! Tests of every common way to access a model file. Each way gives the object's bytes or an error, never zeros.
 //!
-//! Each test covers one line of the table in docs/semantics.md. The reader starts while the load is stalled, and the
+//! Each test covers one line of the table in docs/reference/readers.md. The reader starts while the load is stalled, and the
 //! remaining bytes arrive only after the reader waits or has ended. A reader that is not held therefore reveals what it
 //! saw.
 

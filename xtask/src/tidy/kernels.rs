@@ -1,4 +1,4 @@
-//! Lint rule: docs/kernel-support.md must have a row for each kernel of `cargo xtask vm`. That command writes the
+//! Lint rule: docs/reference/kernels.md must have a row for each kernel of `cargo xtask vm`. That command writes the
 //! table, but takes minutes. This rule finds missing and unknown rows at once.
 
 use super::Finding;

@@ -1,4 +1,4 @@
-//! Writes the table of results in docs/kernel-support.md. The text around the table is written by hand.
+//! Writes the table of results in docs/reference/kernels.md. The text around the table is written by hand.
 //!
 //! `cargo xtask vm` updates the table after a run without failures on x86-64. `cargo xtask lint` checks that the table has one
 //! row for each kernel and file system, but not the contents of the rows.
@@ -12,7 +12,7 @@ use super::{KernelChoice, expect};
 use crate::cmd;
 
 /// Path of the document in the source tree.
-pub(crate) const PATH: &str = "docs/kernel-support.md";
+pub(crate) const PATH: &str = "docs/reference/kernels.md";
 
 const BEGIN: &str = "<!-- results -->\n";
 const END: &str = "<!-- /results -->\n";

@@ -58,7 +58,7 @@ fn o_path_descriptors_read_correct_bytes() -> anyhow::Result<()> {
     check_copy_opened_by(python::reader, BY_PATH_DESCRIPTOR)
 }
 
-/// A limit that docs/semantics.md documents: the keeper cannot detect such descriptors, and exits while they exist.
+/// A limit that docs/reference/readers.md documents: the keeper cannot detect such descriptors, and exits while they exist.
 #[test]
 fn o_path_descriptors_that_outlive_the_keeper_show_zeros() -> anyhow::Result<()> {
     // No other test uses these names. If a file with the same name is mounted somewhere, the keeper truncates its file.
@@ -75,7 +75,7 @@ fn o_path_descriptors_that_outlive_the_keeper_show_zeros() -> anyhow::Result<()>
     let is_hole = |page: &[u8]| page.iter().all(|byte| *byte == 0);
     ensure!(
         bytes.chunks(4096).any(is_hole),
-        "{} bytes without a page of zeros: update docs/semantics.md",
+        "{} bytes without a page of zeros: update docs/reference/readers.md",
         bytes.len()
     );
     Ok(())

@@ -1,4 +1,4 @@
-//! Compatibility tests for the settings of Alibaba's OSS Connector. Each setting that docs/moving.md names is honoured,
+//! Compatibility tests for the settings of Alibaba's OSS Connector. Each setting that docs/guides/migrating.md names is honoured,
 //! or differs as described there.
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use super::*;
 use ossc_base::Nic;
 use ossc_origin::{Credentials, Secret};
 
-const MOVING: &str = include_str!("../../../../../docs/moving.md");
+const MOVING: &str = include_str!("../../../../../docs/guides/migrating.md");
 /// Settings that the tests below cover.
 const SETTINGS: [&str; 22] = [
     "OSS_ACCESS_KEY_ID",

@@ -1,5 +1,5 @@
 //! Checks that the documented settings are exactly those that the agent reads. Every key of the JSON file and every
-//! environment variable must be listed in docs/configuration.md or docs/peers.md, and every key and variable in their
+//! environment variable must be listed in docs/reference/configuration.md or docs/guides/peers.md, and every key and variable in their
 //! tables must be read. The schema of the Helm chart accepts the same keys.
 
 use std::collections::BTreeSet;
@@ -12,8 +12,8 @@ use serde::forward_to_deserialize_any;
 use crate::peers::PeerFlags;
 use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 
-const CONFIGURATION: &str = include_str!("../../../../../docs/configuration.md");
-const PEERS: &str = include_str!("../../../../../docs/peers.md");
+const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
+const PEERS: &str = include_str!("../../../../../docs/guides/peers.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
 const READERS: [&str; 8] = [

@@ -30,7 +30,7 @@ use crate::report::NODE_CHECKS;
 pub(crate) const MODELS: usize = 3;
 /// The only file of the model.
 const FILE: &str = "weights.bin";
-/// Threads that keep a processor busy in the programs of the lock: the most for which docs/kernel-support.md promises that
+/// Threads that keep a processor busy in the programs of the lock: the most for which docs/reference/kernels.md promises that
 /// the kernel skips no check.
 const BUSY_THREADS: usize = 3;
 /// Opens of a locked file among these threads.
