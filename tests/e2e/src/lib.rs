@@ -29,4 +29,5 @@ pub mod status_client;
 pub mod sys;
 pub mod syscall_breakpoint;
 pub mod test_node;
+pub mod traffic;
 pub mod user;

@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{
-    ALL_COMPLETE, Agent, AgentCommand, AgentOutput, Build, FILES_VISIBLE, REQUEST_STALLED, TIMEOUT, exit,
-};
+use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, AgentOutput, Build, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::cluster::Cluster;
 use e2e::events::named;
 use e2e::eventually::eventually;
@@ -16,6 +14,7 @@ use e2e::malicious_peer::{Attack, MaliciousPeer};
 use e2e::origin::shards;
 use e2e::scratch::{Scratch, run};
 use e2e::status_client;
+use e2e::traffic::{Traffic, check_traffic};
 use nix::sys::signal::Signal;
 use oss_server::{Config, Operation};
 use serde_json::Value;
@@ -59,20 +58,6 @@ fn check_sent(cluster: &Cluster, percent: u64) -> anyhow::Result<()> {
     let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());
     ensure!(sent >= size, "{sent} bytes sent of a model of {size}");
     ensure!(sent <= size * percent / 100, "{sent} bytes sent of a model of {size}, {} %", sent * 100 / size);
-    Ok(())
-}
-
-/// Checks that the server has sent at most `limit` bytes, apart from responses that the agents replaced as stalled. A busy
-/// machine delays a response at times. The agents must log at the level `debug`.
-fn check_sent_without_stalls(cluster: &Cluster, agents: &[AgentOutput], limit: u64) -> anyhow::Result<()> {
-    let stalls = agents.iter().flat_map(|agent| named(&agent.log, REQUEST_STALLED)).count() as u64;
-    let longest = cluster.origin().server().log().entries().iter().map(|entry| entry.sent).max().unwrap_or(0);
-    let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());
-    let allowed = size..=limit + stalls * longest;
-    ensure!(
-        allowed.contains(&sent),
-        "{sent} bytes sent of a model of {size}, with {stalls} stalled requests"
-    );
     Ok(())
 }
 
@@ -383,13 +368,15 @@ fn peers_need_authentication_or_the_insecure_flag() -> anyhow::Result<()> {
 
 #[test]
 fn a_node_alone_reads_the_model_once() -> anyhow::Result<()> {
-    let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
-    let agent = cluster.agent(0).option("--log-level", "debug").spawn()?;
-    agent.wait_for(ALL_COMPLETE)?;
-    let ended = agent.terminate()?;
-    ended.expect_status(exit::OK)?;
-    cluster.verify_files(0)?;
-    check_sent_without_stalls(&cluster, &[ended], cluster.origin().size())
+    check_traffic(|| {
+        let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
+        let agent = cluster.agent(0).option("--log-level", "debug").spawn()?;
+        agent.wait_for(ALL_COMPLETE)?;
+        let ended = agent.terminate()?;
+        ended.expect_status(exit::OK)?;
+        cluster.verify_files(0)?;
+        Ok(Traffic::of(&cluster, &[ended], cluster.origin().size()))
+    })
 }
 
 /// When all nodes lose each other, they all read from OSS. They must not start with all connections at the same time.
@@ -422,16 +409,18 @@ fn nodes_that_know_one_other_find_all() -> anyhow::Result<()> {
 
 /// Loads a model with a malicious peer, which must be quarantined. The server may send `percent` of the model.
 fn load_beside_malicious_peer(attack: Attack, percent: u64) -> anyhow::Result<()> {
-    let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
-    let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), attack)?;
-    let agent = agent_with_list(&cluster, 0)?;
-    agent.wait_for(ALL_COMPLETE)?;
-    let ended = agent.terminate()?;
-    ended.expect_status(exit::OK)?;
-    ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
-    ended.expect_event("peer_quarantined", &[])?;
-    cluster.verify_files(0)?;
-    check_sent_without_stalls(&cluster, &[ended], cluster.origin().size() * percent / 100)
+    check_traffic(|| {
+        let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
+        let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), attack)?;
+        let agent = agent_with_list(&cluster, 0)?;
+        agent.wait_for(ALL_COMPLETE)?;
+        let ended = agent.terminate()?;
+        ended.expect_status(exit::OK)?;
+        ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
+        ended.expect_event("peer_quarantined", &[])?;
+        cluster.verify_files(0)?;
+        Ok(Traffic::of(&cluster, &[ended], cluster.origin().size() * percent / 100))
+    })
 }
 
 #[test]
@@ -446,35 +435,39 @@ fn forged_peer_blocks_are_detected_and_refetched() -> anyhow::Result<()> {
 
 #[test]
 fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()> {
-    let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
-    let first = agent_with_list(&cluster, 0)?;
-    first.wait_for(ALL_COMPLETE)?;
-    let silent = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::NoReply)?;
-    let second = agent_with_list(&cluster, 2)?;
-    second.wait_for(FILES_VISIBLE)?;
-    cluster.verify_files(2)?;
-    second.wait_for(ALL_COMPLETE)?;
-    let stats = second.wait_for(PEER_STATS_REPORTED)?;
-    let hedged = stats.field("hedged").and_then(Value::as_u64);
-    ensure!(hedged > Some(0), "no hedged request to another peer: {}", stats.line());
-    ensure!(silent.blocks_sent() > 0, "no request to the silent peer");
-    let ended = [first.terminate()?, second.terminate()?];
-    ended.iter().try_for_each(|ended| ended.expect_status(exit::OK))?;
-    // The whole model once, and one byte of each file, with which the second node gets the checksum from OSS.
-    check_sent_without_stalls(&cluster, &ended, cluster.origin().size() + 2)
+    check_traffic(|| {
+        let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
+        let first = agent_with_list(&cluster, 0)?;
+        first.wait_for(ALL_COMPLETE)?;
+        let silent = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::NoReply)?;
+        let second = agent_with_list(&cluster, 2)?;
+        second.wait_for(FILES_VISIBLE)?;
+        cluster.verify_files(2)?;
+        second.wait_for(ALL_COMPLETE)?;
+        let stats = second.wait_for(PEER_STATS_REPORTED)?;
+        let hedged = stats.field("hedged").and_then(Value::as_u64);
+        ensure!(hedged > Some(0), "no hedged request to another peer: {}", stats.line());
+        ensure!(silent.blocks_sent() > 0, "no request to the silent peer");
+        let ended = [first.terminate()?, second.terminate()?];
+        ended.iter().try_for_each(|ended| ended.expect_status(exit::OK))?;
+        // The whole model once, and one byte of each file, with which the second node gets the checksum from OSS.
+        Ok(Traffic::of(&cluster, &ended, cluster.origin().size() + 2))
+    })
 }
 
 #[test]
 fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
-    let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
-    let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::SlowTrickle)?;
-    let agent = agent_with_list(&cluster, 0)?;
-    agent.wait_for(ALL_COMPLETE)?;
-    let ended = agent.terminate()?;
-    ended.expect_status(exit::OK)?;
-    ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
-    cluster.verify_files(0)?;
-    check_sent_without_stalls(&cluster, &[ended], cluster.origin().size())
+    check_traffic(|| {
+        let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
+        let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::SlowTrickle)?;
+        let agent = agent_with_list(&cluster, 0)?;
+        agent.wait_for(ALL_COMPLETE)?;
+        let ended = agent.terminate()?;
+        ended.expect_status(exit::OK)?;
+        ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
+        cluster.verify_files(0)?;
+        Ok(Traffic::of(&cluster, &[ended], cluster.origin().size()))
+    })
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Tests with servers that do not answer a request for a range with that range.
 
 use anyhow::ensure;
-use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, REQUEST_STALLED, TIMEOUT, exit};
+use e2e::events::named;
 use e2e::origin::{from_store, shards};
 use e2e::scratch::Scratch;
 use e2e::test_node::TestNode;
@@ -18,7 +19,7 @@ fn a_server_without_ranges_sends_each_file_over_one_connection() -> anyhow::Resu
         from_store(dialect, || {
             let site = TestNode::on_disk(Scratch::directory()?, Config::default(), shards(2, 70 * MIB))?;
             site.origin().server().faults().add(Rule::new(Fault::FullBody).operation(Operation::Get));
-            let agent = site.agent().spawn()?;
+            let agent = site.agent().option("--log-level", "debug").spawn()?;
             agent.wait_for(FILES_VISIBLE)?;
             reader_command("pread", &site.scratch_dir())
                 .ops(4)
@@ -28,9 +29,11 @@ fn a_server_without_ranges_sends_each_file_over_one_connection() -> anyhow::Resu
             let ended = agent.terminate()?;
             ended.expect_status(exit::OK)?;
             ended.expect_event("ranges_ignored", &[])?;
-            // A reader may ask for the last block, for which the server sends a whole file, too.
+            // The server also sends a whole file for the last block, for a reader's part of it, and for each retry after a
+            // stall. A request for each block would be 70 files.
+            let stalls = named(&ended.log, REQUEST_STALLED).count();
             let whole = site.origin().server().log().count(|entry| entry.sent >= 70 * MIB);
-            ensure!((2..=6).contains(&whole), "{whole} files were sent");
+            ensure!((2..=6 + stalls).contains(&whole), "{whole} files were sent, with {stalls} stalls");
             site.verify_files()
         })?;
     }
