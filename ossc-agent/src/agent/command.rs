@@ -86,7 +86,7 @@ impl<'a> LoadCommand<'a> {
     /// Waits until the program exits, or forever if none runs. Cancel safe.
     pub(super) async fn exited(&mut self) -> u8 {
         match &mut self.child {
-            Some(child) => child.wait().await,
+            Some(child) => ossc_sys::command::shell_status(child.wait().await),
             None => std::future::pending().await,
         }
     }

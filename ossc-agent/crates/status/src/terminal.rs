@@ -3,21 +3,28 @@
 
 use std::io::{self, IsTerminal, Write, stderr};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
 use ossc_sys::standard_error;
 
 static BAR: OnceLock<ProgressBar> = OnceLock::new();
+static IS_SHARED: AtomicBool = AtomicBool::new(false);
 
 /// Writer to standard error, which lifts the bar while it writes. The bar exists only if standard error is a terminal.
 #[derive(Debug)]
 pub struct Terminal;
 
 impl Terminal {
+    /// Sets whether another program writes to the terminal. A bar would overwrite its lines, so progress is logged instead.
+    pub fn set_shared(is_shared: bool) {
+        IS_SHARED.store(is_shared, Ordering::Relaxed);
+    }
+
     /// Shows a bar of `total` bytes, unless standard error is not a terminal.
     pub(super) fn show(total: u64) -> Option<&'static ProgressBar> {
-        if !stderr().is_terminal() {
+        if !stderr().is_terminal() || IS_SHARED.load(Ordering::Relaxed) {
             return None;
         }
         let style = ProgressStyle::with_template(

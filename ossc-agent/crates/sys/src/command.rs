@@ -13,10 +13,24 @@ use nix::unistd::Pid;
 use tokio::sync::oneshot;
 
 use super::privileges;
+use super::signals::Signals;
 use super::spawn::spawn_paused;
 
 /// Exit status of a program that a signal ended: this number plus that of the signal, as in shells.
 pub const SIGNAL_STATUS_BASE: i32 = 128;
+
+/// An exit status as a shell reports it.
+#[must_use]
+pub fn shell_status(status: ExitStatus) -> u8 {
+    let code = status.code().or_else(|| status.signal().map(|signal| SIGNAL_STATUS_BASE + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
+}
+
+/// The status of a program that has exited with this code (wait(2)).
+#[must_use]
+pub fn exit_status(code: u8) -> ExitStatus {
+    ExitStatus::from_raw(i32::from(code) << 8)
+}
 
 /// The running program.
 #[derive(Debug)]
@@ -52,11 +66,19 @@ impl ChildProcess {
     /// # Errors
     /// Those of starting a thread.
     pub fn from_pid(pid: u32) -> io::Result<Self> {
+        Self::with_waiter(pid, wait_for_pid)
+    }
+
+    /// A process whose end `wait` reports. It is called on a thread of its own.
+    ///
+    /// # Errors
+    /// Those of starting a thread.
+    pub fn with_waiter(pid: u32, wait: fn(Pid) -> io::Result<ExitStatus>) -> io::Result<Self> {
         let pid = Pid::from_raw(i32::try_from(pid).map_err(|_| io::ErrorKind::InvalidData)?);
         let (sender, exit_status) = oneshot::channel();
         privileges::spawn("ossc-command", privileges::NONE, move || {
             // The receiver is gone only when the agent is ending anyway.
-            drop(sender.send(wait_for_pid(pid)));
+            drop(sender.send(wait(pid)));
         })?;
         Ok(Self { pid, exit_status })
     }
@@ -66,8 +88,8 @@ impl ChildProcess {
         self.pid.as_raw().unsigned_abs()
     }
 
-    /// Waits until the program exits; returns its status as a shell would report it.
-    pub async fn wait(&mut self) -> u8 {
+    /// Waits until the program exits. Cancel safe.
+    pub async fn wait(&mut self) -> ExitStatus {
         let status = match (&mut self.exit_status).await {
             Ok(Ok(status)) => status,
             Ok(Err(error)) => {
@@ -76,14 +98,23 @@ impl ChildProcess {
                     %error,
                     "cannot read the exit status of the command; 255 is reported instead"
                 );
-                return u8::MAX;
+                return exit_status(u8::MAX);
             }
-            Err(_) => return u8::MAX,
+            Err(_) => return exit_status(u8::MAX),
         };
-        let code =
-            status.code().or_else(|| status.signal().map(|signal| SIGNAL_STATUS_BASE + signal)).unwrap_or(1);
-        tracing::info!(event = "command_exited", status = code, "command exited");
-        u8::try_from(code).unwrap_or(u8::MAX)
+        tracing::info!(event = "command_exited", status = shell_status(status), "command exited");
+        status
+    }
+
+    /// Waits until the program exits, and forwards signals to it meanwhile.
+    pub async fn wait_forwarding(&mut self, signals: &mut Signals) -> ExitStatus {
+        loop {
+            tokio::select! {
+                biased;
+                caught = signals.next() => self.forward_signal(caught.0),
+                status = self.wait() => return status,
+            }
+        }
     }
 
     /// Forwards a signal to the program. A SIGINT typed at a terminal reaches the program by itself, because it is in
@@ -128,7 +159,7 @@ mod tests {
             let words = ["sh", "-c", line].map(OsString::from);
             let mut child = ChildProcess::start(&words, &[], |_| ()).unwrap().unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            assert_eq!(runtime.block_on(child.wait()), expected, "{line}");
+            assert_eq!(shell_status(runtime.block_on(child.wait())), expected, "{line}");
         }
     }
 }

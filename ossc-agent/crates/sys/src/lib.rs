@@ -31,6 +31,7 @@ pub mod small_file;
 pub mod socket;
 pub mod spawn;
 pub mod standard_error;
+pub mod start_state;
 pub mod systemd;
 pub mod tmpfs;
 pub mod unix_socket;

@@ -78,6 +78,15 @@ pub fn ignore_signals(signals: &[Signal]) -> io::Result<()> {
     Ok(())
 }
 
+/// Ends this process by a signal, as its parent sees it. Returns in the first process of a pid namespace, which the kernel
+/// protects from that (pid_namespaces(7)).
+pub fn end_by_signal(number: i32) {
+    // SAFETY: no handler is installed.
+    unsafe { libc::signal(number, libc::SIG_DFL) };
+    // SAFETY: the call takes only a number.
+    unsafe { libc::raise(number) };
+}
+
 /// A duplicate of a descriptor with the lowest free number that is not below `least`.
 pub fn duplicate_fd_from(fd: impl AsFd, least: RawFd) -> io::Result<OwnedFd> {
     let number = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(least))?;

@@ -22,7 +22,7 @@ pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_gro
 pub use maps::{FileMapping, file_mappings};
 pub use meminfo::{MEMINFO, meminfo_field};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
-pub use status::{SignalMasks, is_local_administrator, parent_pid, process_id_of, signal_masks};
+pub use status::{SignalMasks, is_alive, is_local_administrator, parent_pid, process_id_of, signal_masks};
 pub use syscall::{ThreadState, WaitingCall, thread_state};
 
 /// Target of /proc/self/ns/pid in the initial pid namespace (`PROC_PID_INIT_INO`, include/linux/proc_ns.h).

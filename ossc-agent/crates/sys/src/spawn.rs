@@ -1,10 +1,12 @@
-//! Spawns a program that is paused before its first instruction. In this pause, the probes receive its pid. The program
-//! gets the limits of open descriptors and core files that this process was started with. Used by `command`. A program
-//! that cannot be executed gives the usual error of a spawn.
+//! Spawns a program that is paused before its first instruction, or detached from this process.
+//!
+//! In the pause, the probes receive its pid. A program that cannot be executed gives the usual error of a spawn.
 
 use std::io::{self, Read, Write, pipe};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+
+use nix::unistd::{ForkResult, fork, setsid};
 
 /// Sent instead of a pid if no child was created.
 const SPAWN_FAILED: u32 = 0;
@@ -18,13 +20,13 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
     let (mut go, mut release) = pipe()?;
     let mut end = report.try_clone()?;
     let hold = move || {
-        super::process::restore_limits()?;
         report.write_all(&std::process::id().to_ne_bytes())?;
         go.read_exact(&mut [0])
     };
-    // SAFETY: between fork and exec the closure only calls setrlimit(2), getpid(2), write(2) and read(2) on descriptors
+    // SAFETY: between fork and exec the closure only calls getpid(2), write(2) and read(2) on descriptors
     // made before the fork: all are async-signal-safe, and nothing is allocated.
     unsafe { command.pre_exec(hold) };
+    super::start_state::restore(command);
     std::thread::scope(|scope| {
         let releaser = scope.spawn(move || -> io::Result<()> {
             let mut pid = [0; size_of::<u32>()];
@@ -47,6 +49,29 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
             Err(_) => Err(io::Error::other("the thread that releases the command panicked")),
         }
     })
+}
+
+/// Spawns `command` as a daemon (daemon(7)): it is no child of this process, gets no signals from the terminal, and has no
+/// descriptors but the standard streams.
+///
+/// # Errors
+/// Those of [`Command::spawn`].
+pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
+    let detach = || {
+        // SAFETY: this child has one thread, and both processes only make system calls until they exit or execute.
+        if let ForkResult::Parent { .. } = unsafe { fork() }? {
+            // SAFETY: the call ends the process without running any code of it.
+            unsafe { libc::_exit(0) }
+        }
+        // SAFETY: the call only sets flags of descriptors. Before Linux 5.11 it fails, and they stay open.
+        unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+        Ok(setsid().map(drop)?)
+    };
+    // SAFETY: the closure only makes system calls, and allocates nothing.
+    unsafe { command.pre_exec(detach) };
+    // Fails if SIGCHLD is ignored, which leaves no zombie either.
+    command.spawn()?.wait().ok();
+    Ok(())
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use super::summary::Summary;
 use super::{Config, Error, Format, html, json, perfetto, text, threads, top};
 use ossc_base::{error_chain, lock};
 use ossc_bpf::{PermissionMarks, ProbeEvent, Probes};
-use ossc_sys::command::ChildProcess;
+use ossc_sys::command::{ChildProcess, shell_status};
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::signals::Signals;
 
@@ -122,7 +122,7 @@ async fn trace<'a>(
     }
     match (status, command) {
         // The command is not traced any more, but still gets the signals, and its status becomes the agent's.
-        (None, Some(mut command)) => Ok(Some(wait_for_command(&mut signals, &mut command).await)),
+        (None, Some(mut command)) => Ok(Some(shell_status(command.wait_forwarding(&mut signals).await))),
         (status, _) => Ok(status),
     }
 }
@@ -183,19 +183,8 @@ async fn event_loop(
 /// Waits for the end of the command; forever if there is none.
 async fn command_exit(command: Option<&mut ChildProcess>) -> u8 {
     match command {
-        Some(command) => command.wait().await,
+        Some(command) => shell_status(command.wait().await),
         None => std::future::pending().await,
-    }
-}
-
-/// Waits for the end of the command, and forwards signals to it.
-async fn wait_for_command(signals: &mut Signals, command: &mut ChildProcess) -> u8 {
-    loop {
-        tokio::select! {
-            biased;
-            caught = signals.next() => command.forward_signal(caught.0),
-            status = command.wait() => return status,
-        }
     }
 }
 

@@ -24,6 +24,15 @@ pub fn parent_pid(pid: u32) -> io::Result<u32> {
     parse_field(pid, &super::read(pid, "status")?, "PPid", |value| value.parse().ok())
 }
 
+/// Whether a process exists and has not exited (`State`).
+#[must_use]
+pub fn is_alive(pid: u32) -> bool {
+    let is_running = |state: &str| Some(!state.starts_with(['Z', 'X']));
+    super::read(pid, "status")
+        .and_then(|status| parse_field(pid, &status, "State", is_running))
+        .unwrap_or(false)
+}
+
 /// Whether a process has `CAP_SYS_ADMIN`, and is in the pid namespace of this one and not in one below it (`CapEff`, `NSpid`).
 pub fn is_local_administrator(pid: u32) -> io::Result<bool> {
     let has_one_id = |status: &str| parse_field(pid, status, "NSpid", |ids| Some(!ids.contains('\t')));

@@ -1,0 +1,52 @@
+//! The signal state and limits with which this process was started.
+//!
+//! A program that the agent starts gets them back, as if the agent were not there. Ignored and blocked signals survive
+//! execve(2) (signal(7)): nohup(1) and systemd rely on that.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::ptr;
+use std::sync::OnceLock;
+
+use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
+
+/// The ignored and the blocked signals.
+static SIGNALS: OnceLock<(SigSet, SigSet)> = OnceLock::new();
+
+/// Runs before `main`, because Rust's runtime ignores SIGPIPE.
+#[used]
+// SAFETY: the C library calls each function in this section once, before other threads exist (elf(5)).
+#[unsafe(link_section = ".init_array")]
+static RECORD: extern "C" fn() = record;
+
+extern "C" fn record() {
+    let ignored = Signal::iterator().filter(|signal| is_ignored(*signal)).collect();
+    SIGNALS.get_or_init(|| (ignored, SigSet::thread_get_mask().unwrap_or_else(|_| SigSet::empty())));
+}
+
+fn is_ignored(signal: Signal) -> bool {
+    let mut action = MaybeUninit::<libc::sigaction>::zeroed();
+    // SAFETY: without a new action, the call only writes `action`.
+    unsafe { libc::sigaction(signal as i32, ptr::null(), action.as_mut_ptr()) };
+    // SAFETY: every bit pattern is a sigaction, and it was zeroed before the call.
+    unsafe { action.assume_init() }.sa_sigaction == libc::SIG_IGN
+}
+
+/// Lets the program of this command start with the signal state and the limits of this process at its start.
+pub fn restore(command: &mut Command) -> &mut Command {
+    // SAFETY: the function only calls getrlimit(2), setrlimit(2), sigaction(2) and sigprocmask(2), and allocates nothing.
+    unsafe { command.pre_exec(restore_now) }
+}
+
+fn restore_now() -> io::Result<()> {
+    super::process::restore_limits()?;
+    let Some((ignored, blocked)) = SIGNALS.get() else { return Ok(()) };
+    for which in Signal::iterator().filter(|which| ![Signal::SIGKILL, Signal::SIGSTOP].contains(which)) {
+        let action = if ignored.contains(which) { SigHandler::SigIgn } else { SigHandler::SigDfl };
+        // SAFETY: no handler is installed.
+        unsafe { signal(which, action) }?;
+    }
+    Ok(blocked.thread_set_mask()?)
+}
