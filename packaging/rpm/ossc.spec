@@ -17,7 +17,8 @@ bytes it asks for and never gets zeros instead. No LD_PRELOAD, no FUSE mount.
 cp -a %{tree}/. %{buildroot}/
 
 %files
-%config(noreplace) /etc/oss-connector/config.json
+# Some installed packages contain this file. Without the line, an upgrade would remove it, or rename it if it was edited.
+%ghost %config(noreplace) %attr(0644, root, root) /etc/oss-connector/config.json
 %dir /etc/oss-connector
 /usr/bin/ossc-agent
 /usr/lib/systemd/system/ossc-agent.service

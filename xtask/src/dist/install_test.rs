@@ -1,7 +1,7 @@
 //! `cargo xtask dist --try`: tests the packages as an administrator would use them. The .deb is tested on a new Debian
 //! with a real systemd (`container`), in these steps:
 //!
-//! 1. Install it, edit the configuration, and start an inference unit that wants the agent.
+//! 1. Install it, write the configuration from its example, and start an inference unit that wants the agent.
 //! 2. Upgrade the package while that unit reads.
 //! 3. Kill agent and keeper together.
 //! 4. Add a second model with its own unit.
@@ -114,14 +114,18 @@ fn steps(container: &mut Container, server: &Server, objects: &Path) -> Result<(
         Ok(!container.succeeds("grep --quiet --no-messages -xE 'ossc-agent|ossc-keeper' /proc/[0-9]*/comm"))
     })?;
     report_step("removed: only the configuration is left");
-    container.run("dpkg --purge ossc >/dev/null && test ! -e /etc/oss-connector/config.json")?;
-    report_step("purged: the sample configuration is removed, and files of the administrator are kept");
+    container.run("dpkg --purge ossc >/dev/null && test -s /etc/oss-connector/config.json")?;
+    report_step("purged: the files of the administrator are kept");
     Ok(())
 }
 
 fn install(container: &Container, server: &Server) -> Result<()> {
     container.run("dpkg --install /root/first.deb >/dev/null && ! systemctl --quiet is-active ossc-agent")?;
     container.run("ossc-agent --version && test -s /usr/share/man/man1/ossc-agent.1.gz")?;
+    container.run(
+        "test ! -e /etc/oss-connector/config.json
+         cp /usr/share/doc/ossc/examples/config.json /etc/oss-connector/",
+    )?;
     let started = container.succeeds("systemctl start ossc-agent");
     ensure!(
         !started

@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::Release;
-use super::tree::{self, CONFIG, DOC, ZSH};
+use super::tree::{self, DOC, ZSH};
 use crate::arch::Arch;
 use crate::cmd;
 
@@ -47,7 +47,6 @@ pub(super) fn deb(release: &Release, arch: Arch, tree: &Path, scratch: &Path, ou
     let control = control.replace("@ARCHITECTURE@", arch.debian);
     let about = root.join("DEBIAN");
     tree::write(&about.join("control"), &control)?;
-    tree::write(&about.join("conffiles"), &format!("/{CONFIG}\n"))?;
     tree::write(&about.join("md5sums"), &md5sums)?;
     for script in SCRIPTS {
         tree::install(&packaging.join(script), &about.join(script), EXECUTABLE)?;

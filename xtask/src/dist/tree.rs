@@ -15,8 +15,8 @@ use crate::cmd;
 
 /// Folder for documents.
 pub(super) const DOC: &str = "usr/share/doc/ossc";
-/// Configuration file. An upgrade keeps the changes of the administrator.
-pub(super) const CONFIG: &str = "etc/oss-connector/config.json";
+/// The configuration file, which the administrator writes. No package contains it, so none replaces it.
+const CONFIG: &str = "etc/oss-connector/config.json";
 /// Folder for zsh completions on distributions with rpm.
 pub(super) const ZSH: &str = "usr/share/zsh/site-functions";
 pub(super) const PROGRAM: &str = "usr/bin/ossc-agent";
@@ -42,7 +42,7 @@ pub(super) fn lay_out(arch: Arch, built: &Path, own: &Path, tree: &Path) -> Resu
     install(built, &program, EXECUTABLE)?;
     // The names of functions are kept for the messages of panics.
     cmd::run_quietly(Command::new(arch.tool("strip")).arg("--strip-debug").arg(&program))?;
-    install(&root.join("packaging/config.json"), &tree.join(CONFIG), PLAIN)?;
+    create_parent(&tree.join(CONFIG))?;
     for unit in ["ossc-agent.service", "ossc-agent@.service", "ossc-keeper.service", BOOT_UNIT] {
         install(&root.join("packaging").join(unit), &tree.join(UNITS).join(unit), PLAIN)?;
     }

@@ -21,6 +21,7 @@ const FILES: [&str; 5] = [
     "/usr/share/man/man1/ossc-agent.1.gz",
 ];
 const CONFIG: &str = "etc/oss-connector/config.json";
+const EXAMPLE: &str = "usr/share/doc/ossc/examples/config.json";
 const EDIT: &str = "\n";
 
 /// Runs the test.
@@ -46,15 +47,16 @@ pub(super) fn test_rpm(first: &Path, next: &Path) -> Result<()> {
     inside("systemd-analyze verify --man=no ossc-agent.service ossc-hide.service ossc-keeper.service")?;
     inside("systemctl --quiet enable ossc-agent.service")?;
     let config = root.join(CONFIG);
-    let edited = fs::read_to_string(&config).context("cannot read the sample configuration")? + EDIT;
+    ensure!(!config.exists(), "the .rpm installs a configuration");
+    let edited =
+        fs::read_to_string(root.join(EXAMPLE)).context("cannot read the sample configuration")? + EDIT;
     fs::write(&config, &edited)?;
     rpm(&["--upgrade", "--nodeps"], Some(next))?;
     ensure!(fs::read_to_string(&config)? == edited, "an upgrade changed the edited configuration");
     rpm(&["--erase", "--nodeps", "ossc"], None)?;
-    let saved = config.with_extension("json.rpmsave");
-    ensure!(fs::read_to_string(&saved)? == edited, "removing the .rpm lost the edited configuration");
-    fs::remove_file(&saved)?;
-    fs::remove_dir(saved.parent().unwrap_or(root))?;
+    ensure!(fs::read_to_string(&config)? == edited, "removing the .rpm lost the edited configuration");
+    fs::remove_file(&config)?;
+    fs::remove_dir(config.parent().unwrap_or(root))?;
     let left: Vec<_> = files(root)?.difference(&before).cloned().collect();
     ensure!(left.is_empty(), "removing the .rpm left {left:?}");
     report_step("tested the .rpm: installed, upgraded with an edited configuration, and removed completely");
