@@ -213,8 +213,10 @@ impl AwsProfile {
             let section = Section { name: &name, files };
             let Some(role_arn) = section.get("role_arn") else { break self.keys(section) };
             if let Some(token_file) = section.get("web_identity_token_file") {
-                let (token_file, sts_url) = (token_file.into(), self.role(section, role_arn.clone()).sts_url);
-                let role = Oidc { is_aws: true, role_arn, token_file, sts_url, ..Oidc::default() };
+                let AssumedRole { role_arn, session_name, sts_url, .. } = self.role(section, role_arn);
+                let token_file = token_file.into();
+                let role =
+                    Oidc { is_aws: true, role_arn, token_file, session_name, sts_url, ..Oidc::default() };
                 break Ok(ProfileKeys::Source(CredentialSource::Oidc(role)));
             }
             if roles.len() == MAX_ROLES {
