@@ -27,7 +27,7 @@ impl HubFiles {
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>, Error> {
-        hub_choice::leave_out_unread(config, client, listing).await;
+        hub_choice::leave_out_unread(config, client, listing).await?;
         let Some(cache) = &config.hub_cache else { return Ok(None) };
         let commit = match cache.hub {
             ossc_config::Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),

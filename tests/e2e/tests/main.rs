@@ -27,6 +27,7 @@ mod gate;
 mod helm;
 mod hostile;
 mod hub;
+mod hub_choice;
 mod in_memory;
 mod keeper;
 mod keeper_service;

@@ -36,6 +36,20 @@ impl Environment {
         self.get_raw(name).map(|value| unquote(strip_comment(value))).filter(|value| !value.is_empty())
     }
 
+    /// The environment with one more variable.
+    #[must_use]
+    pub(super) fn with(mut self, name: &str, value: &str) -> Self {
+        self.0.insert(name.to_owned(), value.to_owned());
+        self
+    }
+
+    /// The environment without this variable.
+    #[must_use]
+    pub(super) fn without(mut self, name: &str) -> Self {
+        self.0.remove(name);
+        self
+    }
+
     /// Home directory of the user of this process. System services have no HOME.
     pub(super) fn home_dir(&self) -> Option<PathBuf> {
         let of_user = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);
@@ -104,16 +118,6 @@ fn strip_comment(value: &str) -> &str {
     };
     let parts = value.match_indices('#').filter_map(|(at, _)| Some((value.get(..at)?, value.get(at + 1..)?)));
     parts.into_iter().find(|parts| is_comment(*parts)).map_or(value, |(before, _)| before)
-}
-
-#[cfg(test)]
-impl Environment {
-    /// The environment with one more variable.
-    #[must_use]
-    pub(super) fn with(mut self, name: &str, value: &str) -> Self {
-        self.0.insert(name.to_owned(), value.to_owned());
-        self
-    }
 }
 
 impl<const N: usize> From<[(&str, &str); N]> for Environment {

@@ -27,6 +27,15 @@ pub enum Error {
     /// A required setting is missing.
     #[error("no {what}: give {flag}, set {env}, or write \"{key}\" in the configuration file")]
     Missing { what: &'static str, flag: &'static str, env: &'static str, key: &'static str },
+    /// No setting names a model, and the COMMAND names none that can be loaded.
+    #[error("no model to load: {reason}; name one with --from")]
+    NoModel { reason: String },
+    /// The name of a model of a hub, without the hub.
+    #[error(
+        "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}`, or \
+         ms://{name} for ModelScope; a bucket is oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/"
+    )]
+    NoScheme { name: String },
     /// A setting is missing, and sudo has removed the variables.
     #[error(
         "{0}. If it is set in your shell: sudo removes variables; keep them with `sudo -E ossc-agent`, or with `sudo \
@@ -63,6 +72,15 @@ impl From<SettingError> for Error {
 }
 
 impl Error {
+    /// Whether there is a COMMAND, but nothing to load for it. The message is one line with the reason.
+    #[must_use]
+    pub fn is_no_model(&self) -> bool {
+        match self {
+            Self::MissingUnderSudo(error) => error.is_no_model(),
+            error => matches!(error, Self::NoModel { .. }),
+        }
+    }
+
     pub(super) fn invalid_value(
         name: &'static str,
         value: impl Into<String>,

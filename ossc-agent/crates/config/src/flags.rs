@@ -257,6 +257,11 @@ pub struct Flags {
     #[arg(last = true, value_name = "COMMAND")]
     #[serde(skip)]
     pub command: Vec<OsString>,
+
+    /// Set by `run`: a model of a hub replaces the model of the default configuration file.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub is_run: bool,
 }
 }
 

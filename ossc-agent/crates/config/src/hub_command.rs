@@ -1,242 +1,223 @@
-//! Finds the model that a COMMAND names.
+//! Finds the model that a COMMAND names, and the weights that it reads.
 //!
-//! So `ossc-agent -- vllm serve ORG/NAME` needs no `--from`.
-//!
-//! Pure but for one look whether a local folder has the name. Takes only what needs no guess: the known argument of a
-//! known engine, with the full name of a model of a hub. `resolve` calls it if no other setting names a model.
+//! So `ossc-agent run vllm serve ORG/NAME` needs no `--from`. Takes only what needs no guess: the known argument of a known
+//! engine, with the name of a model of a hub. Otherwise it gives the reason. `merge` calls it.
+
+mod arguments;
+mod engines;
+#[cfg(test)]
+mod tests;
 
 use std::ffi::OsString;
+use std::path::Path;
 
-use super::Environment;
-use ossc_base::text::parse_bool;
+use self::arguments::Arguments;
+use self::engines::{ENGINES, Engine, Family};
+use super::{Environment, hub, source_url};
+use ossc_base::text::{escape_control, parse_bool};
+
+/// The weights that a COMMAND reads from the repository of a hub.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Weights {
+    /// The program is no known engine.
+    #[default]
+    Unknown,
+    /// Mistral's `consolidated*.safetensors` if the repository has them, else as [`Self::Indexed`].
+    Consolidated,
+    /// Those in `model.safetensors.index.json`, else all safetensors files, else all `.bin` files.
+    Indexed,
+    /// One GGUF model.
+    Gguf {
+        /// Its quantization, or the name of its file; None = the default of llama.cpp.
+        tag: Option<String>,
+        /// Whether the engine loads the `mmproj` file of the repository.
+        has_projector: bool,
+    },
+    /// Every file of the repository.
+    All,
+    /// Options of the engine choose them by a rule that is not known here.
+    Other,
+}
 
 /// The model of a COMMAND.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub(super) struct NamedModel {
     /// As for `--from`.
     pub(super) url: String,
-    /// Patterns of the files that the engine needs; empty = those of every engine.
-    pub(super) include: Vec<String>,
     /// The words that name it, for the log.
     pub(super) argument: String,
+    /// The environment of the engine, which names its cache, its hub and its token.
+    pub(super) env: Environment,
 }
 
-/// How an engine is started, and where it expects the name of a model.
-struct Engine {
-    /// File name of the program, or the module after `python -m`.
-    program: &'static str,
-    /// Word that must follow the program; empty = none.
-    subcommand: &'static str,
-    /// Whether the model may be the next word.
-    is_positional: bool,
-    /// Options that name the model.
-    options: &'static [&'static str],
-    /// Variable with which it reads from ModelScope.
-    modelscope: &'static str,
+/// Why a COMMAND has no model to load.
+#[derive(Debug, Clone, Default)]
+pub(super) struct NoModel {
+    pub(super) reason: String,
+    /// The engine reads a model of a hub, but not from the cache.
+    pub(super) is_of_hub: bool,
 }
 
-const VLLM: Engine = Engine {
-    program: "vllm",
-    subcommand: "serve",
-    is_positional: true,
-    options: &["--model"],
-    modelscope: "VLLM_USE_MODELSCOPE",
-};
-const SGLANG: Engine = Engine {
-    program: "sglang.launch_server",
-    subcommand: "",
-    is_positional: false,
-    options: &["--model-path", "--model"],
-    modelscope: "SGLANG_USE_MODELSCOPE",
-};
-const LLAMA: Engine = Engine {
-    program: "llama-server",
-    subcommand: "",
-    is_positional: false,
-    options: &["-hf", "-hfr", "--hf-repo"],
-    modelscope: "",
-};
-/// The engines whose arguments are known.
-const ENGINES: [Engine; 7] = [
-    VLLM,
-    Engine { program: "vllm.entrypoints.openai.api_server", subcommand: "", is_positional: false, ..VLLM },
-    SGLANG,
-    Engine { program: "sglang", subcommand: "serve", ..SGLANG },
-    LLAMA,
-    Engine { program: "llama-cli", ..LLAMA },
-    Engine { program: "text-generation-launcher", options: &["--model-id"], ..LLAMA },
-];
-/// Options with which an engine looks for the files elsewhere.
-const OTHER_PLACES: [&str; 5] = ["--download-dir", "--hf-file", "-hff", "--huggingface-hub-cache", "-m"];
 /// Programs that start the engine where it does not see this cache: in a container, on another machine, with another `HOME`.
 const OTHER_CACHES: [&str; 8] =
     ["docker", "podman", "nerdctl", "crictl", "kubectl", "ssh", "sudo", "setpriv"];
-/// Ends of the variables that name another cache or hub, for env(1).
-const CACHE_VARIABLES: [&str; 3] = ["HOME", "_CACHE", "_MODELSCOPE"];
 
-/// The model of a hub that the COMMAND reads. `exists` tells whether a local path exists, which engines prefer, and
-/// `has_same_cache` whether a user has the cache of this process, for runuser(1).
-pub(super) fn find(
-    command: &[OsString],
-    env: &Environment,
-    exists: impl Fn(&str) -> bool,
-    has_same_cache: impl Fn(&str) -> bool,
-) -> Option<NamedModel> {
+/// A COMMAND that starts a known engine.
+struct Start<'a> {
+    /// The programs that start it, with their arguments.
+    wrappers: &'a [&'a str],
+    engine: &'static Engine,
+    arguments: Arguments,
+}
+
+/// The model of a hub that the COMMAND reads from the cache, and the weights that it reads of any model.
+pub(super) fn find(command: &[OsString], env: &Environment) -> (Result<NamedModel, NoModel>, Weights) {
     let words: Vec<&str> = command.iter().map(|word| word.to_str().unwrap_or_default()).collect();
-    let (at, engine, arguments) = (0..words.len()).find_map(|at| {
-        let (program, rest) = words.get(at..)?.split_first()?;
-        let program = program.rsplit('/').next().unwrap_or(program);
-        let engine = ENGINES.iter().find(|engine| engine.program == program)?;
-        match (engine.subcommand, rest.split_first()) {
-            ("", _) => Some((at, engine, rest)),
-            (subcommand, Some((next, rest))) if *next == subcommand => Some((at, engine, rest)),
-            _ => None,
+    let Some(start) = Start::find(&words) else {
+        let program = escape_control(file_name(words.first().unwrap_or(&"")));
+        let reason = format!("{program} is no known engine, such as `vllm serve` or llama-server");
+        return (Err(NoModel { reason, is_of_hub: false }), Weights::Unknown);
+    };
+    (start.model(env), start.weights())
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+impl<'a> Start<'a> {
+    fn find(words: &'a [&'a str]) -> Option<Self> {
+        (0..words.len()).find_map(|at| {
+            let (wrappers, rest) = words.split_at(at);
+            let (program, rest) = rest.split_first()?;
+            let engine = ENGINES.iter().find(|engine| engine.program == file_name(program))?;
+            let rest =
+                if engine.subcommand.is_empty() { rest } else { rest.strip_prefix(&[engine.subcommand])? };
+            Some(Self { wrappers, engine, arguments: Arguments::with_config_file(rest) })
+        })
+    }
+
+    /// The value that names the model, and the words around it.
+    fn named(&self) -> Result<(&str, String), String> {
+        let Self { engine, arguments, .. } = self;
+        let option = engine.options.iter().find_map(|option| Some((*option, arguments.value(option)?)));
+        let positional = arguments.positional().filter(|_| engine.is_positional);
+        match (positional, option) {
+            (Some(_), Some((option, _))) if arguments.is_given(option) => Err("names two models".to_owned()),
+            (Some(name), _) => Ok((name, name.to_owned())),
+            (None, Some((option, name))) => Ok((name, format!("{option} {name}"))),
+            (None, None) => Err("names no model of a hub".to_owned()),
         }
-    })?;
-    let has_other_cache = |word: &&str| match word.split_once('=') {
-        Some((variable, _)) => CACHE_VARIABLES.iter().any(|end| variable.ends_with(end)),
-        None => OTHER_CACHES.contains(&word.rsplit('/').next().unwrap_or(word)),
-    };
-    let (before, _) = words.split_at(at);
-    let user = before.iter().position(|word| word.rsplit('/').next() == Some("runuser")).map(|at| {
-        let options = before.get(at..).unwrap_or_default();
-        value_of(options, "-u").or_else(|| value_of(options, "--user")).unwrap_or_default()
-    });
-    if before.iter().any(has_other_cache) || user.is_some_and(|user| !has_same_cache(user)) {
-        return None;
-    }
-    let is_llama = engine.options == LLAMA.options;
-    if is_llama && (env.get("LLAMA_CACHE").is_some() || value_of(arguments, "--model").is_some())
-        // Random weights.
-        || value_of(arguments, "--load-format") == Some("dummy")
-        || OTHER_PLACES.iter().any(|option| value_of(arguments, option).is_some())
-    {
-        return None;
-    }
-    let positional = arguments.first().filter(|word| engine.is_positional && !word.starts_with('-'));
-    let option = engine.options.iter().find_map(|option| Some((*option, value_of(arguments, option)?)));
-    let (argument, named) = match (positional, option) {
-        (Some(name), None) => ((*name).to_owned(), *name),
-        (None, Some((option, name))) => (format!("{option} {name}"), name),
-        _ => return None,
-    };
-    // `ORG/NAME:QUANTIZATION` of GGUF files.
-    let (name, quantization) = match named.split_once(':') {
-        Some((name, tag)) if is_llama || engine.modelscope == VLLM.modelscope => (name, Some(tag)),
-        _ => (named, None),
-    };
-    let parsed = ossc_origin::parse_url(&format!("hf://{name}")).and_then(|(_, location)| location.ok());
-    if !name.contains('/') || parsed.is_none_or(|location| location.bucket != name) || exists(name) {
-        return None;
-    }
-    let is_modelscope = env.get(engine.modelscope).is_some_and(|value| match parse_bool(value) {
-        // vLLM accepts no other word.
-        Some(true) => engine.modelscope != VLLM.modelscope || value.eq_ignore_ascii_case("true"),
-        _ => false,
-    });
-    let scheme = if is_modelscope { "ms" } else { "hf" };
-    let revision = value_of(arguments, "--revision").map(|revision| format!("@{revision}"));
-    Some(NamedModel {
-        url: format!("{scheme}://{name}{}", revision.unwrap_or_default()),
-        include: match quantization {
-            Some(tag) => vec![quantization_pattern(tag)],
-            None if is_llama => vec!["*.gguf".to_owned()],
-            None => Vec::new(),
-        },
-        argument: format!("{} {argument}", engine.program),
-    })
-}
-
-/// The value of an option, written as `--option VALUE` or `--option=VALUE`. The last one counts, and engines take `_` for `-`.
-fn value_of<'a>(arguments: &[&'a str], option: &str) -> Option<&'a str> {
-    let name = |word: &str| word.split('=').next().unwrap_or_default().replace('_', "-");
-    let at = arguments.iter().rposition(|word| name(word) == option)?;
-    match arguments.get(at)?.split_once('=') {
-        Some((_, value)) => Some(value),
-        None => arguments.get(at + 1).copied(),
-    }
-}
-
-/// One pattern for the files of a quantization (`common/download.cpp` of llama.cpp, `gguf_utils.py` of vLLM), and for those
-/// that engines load beside any.
-fn quantization_pattern(tag: &str) -> String {
-    let models = [tag.to_owned(), tag.to_ascii_uppercase(), tag.to_ascii_lowercase()]
-        .map(|tag| format!("*{tag}.gguf,*{tag}-*.gguf"));
-    format!("{{{},*mmproj*.gguf,*.json}}", models.join(","))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn found(line: &str, env: &[(&str, &str)]) -> Option<NamedModel> {
-        let words: Vec<OsString> = line.split_whitespace().map(Into::into).collect();
-        find(&words, &env.iter().copied().collect(), |path| path == "local/model", |user| user == "me")
     }
 
-    #[test]
-    fn known_arguments_of_engines_name_the_model() {
-        for (line, url) in [
-            ("vllm serve Qwen/Qwen3-8B --port 8000", "hf://Qwen/Qwen3-8B"),
-            ("/venv/bin/python /venv/bin/vllm serve a/b", "hf://a/b"),
-            ("numactl -N 0 vllm serve --port 1 --model a/b --revision v1", "hf://a/b@v1"),
-            ("python3 -m vllm.entrypoints.openai.api_server --model=a/b", "hf://a/b"),
-            ("python -m sglang.launch_server --model-path a/b --revision=refs/pr/1", "hf://a/b@refs/pr/1"),
-            ("sglang serve --model-path a/b", "hf://a/b"),
-            ("env VLLM_LOGGING_LEVEL=DEBUG vllm serve a/b", "hf://a/b"),
-            ("runuser -u me -- env PATH=/usr/bin vllm serve a/b", "hf://a/b"),
-            ("sglang serve --model_path c/d --model_path a/b", "hf://a/b"),
-            ("./llama-server -hf a/b --port 1", "hf://a/b"),
-            // Draft models, adapters and tokenizers are other models, which the engine loads itself.
-            ("llama-server -hf a/b:Q8_0 -hfd c/d:Q4_0 --lora x.gguf", "hf://a/b"),
-            ("vllm serve a/b --tokenizer c/d --enable-lora --lora-modules sql=e/f", "hf://a/b"),
-            (r#"vllm serve a/b --speculative-config {"model":"c/d"}"#, "hf://a/b"),
-            ("text-generation-launcher --model-id a/b", "hf://a/b"),
-        ] {
-            assert_eq!(found(line, &[]).unwrap().url, url, "{line}");
+    /// Splits `ORG/NAME:QUANTIZATION` of GGUF files.
+    fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Option<&'n str>) {
+        match named.split_once(':') {
+            Some((name, tag)) if matches!(self.engine.family, Family::Vllm | Family::Llama) => {
+                (name, Some(tag))
+            }
+            _ => (named, None),
         }
-        let on_modelscope = found("vllm serve a/b", &[("VLLM_USE_MODELSCOPE", "True")]).unwrap();
-        assert_eq!((on_modelscope.url.as_str(), on_modelscope.argument.as_str()), ("ms://a/b", "vllm a/b"));
-        assert_eq!(found("vllm serve a/b", &[("VLLM_USE_MODELSCOPE", "1")]).unwrap().url, "hf://a/b");
-        let quantized = found("llama-server -hf a/b:q4_k_m", &[]).unwrap();
-        assert_eq!(quantized.url, "hf://a/b");
-        assert!(quantized.include[0].contains(",*Q4_K_M.gguf,"), "{:?}", quantized.include);
-        let quantized = found("vllm serve a/b:Q8_0 --tokenizer c/d", &[]).unwrap();
-        assert_eq!((quantized.url.as_str(), quantized.include.len()), ("hf://a/b", 1));
     }
 
-    #[test]
-    fn what_needs_a_guess_is_left() {
-        for line in [
-            "",
-            "cat a/b",
-            "python serve.py --model a/b",
-            "vllm bench a/b",
-            "vllm serve",
-            "vllm serve --port 8000 a/b",
-            "vllm serve local/model",
-            "vllm serve /models/a",
-            "vllm serve gpt2",
-            "vllm serve a/b --model c/d",
-            "vllm serve a/b --download-dir /models",
-            "vllm serve a/b --download_dir=/models",
-            "vllm serve a/b --load-format dummy",
-            "llama-server -hf a/b -m /models/b.gguf",
-            "llama-server -hf a/b --model b.gguf",
-            "sglang serve --model-path a/b:Q8_0",
-            "docker run --gpus all image vllm serve a/b",
-            "ssh gpu1 vllm serve a/b",
-            "sudo -u me vllm serve a/b",
-            "setpriv --reuid=1000 --reset-env vllm serve a/b",
-            "runuser -u other -- vllm serve a/b",
-            "runuser vllm serve a/b",
-            "env HF_HOME=/data vllm serve a/b",
-            "vllm serve s3://a/b",
-            "vllm serve ./a/b",
-            "vllm serve a/b/c",
-            "sh -c 'vllm serve a/b'",
-        ] {
-            assert_eq!(found(line, &[]), None, "{line}");
+    fn model(&self, env: &Environment) -> Result<NamedModel, NoModel> {
+        let Self { engine, arguments, .. } = self;
+        let fail = |reason: String, is_of_hub| NoModel { reason: escape_control(&reason), is_of_hub };
+        let (named, argument) =
+            self.named().map_err(|reason| fail(format!("{} {reason}", engine.program), false))?;
+        let (name, _) = self.split_tag(named);
+        if engine.family != Family::Client && Path::new(name).exists() {
+            return Err(fail(format!("{name} is a local path"), false));
+        }
+        if !source_url::is_repository(name) {
+            return Err(fail(format!("{named} is not the name of a model of a hub"), false));
+        }
+        let env = self.environment(env);
+        if let Some(reason) = self.other_place(&env) {
+            return Err(fail(reason, true));
+        }
+        let is_modelscope = env.get(engine.modelscope).is_some_and(|value| match engine.family {
+            // `vllm/envs.py`.
+            Family::Vllm => value == "1" || value.eq_ignore_ascii_case("true"),
+            _ => parse_bool(value) == Some(true),
+        });
+        let scheme = if is_modelscope { "ms" } else { "hf" };
+        let revision = arguments.value("--revision").map(|revision| format!("@{revision}"));
+        let url = format!("{scheme}://{name}{}", revision.unwrap_or_default());
+        if source_url::parse(&url).is_err() {
+            return Err(fail("--revision names no branch, tag or commit".to_owned(), true));
+        }
+        Ok(NamedModel { url, argument: format!("{} {argument}", engine.program), env })
+    }
+
+    /// The environment after env(1) has changed it.
+    fn environment(&self, env: &Environment) -> Environment {
+        let mut words = self.wrappers.iter().skip_while(|word| file_name(word) != "env");
+        let mut env = env.clone();
+        while let Some(word) = words.next() {
+            env = match (*word, word.split_once('=')) {
+                ("-u" | "--unset", _) => env.without(words.next().unwrap_or(&"")),
+                (_, Some(("--unset", name))) => env.without(name),
+                // The home directory is that of the user then.
+                ("-i" | "-" | "--ignore-environment", _) => {
+                    env.get("HOME").map(|home| ("HOME", home)).into_iter().collect()
+                }
+                (_, Some((name, value))) => env.with(name, value),
+                _ => env,
+            };
+        }
+        env
+    }
+
+    /// Why the engine does not read the model from the cache.
+    fn other_place(&self, env: &Environment) -> Option<String> {
+        let Self { wrappers, engine, arguments } = self;
+        if let Some(program) =
+            wrappers.iter().map(|word| file_name(word)).find(|it| OTHER_CACHES.contains(it))
+        {
+            return Some(format!("{program} may start the engine with another cache"));
+        }
+        if let Some(at) = wrappers.iter().position(|word| file_name(word) == "runuser") {
+            let options = Arguments::new(wrappers.get(at..).unwrap_or_default());
+            let user = options.value("-u").or_else(|| options.value("--user"));
+            if !hub::has_cache_of(user.unwrap_or_default(), env) {
+                return Some("runuser starts the engine with the cache of another user".to_owned());
+            }
+        }
+        if arguments.value("--load-format") == Some("dummy") {
+            return Some("--load-format dummy reads no weights".to_owned());
+        }
+        let variable =
+            Some("LLAMA_CACHE").filter(|name| engine.family == Family::Llama && env.get(name).is_some());
+        let setting =
+            engine.other_places.iter().copied().find(|option| arguments.has(option)).or(variable)?;
+        Some(format!("with {setting}, {} does not read the cache of the hub", engine.program))
+    }
+
+    fn weights(&self) -> Weights {
+        let Self { engine, arguments, .. } = self;
+        let tag = self.named().ok().and_then(|(named, _)| self.split_tag(named).1);
+        match engine.family {
+            Family::Llama => Weights::Gguf {
+                tag: arguments
+                    .value("--hf-file")
+                    .or_else(|| arguments.value("-hff"))
+                    .or(tag)
+                    .map(str::to_owned),
+                has_projector: !engines::OTHER_PROJECTORS.iter().any(|option| arguments.has(option)),
+            },
+            Family::Client if arguments.has_only(&["--revision", "--token"]) => Weights::All,
+            Family::Client => Weights::Other,
+            _ if tag.is_some() => Weights::Gguf { tag: tag.map(str::to_owned), has_projector: false },
+            _ if arguments.has("--ignore-patterns") => Weights::Other,
+            // `model_loader/default_loader.py` of vLLM.
+            family => match arguments.value("--load-format").unwrap_or("auto") {
+                "auto" if family != Family::Vllm => Weights::Indexed,
+                "auto" | "mistral" => Weights::Consolidated,
+                "hf" | "safetensors" | "fastsafetensors" | "instanttensor" | "runai_streamer"
+                | "bitsandbytes" => Weights::Indexed,
+                _ => Weights::Other,
+            },
         }
     }
 }

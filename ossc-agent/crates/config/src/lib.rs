@@ -25,6 +25,7 @@ mod resolve;
 mod source;
 mod source_url;
 mod status_page;
+mod unused_keys;
 
 use std::ffi::OsString;
 use std::fmt;
@@ -40,6 +41,7 @@ pub use env::Environment;
 pub use error::Error;
 pub use flags::{Flags, PrefetchFlags};
 pub use hub::{Hub, HubCache, is_commit};
+pub use hub_command::Weights;
 pub use resolve::{model_dir, resolve, state_dir};
 pub use source::{secret_variables, secret_variables_of};
 
@@ -57,6 +59,8 @@ pub struct Config {
     pub hub_cache: Option<HubCache>,
     /// The words of the COMMAND that name the model, if no setting does.
     pub named_by: Option<String>,
+    /// The weights that the COMMAND reads from the cache of a hub; None = the choice of files does not depend on a COMMAND.
+    pub weights: Option<Weights>,
     /// Threads, connections, source addresses.
     pub fetch: ossc_fetch::Config,
     /// Sharing blocks with other nodes; None = off.

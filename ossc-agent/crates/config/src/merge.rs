@@ -7,12 +7,11 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use super::hub;
-use super::hub_command::{self, NamedModel};
+use super::hub_command::{self, NamedModel, Weights};
 use super::layer::Layer;
 use super::lenient::{self, is_same_key};
 use super::source_url::{self, SourceUrl};
-use super::{Environment, Error, Flags};
+use super::{Environment, Error, Flags, unused_keys};
 use ossc_base::Json;
 use ossc_base::text::{escape_control, normalize_key};
 use ossc_origin::{KINDS, OSS};
@@ -75,6 +74,8 @@ pub(super) struct Merged {
     pub(super) unknown: Vec<String>,
     /// The model that the COMMAND names, if no setting does.
     pub(super) named: Option<NamedModel>,
+    /// The weights that the COMMAND reads of a model of a hub.
+    pub(super) weights: Weights,
 }
 
 /// The sources in the configuration file.
@@ -88,17 +89,24 @@ struct FileSources {
 /// Merges the settings of all three places. `path` is that of the file.
 pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -> Result<Merged, Error> {
     let mut file = if let Json::Null = file { Json::Object(Vec::new()) } else { file };
+    let mut urls = given_urls(flags, env);
+    let (named, weights) = hub_command::find(&flags.command, env);
+    let is_named = named.as_ref().map_or_else(|error| error.is_of_hub, |_| true);
+    let is_for_hub = urls.first().map_or(is_named, |url| source_url::is_of_hub(url));
+    unused_keys::remove_placeholders(&mut file, is_for_hub);
     if let Some(old) = take(&mut file, "ossPath").filter(|url| !lenient::is_unset(url)) {
         set(&mut file, "from", old);
     }
+    if flags.is_run && flags.config.is_none() && is_for_hub {
+        unused_keys::keep_machine_keys(&mut file);
+    }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
-    let of_env = env.get("OSSC_FROM").or_else(|| env.get("OSS_PATH")).map(source_url::split);
-    let of_flags: Vec<String> = flags.from.iter().flat_map(|text| source_url::split(text)).collect();
-    let mut urls = of_flags.over(of_env.unwrap_or_default()).over(of_file.clone());
-    let exists = |path: &str| Path::new(path).exists();
-    let has_same_cache = |user: &str| hub::has_cache_of(user, env);
-    let named =
-        urls.is_empty().then(|| hub_command::find(&flags.command, env, exists, has_same_cache)).flatten();
+    urls = urls.over(of_file.clone());
+    let named = if urls.is_empty() && !flags.command.is_empty() {
+        Some(named.map_err(|error| Error::NoModel { reason: error.reason })?)
+    } else {
+        None
+    };
     urls.extend(named.iter().map(|named| named.url.clone()));
     // An error about a missing URL comes later.
     urls.resize(urls.len().max(1), String::new());
@@ -116,7 +124,14 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
             merged.further.push(settings);
         }
     }
-    Ok(Merged { named, ..merged })
+    Ok(Merged { named, weights, ..merged })
+}
+
+/// The URLs of the flags, else those of the environment.
+pub(super) fn given_urls(flags: &Flags, env: &Environment) -> Vec<String> {
+    let of_env = env.get("OSSC_FROM").or_else(|| env.get("OSS_PATH")).map(source_url::split);
+    let of_flags: Vec<String> = flags.from.iter().flat_map(|text| source_url::split(text)).collect();
+    of_flags.over(of_env.unwrap_or_default())
 }
 
 /// The settings as they are given, and the sources of the model.

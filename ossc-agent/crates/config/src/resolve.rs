@@ -10,10 +10,10 @@ use hyper::Uri;
 use zeroize::Zeroizing;
 
 use super::limits::{MAX_TIMEOUT_SECONDS, bounded_count, duration, seconds};
-use super::merge::{Merged, merge, take};
+use super::merge::{Merged, given_urls, merge, take};
 use super::{
     Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, Log, LogFormat, LogLevel,
-    SecretVariables, Targets, config_file, hub, paths, source, status_page,
+    SecretVariables, Targets, Weights, config_file, hub, paths, source, source_url, status_page, unused_keys,
 };
 use ossc_base::text::{self, normalize_key};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -31,21 +31,33 @@ const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
 /// Builds the configuration of a run. Called by `cli` with the real environment, by tests with made-up ones.
 pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
-    let (file, path) = read_file(flags, env)?;
-    check(flags, &merge(flags, env, file, &path)?, env).map_err(|error| explain_missing(error, env))
+    let with = |(file, path): (Json, PathBuf)| check(flags, &merge(flags, env, file, &path)?, env);
+    match read_file(flags, env) {
+        // The file of the node's service does not stand in the way of a user's program.
+        Err(error) if flags.is_run && flags.config.is_none() => match with((Json::Null, PathBuf::new())) {
+            Ok(config) if config.hub_cache.is_some() => Ok(config),
+            without if matches!(error, Error::Read { .. }) => without,
+            _ => Err(error),
+        },
+        file if flags.is_run => with(file?),
+        file => with(file?).map_err(|error| explain_missing(error, env)),
+    }
 }
 
 /// The same error. If a setting is missing because of sudo, it says so.
 fn explain_missing(error: Error, env: &Environment) -> Error {
     match error {
-        Error::Missing { .. } if env.is_from_sudo() => Error::MissingUnderSudo(Box::new(error)),
+        Error::Missing { .. } | Error::NoModel { .. } if env.is_from_sudo() => {
+            Error::MissingUnderSudo(Box::new(error))
+        }
         error => error,
     }
 }
 
 /// Checks the merged settings. Of the flags alone, only the proxy is looked at.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
-    let Merged { settings, further, unknown, named } = merged;
+    let Merged { settings, further, unknown, named, weights } = merged;
+    let of_engine = named.as_ref().map_or(env, |named| &named.env);
     let mut warnings = config_warnings(env, unknown);
     refuse_visible_password(flags)?;
     let fetch = fetch(settings)?;
@@ -55,7 +67,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
                 .to_owned(),
         );
     }
-    let source = |settings| source::check(settings, env, &fetch.nics, flags.profile.is_some(), &mut warnings);
+    let source =
+        |settings| source::check(settings, of_engine, &fetch.nics, flags.profile.is_some(), &mut warnings);
     let sources = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
     let mut config = Config {
         sources,
@@ -65,6 +78,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         },
         hub_cache: None,
         named_by: named.as_ref().map(|named| named.argument.clone()),
+        weights: None,
         peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?,
         fetch,
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
@@ -104,15 +118,11 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         is_gate_disabled: env.get("OSSC_TEST_GATE") == Some("off"),
         warnings,
     };
-    if let (Some(named), [source]) = (named, &mut config.sources[..])
-        && source.include.is_empty()
-    {
-        source.include.clone_from(&named.include);
-    }
     // An engine looks for a name in the cache only.
     if (settings.model_dir.is_none() || named.is_some()) && further.is_empty() {
-        config.use_hub_cache(env);
+        config.use_hub_cache(of_engine);
     }
+    choose_for_command(&mut config, weights);
     if config.hub_cache.is_none() {
         required_model_dir(settings.model_dir.clone())?;
     }
@@ -142,6 +152,21 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     }
     paths::normalize_all(&mut config, env)?;
     Ok(config)
+}
+
+/// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not replace the
+/// choice of one GGUF model that the COMMAND names.
+fn choose_for_command(config: &mut Config, weights: &Weights) {
+    let [source] = &mut config.sources[..] else { return };
+    let is_named_gguf = config.named_by.is_some() && matches!(weights, Weights::Gguf { .. });
+    if is_named_gguf || config.hub_cache.is_some() && !config.command.is_empty() && source.include.is_empty()
+    {
+        config.weights = Some(weights.clone());
+        if source.include.is_empty() {
+            // Without a pattern, the listing has only one format of the weights.
+            source.include.push("*".to_owned());
+        }
+    }
 }
 
 fn secret_values(env: &Environment) -> SecretVariables {
@@ -185,6 +210,8 @@ fn directory(
         return Ok(Some(named));
     }
     let (mut file, _) = read_file(flags, env)?;
+    let is_for_hub = given_urls(flags, env).first().is_some_and(|url| source_url::is_of_hub(url));
+    unused_keys::remove_placeholders(&mut file, is_for_hub);
     let text = take(&mut file, key);
     let text = text.as_ref().and_then(Json::as_str).map(text::unquote).filter(|text| !text.is_empty());
     Ok(text.map(PathBuf::from))

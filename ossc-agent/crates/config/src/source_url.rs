@@ -60,8 +60,20 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
             "its host is that of no known store or hub; for another server, name it with --endpoint, and the model as \
              s3://BUCKET/PREFIX/",
         )),
+        None if text.contains('/') && is_repository(text) => Err(Error::NoScheme { name: text.to_owned() }),
         None => Err(fail("an OSS path", "it does not begin with oss://, s3:// or gs://")),
     }
+}
+
+/// Whether a hub accepts this as the name of a model.
+pub(super) fn is_repository(name: &str) -> bool {
+    let parsed = ossc_origin::parse_url(&format!("hf://{name}")).and_then(|(_, location)| location.ok());
+    parsed.is_some_and(|location| location.bucket == name)
+}
+
+/// Whether the URL is that of a model of a hub.
+pub(super) fn is_of_hub(url: &str) -> bool {
+    ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())
 }
 
 /// Whether the URL is an address with a signature in its query, which a load does not use.

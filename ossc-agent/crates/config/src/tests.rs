@@ -1,6 +1,7 @@
 //! Tests of precedence, defaults and errors of the configuration.
 
 mod connector;
+mod node_file;
 mod reference;
 mod s3;
 

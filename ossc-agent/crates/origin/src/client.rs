@@ -13,11 +13,15 @@ use super::list::choose::summarize_names;
 use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
 use super::request_observer::{Observers, RequestObserver};
-use ossc_base::{Nic, Object, SourceId};
+use super::retry::RetryState;
+use ossc_base::{ByteRange, Nic, Object, SourceId};
 use ossc_telemetry::metrics;
 
 /// A store whose listing takes longer counts as distant. Those in the same data centre list a model in a few milliseconds.
 pub const DISTANT_FROM: Duration = Duration::from_millis(25);
+
+/// Most bytes that [`Client::read`] takes from a response at a time.
+const READ_BYTES: usize = 256 << 10;
 
 /// Lists objects, reads their metadata and makes connections. Cheap to clone; shared by all workers.
 #[derive(Debug, Clone)]
@@ -64,6 +68,26 @@ impl Client {
     pub async fn head(&self, object: &Object) -> Result<Object, Error> {
         let current = source_of(&self.sources, object)?.source.head(object).await?;
         Ok(Object { source: object.source, ..current })
+    }
+
+    /// The contents of a listed object, with the retries of a listing. The caller limits its size.
+    pub async fn read(&self, object: &Object) -> Result<Vec<u8>, Error> {
+        let (mut connection, mut retry) = (self.connection(None), RetryState::default());
+        let mut bytes = Vec::new();
+        while (bytes.len() as u64) < object.size {
+            let rest = async {
+                let mut body = connection.get(object, ByteRange::new(0, object.size)).await?;
+                while let Some(piece) = body.next(READ_BYTES).await? {
+                    bytes.extend_from_slice(piece);
+                }
+                Ok(())
+            };
+            let Err(error) = rest.await else { break };
+            bytes.clear();
+            let Some(wait) = retry.next_delay(&error, fastrand::f64()) else { return Err(error) };
+            tokio::time::sleep(wait).await;
+        }
+        Ok(bytes)
     }
 
     /// The commit that a load from Hugging Face is pinned to; None for other stores. Sends no request after a listing.

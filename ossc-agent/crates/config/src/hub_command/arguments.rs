@@ -1,0 +1,113 @@
+//! The arguments of an engine, with those in its `--config` file.
+
+use std::path::Path;
+
+use ossc_base::text::unquote;
+use ossc_sys::small_file;
+
+/// Largest file of an engine's options; a larger one is something else.
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
+/// Beginnings of the options without a value, of vLLM and of `hf download`.
+const SWITCHES: [&str; 9] = [
+    "--enable-",
+    "--disable-",
+    "--no-",
+    "--enforce-eager",
+    "--trust-remote-code",
+    "--async-scheduling",
+    "--headless",
+    "--language-model-only",
+    "--quiet",
+];
+/// Beginnings of the options that take all words up to the next option.
+const LISTS: [&str; 7] = [
+    "--served-model-name",
+    "--lora-modules",
+    "--api-key",
+    "--allowed-",
+    "--ignore-patterns",
+    "--include",
+    "--exclude",
+];
+
+/// Options and the other words.
+#[derive(Default)]
+pub(super) struct Arguments {
+    /// Names and values; the value of a switch is empty.
+    options: Vec<(String, String)>,
+    /// The same from the file, which the command line replaces.
+    of_file: Vec<(String, String)>,
+    /// The words that are no value of an option, and whether each comes before all options.
+    others: Vec<(String, bool)>,
+}
+
+/// Engines take `_` for `-`.
+fn option_name(word: &str) -> String {
+    word.replace('_', "-")
+}
+
+impl Arguments {
+    /// Takes `--option VALUE` and `--option=VALUE`. An unknown option has a value if one follows.
+    pub(super) fn new(words: &[&str]) -> Self {
+        let mut parsed = Self::default();
+        let is_value = |word: &&str| !word.starts_with('-');
+        let mut words = words.iter().copied().peekable();
+        while let Some(word) = words.next() {
+            if is_value(&word) {
+                parsed.others.push((word.to_owned(), parsed.options.is_empty()));
+                continue;
+            }
+            let (name, value) =
+                word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+            let name = option_name(name);
+            let is_one_of = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
+            let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_one_of(&SWITCHES)));
+            while is_one_of(&LISTS) && !word.contains('=') && words.next_if(is_value).is_some() {}
+            parsed.options.push((name, value.unwrap_or_default().to_owned()));
+        }
+        parsed
+    }
+
+    /// Adds the lines `KEY: VALUE` of the YAML file after `--config`. The engine reports a file that cannot be read.
+    pub(super) fn with_config_file(words: &[&str]) -> Self {
+        let parsed = Self::new(words);
+        // A pipe can be read only once.
+        let path = parsed.value("--config").map(Path::new).filter(|path| path.is_file());
+        let bytes = path.and_then(|path| small_file::read(path, MAX_CONFIG_BYTES).ok()).unwrap_or_default();
+        let option = |line: &str| {
+            let (key, value) = line.split(" #").next()?.split_once(':')?;
+            let is_set = !key.starts_with([' ', '\t']) && !["null", "~"].contains(&value.trim());
+            is_set.then(|| (format!("--{}", option_name(unquote(key))), unquote(value).to_owned()))
+        };
+        Self { of_file: String::from_utf8_lossy(&bytes).lines().filter_map(option).collect(), ..parsed }
+    }
+
+    /// The value of an option. The last one counts.
+    pub(super) fn value(&self, option: &str) -> Option<&str> {
+        let found = self.of_file.iter().chain(&self.options).rfind(|(name, _)| name == option);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn has(&self, option: &str) -> bool {
+        self.value(option).is_some()
+    }
+
+    /// Whether the command line itself has the option.
+    pub(super) fn is_given(&self, option: &str) -> bool {
+        self.options.iter().any(|(name, _)| name == option)
+    }
+
+    /// Whether there is one positional argument, and no option with a value but these.
+    pub(super) fn has_only(&self, options: &[&str]) -> bool {
+        self.others.len() == 1
+            && self.options.iter().all(|(name, value)| value.is_empty() || options.contains(&name.as_str()))
+    }
+
+    /// The positional argument: the first word, or the only one among the options that can be a name.
+    pub(super) fn positional(&self) -> Option<&str> {
+        let mut names =
+            self.others.iter().filter(|(word, is_first)| *is_first || word.contains(char::is_alphabetic));
+        let (word, is_first) = names.next()?;
+        (*is_first || names.next().is_none()).then_some(word)
+    }
+}

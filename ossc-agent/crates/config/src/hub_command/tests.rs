@@ -1,0 +1,118 @@
+//! Tests of the command lines of engines.
+
+use super::*;
+
+fn parse(line: &str, env: &[(&str, &str)]) -> (Result<NamedModel, NoModel>, Weights) {
+    let words: Vec<OsString> = line.split_whitespace().map(Into::into).collect();
+    find(&words, &env.iter().copied().collect())
+}
+
+fn url(line: &str, env: &[(&str, &str)]) -> String {
+    parse(line, env).0.map_or_else(|error| error.reason, |named| named.url)
+}
+
+#[test]
+fn known_arguments_of_engines_name_the_model() {
+    for (line, wanted) in [
+        ("vllm serve Qwen/Qwen3-8B --port 8000", "hf://Qwen/Qwen3-8B"),
+        ("vllm serve gpt2", "hf://gpt2"),
+        ("vllm serve --port 8000 gpt2", "hf://gpt2"),
+        ("vllm serve --tokenizer c/d --enforce_eager a/b -tp 2", "hf://a/b"),
+        ("vllm serve --lora-modules c/d e/f --cudagraph-capture-sizes 1 2 --port=1 a/b", "hf://a/b"),
+        ("/venv/bin/python /venv/bin/vllm serve a/b", "hf://a/b"),
+        ("numactl -N 0 vllm serve --port 1 --model a/b --revision v1", "hf://a/b@v1"),
+        ("python3 -m vllm.entrypoints.openai.api_server --model=a/b", "hf://a/b"),
+        ("python -m sglang.launch_server --model-path a/b --revision=refs/pr/1", "hf://a/b@refs/pr/1"),
+        ("sglang serve --model_path c/d --model_path a/b", "hf://a/b"),
+        ("env CUDA_HOME=/cuda TRITON_CACHE=/t vllm serve a/b", "hf://a/b"),
+        ("env VLLM_USE_MODELSCOPE=1 vllm serve a/b", "ms://a/b"),
+        ("env VLLM_USE_MODELSCOPE=True vllm serve a/b", "ms://a/b"),
+        ("env VLLM_USE_MODELSCOPE=yes vllm serve a/b", "hf://a/b"),
+        ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", "hf://a/b"),
+        ("./llama-server -hf a/b --port 1", "hf://a/b"),
+        // Draft models, adapters and tokenizers are other models, which the engine loads itself.
+        ("llama-server -hf a/b:Q8_0 -hfd c/d:Q4_0 --lora x.gguf", "hf://a/b"),
+        ("vllm serve a/b --tokenizer c/d --enable-lora --lora-modules sql=e/f", "hf://a/b"),
+        (r#"vllm serve a/b --speculative-config {"model":"c/d"}"#, "hf://a/b"),
+        ("text-generation-launcher --model-id a/b", "hf://a/b"),
+        ("hf download a/b --revision v1", "hf://a/b@v1"),
+    ] {
+        assert_eq!(url(line, &[]), wanted, "{line}");
+    }
+    let on_modelscope = [("VLLM_USE_MODELSCOPE", "1")];
+    assert_eq!(url("vllm serve a/b", &on_modelscope), "ms://a/b");
+    for options in ["-u VLLM_USE_MODELSCOPE", "--unset=VLLM_USE_MODELSCOPE", "-i"] {
+        assert_eq!(url(&format!("env {options} vllm serve a/b"), &on_modelscope), "hf://a/b");
+    }
+}
+
+#[test]
+fn the_config_file_of_an_engine_has_arguments() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let with = |text: &str, rest: &str| {
+        std::fs::write(&file, text).unwrap();
+        url(&format!("vllm serve {rest} --config {}", file.path().display()), &[])
+    };
+    let text = "port: 1\nmodel: \"a/b\"  # ours\r\nrevision: v1\ndownload_dir: null\nspeculative-config:\n  model: c/d\n";
+    assert_eq!(with(text, ""), "hf://a/b@v1");
+    assert_eq!(with(text, "e/f --revision v2"), "hf://e/f@v2");
+    assert!(with("download_dir: /models", "a/b").contains("--download-dir"));
+    assert_eq!(url("vllm serve a/b --config /dev/zero", &[]), "hf://a/b");
+}
+
+#[test]
+fn a_command_without_a_model_has_a_reason() {
+    for (line, reason, is_of_hub) in [
+        ("/bin/cat a/b", "cat is no known engine", false),
+        ("python serve.py --model a/b", "python is no known engine", false),
+        ("vllm bench a/b", "vllm is no known engine", false),
+        ("sh -c 'vllm serve a/b'", "sh is no known engine", false),
+        ("vllm serve", "vllm names no model", false),
+        ("vllm serve --unknown a/b", "vllm names no model", false),
+        ("vllm serve --unknown x a/b c/d", "vllm names no model", false),
+        ("vllm serve a/b --model c/d", "two models", false),
+        // Tests run in the folder of their crate.
+        ("vllm serve src/tests", "src/tests is a local path", false),
+        ("vllm serve /models/a", "not the name", false),
+        ("vllm serve s3://a/b", "not the name", false),
+        ("vllm serve ./a/b", "not the name", false),
+        ("vllm serve a/b/c", "not the name", false),
+        ("sglang serve --model-path a/b:Q8_0", "not the name", false),
+        ("vllm serve a/b --download_dir=/models", "with --download-dir", true),
+        ("vllm serve a/b --load-format dummy", "reads no weights", true),
+        ("vllm serve a/b --revision a..b", "--revision", true),
+        ("llama-server -hf a/b -m /models/b.gguf", "with -m", true),
+        ("env LLAMA_CACHE=/c llama-server -hf a/b", "with LLAMA_CACHE", true),
+        ("hf download a/b --local-dir b", "with --local-dir", true),
+        ("docker run --gpus all image vllm serve a/b", "docker may start", true),
+        ("sudo -u me vllm serve a/b", "sudo may start", true),
+        ("runuser -u nobody -- vllm serve a/b", "another user", true),
+        ("runuser vllm serve a/b", "another user", true),
+    ] {
+        let found = parse(line, &[]).0.err().unwrap_or_default();
+        assert!(found.reason.contains(reason) && found.is_of_hub == is_of_hub, "{line}: {found:?}");
+    }
+}
+
+#[test]
+fn options_choose_the_weights() {
+    let gguf =
+        |tag: Option<&str>, has_projector| Weights::Gguf { tag: tag.map(str::to_owned), has_projector };
+    for (line, wanted) in [
+        ("python serve.py", Weights::Unknown),
+        ("vllm serve a/b", Weights::Consolidated),
+        ("vllm serve a/b --load_format hf", Weights::Indexed),
+        ("vllm serve a/b --load-format pt", Weights::Other),
+        ("vllm serve a/b --ignore-patterns x", Weights::Other),
+        ("vllm serve a/b:Q8_0", gguf(Some("Q8_0"), false)),
+        ("sglang serve --model-path a/b", Weights::Indexed),
+        ("llama-server -hf a/b", gguf(None, true)),
+        ("llama-server -hf a/b:q8_0 --no-mmproj", gguf(Some("q8_0"), false)),
+        ("llama-cli -hf a/b -hff x/m.gguf", gguf(Some("x/m.gguf"), true)),
+        ("hf download --quiet a/b", Weights::All),
+        ("hf download a/b config.json", Weights::Other),
+        ("hf download a/b --include *.json", Weights::Other),
+    ] {
+        assert_eq!(parse(line, &[]).1, wanted, "{line}");
+    }
+}

@@ -1,0 +1,45 @@
+//! Tests of the default configuration file beside a model of a hub.
+
+use std::path::Path;
+
+use crate::{Config, Environment, Error, Flags, config_file, merge, resolve};
+
+const EXAMPLE: &str = include_str!("../../../../../packaging/examples/config.json");
+const OF_SERVICE: &str = r#"{"from": "s3://node/x/", "endpoint": "http://minio", "modelDir": "/srv/x", "http": 9464,
+    "include": ["*.bin"], "caFile": "/etc/ca.pem"}"#;
+
+/// The configuration with this default file.
+fn resolved(file: &str, is_run: bool, command: &str, from: &str) -> Result<Config, Error> {
+    let flags =
+        Flags { is_run, command: command.split_whitespace().map(Into::into).collect(), ..Flags::default() };
+    let env = Environment::from([("HOME", "/home/u"), ("OSSC_FROM", from), ("OSS_ENDPOINT", "http://oss")]);
+    let merged = merge::merge(&flags, &env, config_file::parse(file).unwrap(), Path::new("config.json"))?;
+    resolve::check(&flags, &merged, &env)
+}
+
+#[test]
+fn the_placeholders_of_the_example_are_ignored() {
+    for (command, from) in [("vllm serve a/b", ""), ("", "hf://a/b")] {
+        let config = resolved(EXAMPLE, false, command, from).unwrap();
+        assert!(config.url() == "hf://a/b/" && config.hub_cache.is_some(), "{config:?}");
+    }
+    assert!(resolved(EXAMPLE, false, "cat", "").unwrap_err().is_no_model());
+    let model_dir = |file: &str, from| resolved(file, false, "", from).unwrap().store.model_dir;
+    assert_eq!(model_dir(EXAMPLE, "oss://models/"), Path::new("/srv/model"));
+    assert_eq!(model_dir(&EXAMPLE.replace("/srv/model", "/edited"), "hf://a/b"), Path::new("/edited"));
+}
+
+#[test]
+fn under_run_a_model_of_a_hub_replaces_that_of_the_node() {
+    for (command, from) in [("vllm serve a/b", ""), ("python x.py", "hf://a/b")] {
+        let config = resolved(OF_SERVICE, true, command, from).unwrap();
+        assert!(config.url() == "hf://a/b/" && config.hub_cache.is_some(), "{config:?}");
+        assert!(config.status_address.is_none() && config.weights.is_some(), "{config:?}");
+        assert_eq!(config.sources[0].ca_file.as_deref(), Some(Path::new("/etc/ca.pem")));
+    }
+    let error = resolved(OF_SERVICE, true, "vllm serve a/b --download-dir /d", "").unwrap_err();
+    assert!(error.is_no_model() && error.to_string().contains("--from"), "{error}");
+    for (is_run, command) in [(false, "vllm serve a/b"), (true, "vllm serve /srv/x"), (true, "python x.py")] {
+        assert_eq!(resolved(OF_SERVICE, is_run, command, "").unwrap().url(), "s3://node/x/", "{command}");
+    }
+}

@@ -1,0 +1,61 @@
+//! The GGUF files that llama.cpp takes from a repository (`common/download.cpp`). Pure.
+
+use std::cmp::Reverse;
+
+use super::{Names, split_folder, without_part};
+
+/// Quantizations that llama.cpp prefers if none is named.
+const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q8_0"];
+/// Marks of the models for speculative decoding.
+const DRAFTS: [&str; 4] = ["mtp-", "eagle3-", "dflash-", "dspark-"];
+
+/// Whether a file has the weights of a model or of a draft model, and not a projector or statistics.
+pub(super) fn is_weights(name: &str) -> bool {
+    let (_, file) = split_folder(name);
+    file.ends_with(".gguf") && !file.contains("mmproj") && !file.contains("imatrix")
+}
+
+/// Whether a file has the weights of a language model.
+pub(super) fn is_model(name: &str) -> bool {
+    is_weights(name) && !DRAFTS.iter().any(|mark| split_folder(name).1.contains(mark))
+}
+
+/// Whether a file encodes images for a language model.
+pub(super) fn is_projector(name: &str) -> bool {
+    name.ends_with(".gguf") && name.contains("mmproj")
+}
+
+/// A file of the model with this quantization or path, else of the usual model. `names` are sorted.
+pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str> {
+    let mut models = names.iter().copied().filter(|name| is_model(name));
+    let with = |tag: &str| {
+        let marks = ['.', '-'].map(|next| format!("{}{next}", tag.to_ascii_uppercase()));
+        models.clone().find(|name| marks.iter().any(|mark| name.to_ascii_uppercase().contains(mark)))
+    };
+    match tag {
+        Some(tag) => names.iter().copied().find(|name| *name == tag).or_else(|| with(tag)),
+        None => USUAL_QUANTIZATIONS.into_iter().find_map(with).or_else(|| models.next()),
+    }
+}
+
+/// All parts of the model that this file is a part of.
+pub(super) fn parts(names: &[&str], model: &str) -> Names {
+    // `00002.gguf`; a repository may have the same model in another number of parts.
+    let count = |name: &'_ str| name.rsplit_once("-of-").map(|(_, count)| count.to_owned());
+    let is_part = |name: &&&str| {
+        name.ends_with(".gguf") && without_part(name) == without_part(model) && count(name) == count(model)
+    };
+    names.iter().filter(is_part).map(|name| (*name).to_owned()).collect()
+}
+
+/// The projector of a model: in its folder or the nearest above it, of the precision that is next to that of the model.
+pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
+    let bits = |name: &str| {
+        let tag = without_part(name).rsplit(['-', '.']).next().unwrap_or_default();
+        let digits = tag.split(|letter: char| !letter.is_ascii_digit()).find(|digits| !digits.is_empty());
+        digits.and_then(|bits| bits.parse::<u32>().ok()).unwrap_or(0)
+    };
+    let above =
+        names.iter().copied().filter(|name| is_projector(name) && model.starts_with(split_folder(name).0));
+    above.min_by_key(|name| (Reverse(split_folder(name).0.len()), bits(name).abs_diff(bits(model))))
+}
