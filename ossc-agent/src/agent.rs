@@ -30,10 +30,10 @@ pub mod manifest;
 mod model_dirs;
 mod observe;
 mod peer_bridge;
+mod pending_files;
 mod pipeline;
 mod protection;
 mod reexec;
-mod refused_files;
 mod remaining_programs;
 mod rotation;
 mod service;
@@ -70,6 +70,8 @@ use ossc_telemetry::spans::TraceExporter;
 /// How long, and at which interval, an agent asks a keeper that refuses it although no agent has the model directory.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
+/// Folder of the state directory with the empty model directories of caches that take no load.
+const UNUSED_MODEL_DIRS: &str = "complete-models";
 
 /// Result of a run that did not fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +100,13 @@ pub fn run(mut config: Config, listen_fds: ListenFds, log: Option<Arc<LogFile>>)
     }
     // Checked first, so that the error names the missing privilege or kernel feature.
     drop(ossc_gate::new_group()?);
-    config.hub_cache.iter().try_for_each(hub_cache::create_folders)?;
+    match &config.hub_cache {
+        Some(cache) if !config.in_memory && hub_cache::check_loadable(cache).is_err() => {
+            // A model that is complete in the cache can still be used.
+            config.store.model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(hub_cache::id_of(cache));
+        }
+        cache => cache.iter().try_for_each(hub_cache::create_folders)?,
+    }
     ossc_modeldir::check_mount(&config.store.model_dir)?;
     if !config.in_memory {
         in_memory::warn_of_old_mount(&config.store.model_dir);
@@ -133,7 +141,7 @@ pub fn run(mut config: Config, listen_fds: ListenFds, log: Option<Arc<LogFile>>)
         _ => {}
     }
     if config.in_memory {
-        config.hub_cache.iter().for_each(hub_cache::leave);
+        config.hub_cache.iter().for_each(|cache| hub_cache::leave(cache, None));
     }
     result.map(|(outcome, _)| outcome)
 }
@@ -172,6 +180,7 @@ fn load(
     is_visible: &mut bool,
 ) -> Result<(Outcome, bool), Error> {
     let inherited = take_over(&config.store.model_dir, listen_fds)?;
+    let is_takeover = inherited.is_some();
     // The open descriptor keeps an exiting agent from unmounting the tmpfs that this one is about to fill.
     let _in_use = config.in_memory.then(|| File::open(&config.store.model_dir)).transpose();
     let _in_use = _in_use.map_err(ossc_sys::Error::context("open the model directory"))?;
@@ -198,6 +207,9 @@ fn load(
     });
     rotation.flush_audit();
     spans.iter().for_each(|spans| spans.shutdown(rotation::FLUSH_TIMEOUT));
+    if !*is_visible && !is_takeover {
+        config.staging_cache().iter().for_each(|cache| hub_cache::leave(cache, None));
+    }
     match end? {
         load::LoadEnd::Finished { outcome, is_model_unneeded } => Ok((outcome, is_model_unneeded)),
         load::LoadEnd::ObjectChanged { command } => Err(reexec::execute(config, command)),

@@ -2,9 +2,10 @@
 //! (`pipeline`), but neither gate nor keeper: a file gets its name only when it is complete and its checksum is
 //! right. An agent that is started later for the same directory goes on with these files. `cli` calls [`download`].
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,13 +17,13 @@ use nix::sys::signal::Signal;
 
 use super::hub_files::{self, HubFiles};
 use super::listing::Listing;
-use super::refused_files::RefusedFiles;
+use super::pending_files::PendingFiles;
 use super::{Error, Outcome, hub_cache, listing, peer_bridge, pipeline};
-use ossc_base::{ByteSize, FileId, Object, error_chain, millis};
+use ossc_base::{ByteSize, Object, error_chain, millis};
 use ossc_config::{Config, Environment};
 use ossc_fetch::{Event, Fetcher, FileCounts};
-use ossc_modeldir::{Completeness, InspectedFile, StartOptions, Store};
-use ossc_origin::Observers;
+use ossc_modeldir::{Completeness, Condition, File, InspectedFile, StartOptions, Store};
+use ossc_origin::{Client, Observers};
 use ossc_peer::Peers;
 use ossc_status::{LoadProgress, ProgressReporter};
 
@@ -56,6 +57,17 @@ pub struct Download {
     pub unverified: usize,
 }
 
+/// Takes part in a download, for programs that wait for its files.
+pub(super) trait DownloadObserver {
+    /// After the listing and before anything is written: may remove objects that this download must not fetch. In the cache of
+    /// a hub's clients, these are the objects that the cache lacks, one for each blob.
+    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error>;
+    /// The file is complete, and clients find it.
+    fn completed(&mut self, object: &Object);
+    /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
+    async fn next_demand(&mut self) -> Option<Vec<String>>;
+}
+
 /// Fetches the objects of `config` that are missing in the model directory. What was fetched before a signal or an error
 /// is kept, and the next download or agent goes on with it.
 ///
@@ -65,20 +77,75 @@ pub fn download(mut config: Config, options: DownloadOptions) -> Result<Download
     pipeline::runtime()?.block_on(async {
         ossc_sys::signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        tokio::select! {
-            biased;
-            signal = stop.next() => Ok(Download::new(&config, Outcome::Interrupted(signal), LoadProgress::default(), 0)),
-            started = start(&mut config, options) => match started? {
-                Start::Complete(download) => Ok(download),
-                Start::Running(running) => running.run(&mut stop, &config, options.sync).await,
-            },
-        }
+        let download = download_with(&mut config, options, &mut stop).await?;
+        Ok(Download { outcome: stop.received.map_or(download.outcome, Outcome::Interrupted), ..download })
     })
 }
 
+/// [`download`] without its signal handlers. If `observer` ends it, the outcome is that of SIGINT.
+pub(super) async fn download_with(
+    config: &mut Config,
+    options: DownloadOptions,
+    observer: &mut impl DownloadObserver,
+) -> Result<Download, Error> {
+    let (started, mut demanded) = (Instant::now(), Vec::new());
+    let Some(listed) = unless_ended(observer, &mut demanded, list(config, options, started)).await else {
+        return Ok(Download::interrupted(config));
+    };
+    let (client, mut listing) = listed?;
+    let offered = listing.objects.clone();
+    observer.claim(config, &mut listing.objects)?;
+    let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
+    listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
+    let start = start(config, client, listing, options.sync, started);
+    match unless_ended(observer, &mut demanded, start).await {
+        Some(Ok(Start::Complete(download, objects))) => {
+            objects.iter().for_each(|object| observer.completed(object));
+            Ok(download)
+        }
+        Some(Ok(Start::Running(running))) => running.run(observer, &demanded, config).await,
+        ended => {
+            config.hub_cache.iter().for_each(|cache| hub_cache::leave(cache, None));
+            ended.transpose().map(|_| Download::interrupted(config))
+        }
+    }
+}
+
+/// Does `work`, unless the observer ends the download first. Collects its demands meanwhile.
+async fn unless_ended<T>(
+    observer: &mut impl DownloadObserver,
+    demanded: &mut Vec<String>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            names = observer.next_demand() => demanded.extend(names?),
+            result = &mut work => return Some(result),
+        }
+    }
+}
+
 impl Download {
-    fn new(config: &Config, outcome: Outcome, progress: LoadProgress, unverified: usize) -> Self {
-        Self { outcome, model_dir: config.store.model_dir.clone(), progress, unverified }
+    fn new(
+        config: &Config,
+        hub: Option<&HubFiles>,
+        outcome: Outcome,
+        progress: LoadProgress,
+        unverified: usize,
+    ) -> Self {
+        let snapshot = hub.map(|hub| hub_cache::snapshot_dir(&hub.cache, &hub.commit));
+        Self {
+            outcome,
+            model_dir: snapshot.unwrap_or_else(|| config.store.model_dir.clone()),
+            progress,
+            unverified,
+        }
+    }
+
+    fn interrupted(config: &Config) -> Self {
+        Self::new(config, None, Outcome::Interrupted(Signal::SIGINT), LoadProgress::default(), 0)
     }
 }
 
@@ -86,58 +153,107 @@ impl Download {
 struct StopSignals {
     interrupt: SignalStream,
     terminate: SignalStream,
+    received: Option<Signal>,
 }
 
 impl StopSignals {
     fn listen() -> io::Result<Self> {
-        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        Ok(Self { interrupt, terminate, received: None })
+    }
+}
+
+impl DownloadObserver for StopSignals {
+    fn claim(&mut self, _: &Config, _: &mut Vec<Object>) -> Result<(), Error> {
+        Ok(())
     }
 
-    async fn next(&mut self) -> Signal {
-        tokio::select! {
+    fn completed(&mut self, _: &Object) {}
+
+    async fn next_demand(&mut self) -> Option<Vec<String>> {
+        self.received = Some(tokio::select! {
             _ = self.interrupt.recv() => Signal::SIGINT,
             _ = self.terminate.recv() => Signal::SIGTERM,
-        }
+        });
+        None
     }
 }
 
-/// The state of a download after the listing.
-enum Start {
-    /// Nothing is missing, and nothing was changed.
-    Complete(Download),
-    /// The files are laid out.
-    Running(RunningDownload),
-}
-
-/// Lists the objects, and compares them with the files that are there.
-async fn start(config: &mut Config, options: DownloadOptions) -> Result<Start, Error> {
-    let started = Instant::now();
+/// Lists the objects, and chooses the directory.
+async fn list(
+    config: &mut Config,
+    options: DownloadOptions,
+    started: Instant,
+) -> Result<(Client, Listing), Error> {
     let is_hub = config.sources.first().is_some_and(ossc_origin::Config::is_hub);
     if options.names_folder && is_hub {
         config.use_hub_cache(&Environment::from_process());
     }
-    config.hub_cache.iter().try_for_each(hub_cache::create_folders)?;
     let client = pipeline::connect(config, Observers::default())?;
-    let listing = listing::list(config, &client, listing::initial_connections(config)).await?;
+    let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;
     if let Some(ossc_origin::Config { bucket, prefix, .. }) =
         config.sources.first().filter(|_| options.names_folder && !is_hub)
     {
         config.store.model_dir =
             default_dir(bucket, prefix, matches!(&listing.objects[..], [object] if object.key == *prefix));
     }
+    // The COMMAND fetches what it needs of them.
+    if let Some(hub) = listing.hub.as_mut().filter(|_| config.command.is_empty()) {
+        hub.add_tool_files(config, &mut listing.objects, &mut listing.excluded);
+    }
     listing.log(config, started);
-    let (bytes, Listing { mut objects, excluded, hub, .. }) = (listing.bytes(), listing);
+    Ok((client, listing))
+}
+
+/// The state of a download after the listing.
+enum Start {
+    /// Nothing is missing. The files of these objects are in the model directory.
+    Complete(Download, Vec<Object>),
+    /// The files are laid out.
+    Running(Box<RunningDownload>),
+}
+
+/// Compares the objects with the files that are there.
+async fn start(
+    config: &Config,
+    client: Client,
+    listing: Listing,
+    mut sync: bool,
+    started: Instant,
+) -> Result<Start, Error> {
+    let (files, bytes) = listing.totals();
+    let files = FileCounts { total: files, complete: files, evicted: 0 };
+    let whole = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
+    let Listing { mut objects, mut excluded, mut hub, .. } = listing;
+    let (lacks_nothing, mut is_changed) = (objects.is_empty(), false);
+    if let Some(hub) = &mut hub {
+        let needs_store = |condition| match condition {
+            Condition::Complete { durable, .. } => sync && !durable,
+            condition => condition == Condition::Unsynced,
+        };
+        is_changed = match hub.prepare(&mut objects, &mut excluded, true, needs_store) {
+            // The cache may be read-only, or an agent may have it.
+            Err(_) if lacks_nothing => false,
+            prepared => prepared?,
+        };
+        // Otherwise they are compared again after each boot.
+        sync |= lacks_nothing;
+    }
     // Another user may have loaded them, so this works without the lock and without a write.
-    if let Some(unverified) = unverified_if_complete(config, &objects, options.sync) {
-        hub.iter().try_for_each(|hub| hub.show(config, &objects))?;
-        let files = FileCounts { total: objects.len(), complete: objects.len(), evicted: 0 };
-        let progress = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
-        return Ok(Start::Complete(Download::new(config, Outcome::Complete, progress, unverified)));
+    let unverified = match &hub {
+        Some(_) => objects.is_empty().then_some(0),
+        None => unverified_if_complete(config, &objects, sync),
+    };
+    if let Some(unverified) = unverified {
+        hub.iter().filter(|_| is_changed).for_each(|hub| hub_cache::leave(&hub.cache, None));
+        hub.iter().try_for_each(|hub| hub.show(&[]))?;
+        let download = Download::new(config, hub.as_ref(), Outcome::Complete, whole, unverified);
+        return Ok(Start::Complete(download, objects));
     }
     listing::add_checksums(&client, &config.store.model_dir, &mut objects).await?;
     let start = StartOptions { excluded, is_download: true, ..StartOptions::default() };
     let store = Arc::new(pipeline::lay_out(config, objects, start, started).await?);
-    hub.iter().try_for_each(|hub| hub.withdraw(config, &hub_files::objects_of(&store)))?;
+    hub.iter().try_for_each(|hub| hub.withdraw(&store))?;
     let (sender, events) = unbounded_channel();
     // An agent on this machine may have the address.
     let peers = peer_bridge::start(config, &store, None).unwrap_or_else(|error| {
@@ -145,12 +261,21 @@ async fn start(config: &mut Config, options: DownloadOptions) -> Result<Start, E
         tracing::warn!(event = "peers_unavailable", error, "downloading without peers");
         None
     });
-    let (fetcher, incomplete) = match pipeline::fetch(&config.fetch, &store, client, peers.as_ref(), sender) {
+    let (fetcher, pending) = match pipeline::fetch(&config.fetch, &store, client, peers.as_ref(), sender) {
         Ok(fetching) => fetching,
         Err(error) => return store.roll_back(|| ()).map_err(Error::from).and(Err(error)),
     };
-    let refused = RefusedFiles::default();
-    Ok(Start::Running(RunningDownload { store, fetcher, peers, events, incomplete, refused, started, hub }))
+    Ok(Start::Running(Box::new(RunningDownload {
+        store,
+        fetcher,
+        peers,
+        events,
+        pending,
+        started,
+        hub,
+        whole,
+        sync,
+    })))
 }
 
 /// The directory of a download that names none, as `git clone` and `wget` choose it.
@@ -180,18 +305,27 @@ struct RunningDownload {
     fetcher: Fetcher,
     peers: Option<Peers>,
     events: UnboundedReceiver<Event>,
-    incomplete: BTreeSet<FileId>,
-    refused: RefusedFiles,
+    pending: PendingFiles,
     started: Instant,
     hub: Option<HubFiles>,
+    /// The progress of the complete model. The cache of a hub's clients may have files that the store lacks.
+    whole: LoadProgress,
+    /// End when the disk has stored all files.
+    sync: bool,
 }
 
 impl RunningDownload {
-    /// Fetches until every file is complete, the rest cannot be fetched, or a signal arrives.
-    async fn run(mut self, stop: &mut StopSignals, config: &Config, sync: bool) -> Result<Download, Error> {
+    /// Fetches until every file is complete, the rest cannot be fetched, or the observer ends it.
+    async fn run(
+        mut self,
+        observer: &mut impl DownloadObserver,
+        demanded: &[String],
+        config: &Config,
+    ) -> Result<Download, Error> {
         let mut reporter = ProgressReporter::start(&self.progress());
+        self.fetch_next(demanded);
         let result =
-            self.fetch(stop, &mut reporter, config.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT)).await;
+            self.fetch(observer, &mut reporter, config.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT)).await;
         reporter.finish();
         self.peers.iter().for_each(Peers::drain);
         self.fetcher.drain(DRAIN_TIMEOUT);
@@ -199,16 +333,16 @@ impl RunningDownload {
             peers.finish_uploads().await;
             peers.shutdown();
         }
-        let progress = self.progress();
-        if !sync || !matches!(result, Ok(Outcome::Complete)) {
+        let mut progress = self.progress();
+        if !self.sync || !matches!(result, Ok(Outcome::Complete)) {
             self.store.cancel_sync();
         }
         let saved = self.store.persist();
-        config.hub_cache.iter().for_each(hub_cache::leave);
+        self.hub.iter().for_each(|hub| hub_cache::leave(&hub.cache, Some(&self.store)));
         let outcome = result?;
         saved?;
-        if let (Outcome::Complete, Some(hub)) = (outcome, &self.hub) {
-            hub.show(config, &hub_files::objects_of(&self.store))?;
+        if outcome == Outcome::Complete && self.hub.is_some() {
+            progress = LoadProgress { fetched: progress.fetched, ..self.whole };
         }
         let unverified = pipeline::count_unverified(&self.store);
         tracing::info!(
@@ -219,63 +353,63 @@ impl RunningDownload {
             unverified,
             "download ended"
         );
-        Ok(Download::new(config, outcome, progress, unverified))
+        Ok(Download::new(config, self.hub.as_ref(), outcome, progress, unverified))
     }
 
     async fn fetch(
         &mut self,
-        stop: &mut StopSignals,
+        observer: &mut impl DownloadObserver,
         reporter: &mut ProgressReporter,
         idle_timeout: Duration,
     ) -> Result<Outcome, Error> {
-        let mut complete = self.store.files().iter().filter(|file| !self.incomplete.contains(&file.id()));
-        complete.try_for_each(|file| self.store.publish(file.id()))?;
+        self.pending.others().try_for_each(|file| self.publish(file, observer))?;
         self.fetcher.start_background();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut last_activity = (0, Instant::now());
-        while !self.incomplete.is_empty() {
-            if let Some(error) = self.refused.completion_error(&self.incomplete, &self.store) {
+        while self.pending.count() > 0 {
+            if let Some(error) = self.pending.completion_error() {
                 return Err(error);
             }
             tokio::select! {
                 biased;
-                signal = stop.next() => return Ok(Outcome::Interrupted(signal)),
-                Some(event) = self.events.recv() => self.on_event(event)?,
+                names = observer.next_demand() => match names {
+                    Some(names) => self.fetch_next(&names),
+                    None => return Ok(Outcome::Interrupted(Signal::SIGINT)),
+                },
+                Some(event) = self.events.recv() => {
+                    self.pending.on_event(event).iter().try_for_each(|file| self.publish(file, observer))?;
+                }
                 _ = tick.tick() => {
                     reporter.update(&self.progress());
-                    self.give_up_if_idle(&mut last_activity, idle_timeout);
+                    self.pending.give_up_if_idle(&self.fetcher, idle_timeout);
                 }
             }
         }
         // Nothing can fail any more that would undo the start.
         self.store.publish_all()?;
+        self.hub.iter().try_for_each(|hub| hub.show(&hub_files::objects_of(&self.store)))?;
         Ok(Outcome::Complete)
     }
 
-    fn on_event(&mut self, event: Event) -> Result<(), Error> {
-        match event {
-            Event::Complete(id) => {
-                self.store.publish(id)?;
-                self.incomplete.remove(&id);
-                self.refused.remove(id);
-                self.store.file(id).into_iter().for_each(|file| pipeline::log_completion(file));
-            }
-            Event::Refused(id, why) => self.refused.insert(id, why),
-            Event::Failed(id, failure) => self.refused.insert(id, failure.error_chain()),
+    /// Gives a complete file its name.
+    fn publish(&self, file: &File, observer: &mut impl DownloadObserver) -> Result<(), Error> {
+        self.store.publish(file.id())?;
+        if let Some(hub) = &self.hub {
+            hub.show_file(file)?;
         }
+        observer.completed(file.object());
         Ok(())
     }
 
-    /// Gives up the incomplete files if the fetcher's activity has had the value in `last` for too long.
-    fn give_up_if_idle(&mut self, last: &mut (u64, Instant), timeout: Duration) {
-        let (steps, failure) = self.fetcher.activity();
-        if steps != last.0 {
-            *last = (steps, Instant::now());
-        } else if last.1.elapsed() >= timeout {
-            let why =
-                format!("no byte has arrived for {} s (--reader-timeout): {failure}", timeout.as_secs());
-            self.incomplete.iter().for_each(|file| self.refused.insert_if_new(*file, &why));
+    /// Fetches these files before all others, in this order.
+    fn fetch_next(&self, names: &[String]) {
+        let identical = |name: &String| {
+            let duplicate = self.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
+            self.store.files().iter().find(|file| file.object().etag == duplicate.etag)
+        };
+        // Each call puts its file in front of all others.
+        for file in names.iter().rev().filter_map(|name| self.store.find(name).or_else(|| identical(name))) {
+            self.fetcher.plan_first(file.id());
         }
     }
 

@@ -105,6 +105,11 @@ impl Evictor {
         }
     }
 
+    /// Whether a job is evicting this file.
+    pub(super) fn is_evicting(&self, id: FileId) -> bool {
+        self.current.as_ref().is_some_and(|task| task.file.id() == id)
+    }
+
     /// Queues an eviction that an operator requests.
     pub(super) fn request(&mut self, request: EvictRequest) {
         if let Some(file) = self.store.file(request.file).cloned() {
@@ -139,13 +144,13 @@ impl Evictor {
         })
     }
 
-    /// Handles the result of a job.
+    /// Handles the result of a job. Returns the file that was to be emptied, if it is still complete.
     pub(super) fn on_job_result(
         &mut self,
         result: JobResult,
         protection: Option<&ReaderProtection>,
         fetcher: &Fetcher,
-    ) {
+    ) -> Option<Arc<File>> {
         match result {
             JobResult::Scanned(ScanResult { memory_bytes, in_use, selected }) => {
                 self.metrics.set_memory(memory_bytes);
@@ -154,9 +159,12 @@ impl Evictor {
                     let file = self.store.files().get(index).cloned();
                     self.queue.extend(file.map(|file| EvictionTask { file, cause, request: None }));
                 }
+                None
             }
             JobResult::Evicted(outcome) => {
-                let Some(task) = self.current.take() else { return };
+                let task = self.current.take()?;
+                let kept =
+                    (task.is_data_removed() && task.file.is_complete()).then(|| Arc::clone(&task.file));
                 if task.is_data_removed() {
                     if let Some(protection) = protection.filter(|_| task.file.is_complete()) {
                         protection.release(&task.file);
@@ -164,6 +172,7 @@ impl Evictor {
                     fetcher.end_eviction(task.file.id());
                 }
                 self.report(task, outcome.map_err(Error::from));
+                kept
             }
         }
     }

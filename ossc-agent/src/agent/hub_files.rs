@@ -1,22 +1,29 @@
 //! Chooses the files of a hub's repository that a load needs.
 //!
-//! `hub_choice` leaves out what the engine does not read. Files that a client of the hub has downloaded are not loaded again.
+//! `hub_choice` leaves out what the engine does not read. Files that the cache has are not loaded again, and identical ones once.
 //! `listing` calls this, and `verify`, `download` and the doctor as well.
 
+use std::collections::HashSet;
 use std::fs::File;
 
-use super::{Error, hub_cache, hub_choice};
-use ossc_base::{ByteSize, Object};
-use ossc_config::Config;
-use ossc_modeldir::Store;
+use super::hub_cache::{self, Contents, Listed};
+use super::{Error, hub_choice};
+use ossc_base::{ByteSize, Object, error_chain};
+use ossc_config::{Config, Hub, HubCache};
+use ossc_modeldir::{Condition, Store};
 
 /// What the cache of a hub's clients shows of a load.
 #[derive(Debug)]
 pub(crate) struct HubFiles {
+    pub(super) cache: HubCache,
     /// The commit that is loaded.
     pub(super) commit: String,
-    /// Files that a client has downloaded.
+    /// Files that the cache has, from a client or from an earlier load. They are not in the store.
     pub(super) downloaded: Vec<Object>,
+    /// Files that are identical to one of the load, and share its blob.
+    pub(super) duplicates: Vec<Object>,
+    /// Files of the cache that were linked into the model directory again.
+    linked: Vec<Object>,
 }
 
 impl HubFiles {
@@ -30,46 +37,173 @@ impl HubFiles {
         hub_choice::leave_out_unread(config, client, listing).await?;
         let Some(cache) = &config.hub_cache else { return Ok(None) };
         let commit = match cache.hub {
-            ossc_config::Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
-            ossc_config::Hub::ModelScope => cache.revision.clone(),
+            Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
+            Hub::ModelScope => cache.revision.clone(),
         };
-        let is_downloaded = |object: &mut Object| hub_cache::is_downloaded(cache, &commit, object);
-        let downloaded: Vec<_> = listing.objects.extract_if(.., is_downloaded).collect();
-        if !downloaded.is_empty() {
-            let bytes = downloaded.iter().map(|object| object.size).sum();
-            tracing::info!(
-                event = "downloaded_files_used",
-                files = downloaded.len(),
-                bytes = %ByteSize(bytes),
-                "files that a client of the hub has downloaded are used as they are"
-            );
-            listing.excluded.extend(downloaded.iter().cloned());
-        }
-        Ok(Some(Self { commit, downloaded }))
+        let mut hub = Self::split(cache, commit, &mut listing.objects, &mut listing.excluded);
+        hub.leave_out_duplicates(config, &mut listing.objects, &mut listing.excluded);
+        Ok(Some(hub))
     }
 
-    /// Opens the files that a client has downloaded. Returns them with their names and sizes.
-    pub(super) fn open_downloaded(&self, config: &Config) -> Vec<(String, u64, File)> {
+    /// Moves the objects whose files the cache has to the excluded ones.
+    pub(super) fn split(
+        cache: &HubCache,
+        commit: String,
+        objects: &mut Vec<Object>,
+        excluded: &mut Vec<Object>,
+    ) -> Self {
+        let mut hub = Self {
+            cache: cache.clone(),
+            commit,
+            downloaded: Vec::new(),
+            duplicates: Vec::new(),
+            linked: Vec::new(),
+        };
+        hub.leave_out_downloaded(objects, excluded);
+        hub
+    }
+
+    fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
+        let contents = Contents::read(&self.cache, &self.commit);
+        let downloaded: Vec<_> = objects.extract_if(.., |object| contents.has(object)).collect();
+        excluded.extend(downloaded.iter().cloned());
+        self.downloaded.extend(downloaded);
+    }
+
+    fn leave_out_duplicates(
+        &mut self,
+        config: &Config,
+        objects: &mut Vec<Object>,
+        excluded: &mut Vec<Object>,
+    ) {
+        // A start from the copy on a disk knows only the names of the files that were loaded.
+        if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() {
+            let mut blobs = HashSet::new();
+            let is_duplicate = |object: &mut Object| {
+                hub_cache::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob))
+            };
+            let duplicates: Vec<_> = objects.extract_if(.., is_duplicate).collect();
+            excluded.extend(duplicates.iter().cloned());
+            self.duplicates.extend(duplicates);
+        }
+    }
+
+    /// Adds `.gitattributes` and other files of tools, unless patterns select the files. Without them, the client takes the
+    /// snapshot for incomplete when it is offline.
+    pub(super) fn add_tool_files(
+        &mut self,
+        config: &Config,
+        objects: &mut Vec<Object>,
+        excluded: &mut Vec<Object>,
+    ) {
+        if config.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty()) {
+            return;
+        }
+        let is_added = |object: &mut Object| {
+            ossc_origin::is_default_excluded(&object.name)
+                && ossc_base::validate_object_name(&object.name).is_ok()
+                && !object.name.starts_with(ossc_modeldir::STATE_DIR)
+        };
+        let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
+        self.leave_out_downloaded(&mut added, excluded);
+        objects.extend(added);
+        self.leave_out_duplicates(config, objects, excluded);
+    }
+
+    /// See [`hub_cache::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
+    /// objects are those of the hub, and not of earlier records. Returns whether it has changed the model directory.
+    pub(super) fn prepare(
+        &mut self,
+        objects: &mut Vec<Object>,
+        excluded: &mut Vec<Object>,
+        is_listed: bool,
+        wanted: impl Fn(Condition) -> bool,
+    ) -> Result<bool, Error> {
+        let others = is_listed.then_some([&objects[..], &excluded[..]]);
+        let listed =
+            Listed { commit: &self.commit, cached: &self.downloaded, duplicates: &self.duplicates, others };
+        let linked = hub_cache::prepare(&self.cache, listed, wanted)?;
+        if let Some(names) = &linked {
+            self.linked = self.downloaded.extract_if(.., |object| names.contains(&object.name)).collect();
+            excluded.retain(|object| !names.contains(&object.name));
+            objects.extend(self.linked.iter().cloned());
+        }
+        Ok(linked.is_some())
+    }
+
+    /// Opens the files that the cache has. Returns them with their names and sizes.
+    pub(super) fn open_downloaded(&self) -> Vec<(String, u64, File)> {
         let open = |object: &Object| {
-            let path = hub_cache::downloaded_path(config.hub_cache.as_ref()?, &self.commit, object);
-            Some((object.name.clone(), object.size, ossc_sys::user_path::open(&path).ok()?))
+            let file = ossc_sys::user_path::open(&hub_cache::path(&self.cache, &self.commit, object)).ok()?;
+            Some((object.name.clone(), file.metadata().ok()?.len(), file))
         };
         self.downloaded.iter().filter_map(open).collect()
     }
 
-    /// Removes what the cache shows of versions that these objects are about to replace.
-    pub(super) fn withdraw(&self, config: &Config, loaded: &[Object]) -> Result<(), Error> {
-        config.hub_cache.iter().try_for_each(|cache| hub_cache::withdraw(cache, loaded))
+    /// Removes what the cache shows of versions that the files of the store are about to replace.
+    pub(super) fn withdraw(&self, store: &Store) -> Result<(), Error> {
+        if store.files().is_empty() {
+            return Ok(());
+        }
+        hub_cache::remove_replaced(&self.cache, store, &self.linked)?;
+        hub_cache::withdraw(&self.cache, &objects_of(store))
     }
 
-    /// Shows the files of these objects, which are visible, in the cache.
-    pub(super) fn show(&self, config: &Config, loaded: &[Object]) -> Result<(), Error> {
-        let Some(cache) = &config.hub_cache else { return Ok(()) };
-        hub_cache::show(cache, &self.commit, loaded, &self.downloaded)?;
+    /// Shows all files of the store, which are visible, in the cache. The incomplete ones are behind a gate.
+    pub(super) fn show_store(&self, store: &Store) -> Result<(), Error> {
+        let mut staged = Vec::new();
+        for file in store.files() {
+            if !(file.is_complete() && hub_cache::hand_over(&self.cache, file)?) {
+                staged.push(file.object().clone());
+            }
+        }
+        hub_cache::link_staged(&self.cache, &staged)?;
+        self.show(&objects_of(store))
+    }
+
+    /// Shows one complete file of a download in the cache, under all of its names.
+    pub(super) fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
+        let object = file.object();
+        if hub_cache::hand_over(&self.cache, file)? {
+            hub_cache::unstage(&self.cache, object)?;
+        } else {
+            hub_cache::link_staged(&self.cache, std::slice::from_ref(object))?;
+        }
+        let duplicates = self.duplicates.iter().filter(|duplicate| duplicate.etag == object.etag);
+        hub_cache::link_snapshot(&self.cache, &self.commit, duplicates.chain([object]))
+    }
+
+    /// Completes the snapshot of these objects, whose blobs exist, and lets the revision name it.
+    pub(super) fn show(&self, loaded: &[Object]) -> Result<(), Error> {
+        let Self { cache, commit, downloaded, duplicates, .. } = self;
+        let mut all = loaded.iter().chain(downloaded).chain(duplicates).peekable();
+        if all.peek().is_none() {
+            return Ok(());
+        }
+        hub_cache::link_snapshot(cache, commit, all)?;
+        if !downloaded.is_empty() {
+            tracing::info!(
+                event = "downloaded_files_used",
+                files = downloaded.len(),
+                bytes = %ByteSize(downloaded.iter().map(|object| object.size).sum()),
+                "files that the cache has already are used as they are"
+            );
+        }
+        match hub_cache::set_commit(cache, commit).and_then(|()| hub_cache::tidy(cache)) {
+            // The client also goes on if it cannot write the reference.
+            Err(error) if loaded.is_empty() => {
+                tracing::debug!(
+                    event = "hub_cache_not_updated",
+                    error = error_chain(&error),
+                    "cannot write in the cache"
+                );
+            }
+            updated => updated?,
+        }
         tracing::info!(
             event = "model_in_hub_cache",
             folder = %cache.folder.display(),
-            commit = self.commit,
+            commit,
             "engines find the model by its name"
         );
         Ok(())

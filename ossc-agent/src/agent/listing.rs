@@ -14,7 +14,7 @@ pub(super) use self::checksums::add_checksums;
 use super::hub_files::HubFiles;
 use super::{Error, hub_cache, model_dirs, service};
 use ossc_base::{ByteSize, Object, error_chain, millis};
-use ossc_config::{Config, is_commit};
+use ossc_config::{Config, HubCache, is_commit};
 use ossc_sys::file::FileSystem;
 use ossc_sys::systemd;
 
@@ -37,19 +37,23 @@ pub(super) struct Listing {
 impl Listing {
     /// Logs a listing that was requested at `started`.
     pub(super) fn log(&self, config: &Config, started: Instant) {
+        let (objects, bytes) = self.totals();
         tracing::info!(
             event = "objects_listed",
-            objects = self.objects.len(),
-            bytes = %ByteSize(self.bytes()),
+            objects,
+            bytes = %ByteSize(bytes),
             model_dir = %config.store.model_dir.display(),
             ms = millis(started.elapsed()),
             "objects listed"
         );
     }
 
-    /// Size of all objects.
-    pub(super) fn bytes(&self) -> u64 {
-        self.objects.iter().map(|object| object.size).fold(0, u64::saturating_add)
+    /// Number and size of all objects of the model, also of those that need no load.
+    pub(super) fn totals(&self) -> (usize, u64) {
+        let others = self.hub.iter().flat_map(|hub| hub.downloaded.iter().chain(&hub.duplicates));
+        let add =
+            |(count, bytes): (usize, u64), object: &Object| (count + 1, bytes.saturating_add(object.size));
+        self.objects.iter().chain(others).fold((0, 0), add)
     }
 }
 
@@ -61,7 +65,7 @@ pub(super) async fn find_objects(config: &Config, client: &ossc_origin::Client) 
     }
     let cache = config.hub_cache.as_ref();
     if cache.is_some_and(|cache| is_commit(&cache.revision))
-        && let Some(complete) = complete_listing(config)?.filter(|listing| !listing.objects.is_empty())
+        && let Some(complete) = complete_listing(config)?.filter(|listing| listing.hub.is_some())
     {
         // Nothing of a commit can change.
         return Ok(complete);
@@ -117,33 +121,43 @@ impl NetworkWait {
 /// The model of an earlier load, if it is complete.
 fn complete_listing(config: &Config) -> Result<Option<Listing>, Error> {
     let Ok(listing) = recorded_listing(config) else { return Ok(None) };
+    if listing.objects.is_empty() {
+        return Ok(Some(listing));
+    }
     let missing = model_dirs::missing_files(&config.store.model_dir, listing.objects.clone())?;
     Ok(is_copied(config, missing)?.then_some(listing))
 }
 
 /// The model as an earlier load has recorded it.
 fn recorded_listing(config: &Config) -> Result<Listing, Error> {
-    let listing = |objects, hub| Listing { objects, excluded: Vec::new(), is_recorded: true, hub };
-    let Some(cache) = &config.hub_cache else { return Ok(listing(recorded_objects(config)?, None)) };
-    let nothing = || Error::NothingRecorded { model_dir: config.store.model_dir.clone() };
-    let commit = hub_cache::cached_commit(cache).ok_or_else(nothing)?;
-    let objects = match recorded_objects(config) {
-        Err(Error::NothingRecorded { .. }) => Vec::new(),
-        objects => objects?,
+    let listing = |objects, excluded, hub| Listing { objects, excluded, is_recorded: true, hub };
+    let Some(cache) = &config.hub_cache else {
+        return Ok(listing(recorded_objects(config)?, Vec::new(), None));
     };
+    let nothing = || Error::NothingRecorded { model_dir: cache.model_dir() };
+    let commit = hub_cache::cached_commit(cache).ok_or_else(nothing)?;
+    let mut objects = match cache.model_dir().is_dir().then(|| recorded_objects(config)) {
+        None | Some(Err(Error::NothingRecorded { .. })) => Vec::new(),
+        Some(objects) => objects?,
+    };
+    if config.sources.iter().all(|source| source.include.is_empty()) {
+        // Only a download has them, and the learned order belongs to the model without them.
+        objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
+    }
+    let (has_records, mut excluded) = (!objects.is_empty(), Vec::new());
+    let hub = HubFiles::split(cache, commit, &mut objects, &mut excluded);
     match hub_cache::loaded_commit(cache) {
-        Some(loaded) if loaded == commit => {
-            Ok(listing(objects, Some(HubFiles { commit, downloaded: Vec::new() })))
-        }
+        Some(loaded) if loaded == hub.commit && has_records => Ok(listing(objects, excluded, Some(hub))),
         None if !objects.is_empty() => Err(nothing()),
         // A client has downloaded it.
-        _ => Ok(listing(Vec::new(), None)),
+        _ => Ok(listing(Vec::new(), Vec::new(), None)),
     }
 }
 
 /// The objects that an earlier load has recorded, in the model directory or else in its copy on a disk.
 fn recorded_objects(config: &Config) -> Result<Vec<Object>, Error> {
-    let model_dir = &config.store.model_dir;
+    let model_dir =
+        &config.hub_cache.as_ref().map_or_else(|| config.store.model_dir.clone(), HubCache::model_dir);
     for directory in [Some(model_dir), copy_dir(config)].into_iter().flatten() {
         let mut objects = ossc_modeldir::recorded_objects(directory)?;
         // The directory may contain another model, too.

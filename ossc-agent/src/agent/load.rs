@@ -21,7 +21,6 @@ use super::header_prefetch::HeaderPrefetch;
 use super::load_parts::LoadParts;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
-use super::refused_files::RefusedFiles;
 use super::remaining_programs::Remaining;
 use super::service::ServiceNotifier;
 use super::status_server::OperatorCommands;
@@ -93,7 +92,6 @@ struct Load<'a> {
     view: Arc<StatusCollector>,
     reporter: ProgressReporter,
     service: ServiceNotifier,
-    refused: RefusedFiles,
     tick: Interval,
     persist: Interval,
     /// When the last file became complete.
@@ -191,7 +189,6 @@ impl<'a> Load<'a> {
             probes: super::observe::start(config, store, learner, shows_holes),
             command: LoadCommand::new(&config.command),
             disk: DiskBottleneckDetector::new(&config.store.model_dir),
-            refused: RefusedFiles::default(),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,
@@ -241,7 +238,7 @@ impl<'a> Load<'a> {
         if self.is_finished() {
             return Some(Exit::Ended(Outcome::Complete));
         }
-        self.refused.completion_error(&self.parts.incomplete, &self.parts.store).map(Exit::Failed)
+        self.parts.pending.completion_error().map(Exit::Failed)
     }
 
     /// Drops the capabilities that only the set-up needs: the probes are attached, and the command was started. An agent
@@ -281,7 +278,8 @@ impl<'a> Load<'a> {
                 self.evict_next();
             }
             done = self.evictor.job_result() => {
-                self.evictor.on_job_result(done, self.parts.protection.as_ref(), &self.parts.fetcher);
+                let kept = self.evictor.on_job_result(done, self.parts.protection.as_ref(), &self.parts.fetcher);
+                kept.iter().for_each(|file| self.hand_to_cache(file));
                 self.evict_next();
             }
             _ = self.tick.tick() => self.on_tick(),

@@ -1,6 +1,5 @@
 //! The parts of a running load. `startup` creates them, `load` uses them, and `status_server` shows their state.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -10,8 +9,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::comparison::Comparison;
 use super::learn::AccessLearner;
+use super::pending_files::PendingFiles;
 use super::protection::ReaderProtection;
-use ossc_base::FileId;
 use ossc_fetch::Fetcher;
 use ossc_modeldir::Store;
 use ossc_peer::Peers;
@@ -23,13 +22,13 @@ use ossc_telemetry::spans::TraceExporter;
 pub(super) struct LoadParts {
     pub(super) store: Arc<Store>,
     /// Files that the fetcher will report as complete or failed.
-    pub(super) incomplete: BTreeSet<FileId>,
+    pub(super) pending: PendingFiles,
     pub(super) fetcher: Fetcher,
     pub(super) peers: Option<Peers>,
     pub(super) learner: Arc<AccessLearner>,
     /// `None` if every file was complete from the start.
     pub(super) protection: Option<ReaderProtection>,
-    /// Complete files of the model that a hub's client has downloaded: names, sizes, descriptors.
+    /// Complete files of the model that the cache of a hub's clients has outside of the store: names, sizes, descriptors.
     pub(super) downloaded: Vec<(String, u64, File)>,
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,

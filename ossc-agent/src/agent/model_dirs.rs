@@ -47,7 +47,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         Err(ossc_modeldir::Error::Busy { .. }) => return Ok(HideOutcome::Guarded),
         Err(error) => return Err(error.into()),
     }
-    hub_cache::remove_hidden(model_dir).map_err(ossc_sys::Error::context("remove links to hidden files"))?;
+    hub_cache::of_model_dir(model_dir).iter().for_each(|cache| hub_cache::leave(cache, None));
     // Programs that still have a hidden file open get errors as long as the lock is there.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
         .map_err(ossc_sys::Error::context("remove a kernel lock that was left"))?;

@@ -2,7 +2,6 @@
 //!
 //! `startup` puts a gate in front of the files and shows them at once. `download` shows each file when it is verified.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
@@ -11,11 +10,12 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
+use super::pending_files::PendingFiles;
 use super::{Error, hub_cache, peer_bridge};
-use ossc_base::{BlockSize, ByteSize, FileId, Object, millis};
+use ossc_base::{BlockSize, ByteSize, Object, millis};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
-use ossc_modeldir::{File, StartOptions, Store};
+use ossc_modeldir::{StartOptions, Store};
 use ossc_origin::{Client, Observers};
 use ossc_peer::Peers;
 
@@ -48,8 +48,16 @@ pub(super) async fn lay_out(
     if required_descriptors(&objects, config.store.block_size) > limit {
         return Err(Error::TooManyFiles { files: objects.len(), limit });
     }
-    let directory = config.hub_cache.as_ref().map(hub_cache::open_model_dir).transpose()?;
-    let (config, start) = (config.store.clone(), StartOptions { directory, ..start });
+    let start = match config.staging_cache() {
+        Some(cache) => StartOptions {
+            directory: Some(hub_cache::open_model_dir(cache)?),
+            is_staging: true,
+            keep_edited: true,
+            ..start
+        },
+        None => start,
+    };
+    let config = config.store.clone();
     let (sender, opened) = oneshot::channel();
     let open = move || drop(sender.send(Store::open_with(&config, objects, start)));
     let failed = ossc_sys::Error::context("start the thread that lays out the files");
@@ -67,18 +75,11 @@ pub(super) fn fetch(
     client: Client,
     peers: Option<&Peers>,
     events: UnboundedSender<Event>,
-) -> Result<(Fetcher, BTreeSet<FileId>), Error> {
-    // Collected before the fetcher starts, which finalizes full files of an earlier run at once.
-    let incomplete = store.files().iter().filter(|file| !file.is_complete()).map(|file| file.id()).collect();
+) -> Result<(Fetcher, PendingFiles), Error> {
+    let pending = PendingFiles::of(store);
     let fetcher = Fetcher::start(settings, Arc::clone(store), client, peers.cloned(), events)?;
     peer_bridge::attach(peers, store, &fetcher);
-    Ok((fetcher, incomplete))
-}
-
-/// Logs that a file became complete.
-pub(super) fn log_completion(file: &File) {
-    let (name, bytes) = (&file.object().name, ByteSize(file.layout().size()));
-    tracing::info!(event = "file_completed", file = %name, %bytes, "file complete");
+    Ok((fetcher, pending))
 }
 
 /// Number of complete files that were compared with no checksum of their source.

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::Error;
 use super::comparison::Comparison;
-use super::hub_files::{self, HubFiles};
+use super::hub_files::HubFiles;
 use super::learn::AccessLearner;
 use super::listing::{self, Listing, NetworkWait};
 use super::load_parts::LoadParts;
@@ -25,7 +25,7 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_modeldir::{Inode, Store};
+use ossc_modeldir::{Condition, Inode, Store};
 use ossc_sys::signals::Signals;
 use ossc_telemetry::spans::TraceExporter;
 
@@ -54,22 +54,20 @@ pub(super) async fn prepare(
     let Layout { store, is_from_copy, order, hub } =
         lay_out(config, &client, inherited.as_ref(), spans.as_ref(), started).await?;
     let store = Arc::new(store);
-    let opened_store = Arc::clone(&store);
+    let (opened_store, is_takeover) = (Arc::clone(&store), inherited.is_some());
     let start_parts = move || -> Result<LoadParts, Error> {
         // From here on, a signal must not end the process before it has dealt with its readers.
         let signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         let (sender, events) = unbounded_channel();
         let peers = if is_from_copy { None } else { peer_bridge::start(config, &store, audit)? };
         let settings = ossc_fetch::Config { is_paused: is_from_copy, ..config.fetch.clone() };
-        let (fetcher, incomplete) =
-            pipeline::fetch(&settings, &store, client, peers.as_ref(), sender.clone())?;
+        let (fetcher, pending) = pipeline::fetch(&settings, &store, client, peers.as_ref(), sender.clone())?;
         let initial_bytes_ready = fetcher.progress().bytes_ready;
         let learner = Arc::new(AccessLearner::start(config, &store, &fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
-        let objects = hub_files::objects_of(&store);
-        hub.iter().try_for_each(|hub| hub.withdraw(config, &objects))?;
+        hub.iter().try_for_each(|hub| hub.withdraw(&store))?;
         let protection = publish(config, &store, &fetcher, &learner, inherited)?;
-        hub.iter().try_for_each(|hub| hub.show(config, &objects))?;
+        hub.iter().try_for_each(|hub| hub.show_store(&store))?;
         let opens_wait = header_prefetch::opens_wait(protection.as_ref());
         peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, opens_wait));
         let visible_since = SystemTime::now();
@@ -78,12 +76,12 @@ pub(super) async fn prepare(
         spans.iter().for_each(|spans| spans.record_step("show", publish_started, []));
         Ok(LoadParts {
             store,
-            incomplete,
+            pending,
             fetcher,
             peers,
             learner,
             protection,
-            downloaded: hub.iter().flat_map(|hub| hub.open_downloaded(config)).collect(),
+            downloaded: hub.iter().flat_map(HubFiles::open_downloaded).collect(),
             comparison,
             events,
             signals,
@@ -97,7 +95,11 @@ pub(super) async fn prepare(
     };
     start_parts().or_else(|error| {
         opened_store.roll_back(|| ())?;
-        config.hub_cache.iter().for_each(hub_cache::leave);
+        config
+            .staging_cache()
+            .filter(|_| !is_takeover)
+            .iter()
+            .for_each(|cache| hub_cache::leave(cache, Some(&opened_store)));
         Err(error)
     })
 }
@@ -122,8 +124,18 @@ async fn lay_out(
     started: Instant,
 ) -> Result<Layout, Error> {
     let model_dir = &config.store.model_dir;
-    let Listing { objects, excluded, is_recorded, hub } =
+    let Listing { mut objects, mut excluded, is_recorded, mut hub } =
         with_span(spans, "list", listing::find_objects(config, client)).await?;
+    // The model directory is not in the cache if that takes no load.
+    let unloadable = config.hub_cache.as_ref().filter(|_| config.staging_cache().is_none());
+    match (unloadable, &mut hub) {
+        (Some(cache), _) if !objects.is_empty() => hub_cache::check_loadable(cache)?,
+        (None, Some(hub)) => {
+            let is_intact = |condition| matches!(condition, Condition::Complete { .. } | Condition::Unsynced);
+            hub.prepare(&mut objects, &mut excluded, !is_recorded, is_intact)?;
+        }
+        _ => {}
+    }
     if let Some(inherited) = inherited {
         release_other_files(model_dir, &objects, inherited);
     }
@@ -138,6 +150,8 @@ async fn lay_out(
         excluded: excluded.clone(),
         is_offline: is_recorded,
         may_compare_later: !is_recorded && !is_gate_disabled(config),
+        // It stays empty, so any file system will do.
+        is_download: unloadable.is_some() && objects.is_empty(),
         ..Default::default()
     };
     let (store, order) = tokio::join!(

@@ -3,16 +3,19 @@
 //! model, but has the next start fetch those again that are wrong. It works with or without a running agent. `cli` prints the report.
 
 use std::collections::HashSet;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
+use super::hub_cache::{self, Contents};
+use super::hub_files::HubFiles;
 use super::listing::{self, Listing};
-use super::{Error, hub_cache, model_dirs, pipeline};
+use super::{Error, model_dirs, pipeline};
 use ossc_base::{Digest, Object, error_chain};
 use ossc_config::Config;
-use ossc_modeldir::{Completeness, InspectedFile, InvalidReason, Scrub};
+use ossc_modeldir::{Completeness, Condition, InspectedFile, Inspection, InvalidReason, Scrub};
 use ossc_origin::{Client, Observers};
 
 /// Result for a file or a model.
@@ -92,7 +95,11 @@ const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no l
 pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<Report, Error> {
     let (runtime, client, Listing { objects, excluded, hub, .. }) = list_objects(config)?;
     let model_dir = &config.store.model_dir;
-    let mut inspection = ossc_modeldir::inspect(model_dir, config.key_prefix(), objects)?;
+    let mut inspection = match &hub {
+        // A client alone has filled the cache.
+        Some(_) if objects.is_empty() && !model_dir.exists() => Inspection::default(),
+        _ => ossc_modeldir::inspect(model_dir, config.key_prefix(), objects)?,
+    };
     // What patterns leave out is in the bucket, and an earlier load may have made its file.
     let excluded: HashSet<&str> = excluded.iter().map(|object| object.name.as_str()).collect();
     inspection.unlisted.retain(|found| !excluded.contains(found.object.name.as_str()));
@@ -106,18 +113,13 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
         }
         files.push(file);
     }
-    for (cache, hub) in config.hub_cache.iter().zip(&hub) {
+    if let Some(hub) = &hub {
+        let contents = Contents::read(&hub.cache, &hub.commit);
         for object in &hub.downloaded {
-            let mut file = FileReport::new(object, object.size);
-            if let (true, Some(expected)) = (deep, &object.digest) {
+            if deep {
                 on_read(object);
-                check_downloaded(
-                    &mut file,
-                    &hub_cache::downloaded_path(cache, &hub.commit, object),
-                    expected,
-                );
             }
-            files.push(file);
+            files.push(check_downloaded(hub, &contents, object, deep));
         }
     }
     files.extend(inspection.unlisted.iter().map(report_unlisted));
@@ -135,9 +137,12 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
 /// Whether every file of the last load is complete. Needs neither an agent nor the store.
 #[must_use]
 pub fn is_loaded(model_dir: &Path) -> bool {
-    let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-    !objects.is_empty()
-        && model_dirs::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
+    let mut objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
+    let has_records = !objects.is_empty();
+    if let Some(cache) = hub_cache::of_model_dir(model_dir) {
+        HubFiles::split(&cache, cache.revision.clone(), &mut objects, &mut Vec::new());
+    }
+    has_records && model_dirs::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
 }
 
 /// Lists the objects of the model. Also returns the client and its runtime, for further requests.
@@ -230,18 +235,37 @@ fn check_content(file: &mut FileReport, found: &InspectedFile, current: &Object,
     }
 }
 
-/// Reads a file that a client of the hub has downloaded.
-fn check_downloaded(file: &mut FileReport, path: &Path, expected: &Digest) {
-    match ossc_sys::user_path::open(path).and_then(|opened| ossc_modeldir::digest_of(&opened, expected)) {
-        Ok(found) => {
-            if let Some(what) = compare(file, expected, &found) {
-                file.add_finding(Status::Different, what, ADVICE_REFETCH);
-            }
+/// Checks a file that the cache of a hub's clients has. Marks it if it is wrong and as it was loaded.
+fn check_downloaded(hub: &HubFiles, contents: &Contents<'_>, object: &Object, deep: bool) -> FileReport {
+    let (mut file, record) = (FileReport::new(object, object.size), contents.record_of(object));
+    let condition = record.map(|(_, condition)| condition);
+    file.checksum_agrees = matches!(condition, Some(Condition::Complete { verified: true, .. }));
+    let path = hub_cache::path(&hub.cache, &hub.commit, object);
+    let mut find_difference = || -> io::Result<Option<String>> {
+        let opened = ossc_sys::user_path::open(&path)?;
+        let (found, expected) = (opened.metadata()?.len(), object.size);
+        Ok(match object.digest.as_ref().filter(|_| deep) {
+            _ if found != expected => Some(InvalidReason::SizeMismatch { found, expected }.to_string()),
+            Some(expected) => compare(&mut file, expected, &ossc_modeldir::digest_of(&opened, expected)?),
+            None => (condition == Some(Condition::Edited)).then(|| InvalidReason::Modified.to_string()),
+        })
+    };
+    match (find_difference(), record) {
+        (Ok(None), _) => {}
+        (Ok(Some(what)), Some((record, condition)))
+            if condition != Condition::Edited && record.mark_wrong(&hub.cache.model_dir()).is_ok() =>
+        {
+            file.add_finding(Status::Different, what, ADVICE_MARKED);
         }
-        Err(error) => {
+        (Ok(Some(what)), _) => {
+            let real = std::fs::canonicalize(&path).unwrap_or(path);
+            file.add_finding(Status::Different, format!("{what} ({})", real.display()), ADVICE_REFETCH);
+        }
+        (Err(error), _) => {
             file.add_finding(Status::Different, format!("cannot read it: {error}"), "run verify again")
         }
     }
+    file
 }
 
 /// Records whether two digests agree, and describes their difference.

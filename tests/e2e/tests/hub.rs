@@ -22,13 +22,13 @@ use crate::{MIB, peers, readers, verify};
 /// A user without any privilege.
 const NOBODY: u32 = 65534;
 /// Finds the model as engines do, and prints its folder.
-const FIND: &str = "
+pub(crate) const FIND: &str = "
 import sys
 from huggingface_hub import snapshot_download
 print(snapshot_download(sys.argv[-1]))
 ";
 /// Prints what the cache has: damaged models, and the revisions and files of the others.
-const SCAN: &str = "
+pub(crate) const SCAN: &str = "
 from huggingface_hub import scan_cache_dir
 found = scan_cache_dir()
 print(len(found.warnings), [(len(repo.revisions), repo.nb_files) for repo in found.repos])
@@ -61,6 +61,11 @@ fn site_of(hub: Dialect) -> anyhow::Result<TestNode> {
     let mut files = shards(2, 20 * MIB + 3);
     files.push(ModelFile::synthetic("config.json", 700));
     files.push(ModelFile::synthetic("tokenizer/merges.txt", 3 * MIB));
+    site_with(hub, files)
+}
+
+/// A node with these files on a hub, and with the home directory of the client's user.
+pub(crate) fn site_with(hub: Dialect, files: Vec<ModelFile>) -> anyhow::Result<TestNode> {
     let site = from_store(hub, || TestNode::new(FileSystem::Ext4, Config::default(), files))?;
     fs::create_dir(home(&site))?;
     chown(home(&site), Some(NOBODY), Some(NOBODY))?;
@@ -72,22 +77,33 @@ fn site() -> anyhow::Result<TestNode> {
 }
 
 /// The home directory of the user who runs the hub's client.
-fn home(site: &TestNode) -> PathBuf {
+pub(crate) fn home(site: &TestNode) -> PathBuf {
     site.disk().path().join("home")
 }
 
 /// The cache of the hub's client.
-fn cache(site: &TestNode) -> PathBuf {
+pub(crate) fn cache(site: &TestNode) -> PathBuf {
     home(site).join("hub")
 }
 
+/// The folder of the model in the cache.
+pub(crate) fn folder(site: &TestNode) -> PathBuf {
+    cache(site).join("models--org--name")
+}
+
+/// The snapshot of the branch.
+pub(crate) fn snapshot(site: &TestNode) -> anyhow::Result<PathBuf> {
+    let commit = fs::read_to_string(folder(site).join("refs/main")).context("read refs/main")?;
+    Ok(folder(site).join("snapshots").join(commit))
+}
+
 /// The agent without a model directory.
-fn agent(site: &TestNode) -> AgentCommand {
+pub(crate) fn agent(site: &TestNode) -> AgentCommand {
     site.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", cache(site))
 }
 
 /// Runs a program of the client, and returns what it prints.
-fn client(site: &TestNode, program: &str) -> anyhow::Result<String> {
+pub(crate) fn client(site: &TestNode, program: &str) -> anyhow::Result<String> {
     let mut command = python::reader()?;
     command.args(["-c", program, REPOSITORY]).env_clear().envs(site.origin().environment());
     command.env("HF_HUB_CACHE", cache(site)).env("HOME", home(site)).env("HF_HUB_DISABLE_XET", "1");
@@ -103,7 +119,7 @@ fn client(site: &TestNode, program: &str) -> anyhow::Result<String> {
 }
 
 /// Loads the model, and returns how many bytes the hub sent for that.
-fn load(site: &TestNode, agent: &AgentCommand) -> anyhow::Result<u64> {
+pub(crate) fn load(site: &TestNode, agent: &AgentCommand) -> anyhow::Result<u64> {
     let before = site.origin().bytes_sent();
     agent.clone().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     Ok(site.origin().bytes_sent() - before)
@@ -136,8 +152,7 @@ fn engines_find_the_model_by_its_name_while_it_loads() -> anyhow::Result<()> {
 fn a_download_is_in_the_cache_or_in_the_named_folder() -> anyhow::Result<()> {
     let site = site()?;
     let named = site.disk().path().join("named");
-    let in_cache = cache(&site).join("models--org--name/ossc");
-    for (argument, folder) in [(None, &in_cache), (Some(&named), &named)] {
+    for argument in [None, Some(&named)] {
         for is_complete in [false, true] {
             let refuse = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
             let rule = Rule::new(refuse).operation(Operation::Get);
@@ -147,6 +162,7 @@ fn a_download_is_in_the_cache_or_in_the_named_folder() -> anyhow::Result<()> {
             download.envs(site.origin().environment()).env("HF_HUB_CACHE", cache(&site));
             let output = download.output().context("start the download")?;
             let text = String::from_utf8_lossy(&output.stdout);
+            let folder = &argument.cloned().map_or_else(|| snapshot(&site), Ok)?;
             let result = format!("{}: 4 files", folder.display());
             ensure!(output.status.success() && text.contains(&result), "{output:?}");
             for (file, target) in site.origin().files().iter().zip(site.origin().targets(folder)) {
@@ -251,7 +267,7 @@ fn a_new_commit_loads_only_what_it_changes() -> anyhow::Result<()> {
     let folder = client(&site, FIND)?;
     ensure!(fs::metadata(Path::new(&folder).join("config.json"))?.len() == 800, "the old version");
     let found = client(&site, SCAN)?;
-    ensure!(found == "0 [(2, 4)]", "{found}");
+    ensure!(found == "0 [(2, 5)]", "{found}");
     Ok(())
 }
 
@@ -262,9 +278,9 @@ fn a_revision_that_the_client_removed_is_back_after_the_next_load() -> anyhow::R
     site.origin().server().put("config.json", Object::synthetic(1, 800));
     load(&site, &agent(&site))?;
     client(&site, REMOVE)?;
-    // The client has removed only its links.
+    // The earlier revision has the other files.
     let sent = load(&site, &agent(&site))?;
-    ensure!(sent == 0, "{sent} bytes were sent");
+    ensure!(sent == 800, "{sent} bytes were sent");
     let folder = client(&site, FIND)?;
     ensure!(fs::metadata(Path::new(&folder).join("config.json"))?.len() == 800, "the old version");
     Ok(())

@@ -62,6 +62,12 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
 }
 
 impl Config {
+    /// The cache of a hub's clients, if the model directory is in it.
+    #[must_use]
+    pub fn staging_cache(&self) -> Option<&HubCache> {
+        self.hub_cache.as_ref().filter(|_| self.store.model_dir.ends_with(HubCache::MODEL_DIR))
+    }
+
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
     /// in their folders there.
     pub fn use_hub_cache(&mut self, env: &Environment) {

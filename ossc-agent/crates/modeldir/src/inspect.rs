@@ -24,7 +24,7 @@ use ossc_base::{Algorithm, ByteRange, Digest, Object};
 use ossc_sys::file::{self, FileStat};
 
 /// The state of a model directory, compared with a listing.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Inspection {
     /// For each file of the listing, in natural order of the names: the listed object, and its file or why it has none.
     pub files: Vec<(Object, Result<InspectedFile, InvalidReason>)>,

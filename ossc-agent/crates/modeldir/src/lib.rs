@@ -43,6 +43,7 @@ mod rename;
 mod report;
 mod rollback;
 mod space;
+mod staging;
 mod start_plan;
 mod state_dir;
 #[cfg(test)]
@@ -71,6 +72,7 @@ pub use object_path::STATE_DIR;
 pub use open::{StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with, recorded_objects};
 pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
+pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_plan::objects_needing_checksum;
 pub use verifier::{Hasher, digest_of};
 

@@ -58,6 +58,9 @@ pub struct StartOptions {
     /// Large files that are most likely complete, but were made or changed by another program, are left to
     /// [`File::compare`], so that the start does not wait for that.
     pub may_compare_later: bool,
+    /// Complete files move to another place ([`Staging`](crate::Staging)). Those that are back keep their modes, and the
+    /// others, which are among the `excluded` ones, their ready files.
+    pub is_staging: bool,
 }
 
 /// An object with the plan for its file.
@@ -66,6 +69,7 @@ struct PlannedFile {
     object: Object,
     layout: Layout,
     plan: FilePlan,
+    keeps_mode: bool,
 }
 
 /// Creates or resumes the files of `objects`, in the boot `boot_id`.
@@ -83,6 +87,7 @@ pub(super) fn open(
         is_offline,
         is_download,
         may_compare_later,
+        is_staging,
     } = start;
     let base = std::path::absolute(&config.model_dir).map_err(Error::io("resolve", &config.model_dir))?;
     let tree = object_path::check(objects, base.as_os_str().len())?;
@@ -124,6 +129,12 @@ pub(super) fn open(
         start_plan.unlisted.clear();
         start_plan.stale_records.clear();
     }
+    if is_staging {
+        let names =
+            excluded.keys().filter_map(|name| ObjectPath::new(name, directories.model.path_len()).ok());
+        let moved: HashSet<String> = names.map(|name| name.hash()).collect();
+        start_plan.stale_records.retain(|hash| !moved.contains(hash));
+    }
     let directory_names: Vec<ObjectPath> = tree.directories.into_iter().map(|(_, name)| name).collect();
     let mut obstacles = Vec::new();
     for name in &directory_names {
@@ -155,7 +166,10 @@ pub(super) fn open(
         if matches!(plan, FilePlan::KeepEdited) {
             continue;
         }
-        let item = PlannedFile { layout: block_layout(&object, &plan, block_size)?, name, object, plan };
+        let keeps_mode =
+            matches!(plan, FilePlan::Compare(_)) || is_staging && matches!(plan, FilePlan::Keep { .. });
+        let item =
+            PlannedFile { layout: block_layout(&object, &plan, block_size)?, name, object, plan, keeps_mode };
         let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
         files.push(Arc::new(apply_plan(
             item,
@@ -296,7 +310,7 @@ fn apply_plan(
     inherited: &mut InheritedFds,
     rollback: &mut Rollback,
 ) -> Result<File, Error> {
-    let PlannedFile { name, object, layout, plan } = item;
+    let PlannedFile { name, object, layout, plan, keeps_mode } = item;
     if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
         let (earlier, current) = (earlier_name(&name.hash()), name.hash());
         directories.state.rename_data(&earlier, &current)?;
@@ -332,7 +346,7 @@ fn apply_plan(
     }
     let path = directories.model.path_of(&name);
     let stat = FileStat::of(&handle).map_err(Error::io("examine", &path))?;
-    if stat.mode != DATA_MODE.bits() && !matches!(plan, FilePlan::Compare(_)) {
+    if stat.mode != DATA_MODE.bits() && !keeps_mode {
         // The umask or a chmod removed a bit.
         fchmod(&handle, DATA_MODE).map_err(Error::io("set the mode of", &path))?;
     }

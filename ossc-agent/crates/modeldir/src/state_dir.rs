@@ -94,15 +94,17 @@ impl StateDir {
         let examine = |dir: &File| FileStat::of(dir).map_err(Error::io("examine", &path));
         let mut stat = examine(&dir)?;
         let untrusted = |problem| Error::UntrustedStateDir { path: path.clone(), problem };
-        if stat.uid != geteuid().as_raw() {
-            if !adopt::is_allowed(model, &stat).map_err(Error::io("examine", model.path()))? {
-                return Err(untrusted("it belongs to another user"));
+        let is_own = stat.uid == geteuid().as_raw();
+        if !is_own || stat.mode & 0o022 != 0 {
+            if !adopt::is_allowed(model, &dir).map_err(Error::io("examine", model.path()))? {
+                return Err(untrusted(if is_own {
+                    "other users may write in it"
+                } else {
+                    "it belongs to another user"
+                }));
             }
             dir = adopt::take_over(model, &dir, &path)?;
             stat = examine(&dir)?;
-        }
-        if stat.mode & 0o022 != 0 {
-            return Err(untrusted("other users may write in it"));
         }
         let lock = Lock::acquire(&dir, &path, timeout, rollback)?;
         let incoming = open_directory(&dir, INCOMING_DIR, &path.join(INCOMING_DIR), rollback)?;

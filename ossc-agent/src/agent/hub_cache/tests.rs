@@ -1,10 +1,13 @@
 //! Tests of the links in the cache of a hub's clients.
 
-use std::os::unix::fs::lchown;
+use std::fs;
+use std::os::unix::fs::{lchown, symlink};
 use std::time::SystemTime;
 
+use nix::sys::stat::Mode;
+
 use super::*;
-use ossc_base::{ETag, Polynomial, SourceId};
+use ossc_base::{ETag, Polynomial, SourceId, error_chain};
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 
@@ -35,11 +38,22 @@ fn loaded(names: &[&str]) -> (tempfile::TempDir, HubCache) {
     (scratch, cache)
 }
 
+/// Shows the files of a load behind a gate.
+fn show(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
+    link_staged(cache, objects)?;
+    link_snapshot(cache, commit, objects)?;
+    set_commit(cache, commit).and_then(|()| tidy(cache))
+}
+
+fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> bool {
+    Contents::read(cache, commit).has(object)
+}
+
 #[test]
 fn a_load_looks_like_a_download() {
     let (_scratch, cache) = loaded(&["config.json", "deep/er/w"]);
     let objects = [object("config.json", 'a'), object("deep/er/w", 'b')];
-    show(&cache, COMMIT, &objects, &[]).unwrap();
+    show(&cache, COMMIT, &objects).unwrap();
     let snapshot = cache.folder.join(SNAPSHOTS).join(COMMIT);
     let link = fs::read_link(snapshot.join("deep/er/w")).unwrap();
     assert_eq!(link, Path::new("../../../../blobs").join("b".repeat(64)));
@@ -51,13 +65,13 @@ fn a_load_looks_like_a_download() {
 }
 
 #[test]
-fn a_replaced_file_vanishes_from_earlier_commits() {
+fn a_link_never_leads_to_another_version() {
     let (_scratch, cache) = loaded(&["a", "b"]);
-    show(&cache, COMMIT, &[object("a", 'a'), object("b", 'b')], &[]).unwrap();
+    show(&cache, COMMIT, &[object("a", 'a'), object("b", 'b')]).unwrap();
     let new = [object("a", 'a'), object("b", 'c')];
     withdraw(&cache, &new).unwrap();
     let next = COMMIT.replace('0', "1");
-    show(&cache, &next, &new, &[]).unwrap();
+    show(&cache, &next, &new).unwrap();
     let exists = |commit: &str, name| cache.folder.join(SNAPSHOTS).join(commit).join(name).exists();
     assert!(exists(COMMIT, "a") && !exists(COMMIT, "b") && exists(&next, "a") && exists(&next, "b"));
     assert_eq!(cached_commit(&cache), Some(next));
@@ -66,9 +80,9 @@ fn a_replaced_file_vanishes_from_earlier_commits() {
 #[test]
 fn links_to_hidden_files_are_removed() {
     let (_scratch, cache) = loaded(&["a", "b"]);
-    show(&cache, COMMIT, &[object("a", 'a'), object("b", 'b')], &[]).unwrap();
+    show(&cache, COMMIT, &[object("a", 'a'), object("b", 'b')]).unwrap();
     fs::remove_file(cache.model_dir().join("b")).unwrap();
-    leave(&cache);
+    leave(&cache, None);
     let names = |folder: &str| fs::read_dir(cache.folder.join(folder)).unwrap().count();
     assert_eq!((names(BLOBS), names(&format!("{SNAPSHOTS}/{COMMIT}"))), (1, 1));
 }
@@ -79,11 +93,9 @@ fn what_a_client_has_downloaded_is_used() {
     let (blob, wanted) = (cache.folder.join(BLOBS).join("a".repeat(64)), object("w", 'a'));
     assert!(!is_downloaded(&cache, COMMIT, &wanted));
     fs::create_dir(cache.folder.join(BLOBS)).unwrap();
-    fs::write(&blob, "too long").unwrap();
-    assert!(!is_downloaded(&cache, COMMIT, &wanted));
     fs::write(&blob, "y").unwrap();
     assert!(is_downloaded(&cache, COMMIT, &wanted));
-    show(&cache, COMMIT, &[], &[wanted]).unwrap();
+    show(&cache, COMMIT, &[wanted]).unwrap();
     let shown = cache.folder.join(SNAPSHOTS).join(COMMIT).join("w");
     assert_eq!(fs::read_to_string(shown).unwrap(), "y");
     assert!(fs::symlink_metadata(blob).unwrap().is_file());
@@ -94,8 +106,10 @@ fn no_link_leads_out_of_the_cache() {
     let (scratch, cache) = loaded(&["a"]);
     let other = scratch.path().join("other");
     fs::create_dir(&other).unwrap();
+    fs::remove_dir(cache.folder.join(SNAPSHOTS)).unwrap();
     symlink(&other, cache.folder.join(SNAPSHOTS)).unwrap();
-    assert!(show(&cache, COMMIT, &[object("a", 'a')], &[]).is_err());
+    assert!(show(&cache, COMMIT, &[object("a", 'a')]).is_err());
+    fs::remove_file(cache.folder.join(SNAPSHOTS)).unwrap();
     fs::remove_dir_all(cache.model_dir()).unwrap();
     symlink(&other, cache.model_dir()).unwrap();
     assert!(create_folders(&cache).is_err());
@@ -114,7 +128,7 @@ fn a_reference_is_a_small_regular_file_with_a_commit() {
         &|at| nix::unistd::mkfifo(at, Mode::S_IRWXU).unwrap(),
         &|at| File::create(at).unwrap().set_len(1 << 40).unwrap(),
     ];
-    show(&cache, COMMIT, &objects, &[]).unwrap();
+    show(&cache, COMMIT, &objects).unwrap();
     for plant in plants {
         for at in [cache.folder.join(REFS).join(&cache.revision), cache.folder.join(LOADED)] {
             fs::remove_file(&at).unwrap();
@@ -122,7 +136,7 @@ fn a_reference_is_a_small_regular_file_with_a_commit() {
         }
         assert_eq!(cached_commit(&cache), None);
         assert_ne!(loaded_commit(&cache).as_deref(), Some(COMMIT));
-        show(&cache, COMMIT, &objects, &[]).unwrap();
+        show(&cache, COMMIT, &objects).unwrap();
         assert_eq!(cached_commit(&cache).as_deref(), Some(COMMIT));
     }
 }
@@ -171,10 +185,10 @@ fn a_model_directory_that_becomes_a_link_is_still_the_one_that_is_filled() {
 #[test]
 fn files_that_modelscope_lists_with_one_commit_stay_apart() {
     let (_scratch, cache) = loaded(&["a", "b"]);
-    let cache = HubCache { hub: Hub::ModelScope, ..cache };
+    let cache = HubCache { hub: Hub::ModelScope, revision: "master".to_owned(), ..cache };
     fs::write(cache.model_dir().join("b"), "y").unwrap();
     let objects = ["a", "b"].map(|name| Object { etag: ETag::new(COMMIT), ..object(name, '0') });
-    show(&cache, "master", &objects, &[]).unwrap();
+    show(&cache, "master", &objects).unwrap();
     let read = |name| fs::read_to_string(cache.folder.join(SNAPSHOTS).join("master").join(name)).unwrap();
     assert_eq!(["a", "b"].map(read), ["x", "y"]);
 }

@@ -14,7 +14,7 @@ use ossc_peer::Peers;
 impl Load<'_> {
     /// Whether every file was complete once. Some may be evicted since.
     pub(super) fn is_complete(&self) -> bool {
-        self.parts.incomplete.is_empty()
+        self.parts.pending.count() == 0
     }
 
     /// Whether the agent ends when the load is complete.
@@ -33,9 +33,8 @@ impl Load<'_> {
 
     /// Whether readers need the agent for files that are evicted, or that are incomplete and can be loaded.
     pub(super) fn is_awaited(&self) -> bool {
-        let LoadParts { store, incomplete, .. } = &self.parts;
-        store.files().iter().any(|file| !file.is_complete())
-            && self.refused.completion_error(incomplete, store).is_none()
+        let LoadParts { store, pending, .. } = &self.parts;
+        store.files().iter().any(|file| !file.is_complete()) && pending.completion_error().is_none()
     }
 
     pub(super) fn is_copied(&self) -> bool {

@@ -71,8 +71,12 @@ impl Load<'_> {
             let protection = self.parts.protection.take();
             self.release_readers(protection)?;
             self.finish_peers().await;
-            self.parts.store.persist()?;
-            self.config.hub_cache.iter().for_each(hub_cache::leave);
+            let saved = self.parts.store.persist();
+            self.config
+                .staging_cache()
+                .iter()
+                .for_each(|cache| hub_cache::leave(cache, Some(&self.parts.store)));
+            saved?;
         }
         self.save_final_order().await;
         if incomplete > 0 {

@@ -10,9 +10,10 @@ use super::{Exit, Load, ShutdownMode};
 use crate::agent::Outcome;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::{pipeline, reexec};
-use ossc_base::FileId;
+use crate::agent::{hub_cache, reexec};
+use ossc_base::{FileId, error_chain};
 use ossc_config::OnChange;
+use ossc_fetch::Event;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
 use ossc_status::LoadProgress;
@@ -66,44 +67,47 @@ impl Load<'_> {
         }
     }
 
-    pub(super) fn on_fetch(&mut self, event: ossc_fetch::Event) {
-        match event {
-            ossc_fetch::Event::Complete(id) => {
-                let is_first = self.parts.incomplete.remove(&id);
-                self.refused.remove(id);
-                self.view.set_refused_files(self.refused.for_status(&self.parts.store));
-                self.evictor.on_file_complete(id);
-                if let Some(file) = self.parts.store.file(id) {
-                    pipeline::log_completion(file);
-                    if let Some(protection) = &self.parts.protection {
-                        protection.release(file);
-                    }
-                    if is_first {
-                        self.record_file_span(file);
-                    }
-                }
-                if is_first {
-                    self.check_completion();
-                }
+    pub(super) fn on_fetch(&mut self, event: Event) {
+        if let Event::Failed(id, failure) = &event {
+            if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.store.file(*id)) {
+                protection.gate().fail(&**file, failure.errno());
             }
-            ossc_fetch::Event::Refused(id, why) => self.on_refused(id, why),
-            ossc_fetch::Event::Failed(id, failure) => {
-                if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.store.file(id)) {
-                    protection.gate().fail(&**file, failure.errno());
-                }
-                if failure.is_changed() && self.config.on_change == OnChange::Restart {
-                    self.schedule_restart(id);
-                } else {
-                    self.on_refused(id, failure.error_chain());
-                }
+            if failure.is_changed() && self.config.on_change == OnChange::Restart {
+                return self.schedule_restart(*id);
             }
         }
+        let pending = self.parts.pending.count();
+        let completed = self.parts.pending.on_event(event);
+        self.view.set_refused_files(self.parts.pending.refused());
+        let Some(file) = completed else { return };
+        self.evictor.on_file_complete(file.id());
+        self.parts.protection.iter().for_each(|protection| protection.release(&file));
+        if self.parts.pending.count() == pending {
+            // It was evicted, and is complete again.
+            return self.hand_to_cache(&file);
+        }
+        self.record_file_span(&file);
+        if self.is_complete() {
+            // Not earlier, because a disk that a load keeps busy may take seconds for a link.
+            self.parts.store.files().iter().for_each(|file| self.hand_to_cache(file));
+        }
+        self.check_completion();
     }
 
-    /// Handles a file that the object store refuses or that failed.
-    fn on_refused(&mut self, id: FileId, why: String) {
-        self.refused.insert(id, why);
-        self.view.set_refused_files(self.refused.for_status(&self.parts.store));
+    /// Gives a file its place in the cache of a hub's clients, unless it is being evicted.
+    pub(super) fn hand_to_cache(&self, file: &File) {
+        let cache = self
+            .config
+            .staging_cache()
+            .filter(|_| file.is_complete() && !self.evictor.is_evicting(file.id()));
+        if let Some(Err(error)) = cache.map(|cache| hub_cache::hand_over(cache, file)) {
+            tracing::warn!(
+                event = "file_hand_over_failed",
+                file = %file.object().name,
+                error = error_chain(&error),
+                "cannot move a complete file into the cache of the hub's clients; the end of the load tries again"
+            );
+        }
     }
 
     /// Fails the readers of files that are not the listed objects, and schedules the restart that they need.
@@ -113,7 +117,7 @@ impl Load<'_> {
                 protection.gate().fail(&**file, Errno::EIO);
             }
             if let Some(error) = error {
-                self.on_refused(id, error);
+                self.on_fetch(Event::Refused(id, error));
             }
         }
         if self.parts.comparison.needs_restart() {
@@ -132,7 +136,7 @@ impl Load<'_> {
     /// Ends the trace span of the load, which is complete or stopped.
     pub(super) fn end_spans(&self, progress: &LoadProgress) {
         let Some(spans) = &self.parts.spans else { return };
-        spans.end_load(progress.files.total, self.parts.incomplete.len(), progress.fetched);
+        spans.end_load(progress.files.total, self.parts.pending.count(), progress.fetched);
     }
 
     /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
@@ -144,6 +148,8 @@ impl Load<'_> {
                 started.show(&self.view);
                 *protection = Some(started);
             }
+            let cache = self.config.staging_cache();
+            cache.into_iter().try_for_each(|cache| hub_cache::take_back(cache, file))?;
             protection.as_ref().map_or(Ok(()), |protection| protection.hold(file))
         });
     }

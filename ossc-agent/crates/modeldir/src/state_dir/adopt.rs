@@ -1,19 +1,20 @@
-//! Takes over the state directory of another user's download. Only an agent that runs as root does this.
+//! Takes over a state directory that another user owns, or in which a team may write.
 //!
-//! Its owner could change any entry of the directory at any time, and lead root's writes to other files by hard links.
-//! So the files are moved into a new directory, which belongs to root. Done only if that user can replace every file of
+//! These users could change any entry of the directory at any time, and lead root's writes to other files by hard links.
+//! So the files are moved into a new directory, which belongs to this process. Done only if they can replace every file of
 //! the model directory anyway: then trusting the ready files gives nobody more power over readers.
 
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, RenameFlags, renameat2};
 use nix::sys::stat::Mode;
-use nix::unistd::{Uid, UnlinkatFlags, fchownat, unlinkat};
+use nix::unistd::{UnlinkatFlags, fchownat, geteuid, unlinkat};
 
 use super::lock::LOCK_FILE;
 use super::{INCOMING_DIR, READY_DIR, file_names, open_directory, remove_if_exists};
@@ -21,7 +22,7 @@ use crate::error::Error;
 use crate::model_dir::{ModelDir, path_only_flags};
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
-use ossc_sys::file::{self, FileStat};
+use ossc_sys::file;
 
 /// The new directory, until it replaces the old one.
 const NEW_STATE_DIR: &str = ".ossc.new";
@@ -29,13 +30,19 @@ const NEW_STATE_DIR: &str = ".ossc.new";
 const STICKY: u32 = 0o1000;
 /// Mode bits of a directory that others than the owner may change.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
+/// Mode bit of a directory that its group may change.
+const WRITABLE_BY_GROUP: u32 = 0o020;
 
-/// Whether the owner of the state directory could replace every file of the model directory.
-pub(super) fn is_allowed(model: &ModelDir, state: &FileStat) -> io::Result<bool> {
-    let model = FileStat::of(model.root())?;
-    let is_shared = model.mode & WRITABLE_BY_OTHERS != 0 && model.mode & STICKY == 0;
-    let is_private = state.mode & WRITABLE_BY_OTHERS == 0;
-    Ok(nix::unistd::geteuid().is_root() && is_private && (model.uid == state.uid || is_shared))
+/// Whether this process can empty the state directory, and all who may write in it could replace every file of the model
+/// directory.
+pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
+    let (model, state) = (model.root().metadata()?, state.metadata()?);
+    let sharing = if model.mode() & STICKY == 0 { model.mode() & WRITABLE_BY_OTHERS } else { 0 };
+    Ok(match state.mode() & WRITABLE_BY_OTHERS {
+        0 => geteuid().is_root() && (model.uid() == state.uid() || sharing != 0),
+        WRITABLE_BY_GROUP => sharing & WRITABLE_BY_GROUP != 0 && model.gid() == state.gid(),
+        _ => false,
+    })
 }
 
 /// Moves the files of the state directory `old` into a new one, which gets its name, and returns that.
@@ -46,9 +53,10 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     if let Some(Err(TryLockError::WouldBlock)) = locked.as_ref().map(File::try_lock) {
         return Err(Error::Busy { path: model.path().to_owned(), pid: None });
     }
+    let is_of_other_user = old.metadata().map_err(failed())?.uid() != geteuid().as_raw();
     let mut rollback = Rollback::default();
     let new = open_directory(model.root(), NEW_STATE_DIR, &model.path().join(NEW_STATE_DIR), &mut rollback)?;
-    if new.metadata().map_err(failed())?.uid() != 0 {
+    if new.metadata().map_err(failed())?.uid() != geteuid().as_raw() {
         return Err(Error::UntrustedStateDir {
             path: model.path().join(NEW_STATE_DIR),
             problem: "it belongs to another user",
@@ -69,37 +77,64 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     // The files are moved, and a start that is interrupted here goes on with the new directory.
     rollback.disarm();
     let root = &**model.root();
-    renameat2(root, NEW_STATE_DIR, root, STATE_DIR, RenameFlags::RENAME_EXCHANGE)
-        .map_err(Error::io("take over", path))?;
-    for name in file_names(old).map_err(failed())? {
-        remove_if_exists(old, &name).unwrap_or_default();
+    let empty_old = || -> io::Result<()> {
+        for name in file_names(old)? {
+            let found = file::open_beneath(old.as_fd(), Path::new(&name), path_only_flags(), Mode::empty());
+            // A keeper may still listen there.
+            let is_kept = found.and_then(|found| found.metadata());
+            let is_kept =
+                is_kept.is_ok_and(|it| it.file_type().is_socket() && it.uid() == geteuid().as_raw());
+            if !is_kept || renameat2(old, name.as_str(), &*new, name.as_str(), RenameFlags::empty()).is_err()
+            {
+                remove_if_exists(old, &name).unwrap_or_default();
+            }
+        }
+        Ok(())
+    };
+    let exchanged = renameat2(root, NEW_STATE_DIR, root, STATE_DIR, RenameFlags::RENAME_EXCHANGE);
+    if exchanged == Err(Errno::EINVAL) {
+        // NFS and others only rename without flags.
+        drop(locked);
+        empty_old().map_err(failed())?;
+        renameat2(root, NEW_STATE_DIR, root, STATE_DIR, RenameFlags::empty())
+            .map_err(Error::io("take over", path))?;
+    } else {
+        exchanged.map_err(Error::io("take over", path))?;
+        empty_old().map_err(failed())?;
+        if let Err(error) = unlinkat(root, NEW_STATE_DIR, UnlinkatFlags::RemoveDir) {
+            tracing::warn!(event = "old_state_dir_kept", %error, "cannot remove the empty {NEW_STATE_DIR} of a download");
+        }
     }
-    if let Err(error) = unlinkat(root, NEW_STATE_DIR, UnlinkatFlags::RemoveDir) {
-        tracing::warn!(event = "old_state_dir_kept", %error, "cannot remove the empty {NEW_STATE_DIR} of a download");
+    if is_of_other_user {
+        tracing::info!(
+            event = "download_taken_over",
+            "taking over the files that another user has downloaded"
+        );
     }
-    tracing::info!(event = "download_taken_over", "taking over the files that another user has downloaded");
     Ok(new)
 }
 
-/// Moves the regular files of one directory into another, and removes those that have further names.
+/// Moves the regular files of one directory into another, and removes those that have further names. A user without
+/// privileges cannot change the files of others, and removes them as well.
 fn move_files(from: &File, to: &File) -> io::Result<()> {
     for name in file_names(from)? {
         renameat2(from, name.as_str(), to, name.as_str(), RenameFlags::empty())?;
         let moved = file::open_beneath(to.as_fd(), Path::new(&name), path_only_flags(), Mode::empty())?;
         let stat = moved.metadata()?;
-        if !stat.is_file() || stat.nlink() != 1 {
+        let is_usable = geteuid().is_root() || stat.uid() == geteuid().as_raw();
+        if !stat.is_file() || stat.nlink() != 1 || !is_usable {
             remove_if_exists(to, &name)?;
         }
     }
     Ok(())
 }
 
-/// Makes root the owner of incomplete data files, because only the owner may set their times while they are filled.
+/// Makes this user the owner of incomplete data files, because only the owner may set their times while they are filled.
 /// Removes them if this process may not do that; they are fetched again.
 fn change_owner(incoming: &File) -> io::Result<()> {
     for name in file_names(incoming)? {
         let flags = AtFlags::AT_SYMLINK_NOFOLLOW;
-        if fchownat(incoming, name.as_str(), Some(Uid::from_raw(0)), None, flags).is_err() {
+        if fchownat(incoming, name.as_str(), Some(geteuid()), None, flags).is_err() {
             remove_if_exists(incoming, &name)?;
         }
     }

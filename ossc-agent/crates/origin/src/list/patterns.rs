@@ -30,7 +30,8 @@ const HUGGINGFACE_CACHE: &str = ".cache/huggingface";
 const MATCH_ALL: [&str; 3] = ["*", "**", "**/*"];
 
 /// Whether a name belongs to a file that tools leave beside a model.
-pub(crate) fn is_default_excluded(name: &str) -> bool {
+#[must_use]
+pub fn is_default_excluded(name: &str) -> bool {
     let is_one = |part: &str| {
         DEFAULT_EXCLUDES.contains(&part)
             || DEFAULT_EXCLUDE_PREFIXES.iter().any(|start| part.starts_with(start))

@@ -1,0 +1,168 @@
+//! Access to a model directory whose complete files move to another place.
+//!
+//! The cache of a hub's clients is such a place. A moved file keeps its inode, so its ready file still describes it, and a later
+//! start can use it again under its name in the model directory. `agent` decides where files go.
+
+use std::fs;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::fcntl::{AT_FDCWD, AtFlags};
+use nix::unistd::linkat;
+
+use super::Store;
+use super::error::Error;
+use super::model_dir::ModelDir;
+use super::open::current_cache_epoch;
+use super::ready_file::{Identity, ReadyRecord};
+use super::rename::Directories;
+use super::rollback::Rollback;
+use super::state_dir::{self, StateDir};
+use ossc_base::Object;
+use ossc_sys::file::{self, FileStat};
+
+/// The ready file of one name.
+#[derive(Debug)]
+pub struct FileRecord {
+    record: ReadyRecord,
+    is_of_this_epoch: bool,
+}
+
+/// What a ready file says about a file, wherever that is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// It has the bytes of the object.
+    Complete {
+        /// Compared with the checksum of the object.
+        verified: bool,
+        /// Survives a power loss.
+        durable: bool,
+    },
+    /// It was complete, but not synced before the machine went down. A start compares it by its checksums.
+    Unsynced,
+    /// It was complete, and its size or time has changed since.
+    Edited,
+    /// Some of its blocks are not ready.
+    Incomplete,
+    /// `verify` has found wrong bytes in it, or a power loss has left a hole.
+    Damaged,
+    /// The ready file describes another inode.
+    Unknown,
+}
+
+/// The ready files of a model directory that are not damaged. Needs no lock.
+pub fn file_records(model_dir: &Path) -> Result<Vec<FileRecord>, Error> {
+    records_of(&ModelDir::open_existing(model_dir)?)
+}
+
+fn records_of(model: &ModelDir) -> Result<Vec<FileRecord>, Error> {
+    let boot_id = file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?;
+    let cache_epoch = current_cache_epoch(model, &boot_id)?;
+    let wrap =
+        |record: ReadyRecord| FileRecord { is_of_this_epoch: record.cache_epoch == *cache_epoch, record };
+    Ok(state_dir::read_unlocked(model)?.by_hash.into_values().map(wrap).collect())
+}
+
+fn path_of(file: &fs::File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+impl FileRecord {
+    /// The object, at the version that was loaded.
+    #[must_use]
+    pub fn object(&self) -> &Object {
+        &self.record.object
+    }
+
+    /// Whether its load was completed.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.record.completion.is_some()
+    }
+
+    /// The condition of a file. An `O_PATH` descriptor is enough.
+    #[must_use]
+    pub fn condition_of(&self, file: &fs::File) -> Condition {
+        let is_described = |stat: &FileStat| stat.is_file && Identity::of(stat) == self.record.identity;
+        let Some(stat) = FileStat::of(file).ok().filter(is_described) else { return Condition::Unknown };
+        let Some(completion) = self.record.completion else { return Condition::Incomplete };
+        // No gate of an earlier epoch holds this open(2).
+        let has_hole =
+            || fs::File::open(path_of(file)).and_then(|file| file::has_hole(&file)).unwrap_or(false);
+        if stat.size != self.record.object.size || completion.modified != stat.modified.into() {
+            Condition::Edited
+        } else if self.record.is_wrong {
+            Condition::Damaged
+        } else if self.is_of_this_epoch || completion.durable {
+            Condition::Complete { verified: completion.verified, durable: completion.durable }
+        } else if has_hole() {
+            Condition::Damaged
+        } else {
+            Condition::Unsynced
+        }
+    }
+
+    /// Makes the condition of its file [`Condition::Damaged`]. Only the user of the last load and root may do that.
+    pub fn mark_wrong(&self, model_dir: &Path) -> Result<(), Error> {
+        let marked = state_dir::mark_wrong(&ModelDir::open_existing(model_dir)?, &self.record);
+        marked.map_err(Error::io("record wrong bytes in", model_dir))
+    }
+}
+
+/// A locked model directory in which no file is being loaded.
+#[derive(Debug)]
+pub struct Staging(Arc<Directories>);
+
+impl Store {
+    /// The model directory of a load that has ended.
+    #[must_use]
+    pub fn staging(&self) -> Staging {
+        Staging(Arc::clone(&self.directories))
+    }
+}
+
+impl Staging {
+    /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has ended.
+    pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self, Error> {
+        let mut rollback = Rollback::default();
+        let model = ModelDir::open(model_dir, Some(root), true, &mut rollback)?;
+        let state = StateDir::open(&model, timeout, &mut rollback)?;
+        rollback.disarm();
+        Ok(Self(Arc::new(Directories { model, state })))
+    }
+
+    /// See [`file_records`].
+    pub fn records(&self) -> Result<Vec<FileRecord>, Error> {
+        records_of(&self.0.model)
+    }
+
+    /// Gives the file of a record its name in the model directory again, as a further hard link.
+    pub fn link(&self, record: &FileRecord, file: &fs::File) -> Result<(), Error> {
+        let (model, name, mut rollback) = (&self.0.model, &record.record.name, Rollback::default());
+        model.make_directories(name, false, &mut rollback)?;
+        let (parent, flags) = (model.parent_of(name)?, AtFlags::AT_SYMLINK_FOLLOW);
+        linkat(AT_FDCWD, path_of(file).as_str(), &*parent, name.file_name(), flags)
+            .map_err(io::Error::from)
+            .map_err(Error::io("link", &model.path_of(name)))?;
+        rollback.disarm();
+        Ok(())
+    }
+
+    /// Removes a ready file together with its hidden data file, unless a visible file has its name.
+    pub fn discard(&self, record: &FileRecord) -> Result<(), Error> {
+        let (Directories { model, state }, name) = (&*self.0, &record.record.name);
+        if model.find(name)?.is_some() {
+            return Ok(());
+        }
+        state.remove_data(&name.hash())?;
+        state.remove_record(&name.hash())
+    }
+
+    /// Lets other users read the ready files, unless a file is hidden.
+    pub fn share(&self) -> Result<(), Error> {
+        self.0.state.share()
+    }
+}

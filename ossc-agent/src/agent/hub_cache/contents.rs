@@ -1,0 +1,103 @@
+//! Finds the files of a commit that a cache has already. Changes nothing.
+//!
+//! For Hugging Face the rule is that of its client: an entry in the snapshot or a blob is the file, also after an edit. The
+//! ready files of earlier loads add what they know about the same inodes.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::OFlag;
+
+use super::folder::path_of;
+use super::{is_mounted, loaded_commit, paths};
+use ossc_base::Object;
+use ossc_config::{Hub, HubCache};
+use ossc_modeldir::{Condition, FileRecord};
+use ossc_sys::user_path;
+
+/// The files of one commit in a cache.
+pub(in crate::agent) struct Contents<'a> {
+    cache: &'a HubCache,
+    commit: &'a str,
+    /// Ready files by the version of their object. Identical files share one.
+    records: HashMap<String, Vec<FileRecord>>,
+    /// Canonical path of the model directory, if it exists.
+    model_dir: Option<PathBuf>,
+    is_mounted: bool,
+}
+
+impl<'a> Contents<'a> {
+    pub(in crate::agent) fn read(cache: &'a HubCache, commit: &'a str) -> Self {
+        let mut records: HashMap<_, Vec<_>> = HashMap::new();
+        // There may be none, and those of another user may be closed.
+        for record in ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default() {
+            records.entry(record.object().etag.as_str().to_owned()).or_default().push(record);
+        }
+        let model_dir = fs::canonicalize(cache.model_dir()).ok();
+        Self { cache, commit, records, model_dir, is_mounted: is_mounted(cache) }
+    }
+
+    /// All ready files.
+    pub(super) fn records(&self) -> impl Iterator<Item = &FileRecord> {
+        self.records.values().flatten()
+    }
+
+    /// The ready file that describes the file of an object, and what it says.
+    pub(in crate::agent) fn record_of(&self, object: &Object) -> Option<(&FileRecord, Condition)> {
+        let file = locate(self.cache, self.commit, object)?;
+        let records = self.records.get(object.etag.as_str())?.iter();
+        records.map(|record| (record, record.condition_of(&file))).find(|(_, it)| *it != Condition::Unknown)
+    }
+
+    /// Whether the file of an object needs no load.
+    pub(in crate::agent) fn has(&self, object: &Object) -> bool {
+        let Some(file) = locate(self.cache, self.commit, object) else { return false };
+        let condition = self.record_of(object).map(|(_, condition)| condition);
+        if matches!(condition, Some(Condition::Incomplete | Condition::Damaged)) {
+            return false;
+        }
+        let was_loaded = |name: &Path| {
+            let mut records = self.records.get(object.etag.as_str()).into_iter().flatten();
+            records.any(|record| record.is_complete() && Path::new(&record.object().name) == name)
+        };
+        let real = fs::read_link(path_of(&file)).unwrap_or_default();
+        if let Some(name) = self.model_dir.as_ref().and_then(|model_dir| real.strip_prefix(model_dir).ok()) {
+            // It has not been handed over. A model in memory never is.
+            return !self.is_mounted && was_loaded(name);
+        }
+        // An editor may have replaced the file of the last load.
+        let is_replaced = || {
+            was_loaded(object.name.as_ref()) && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
+        };
+        // ModelScope's snapshot of a branch may have the file of an earlier commit.
+        self.cache.hub == Hub::HuggingFace || condition.is_some() || is_replaced() || self.has_digest(object)
+    }
+
+    fn has_digest(&self, object: &Object) -> bool {
+        let (Some(expected), Ok(file)) =
+            (&object.digest, user_path::open(&path(self.cache, self.commit, object)))
+        else {
+            return false;
+        };
+        file.metadata().is_ok_and(|found| found.len() == object.size)
+            && ossc_modeldir::digest_of(&file, expected).is_ok_and(|found| found == *expected)
+    }
+}
+
+/// The path by which the client finds the file of an object.
+pub(in crate::agent) fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
+    let in_snapshot = cache.folder.join(paths::snapshot(cache, commit)).join(&object.name);
+    match paths::destination(cache, object) {
+        Ok(blob) if cache.hub == Hub::HuggingFace && !in_snapshot.exists() => cache.folder.join(blob),
+        _ => in_snapshot,
+    }
+}
+
+/// An `O_PATH` descriptor of the regular file at that path.
+fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
+    let found =
+        File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(path(cache, commit, object));
+    found.ok().filter(|file| file.metadata().is_ok_and(|about| about.is_file()))
+}

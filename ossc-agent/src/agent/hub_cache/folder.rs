@@ -1,0 +1,324 @@
+//! Changes a folder of a cache that may belong to another user.
+//!
+//! New entries get the owner, group and mode that the hub's client would give them. No symbolic link in the folder of the model is
+//! followed, and a link of a user to that folder only where the user may write.
+
+use std::ffi::CString;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat2};
+use nix::sys::stat::Mode;
+use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, linkat};
+
+use ossc_sys::privileges::{self, Capability};
+use ossc_sys::{file, small_file, user_path};
+
+/// Mode bits (inode(7)).
+const SETGID: u32 = 0o2000;
+const STICKY: u32 = 0o1000;
+const GROUP_WRITE: u32 = 0o020;
+const PERMISSIONS: u32 = 0o7777;
+/// Least modes of what root creates, because the umask of root must not keep the engine's user out.
+const FOLDER_MODE: u32 = 0o755;
+const FILE_MODE: u32 = 0o644;
+/// Longest file with a commit or a revision, in bytes (PATH_MAX, limits.h).
+const MAX_TEXT_BYTES: u64 = 4096;
+/// Levels of folders that a walk enters. Each takes stack and descriptors, and the user may nest any number.
+const MAX_DEPTH: usize = 64;
+
+/// A folder of the cache. It is found through its descriptor, wherever its name leads meanwhile.
+pub(super) struct Folder(File);
+
+impl Folder {
+    /// Opens a folder that exists, for reading.
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path).map(Self)
+    }
+
+    /// Opens a folder that exists, for changes. Refuses it if `path` leads to it by a link, and the user who may have made the
+    /// link cannot write there. So no user has the agent write where only root may.
+    pub(super) fn enter(path: &Path) -> io::Result<Self> {
+        let folder = Self::open(path)?;
+        match user_path::redirecting_user(path, &folder.0)? {
+            Some(user) if !may_write(user, &folder.0.metadata()?) => Err(io::Error::other(format!(
+                "the path leads to {}, where its user ({user}) may not write; give the user that folder, or name another \
+                 cache",
+                fs::read_link(folder.path())?.display()
+            ))),
+            _ => Ok(folder),
+        }
+    }
+
+    /// Enters a folder, and creates it if it does not exist.
+    pub(super) fn create(path: &Path) -> io::Result<Self> {
+        let path = std::path::absolute(path)?;
+        let existing = nearest_folder(&path);
+        Self::enter(existing)?.child(path.strip_prefix(existing).unwrap_or(&path))
+    }
+
+    /// Its path as long as it is open.
+    pub(super) fn path(&self) -> PathBuf {
+        path_of(&self.0)
+    }
+
+    /// Opens a folder below this one that exists.
+    pub(super) fn find(&self, below: &Path) -> io::Result<Self> {
+        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
+        file::open_beneath(self.0.as_fd(), &Path::new(".").join(below), flags, Mode::empty()).map(Self)
+    }
+
+    /// Opens a folder in this one, also if a file system is mounted there.
+    pub(super) fn open_mount(&self, name: &str) -> io::Result<File> {
+        let how = OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC);
+        let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
+        Ok(File::from(openat2(&self.0, name, how)?))
+    }
+
+    /// An `O_PATH` descriptor of an entry below this folder, which may be a link.
+    pub(super) fn entry(&self, below: &Path) -> io::Result<File> {
+        file::open_beneath(self.0.as_fd(), below, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty())
+    }
+
+    /// Opens a folder below this one, and creates what is missing of its path.
+    pub(super) fn child(&self, below: &Path) -> io::Result<Self> {
+        let mut folder = Self(self.0.try_clone()?);
+        for part in below.components().filter(|part| matches!(part, Component::Normal(_))) {
+            let created = fs::create_dir(folder.path().join(part));
+            let child = match (folder.find(part.as_ref()), &created) {
+                (Err(error), Err(_)) if error.kind() == io::ErrorKind::NotFound => {
+                    return created.and(Err(error));
+                }
+                (child, _) => child?,
+            };
+            if created.is_ok() && is_privileged() {
+                folder.give(&child.0, FOLDER_MODE | folder.team_bits(0o070)?)?;
+            }
+            folder = child;
+        }
+        Ok(folder)
+    }
+
+    /// The folder that has the entry `name`, and the path of this entry as long as that folder is open.
+    pub(super) fn parent_of(&self, name: &Path) -> io::Result<(Self, PathBuf)> {
+        let folder = self.child(name.parent().unwrap_or(Path::new("")))?;
+        let at = folder.path().join(name.file_name().unwrap_or_default());
+        Ok((folder, at))
+    }
+
+    /// `bits` if the members of this folder's group share what is in it, else 0.
+    pub(super) fn team_bits(&self, bits: u32) -> io::Result<u32> {
+        Ok(if self.0.metadata()?.mode() & (STICKY | GROUP_WRITE) == GROUP_WRITE { bits } else { 0 })
+    }
+
+    /// User and group of a new entry; `None` is that of this process. Root works for the caller of sudo if this user may write
+    /// here, else for the owner of the folder.
+    fn owner_of_new(&self) -> io::Result<(Option<Uid>, Option<Gid>)> {
+        let here = self.0.metadata()?;
+        let group = Gid::from_raw(here.gid());
+        let inherited = (here.mode() & SETGID != 0).then_some(group);
+        if !is_privileged() {
+            return Ok((None, inherited));
+        }
+        let id = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+        Ok(match id("SUDO_UID").filter(|user| ![0, here.uid()].contains(user) && may_write(*user, &here)) {
+            Some(user) => (Some(Uid::from_raw(user)), inherited.or(id("SUDO_GID").map(Gid::from_raw))),
+            None => (Some(Uid::from_raw(here.uid())), Some(group)),
+        })
+    }
+
+    /// Adds these mode bits to an entry, and gives it the owner of a new one, as far as this process may. The user may have
+    /// replaced its name meanwhile, so the open `entry` changes.
+    pub(super) fn give(&self, entry: &File, bits: u32) -> io::Result<()> {
+        let (about, (user, mut group)) = (entry.metadata()?, self.owner_of_new()?);
+        if about.mode() & bits != bits {
+            if about.mode() & SETGID != 0 && is_privileged() {
+                // chmod(2) clears this bit unless the caller is in the group.
+                change_owner(entry, None, Some(getegid()))?;
+                group = group.or(Some(Gid::from_raw(about.gid())));
+            }
+            change_mode(entry, about.mode() & PERMISSIONS | bits)?;
+        }
+        change_owner(entry, user, group)
+    }
+
+    /// Gives a file of a load the owner and the mode of a new file in this folder.
+    pub(super) fn give_file(&self, entry: &File) -> io::Result<()> {
+        // The mode depends on the umask and on the default ACL, so the client tries it as well.
+        let (probe, path) = self.new_file()?;
+        fs::remove_file(path)?;
+        change_mode(entry, probe.metadata()?.mode() & PERMISSIONS)?;
+        self.give(entry, 0)
+    }
+
+    /// A free name in this folder, for an entry until it replaces another.
+    fn temporary(&self) -> io::Result<PathBuf> {
+        let path = self.path().join(temporary_name());
+        fs::remove_file(&path).or_else(ignore_missing)?;
+        Ok(path)
+    }
+
+    fn new_file(&self) -> io::Result<(File, PathBuf)> {
+        let path = self.temporary()?;
+        let file = File::create_new(&path)?;
+        if is_privileged() {
+            self.give(&file, FILE_MODE | self.team_bits(GROUP_WRITE)?)?;
+        }
+        Ok((file, path))
+    }
+
+    /// The contents of a regular file below this folder, up to `limit` bytes.
+    pub(super) fn read_bytes(&self, name: &Path, limit: u64) -> Option<Vec<u8>> {
+        let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK;
+        let file = file::open_beneath(self.0.as_fd(), name, flags, Mode::empty()).ok()?;
+        file.metadata().ok().filter(fs::Metadata::is_file)?;
+        Some(small_file::read_open(&file, limit).ok()?.to_vec())
+    }
+
+    /// The text of a small regular file below this folder.
+    pub(super) fn read(&self, name: &Path) -> Option<String> {
+        String::from_utf8(self.read_bytes(name, MAX_TEXT_BYTES)?).ok()
+    }
+
+    /// Writes a small file, which readers see as a whole. Needs no permission if it has these bytes.
+    pub(super) fn write(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
+        if self.read_bytes(name, bytes.len() as u64 + 1).is_some_and(|found| found == bytes) {
+            return Ok(());
+        }
+        let (_parent, at) = self.parent_of(name)?;
+        let (mut file, temporary) = self.new_file()?;
+        file.write_all(bytes)?;
+        fs::rename(temporary, at)
+    }
+
+    /// Makes one name below this folder a symbolic link to another. An entry that has the name stays, unless `replaces`.
+    pub(super) fn link(&self, name: &Path, target: &Path, replaces: bool) -> io::Result<()> {
+        let up = name.components().skip(1).map(|_| Component::ParentDir).collect::<PathBuf>();
+        let ((parent, at), target) = (self.parent_of(name)?, up.join(target));
+        if fs::read_link(&at).is_ok_and(|found| found == target) {
+            return Ok(());
+        }
+        let give = |folder: &Self, name: &Path| match folder.entry(name)? {
+            link if link.metadata()?.is_symlink() => parent.give(&link, 0),
+            _ => Err(io::Error::other("another program replaced a new link")),
+        };
+        if replaces {
+            let temporary = self.temporary()?;
+            symlink(target, &temporary)?;
+            give(self, temporary_name().as_ref())?;
+            return fs::rename(temporary, at);
+        }
+        match symlink(target, at) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            linked => linked.and_then(|()| give(self, name)),
+        }
+    }
+
+    /// Gives an open file a further name below this folder. An entry that has the name stays, unless `replaces`.
+    pub(super) fn hard_link(&self, name: &Path, file: &File, replaces: bool) -> io::Result<()> {
+        let (_parent, at) = self.parent_of(name)?;
+        let link = |to: &Path| linkat(AT_FDCWD, &path_of(file), AT_FDCWD, to, AtFlags::AT_SYMLINK_FOLLOW);
+        if replaces {
+            let temporary = self.temporary()?;
+            link(&temporary)?;
+            return fs::rename(temporary, at);
+        }
+        match link(&at) {
+            Err(Errno::EEXIST) => Ok(()),
+            linked => Ok(linked?),
+        }
+    }
+
+    /// Removes an entry below this folder that is no folder, if it exists.
+    pub(super) fn remove(&self, name: &Path) -> io::Result<()> {
+        let remove = |parent: Self| fs::remove_file(parent.path().join(name.file_name().unwrap_or_default()));
+        self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove).or_else(ignore_missing)
+    }
+
+    /// Waits until the disk has the entries of this folder.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.0.sync_all()
+    }
+
+    /// Calls `visit` with each entry below this folder, whose own name is `above`: with its folder, its name and its type. The
+    /// contents of a folder come before the folder. Mounts and closed folders are not entered.
+    pub(super) fn walk(
+        &self,
+        above: &Path,
+        visit: &mut impl FnMut(&Self, &Path, fs::FileType) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for entry in fs::read_dir(self.path())? {
+            let entry = entry?;
+            let (name, kind) = (above.join(entry.file_name()), entry.file_type()?);
+            if kind.is_dir()
+                && name.components().count() < MAX_DEPTH
+                && let Ok(folder) = self.find(entry.file_name().as_ref())
+            {
+                folder.walk(&name, visit)?;
+            }
+            // A client may remove entries meanwhile.
+            visit(self, &name, kind).or_else(ignore_missing)?;
+        }
+        Ok(())
+    }
+}
+
+/// The folder at `path`, or else the nearest one above it.
+pub(super) fn nearest_folder(path: &Path) -> &Path {
+    path.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("."))
+}
+
+/// The path of an open file, whatever its name is.
+pub(super) fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Whether this process works for other users.
+pub(super) fn is_privileged() -> bool {
+    geteuid().is_root() || privileges::has(Capability::CAP_CHOWN)
+}
+
+/// Name of an entry until it replaces another. Clients do not look at it.
+fn temporary_name() -> String {
+    format!(".ossc-new-{}", std::process::id())
+}
+
+fn change_owner(entry: &File, user: Option<Uid>, group: Option<Gid>) -> io::Result<()> {
+    if (user, group) == (None, None) {
+        return Ok(());
+    }
+    ignore_refusal(fchownat(entry, "", user, group, AtFlags::AT_EMPTY_PATH).map_err(Into::into))
+}
+
+fn change_mode(entry: &File, mode: u32) -> io::Result<()> {
+    // fchmod(2) takes no `O_PATH` descriptor.
+    ignore_refusal(fs::set_permissions(path_of(entry), Permissions::from_mode(mode)))
+}
+
+/// Some file systems have no owners or modes, and a user namespace may lack an id (`EINVAL`, chown(2)).
+fn ignore_refusal(result: io::Result<()>) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    match result {
+        Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | Unsupported) => Ok(()),
+        result => result,
+    }
+}
+
+/// Whether a user may write in a folder.
+fn may_write(user: u32, folder: &fs::Metadata) -> bool {
+    let has = |bit| folder.mode() & bit != 0;
+    let is_member = || {
+        let user = User::from_uid(Uid::from_raw(user)).ok().flatten()?;
+        let groups = getgrouplist(&CString::new(user.name).ok()?, user.gid).ok()?;
+        Some(groups.contains(&Gid::from_raw(folder.gid())))
+    };
+    has(0o002) || folder.uid() == user && has(0o200) || has(GROUP_WRITE) && is_member() == Some(true)
+}
+
+pub(super) fn ignore_missing(error: io::Error) -> io::Result<()> {
+    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+}

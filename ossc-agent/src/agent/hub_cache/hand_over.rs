@@ -1,0 +1,290 @@
+//! Moves files between the model directory and their places in the cache.
+//!
+//! A file that is complete gets its place as a hard link, so readers, peers and the page cache keep its inode. Its name in the model
+//! directory lasts as long as the agent runs, because a reader may have resolved a link to it. The next agent links it there again:
+//! so it is served to peers, observed and evicted like the file of any load.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use nix::unistd::geteuid;
+
+use super::contents::Contents;
+use super::folder::{Folder, is_privileged};
+use super::{Error, failed, is_mounted, paths, remove_broken_links};
+use ossc_base::{Object, error_chain};
+use ossc_config::{Hub, HubCache};
+use ossc_modeldir::{Condition, FileRecord, STATE_DIR, Staging, Store};
+
+/// Mode bits (inode(7)). The files of a load are read-only until they are handed over.
+const OWNER_WRITE: u32 = 0o200;
+const OTHERS_READ: u32 = 0o004;
+
+/// Gives a complete, visible file of a load its place in the cache. Returns false for a model in memory, whose files stay.
+pub(in crate::agent) fn hand_over(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, Error> {
+    if is_mounted(cache) {
+        return Ok(false);
+    }
+    // After a kill, a blob whose ready file is incomplete counts as damaged.
+    file.flush_record()?;
+    let place = || {
+        let opened = File::from(file.fd().try_clone_to_owned()?);
+        place(&Folder::enter(&cache.folder)?, cache, file.object(), &opened)
+    };
+    place().map(|()| true).map_err(failed(cache))
+}
+
+/// Removes the name in the model directory of a file that was handed over.
+pub(in crate::agent) fn unstage(cache: &HubCache, object: &Object) -> Result<(), Error> {
+    Folder::enter(&cache.folder)
+        .and_then(|folder| folder.remove(&paths::staged(object)))
+        .map_err(failed(cache))
+}
+
+/// Makes `file` the destination of an object. A blob that a client has made stays.
+fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io::Result<()> {
+    let destination = paths::destination(cache, object)?;
+    let (parent, at) = folder.parent_of(&destination)?;
+    let is_link = paths::target_of(&at).is_some_and(|target| target.starts_with(HubCache::MODEL_DIR));
+    let is_taken = !is_link && at.exists();
+    if is_taken && (cache.hub == Hub::HuggingFace || is_at(folder, &destination, file)) {
+        return Ok(());
+    }
+    let about = file.metadata()?;
+    // The user may have put another file into the model directory.
+    if about.nlink() == 1 && about.mode() & OTHERS_READ != 0 {
+        parent.give_file(file)?;
+    }
+    folder.hard_link(&destination, file, fs::symlink_metadata(&at).is_ok()).or_else(|error| {
+        // The file system has no hard links.
+        let staged = paths::staged(object);
+        if is_at(folder, &staged, file) { fs::rename(folder.parent_of(&staged)?.1, &at) } else { Err(error) }
+    })
+}
+
+/// Whether `file` has this name below the folder.
+fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
+    let inode = |file: &File| file.metadata().map(|about| (about.dev(), about.ino())).ok();
+    folder.entry(name).is_ok_and(|found| inode(&found).is_some_and(|found| Some(found) == inode(file)))
+}
+
+/// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with holes
+/// for the file. Fails if the eviction would destroy what the user has made of it.
+pub(in crate::agent) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+    let take_back = || {
+        let (folder, object) = (Folder::enter(&cache.folder)?, file.object());
+        let (destination, opened) =
+            (paths::destination(cache, object)?, File::from(file.fd().try_clone_to_owned()?));
+        let (about, is_placed) = (opened.metadata()?, is_at(&folder, &destination, &opened));
+        let seconds =
+            |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |it| it.as_secs());
+        if about.len() != object.size || seconds(about.modified()?) != seconds(object.modified) {
+            return Err(io::Error::other("the file was edited since it was loaded"));
+        }
+        if !is_placed {
+            return Ok(());
+        }
+        if about.nlink() != 2 || !is_at(&folder, &paths::staged(object), &opened) {
+            return Err(io::Error::other("another program has changed the hard links of the file"));
+        }
+        folder.link(&destination, &paths::staged(object), true)?;
+        folder.parent_of(&destination)?.0.sync()
+    };
+    take_back().map_err(|error| ossc_sys::Error::context("take a file back from the cache")(error).into())
+}
+
+/// Removes the destinations of files that the store has found to be damaged, and fetches again.
+pub(in crate::agent) fn remove_replaced(
+    cache: &HubCache,
+    store: &Store,
+    linked: &[Object],
+) -> Result<(), Error> {
+    let replaced = linked.iter().filter_map(|object| store.find(&object.name));
+    let mut replaced = replaced.filter(|file| file.lacks_bytes());
+    replaced
+        .try_for_each(|file| Folder::enter(&cache.folder)?.remove(&paths::destination(cache, file.object())?))
+        .map_err(failed(cache))
+}
+
+/// The files of a commit that a start knows of.
+#[derive(Clone, Copy)]
+pub(in crate::agent) struct Listed<'a> {
+    pub(in crate::agent) commit: &'a str,
+    /// Files that the cache has.
+    pub(in crate::agent) cached: &'a [Object],
+    /// Files that need no load of their own, because they are identical to others.
+    pub(in crate::agent) duplicates: &'a [Object],
+    /// All others; `None` if the hub was not asked.
+    pub(in crate::agent) others: Option<[&'a [Object]; 2]>,
+}
+
+/// Prepares the model directory for a start. Hands over what earlier loads have left in it, and discards what no load needs. Links
+/// those cached files into it again whose condition is `wanted`, and returns their names. `None`: none of this was due,
+/// and nothing was written.
+pub(in crate::agent) fn prepare(
+    cache: &HubCache,
+    listed: Listed<'_>,
+    wanted: impl Fn(Condition) -> bool,
+) -> Result<Option<HashSet<String>>, Error> {
+    let Some(folder) = Folder::enter(&cache.folder).ok().filter(|_| !is_mounted(cache)) else {
+        return Ok(None);
+    };
+    fn versions<'a>(lists: impl IntoIterator<Item = &'a [Object]>) -> HashMap<&'a str, &'a Object> {
+        lists.into_iter().flatten().map(|object| (object.name.as_str(), object)).collect()
+    }
+    let (cached, duplicates) = (versions([listed.cached]), versions([listed.duplicates]));
+    let others = listed.others.map(versions);
+    let is_in = |objects: &HashMap<&str, &Object>, record: &FileRecord| {
+        objects.get(record.object().name.as_str()).is_some_and(|listed| listed.etag == record.object().etag)
+    };
+    let is_needless = |record: &FileRecord| match &others {
+        _ if is_in(&cached, record) => !record.is_complete(),
+        _ if is_in(&duplicates, record) => true,
+        others => others.as_ref().is_some_and(|others| !is_in(others, record)),
+    };
+    let to_link = |record: &FileRecord| {
+        let file = destination_of(&folder, cache, record).filter(|_| is_in(&cached, record))?;
+        // The store opens it for writing, and an eviction would empty it under all of its names.
+        let is_own = |about: fs::Metadata| {
+            about.nlink() == 1 && (is_privileged() || about.uid() == geteuid().as_raw())
+        };
+        (wanted(record.condition_of(&file)) && file.metadata().is_ok_and(is_own)).then_some(file)
+    };
+    let is_due = |record: &FileRecord| {
+        is_needless(record)
+            || is_damaged(&folder, cache, record)
+            || record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok()
+            || to_link(record).is_some()
+    };
+    if !Contents::read(cache, listed.commit).records().any(is_due) {
+        return Ok(None);
+    }
+    let root = folder.open_mount(HubCache::MODEL_DIR).map_err(failed(cache))?;
+    let staging = Staging::lock(&cache.model_dir(), root, ossc_modeldir::LOCK_TIMEOUT)?;
+    let (records, mut linked) = (staging.records()?, HashSet::new());
+    settle(&folder, cache, &records).map_err(failed(cache))?;
+    for record in &records {
+        if is_needless(record) {
+            staging.discard(record)?;
+        } else if to_link(record).is_some_and(|file| staging.link(record, &file).is_ok()) {
+            linked.insert(record.object().name.clone());
+        }
+    }
+    Ok(Some(linked))
+}
+
+fn destination_of(folder: &Folder, cache: &HubCache, record: &FileRecord) -> Option<File> {
+    folder.entry(&paths::destination(cache, record.object()).ok()?).ok()
+}
+
+/// Whether the destination of a record is its file, and lacks bytes or has wrong ones.
+fn is_damaged(folder: &Folder, cache: &HubCache, record: &FileRecord) -> bool {
+    let condition = destination_of(folder, cache, record).map(|file| record.condition_of(&file));
+    matches!(condition, Some(Condition::Incomplete | Condition::Damaged))
+}
+
+/// Leaves no damaged file in the cache, and no file in the model directory that the cache has or links to. This also converts
+/// the caches of d038c667, in which all blobs are symbolic links.
+fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Result<()> {
+    let mut complete = Vec::new();
+    for record in records {
+        let (object, staged) = (record.object(), paths::staged(record.object()));
+        let Ok(destination) = paths::destination(cache, object) else { continue };
+        if is_damaged(folder, cache, record) {
+            folder.remove(&destination)?;
+        }
+        let is_file =
+            |file: &File| record.is_complete() && file.metadata().is_ok_and(|about| about.is_file());
+        let Some(file) = folder.entry(&staged).ok().filter(is_file) else { continue };
+        if record.condition_of(&file) == Condition::Damaged {
+            folder.remove(&staged)?;
+            continue;
+        }
+        if paths::target_of(&folder.path().join(&destination)).as_ref() == Some(&staged) {
+            place(folder, cache, object, &file)?;
+        }
+        complete.push((record, staged, destination));
+    }
+    // Identical files share a blob, which has its file by now.
+    for (record, staged, destination) in complete {
+        let Ok(file) = folder.entry(&staged) else { continue };
+        let is_intact =
+            matches!(record.condition_of(&file), Condition::Complete { .. } | Condition::Unsynced);
+        // A client has removed or replaced the destination of a file that was handed over.
+        let was_placed = file.metadata()?.mode() & OWNER_WRITE != 0;
+        let has_blob = || {
+            destination.starts_with(paths::BLOBS)
+                && folder.entry(&destination).and_then(|blob| blob.metadata()).is_ok_and(|it| it.is_file())
+        };
+        if is_at(folder, &destination, &file) || is_intact && (was_placed || has_blob()) {
+            folder.remove(&staged)?;
+        }
+    }
+    Ok(())
+}
+
+/// Leaves the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
+/// user can remove the rest. Without the `store` of a load, does nothing while an agent has the model directory.
+pub(in crate::agent) fn leave(cache: &HubCache, store: Option<&Store>) {
+    let leave = || -> Result<(), Error> {
+        let Ok(folder) = Folder::enter(&cache.folder) else { return Ok(()) };
+        let model_dir = Path::new(HubCache::MODEL_DIR);
+        // Also if a tmpfs is mounted there, which the agent unmounts.
+        if folder.find(&model_dir.join(STATE_DIR)).is_err() {
+            return remove_broken_links(&folder).map_err(failed(cache));
+        }
+        let staging = match store {
+            Some(store) => store.staging(),
+            None => {
+                let root = folder.open_mount(HubCache::MODEL_DIR).map_err(failed(cache))?;
+                match Staging::lock(&cache.model_dir(), root, Duration::ZERO) {
+                    Err(ossc_modeldir::Error::Busy { .. }) => return Ok(()),
+                    locked => locked?,
+                }
+            }
+        };
+        let settled = settle(&folder, cache, &staging.records()?).and(remove_broken_links(&folder));
+        staging.share()?;
+        // It would lead to a directory without files.
+        ossc_modeldir::model_link::remove(&cache.model_dir());
+        settled
+            .and(folder.find(model_dir).and_then(|model_dir| give_contents(&model_dir)))
+            .map_err(failed(cache))
+    };
+    if let Err(error) = leave() {
+        tracing::warn!(
+            event = "hub_cache_not_cleaned",
+            folder = %cache.folder.display(),
+            error = error_chain(&error),
+            "cannot clean the cache of the hub's clients; the next load does it"
+        );
+    }
+}
+
+/// Removes the empty folders of a model directory, and gives the others and the state to the users of the cache. The next load takes
+/// the state over again.
+fn give_contents(model_dir: &Folder) -> io::Result<()> {
+    let team = model_dir.team_bits(0o070)?;
+    let is_own = |about: &fs::Metadata| about.uid() == geteuid().as_raw();
+    let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);
+    model_dir.walk(Path::new(""), &mut |parent, name, kind| {
+        let (leaf, is_state) = (Path::new(name.file_name().unwrap_or_default()), name.starts_with(STATE_DIR));
+        if kind.is_dir() && !is_state && fs::remove_dir(parent.path().join(leaf)).is_ok() {
+            return Ok(());
+        }
+        let entry = parent.entry(leaf)?;
+        let about = entry.metadata()?;
+        match (is_own(&about), about.is_dir()) {
+            (true, true) => model_dir.give(&entry, team),
+            // The folder of such a file still belongs to this process alone.
+            (true, false) if is_state && is_own_state && about.is_file() && about.nlink() == 1 => {
+                model_dir.give(&entry, 0)
+            }
+            _ => Ok(()),
+        }
+    })
+}

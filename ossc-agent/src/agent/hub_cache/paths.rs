@@ -1,0 +1,61 @@
+//! Names of the entries in the folder of a model, as its hub's clients have them.
+
+use std::fs;
+use std::io;
+use std::path::{Component, Path, PathBuf};
+
+use ossc_base::Object;
+use ossc_config::{Hub, HubCache, is_commit};
+use ossc_sys::crc64::Crc64;
+
+/// Folder with an entry for each version of a file.
+pub(super) const BLOBS: &str = "blobs";
+/// Folder with a folder for each commit.
+pub(super) const SNAPSHOTS: &str = "snapshots";
+/// Folder with a file for each branch and tag, which has its commit.
+pub(super) const REFS: &str = "refs";
+/// File with the commit that was loaded last.
+pub(super) const LOADED: &str = ".ossc-commit";
+
+/// Name of the version of a file in `blobs`: the id that the hub lists, which has the length of a SHA-1 or a SHA-256.
+pub(in crate::agent) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
+    let id = object.etag.as_str().trim_matches('"');
+    if ![40, 64].contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(io::Error::other(format!(
+            "the hub lists {} with the version {}",
+            object.name, object.etag
+        )));
+    }
+    if cache.hub == Hub::ModelScope && is_commit(id) {
+        // It lists some files with nothing but their commit, which they share.
+        let mut name = Crc64::default();
+        name.update(object.name.as_bytes());
+        return Ok(format!("{id}-{:016x}", name.value()));
+    }
+    Ok(id.to_owned())
+}
+
+/// The folder in which engines read the files of a commit.
+pub(super) fn snapshot(_cache: &HubCache, commit: &str) -> PathBuf {
+    Path::new(SNAPSHOTS).join(commit)
+}
+
+/// The entry that is the file itself once it is complete. ModelScope's client has no blobs, but d038c667 made some in its cache.
+pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathBuf> {
+    let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
+    if cache.hub == Hub::HuggingFace || fs::symlink_metadata(cache.folder.join(&blob)).is_ok() {
+        return Ok(blob);
+    }
+    Ok(snapshot(cache, &cache.revision).join(&object.name))
+}
+
+/// The file of an object in the model directory.
+pub(super) fn staged(object: &Object) -> PathBuf {
+    Path::new(HubCache::MODEL_DIR).join(&object.name)
+}
+
+/// The entry that the symbolic link at `path` names, if the link goes up to the folder of the model and down from there.
+pub(super) fn target_of(path: &Path) -> Option<PathBuf> {
+    let target = fs::read_link(path).ok()?;
+    Some(target.components().skip_while(|part| *part == Component::ParentDir).collect())
+}

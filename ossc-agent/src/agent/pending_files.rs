@@ -1,0 +1,114 @@
+//! The files that a load waits for, and why some cannot be loaded. `load` and `download` pass it the events of the fetcher.
+//!
+//! A download fails when only refused files are left. Any other load continues, and requests them again from time to time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::Error;
+use ossc_base::{ByteSize, FileId};
+use ossc_fetch::{Event, Fetcher};
+use ossc_modeldir::{File, Store};
+use ossc_status::RefusedFile;
+
+/// Most files that an error message names.
+const MAX_NAMED: usize = 10;
+/// Most files in the status. Programs that wait for the load compare their number with that of the missing files.
+const MAX_IN_STATUS: usize = 1000;
+
+/// The files of a load that have not been complete yet.
+#[derive(Debug)]
+pub(super) struct PendingFiles {
+    store: Arc<Store>,
+    incomplete: BTreeSet<FileId>,
+    /// Files that the object store refuses or that failed, with the reason.
+    refused: BTreeMap<FileId, String>,
+    /// The fetcher's count of steps, and since when it has this value.
+    last_activity: (u64, Instant),
+}
+
+impl PendingFiles {
+    /// To be called before the fetcher starts, which finalizes full files of an earlier run at once.
+    pub(super) fn of(store: &Arc<Store>) -> Self {
+        Self {
+            store: Arc::clone(store),
+            incomplete: store
+                .files()
+                .iter()
+                .filter(|file| !file.is_complete())
+                .map(|file| file.id())
+                .collect(),
+            refused: BTreeMap::new(),
+            last_activity: (0, Instant::now()),
+        }
+    }
+
+    /// Number of the files.
+    pub(super) fn count(&self) -> usize {
+        self.incomplete.len()
+    }
+
+    /// The files that need no event of the fetcher.
+    pub(super) fn others(&self) -> impl Iterator<Item = &Arc<File>> {
+        self.store.files().iter().filter(|file| !self.incomplete.contains(&file.id()))
+    }
+
+    /// Records an event of the fetcher. Returns the file that became complete, which may have been evicted before.
+    pub(super) fn on_event(&mut self, event: Event) -> Option<Arc<File>> {
+        match event {
+            Event::Complete(id) => {
+                self.incomplete.remove(&id);
+                self.refused.remove(&id);
+                let file = self.store.file(id)?;
+                let (name, bytes) = (&file.object().name, ByteSize(file.layout().size()));
+                tracing::info!(event = "file_completed", file = %name, %bytes, "file complete");
+                return Some(Arc::clone(file));
+            }
+            Event::Refused(id, why) => self.refused.insert(id, why),
+            Event::Failed(id, failure) => self.refused.insert(id, failure.error_chain()),
+        };
+        None
+    }
+
+    /// Gives up all files if the fetcher has not advanced for `timeout`. To be called several times a second.
+    pub(super) fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeout: Duration) {
+        let (steps, failure) = fetcher.activity();
+        if steps != self.last_activity.0 {
+            self.last_activity = (steps, Instant::now());
+        } else if self.last_activity.1.elapsed() >= timeout {
+            let why =
+                format!("no byte has arrived for {} s (--reader-timeout): {failure}", timeout.as_secs());
+            for file in &self.incomplete {
+                self.refused.entry(*file).or_insert_with(|| why.clone());
+            }
+        }
+    }
+
+    fn name(&self, file: FileId) -> Option<String> {
+        self.store.file(file).map(|file| file.object().name.clone())
+    }
+
+    /// The first refused files, for the status.
+    pub(super) fn refused(&self) -> Vec<RefusedFile> {
+        let refused =
+            |(file, why): (&FileId, &String)| Some(RefusedFile { name: self.name(*file)?, why: why.clone() });
+        self.refused.iter().filter_map(refused).take(MAX_IN_STATUS).collect()
+    }
+
+    /// The error that ends the load, if all of the files are refused.
+    pub(super) fn completion_error(&self) -> Option<Error> {
+        let Self { store, incomplete, refused, .. } = self;
+        if incomplete.is_empty() || !incomplete.iter().all(|file| refused.contains_key(file)) {
+            return None;
+        }
+        let reasons = incomplete
+            .iter()
+            .filter_map(|file| Some(format!("{}: {}", self.name(*file)?, refused.get(file)?)));
+        let mut files = reasons.take(MAX_NAMED).collect::<Vec<_>>().join("; ");
+        if let more @ 1.. = incomplete.len().saturating_sub(MAX_NAMED) {
+            files.push_str(&format!("; and {more} more"));
+        }
+        Some(Error::Missing { missing: incomplete.len(), all: store.files().len(), files })
+    }
+}
