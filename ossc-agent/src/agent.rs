@@ -8,6 +8,7 @@
 //! then waiting readers get an error, then the keeper is told that the agent exits. Shutdown for a restart leaves files
 //! and readers as they are and hands them over to the keeper.
 
+mod blob_locks;
 mod checkpoint;
 mod command;
 mod comparison;
@@ -29,12 +30,14 @@ mod load_parts;
 pub mod manifest;
 mod model_dirs;
 mod observe;
+mod other_load;
 mod peer_bridge;
 mod pending_files;
 mod pipeline;
 mod protection;
 mod reexec;
 mod remaining_programs;
+mod role;
 mod rotation;
 mod service;
 mod shared_order;
@@ -44,15 +47,19 @@ mod target_filter;
 mod verify;
 mod warmup;
 
+pub use blob_locks::download_behind_locks;
 pub use download::{Download, DownloadOptions, download};
 pub use error::{Error, ManifestError};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
+pub use other_load::{download_or_join, is_loaded_by_other_user};
 pub use pipeline::unverified_note;
+pub use role::{READY_LINE, RUN_TARGET, Role, Way};
 pub use service::ListenFds;
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
 
 use std::fs::File;
 use std::path::Path;
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -83,14 +90,21 @@ pub enum Outcome {
     /// Every file is complete, and the config ends the run then.
     Complete,
     /// The COMMAND exited with this status.
-    CommandExited(u8),
+    CommandExited(ExitStatus),
 }
 
 /// Runs the load until a signal arrives, the COMMAND exits, or, if the config says so, all files are complete. If an
 /// object changed in the object store and the config asks for a restart, executes the program again and does not return.
 /// `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
-/// `log` is the log file, which is reopened on SIGHUP.
-pub fn run(mut config: Config, listen_fds: ListenFds, log: Option<Arc<LogFile>>) -> Result<Outcome, Error> {
+/// `log` is the log file, which is reopened on SIGHUP. Sets `has_started` when the files have been visible, and the COMMAND
+/// may have run.
+pub fn run(
+    mut config: Config,
+    listen_fds: ListenFds,
+    log: Option<Arc<LogFile>>,
+    has_started: &mut bool,
+) -> Result<Outcome, Error> {
+    *has_started = reexec::start_kind() != reexec::StartKind::Fresh;
     for warning in &config.warnings {
         tracing::warn!(event = "needless_setting_found", "{warning}");
     }
@@ -129,6 +143,7 @@ pub fn run(mut config: Config, listen_fds: ListenFds, log: Option<Arc<LogFile>>)
     }
     let mut is_visible = false;
     let result = load(&config, listen_fds, log, &mut is_visible);
+    *has_started |= is_visible;
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
         (Ok((_, true)), Some(in_memory)) => in_memory.unmount(),

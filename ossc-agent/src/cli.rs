@@ -13,6 +13,7 @@ mod message;
 mod peers;
 mod plan;
 mod reference;
+mod run;
 mod status;
 mod supervise;
 mod trace;
@@ -49,6 +50,12 @@ struct Cli {
 /// The subcommands. Without one, the program loads a model.
 #[derive(Debug, Subcommand)]
 enum CliCommand {
+    /// Load a model, and start a program on it
+    ///
+    /// The program runs as you, with your environment. For a model of a hub it starts at once, and needs no privileges.
+    /// Readers of a bucket's files wait in the kernel if you are root or give --sudo; otherwise the program starts after the
+    /// download.
+    Run(Box<run::Run>),
     /// Download a model or one object as any user, without privileges
     ///
     /// A file appears under its name when it is complete and its checksum is right. Files that are there already are
@@ -87,6 +94,9 @@ enum CliCommand {
     Keeper(keeper::Keeper),
     /// Write the manual pages and the shell completions, for packages
     Manual(manual::Manual),
+    /// The process that `run --sudo` starts
+    #[command(hide = true)]
+    Elevate,
 }
 
 /// The same error with a similar subcommand, if one was mistyped. Clap suggests none if a COMMAND may follow `--`, so the
@@ -113,11 +123,18 @@ pub fn run() -> Exit {
     if let Err(source) = ossc_sys::signals::unblock() {
         return exit::of_system("unblock signals", source, false);
     }
-    let cli = match Cli::try_parse_from(ossc_config::arguments::unquote_values(std::env::args_os())) {
+    let mut arguments: Vec<_> = std::env::args_os().collect();
+    // No `--` tells where the arguments of its program begin, which must stay as they are.
+    if arguments.get(1).is_none_or(|first| first != "run") {
+        arguments = ossc_config::arguments::unquote_values(arguments);
+    }
+    let cli = match Cli::try_parse_from(&arguments) {
         Ok(cli) => cli,
-        Err(error) => return exit::of_clap(&suggest_subcommand(error)),
+        Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments),
     };
     match cli.task {
+        Some(CliCommand::Run(run)) => return run.run(),
+        Some(CliCommand::Elevate) => return run::elevate(),
         Some(CliCommand::Download(download)) => return download.run(),
         Some(CliCommand::Doctor(doctor)) => return doctor.run(),
         Some(CliCommand::Plan(plan)) => return plan.run(),
@@ -153,9 +170,13 @@ pub fn run() -> Exit {
         Err(error) => return exit::report(&error, false),
     };
     let log_on_stderr = log.is_none();
-    match agent::run(config, listen_fds, log) {
+    match agent::run(config, listen_fds, log, &mut false) {
         Ok(outcome) => Exit::from(outcome),
-        Err(error) => exit::report(&error, log_on_stderr),
+        Err(error) => {
+            let exit = exit::report(&error, log_on_stderr);
+            run::suggest_without_privileges(&error, &arguments);
+            exit
+        }
     }
 }
 

@@ -44,6 +44,7 @@ const TEST_DEPENDENCIES: [Dependency; 12] = [
     needs("curl", "curl", "sends plain HTTP requests"),
     needs("bsdtar", "libarchive-tools", "an archiver that searches for holes"),
     needs("rsync", "rsync", "copies files as administrators do"),
+    needs("sudo", "sudo", "starts the agent of `run --sudo`"),
     needs("qemu-img", "qemu-utils", "reads files as disk images"),
     needs("chromium", "chromium", "opens the status page"),
 ];

@@ -3,21 +3,29 @@
 //!
 //! The program does not wait for the eBPF probes, which the kernel attaches meanwhile. They find it and its child processes
 //! when they are attached. Until then, the gate reports its accesses to incomplete files.
+//!
+//! With `run --sudo`, the launcher starts the program. It gets a line when the files are visible, and sends the exit status.
 
-use std::ffi::OsString;
-use std::io;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use nix::sys::signal::Signal;
 
 use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
+use super::role::{READY_LINE, Role, Way};
 use super::{Error, Outcome};
-use ossc_sys::command::{ChildProcess, SIGNAL_STATUS_BASE};
+use ossc_config::Config;
+use ossc_sys::command::{ChildProcess, exit_status};
 use ossc_sys::signals::CaughtSignal;
 use ossc_sys::systemd;
 
 /// The COMMAND of a load, if there is one.
 pub(super) struct LoadCommand<'a> {
-    /// Program and arguments.
-    words: &'a [OsString],
+    config: &'a Config,
+    /// Process id of the launcher that starts the program, if this process does not.
+    launcher: Option<u32>,
     /// Whether the program has yet to be started.
     is_waiting: bool,
     /// Process id of the program, if the agent was restarted while it ran.
@@ -26,40 +34,59 @@ pub(super) struct LoadCommand<'a> {
     /// Whether a signal asked the program to end.
     is_stopped: bool,
     /// Its exit status, and the programs that it left behind.
-    ended: Option<(u8, RemainingPrograms)>,
+    ended: Option<(ExitStatus, RemainingPrograms)>,
 }
 
 impl<'a> LoadCommand<'a> {
-    pub(super) fn new(words: &'a [OsString]) -> Self {
+    pub(super) fn new(config: &'a Config) -> Self {
         let (is_waiting, inherited) = match reexec::start_kind() {
-            StartKind::Fresh => (!words.is_empty(), None),
+            StartKind::Fresh => (!config.command.is_empty(), None),
             StartKind::Reexec => (false, None),
             StartKind::ReexecWithCommand(pid) => (true, Some(pid)),
         };
-        Self { words, is_waiting, inherited, child: None, is_stopped: false, ended: None }
+        let launcher = match Role::of_process() {
+            Role::Elevated(launcher) => Some(launcher),
+            _ => None,
+        };
+        Self { config, launcher, is_waiting, inherited, child: None, is_stopped: false, ended: None }
     }
 
-    /// Starts the program, unless it was started. `watch` is called with the process id before the program runs.
+    /// Starts the program, unless it was started. `watch` is called before the program runs, with the id of the process
+    /// that is its parent, and that of the processes that it leaves behind.
     pub(super) fn start_once(&mut self, watch: impl FnOnce(u32) + Send) -> Result<(), Error> {
         if !std::mem::take(&mut self.is_waiting) {
             return Ok(());
         }
         self.child = self.start(watch).map_err(|source| {
-            let program = self.words.first().map(|word| word.to_string_lossy().into_owned());
+            let program = self.config.command.first().map(|word| word.to_string_lossy().into_owned());
             Error::Command { program: program.unwrap_or_default(), source }
         })?;
         Ok(())
     }
 
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
-        match self.inherited {
-            Some(pid) => {
-                watch(pid);
+        if self.config.is_run && self.inherited.is_none() {
+            let url = self.config.url();
+            Way::Gate.announce(format_args!(
+                "the files of {url} are visible; reads of missing bytes wait in the kernel"
+            ));
+        }
+        let own = std::process::id();
+        match (self.launcher, self.inherited) {
+            (Some(launcher), inherited) => {
+                watch(launcher);
+                if inherited.is_none() {
+                    io::stdout().write_all(READY_LINE.as_bytes())?;
+                }
+                ChildProcess::with_waiter(launcher, |_| Ok(status_from_launcher())).map(Some)
+            }
+            (None, Some(pid)) => {
+                watch(own);
                 ChildProcess::from_pid(pid).map(Some)
             }
-            None => {
+            (None, None) => {
                 remaining_programs::adopt_orphans();
-                ChildProcess::start(self.words, &agent_only_variables(), watch)
+                ChildProcess::start(&self.config.command, &agent_only_variables(self.config), |_| watch(own))
             }
         }
     }
@@ -68,15 +95,17 @@ impl<'a> LoadCommand<'a> {
     /// there is none.
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Outcome> {
         if let Some(child) = &self.child {
-            child.forward_signal(caught.0);
+            // The launcher gets the signals of the terminal itself.
+            if self.launcher.is_none() || caught.is_sigterm() {
+                child.forward_signal(caught.0);
+            }
             self.is_stopped |= caught.is_shutdown();
             return None;
         }
         let outcome = if let Some((status, _)) = self.ended {
             Outcome::CommandExited(status)
         } else if self.is_waiting {
-            let status = SIGNAL_STATUS_BASE + caught.0 as i32;
-            Outcome::CommandExited(u8::try_from(status).unwrap_or(u8::MAX))
+            Outcome::CommandExited(ExitStatus::from_raw(caught.0 as i32))
         } else {
             Outcome::Stopped
         };
@@ -84,22 +113,24 @@ impl<'a> LoadCommand<'a> {
     }
 
     /// Waits until the program exits, or forever if none runs. Cancel safe.
-    pub(super) async fn exited(&mut self) -> u8 {
+    pub(super) async fn exited(&mut self) -> ExitStatus {
         match &mut self.child {
-            Some(child) => ossc_sys::command::shell_status(child.wait().await),
+            Some(child) => child.wait().await,
             None => std::future::pending().await,
         }
     }
 
     /// The program has exited.
-    pub(super) fn on_exit(&mut self, status: u8) {
+    pub(super) fn on_exit(&mut self, status: ExitStatus) {
         self.child = None;
-        self.ended = Some((status, RemainingPrograms::after_command(status)));
+        // A program that starts later finds a hub's model by its client, so `run` need not keep the caller waiting.
+        let is_optional = self.config.is_run && self.config.hub_cache.is_some();
+        self.ended = Some((status, RemainingPrograms::after_command(status.success() && !is_optional)));
     }
 
     /// The status of a program that has exited, and what remains of it. After a signal that ended the program, that is
     /// nothing. `is_awaited`: the load is incomplete and goes on for programs that remain.
-    pub(super) fn ended(&mut self, readers: &[u32], is_awaited: bool) -> Option<(u8, Remaining)> {
+    pub(super) fn ended(&mut self, readers: &[u32], is_awaited: bool) -> Option<(ExitStatus, Remaining)> {
         let (status, programs) = self.ended.as_mut()?;
         let remaining = if self.is_stopped { Remaining::Nothing } else { programs.find(readers, is_awaited) };
         Some((*status, remaining))
@@ -133,10 +164,18 @@ impl<'a> LoadCommand<'a> {
     }
 }
 
+/// Waits for the exit status that the launcher sends. A launcher that sends none was killed.
+fn status_from_launcher() -> ExitStatus {
+    let mut code = [0];
+    let read = io::stdin().read_exact(&mut code);
+    read.map_or(ExitStatus::from_raw(Signal::SIGKILL as i32), |()| exit_status(code[0]))
+}
+
 /// Environment variables that the program does not inherit.
-fn agent_only_variables() -> Vec<&'static str> {
+fn agent_only_variables(config: &Config) -> Vec<&'static str> {
     // Those that the agent has used are empty.
-    let is_used = |name: &&str| std::env::var_os(name).is_some_and(|value| value.is_empty());
+    let is_used =
+        |name: &&str| !config.is_run && std::env::var_os(name).is_some_and(|value| value.is_empty());
     let secrets =
         ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(is_used);
     systemd::ENV_VARS.into_iter().chain(secrets).collect()
@@ -145,14 +184,21 @@ fn agent_only_variables() -> Vec<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nix::sys::signal::Signal;
+    use ossc_config::Flags;
+    use ossc_sys::command::shell_status;
 
     #[test]
     fn signal_before_the_start_becomes_the_exit_status() {
-        let words = ["true".into()];
-        let mut waiting = LoadCommand::new(&words);
-        let mut absent = LoadCommand::new(&[]);
-        assert_eq!(waiting.on_signal(CaughtSignal(Signal::SIGTERM)), Some(Outcome::CommandExited(143)));
+        let config = |command| {
+            let environment = [("OSSC_FROM", "hf://a/b"), ("HOME", "/home/u")].into();
+            ossc_config::resolve(&Flags { command, ..Flags::default() }, &environment).unwrap()
+        };
+        let (with, without) = (config(vec!["true".into()]), config(Vec::new()));
+        let (mut waiting, mut absent) = (LoadCommand::new(&with), LoadCommand::new(&without));
+        let Some(Outcome::CommandExited(status)) = waiting.on_signal(CaughtSignal(Signal::SIGTERM)) else {
+            panic!("the load goes on")
+        };
+        assert_eq!(shell_status(status), 143);
         assert_eq!(waiting.on_signal(CaughtSignal(Signal::SIGHUP)), None);
         assert_eq!(absent.on_signal(CaughtSignal(Signal::SIGTERM)), Some(Outcome::Stopped));
         assert_eq!(absent.on_signal(CaughtSignal(Signal::SIGUSR1)), None);

@@ -150,14 +150,14 @@ impl Download {
 }
 
 /// The signals that end a download in order. Others have their default action, which loses only blocks in flight.
-struct StopSignals {
+pub(super) struct StopSignals {
     interrupt: SignalStream,
     terminate: SignalStream,
-    received: Option<Signal>,
+    pub(super) received: Option<Signal>,
 }
 
 impl StopSignals {
-    fn listen() -> io::Result<Self> {
+    pub(super) fn listen() -> io::Result<Self> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         Ok(Self { interrupt, terminate, received: None })
     }

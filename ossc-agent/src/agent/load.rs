@@ -187,7 +187,7 @@ impl<'a> Load<'a> {
             service: ServiceNotifier::ready(&progress(&parts)),
             warmup: Warmup::start(config, store, std::mem::take(&mut parts.downloaded), learner, &view),
             probes: super::observe::start(config, store, learner, shows_holes),
-            command: LoadCommand::new(&config.command),
+            command: LoadCommand::new(config),
             disk: DiskBottleneckDetector::new(&config.store.model_dir),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
@@ -211,10 +211,9 @@ impl<'a> Load<'a> {
 
     /// Does what is due before the next event. Returns why the load ends, if it does.
     fn advance(&mut self) -> Option<Exit> {
-        // The agent is also the parent of what the program leaves behind, maybe before the probes are attached.
-        let watch = |_: u32| {
-            self.parts.learner.add_pid(std::process::id());
-            self.probes.add_pid(std::process::id());
+        let watch = |parent: u32| {
+            self.parts.learner.add_pid(parent);
+            self.probes.add_pid(parent);
         };
         if let Err(error) = self.command.start_once(watch) {
             return Some(Exit::Failed(error));

@@ -73,9 +73,9 @@ fn is_keeper(pid: u32) -> bool {
 }
 
 impl RemainingPrograms {
-    /// The COMMAND has ended with this status.
-    pub(super) fn after_command(status: u8) -> Self {
-        Self { since: Instant::now(), may_have_started_others: status == 0, last_check: None, logged: None }
+    /// The COMMAND has ended.
+    pub(super) fn after_command(may_have_started_others: bool) -> Self {
+        Self { since: Instant::now(), may_have_started_others, last_check: None, logged: None }
     }
 
     /// Whether the programs that remain may be about to end, too.

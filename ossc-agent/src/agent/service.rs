@@ -52,6 +52,12 @@ impl ListenFds {
         Self(take_listen_fds())
     }
 
+    /// No descriptors.
+    #[must_use]
+    pub fn none() -> Self {
+        Self(Ok(None))
+    }
+
     /// The descriptors of this model directory. Those of another directory stay open in this process and stored in the
     /// manager, so that its readers stay held.
     pub(super) fn for_model_dir(self, model_dir: &Path) -> Option<RestoredFds> {

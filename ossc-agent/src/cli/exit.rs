@@ -7,7 +7,7 @@ use std::process::{ExitCode, Termination};
 use super::message::print_error;
 use crate::agent::{Error, Outcome, Status};
 use ossc_base::error_chain;
-use ossc_sys::command::SIGNAL_STATUS_BASE;
+use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
 
 /// The exit statuses in the output of `--help`.
 pub(super) const HELP: &str = "\
@@ -46,6 +46,16 @@ impl Exit {
     /// Some files cannot be loaded.
     pub(super) const MISSING: Self = Self(10);
 
+    /// Whether the store has refused a request or cannot be reached.
+    pub(super) fn is_of_store(self) -> bool {
+        matches!(self.0, 3 | 6)
+    }
+
+    /// The status of a program that this process has run.
+    pub(super) fn of_program(status: u8) -> Self {
+        Self(status)
+    }
+
     /// The status for a result of `verify`.
     pub(super) fn of_verify(status: Status) -> Self {
         Self(match status {
@@ -66,7 +76,7 @@ impl From<Outcome> for Exit {
     fn from(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Stopped | Outcome::Complete => Self(0),
-            Outcome::CommandExited(status) => Self(status),
+            Outcome::CommandExited(status) => Self(shell_status(status)),
             Outcome::Interrupted(signal) => {
                 Self(u8::try_from(SIGNAL_STATUS_BASE + signal as i32).unwrap_or(u8::MAX))
             }
@@ -88,6 +98,11 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     if !log_on_stderr {
         print_error(&message);
     }
+    of_error(error)
+}
+
+/// The status for this kind of error.
+pub(super) fn of_error(error: &Error) -> Exit {
     Exit(match error {
         Error::Config(_) => 2,
         Error::Oss(ossc_origin::Error::Transport { .. } | ossc_origin::Error::Stalled { .. }) => 6,

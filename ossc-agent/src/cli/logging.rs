@@ -15,11 +15,13 @@ use std::sync::Arc;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::field::{RecordFields, VisitOutput as _};
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::{DefaultVisitor, Format, Json, Writer};
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriter};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::message::{is_journal, one_line};
 use crate::agent;
@@ -34,6 +36,20 @@ pub(super) fn start(log: &Log) -> Result<Option<Arc<LogFile>>, agent::Error> {
     let file = open_log_file(log, LogFile::open)?;
     start_with(log, file.clone());
     Ok(file)
+}
+
+/// Like [`start`], for `run`, whose lines stand among those of the program: only the chosen way, progress and problems, each behind
+/// the name of this program. Any log setting selects the usual log.
+pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<LogFile>>, agent::Error> {
+    if is_level_given || *log != (Log { level: LogLevel::Info, format: LogFormat::Human, path: None }) {
+        return start(log);
+    }
+    let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
+    let builder =
+        tracing_subscriber::fmt().log_internal_errors(false).with_writer(|| Terminal).with_ansi(false);
+    let subscriber = builder.fmt_fields(TextFields).event_format(BriefLines).finish();
+    subscriber.with(Targets::new().with_default(Level::WARN).with_targets(shown)).init();
+    Ok(None)
 }
 
 /// Like [`start`], for the keeper, which gets no signal after a log rotation.
@@ -118,6 +134,26 @@ fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
     lines.flat_map(|line| [format!("<{priority}>").as_bytes(), line].concat()).collect()
 }
 
+/// Lines without time and level.
+struct BriefLines;
+
+impl<S, N> FormatEvent<S, N> for BriefLines
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'w> FormatFields<'w> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        writer.write_str("ossc-agent: ")?;
+        context.format_fields(writer.by_ref(), event)?;
+        writeln!(writer)
+    }
+}
+
 /// Lines in JSON. Their field `target` begins with `ossc_agent::` for every part of the agent, because programs that
 /// read the log select lines by it: `ossc_agent::gate::held_readers` for a module of the crate `ossc_gate`.
 struct JsonLines(Format<Json>);
@@ -154,7 +190,7 @@ fn with_common_target(mut line: String) -> String {
     line
 }
 
-/// Fields of a line in plain text, without `event`. Control characters are escaped, so that no name starts a line or controls a
+/// Fields of a line in plain text, without `event` and `way`, which repeat the message. Control characters are escaped, so that no name starts a line or controls a
 /// terminal.
 struct TextFields;
 
@@ -175,7 +211,7 @@ impl Visit for TextVisitor<'_> {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
-            "event" => {}
+            "event" | "way" => {}
             "message" => self.record_debug(field, &format_args!("{value}")),
             _ => self.record_debug(field, &value),
         }

@@ -5,7 +5,6 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use super::exit::{self, Exit};
-use crate::agent;
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
@@ -27,7 +26,7 @@ impl Supervise {
             self.arguments.insert(0, "--".into());
         }
         match ossc_keeper::supervise(&self.arguments) {
-            Ok(status) => Exit::from(agent::Outcome::CommandExited(u8::try_from(status).unwrap_or(u8::MAX))),
+            Ok(status) => Exit::of_program(u8::try_from(status).unwrap_or(u8::MAX)),
             Err(source) => exit::of_system("supervise the agent", source, false),
         }
     }

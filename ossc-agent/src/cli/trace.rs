@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::message::print_message;
 use super::{Exit, exit, logging};
-use crate::agent::Outcome;
 use ossc_bpf::{FaultProbeMode, ReadProbeMode};
 use ossc_config::{Log, LogFormat, LogLevel};
 use ossc_trace::{Config, Format};
@@ -89,7 +88,7 @@ impl Trace {
             faults: self.faults,
         };
         match ossc_trace::run(&config, &mut BufWriter::new(stdout().lock()), &mut stderr()) {
-            Ok(status) => status.map_or(Exit::SUCCESS, |status| Exit::from(Outcome::CommandExited(status))),
+            Ok(status) => status.map_or(Exit::SUCCESS, Exit::of_program),
             Err(error) => exit::of_trace(&error),
         }
     }

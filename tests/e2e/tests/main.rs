@@ -57,6 +57,7 @@ mod reader_timeout;
 mod readers;
 mod restart;
 mod resume;
+mod run;
 mod s3;
 mod secrets;
 mod service_manager;

@@ -1,0 +1,54 @@
+//! Hints that turn a first mistake into the command that works.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue};
+
+use crate::agent::Error;
+use crate::cli::exit::{self, Exit};
+use crate::cli::message::print_message;
+
+/// Reports a mistake in the arguments. If the first one is no subcommand, it probably is a program.
+pub(in crate::cli) fn suggest_for(error: &clap::Error, arguments: &[OsString]) -> Exit {
+    let own = arguments.get(1..).unwrap_or_default();
+    let typed = error.get(ContextKind::InvalidArg).or_else(|| error.get(ContextKind::InvalidSubcommand));
+    let Some(ContextValue::String(typed)) = typed else { return exit::of_clap(error) };
+    let is_subcommand = |word: &OsString| crate::cli::command().find_subcommand(word).is_some();
+    if typed.starts_with('-')
+        || own.first().is_none_or(is_subcommand)
+        || error.get(ContextKind::SuggestedSubcommand).is_some()
+    {
+        return exit::of_clap(error);
+    }
+    print_message(format_args!(
+        "'{typed}' is no command of ossc-agent; to start it as a program: ossc-agent run {}",
+        shell_words(own)
+    ));
+    Exit::USAGE
+}
+
+/// After a load has failed for lack of privileges, names the commands that need none, or get them.
+pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsString]) {
+    if !matches!(error, Error::Gate(ossc_gate::Error::NotPrivileged)) {
+        return;
+    }
+    let own = arguments.get(1..).unwrap_or_default();
+    let words = shell_words(own);
+    if own.iter().any(|word| word == "--") {
+        print_message(format_args!("this needs no privileges: ossc-agent run {words}"));
+    } else {
+        print_message(format_args!(
+            "as root: sudo ossc-agent {words}; without privileges: ossc-agent run {words} PROGRAM"
+        ));
+    }
+}
+
+/// The words as a shell reads them back.
+fn shell_words(words: &[OsString]) -> String {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);
+    let quote = |word: &OsString| match word.to_string_lossy() {
+        word if !word.is_empty() && word.chars().all(is_plain) => word.into_owned(),
+        word => format!("'{}'", word.replace('\'', r"'\''")),
+    };
+    words.iter().map(quote).collect::<Vec<_>>().join(" ")
+}

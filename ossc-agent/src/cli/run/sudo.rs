@@ -1,0 +1,120 @@
+//! `run --sudo`: starts the agent through sudo, and the program without it.
+//!
+//! sudo gets only the path of this program and the word `elevate`, so its treatment of the environment does not matter. Arguments,
+//! environment and umask follow in one line on the agent's standard input. The agent writes a line when the files are visible.
+//! It ends when the pipe closes, which the kernel does if this process is killed.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus, Stdio};
+
+use nix::sys::stat::{Mode, umask};
+use serde::{Deserialize, Serialize};
+
+use crate::agent::{Error, READY_LINE, Role};
+use crate::cli::exit::{self, Exit};
+use ossc_sys::command::{ChildProcess, shell_status};
+use ossc_sys::signals::Signals;
+use ossc_sys::systemd;
+
+/// Longest request. Arguments and environment have at most 6 MiB together (execve(2)), and JSON takes 4 bytes for each.
+const MAX_REQUEST_BYTES: u64 = 32 << 20;
+
+/// The settings of the launcher.
+#[derive(Serialize, Deserialize)]
+struct Request {
+    arguments: Vec<OsString>,
+    environment: Vec<(OsString, OsString)>,
+    umask: u32,
+}
+
+impl Request {
+    fn of_process() -> Self {
+        // The libraries of the engine's environment are not for root, and the service manager expects the program.
+        let is_passed = |(name, _): &(OsString, OsString)| {
+            !name.as_bytes().starts_with(b"LD_") && !systemd::ENV_VARS.iter().any(|variable| name == variable)
+        };
+        let (name, role) = Role::Elevated(std::process::id()).variable();
+        let environment = std::env::vars_os().filter(is_passed).chain([(name.into(), role.into())]).collect();
+        let mask = umask(Mode::empty());
+        umask(mask);
+        Self { arguments: std::env::args_os().skip(1).collect(), environment, umask: mask.bits() }
+    }
+}
+
+/// Why there is no elevated agent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("cannot start sudo")]
+    Start(#[from] io::Error),
+    #[error("sudo or the agent has ended with status {}", .0.code())]
+    Exited(Exit),
+}
+
+/// An agent that holds the readers of the model.
+pub(super) struct ElevatedAgent(Child);
+
+impl ElevatedAgent {
+    /// Starts the agent, and waits until the files are visible. sudo may ask for a password on the terminal.
+    pub(super) fn start() -> Result<Self, Failure> {
+        let mut request = serde_json::to_vec(&Request::of_process()).map_err(io::Error::from)?;
+        request.push(b'\n');
+        let mut command = Command::new("sudo");
+        command.arg("--").arg(std::env::current_exe()?).arg("elevate");
+        let mut sudo = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let is_sent = sudo.stdin.as_mut().is_some_and(|pipe| pipe.write_all(&request).is_ok());
+        if let Some(mut output) = sudo.stdout.take().filter(|_| is_sent).map(BufReader::new) {
+            // Other lines are those of `--audit-path -`.
+            let mut line = Vec::new();
+            while output.read_until(b'\n', &mut line)? > 0 {
+                if line == READY_LINE.as_bytes() {
+                    std::thread::Builder::new().spawn(move || io::copy(&mut output, &mut io::stdout()))?;
+                    return Ok(Self(sudo));
+                }
+                io::stdout().write_all(&std::mem::take(&mut line)).ok();
+            }
+        }
+        Err(Failure::Exited(Exit::of_program(shell_status(sudo.wait()?))))
+    }
+
+    /// Runs the program, and waits until it and the agent have ended.
+    pub(super) fn run(mut self, words: &[OsString]) -> Result<ExitStatus, Error> {
+        let result = run_program(words);
+        if let (Ok(status), Some(pipe)) = (&result, &mut self.0.stdin) {
+            // Fails if the agent has ended already.
+            pipe.write_all(&[shell_status(*status)]).ok();
+        }
+        // Closes the pipe. The agent reports its errors itself.
+        self.0.wait().ok();
+        let program = words.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
+        result.map_err(|source| Error::Command { program, source })
+    }
+}
+
+/// Runs the program, and forwards signals to it.
+fn run_program(words: &[OsString]) -> io::Result<ExitStatus> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut signals = Signals::listen()?;
+        let mut program = ChildProcess::start(words, &[], |_| ())?.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(program.wait_forwarding(&mut signals).await)
+    })
+}
+
+/// `ossc-agent elevate`: executes this program again with the settings of the launcher.
+pub(in crate::cli) fn elevate() -> Exit {
+    let execute = || -> io::Result<io::Error> {
+        let mut line = Vec::new();
+        io::stdin().lock().take(MAX_REQUEST_BYTES).read_until(b'\n', &mut line)?;
+        let request: Request = serde_json::from_slice(&line).map_err(|_| io::ErrorKind::InvalidData)?;
+        umask(Mode::from_bits_truncate(request.umask));
+        let mut command = Command::new(std::env::current_exe()?);
+        // New entries of a hub's cache belong to this user.
+        let caller = ["SUDO_UID", "SUDO_GID"].map(|name| Some((name, std::env::var_os(name)?)));
+        command.args(request.arguments).env_clear().envs(request.environment);
+        Ok(command.envs(caller.into_iter().flatten()).exec())
+    };
+    let (Ok(source) | Err(source)) = execute();
+    exit::of_system("start the agent with the settings of `ossc-agent run --sudo`", source, false)
+}

@@ -1,0 +1,304 @@
+//! Tests of `ossc-agent run`: each way, and what the program gets in it.
+
+mod differential;
+mod machine;
+mod sudo;
+
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, AgentOutput, Build, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::events::named;
+use e2e::origin::REPOSITORY;
+use e2e::scratch::{run, unmount};
+use e2e::user;
+use nix::sys::signal::{Signal, kill};
+use oss_server::{Fault, Rule};
+
+use self::machine::{Machine, SHARDS, WAY_CHOSEN, expect_way, wait_for_line};
+
+const VLLM: [&str; 3] = ["vllm", "serve", REPOSITORY];
+/// Prints a line, and then the size of the model's files.
+const READ_BUCKET: [&str; 3] = ["sh", "-c", r#"echo started; cat "$MODEL_DIR"/*.bin | tr -d '\0' | wc -c"#];
+
+/// Checks that the program has read the same as it does alone, afterwards.
+fn expect_model(machine: &Machine, ended: &AgentOutput) -> anyhow::Result<()> {
+    ended.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    fs::remove_dir_all(machine.cache())?;
+    let alone = String::from_utf8(machine.alone(&VLLM)?.stdout)?;
+    ensure!(
+        alone.contains(SHARDS[1]) && alone.trim() == ended.output.trim(),
+        "{alone}\nis not\n{}",
+        ended.output
+    );
+    Ok(())
+}
+
+/// Checks that [`READ_BUCKET`] has found no holes.
+fn expect_bucket(machine: &Machine, ended: &AgentOutput) -> anyhow::Result<()> {
+    ended.expect_status(exit::OK)?;
+    machine.site.verify_files()?;
+    let mut bytes = 0;
+    for target in machine.site.targets() {
+        bytes += fs::read(target.path())?.iter().filter(|byte| **byte != 0).count();
+    }
+    ensure!(ended.output.split_whitespace().eq(["started", &bytes.to_string()]), "{}", ended.output);
+    Ok(())
+}
+
+/// Runs the engine while the hub withholds a shard, and calls `meanwhile` before the hub sends it.
+fn run_behind_locks(
+    machine: &Machine,
+    start: AgentCommand,
+    meanwhile: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<AgentOutput> {
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let go = machine.site.scratch_dir().join("go");
+    let running = start.env("WAIT_FOR", &go).command(VLLM).spawn()?;
+    expect_way(&running, "locks")?;
+    fs::write(go, "")?;
+    wait_for_line(&running, SHARDS[0])?;
+    meanwhile()?;
+    stall.remove();
+    running.wait()
+}
+
+#[test]
+fn without_privileges_the_client_waits_for_each_blob_at_its_lock() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let ended = run_behind_locks(&machine, machine.run(), || Ok(()))?;
+    let (to_agent, to_client) = (machine.sent_weights(&[true]), machine.sent_weights(&[false]));
+    ensure!(
+        to_agent == SHARDS && to_client.is_empty(),
+        "to the agent {to_agent:?}, to the client {to_client:?}"
+    );
+    expect_model(&machine, &ended)
+}
+
+#[test]
+fn the_client_fetches_the_rest_if_the_download_is_killed() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let ended = run_behind_locks(&machine, machine.run(), || {
+        let downloader = *machine.processes("downloader")?.first().context("no download runs")?;
+        kill(downloader, Signal::SIGKILL)?;
+        machine.wait_until_idle()
+    })?;
+    let to_client = machine.sent_weights(&[false]);
+    ensure!(to_client == SHARDS[1..], "to the client {to_client:?}");
+    expect_model(&machine, &ended)
+}
+
+#[test]
+fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let [lower, upper, work] = ["lower", "upper", "work"].map(|name| machine.site.disk().path().join(name));
+    [&lower, &upper, &work].into_iter().try_for_each(fs::create_dir)?;
+    user::allow_writes(&upper)?;
+    let options =
+        format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
+    run(Command::new("mount").args(["-t", "overlay", "overlay", "-o", &options]).arg(machine.home()))?;
+    let result = run_behind_locks(&machine, machine.run_as_root(), || Ok(()));
+    let idle = machine.wait_until_idle();
+    unmount(&machine.home())?;
+    result?.expect_status(exit::OK).and(idle)?;
+    ensure!(machine.sent_weights(&[false]).is_empty(), "the client has fetched weights");
+    Ok(())
+}
+
+#[test]
+fn the_download_ends_with_the_program() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let mut running = machine.run().env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    expect_way(&running, "locks")?;
+    running.process().signal(Signal::SIGKILL)?;
+    let ended = running.wait()?;
+    ensure!(named(&ended.log, WAY_CHOSEN).count() == 1, "the download has failed:\n{}", ended.log_text());
+    machine.wait_until_idle()?;
+    let removed = machine.alone(&["rm", "-r", ".cache"])?;
+    ensure!(removed.status.success(), "{removed:?}");
+    Ok(())
+}
+
+#[test]
+fn a_client_without_locks_starts_after_the_download() -> anyhow::Result<()> {
+    let machine = Machine::with_weights(&["m-Q4_K_M.gguf", "m-Q8_0.gguf"])?;
+    machine
+        .install("llama-server", "#!/bin/sh\ncat ~/.cache/huggingface/hub/*/snapshots/*/*.gguf | wc -c\n")?;
+    let ended = machine.run().command(["llama-server", "-hf", "org/name:Q8_0"]).run()?;
+    ended.expect_status(exit::OK)?;
+    ended.expect_event(WAY_CHOSEN, &["download_first"])?;
+    ensure!(ended.output.trim() == machine::WEIGHT_BYTES.to_string(), "{}", ended.output);
+    Ok(())
+}
+
+#[test]
+fn without_privileges_a_bucket_is_downloaded_first() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*2.bin"));
+    let first = machine.run().command(READ_BUCKET).spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    // It cannot have the model directory, and must not start before the files are there.
+    let second = machine.run().command(READ_BUCKET).spawn()?;
+    expect_way(&second, "download_first")?;
+    stall.remove();
+    for ended in [first.wait()?, second.wait()?] {
+        ended.expect_event(WAY_CHOSEN, &["download_first", "--sudo"])?;
+        expect_bucket(&machine, &ended)?;
+    }
+    let refused = machine.run().env("OSS_ACCESS_KEY_SECRET", "wrong").command(READ_BUCKET).run()?;
+    refused.expect_status(exit::REFUSED)?;
+    ensure!(refused.output.is_empty(), "the program has started");
+    Ok(())
+}
+
+#[test]
+fn with_privileges_readers_wait_in_the_kernel_and_other_runs_just_start() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let mut runs = Vec::new();
+    for (start, way) in
+        [(machine.run_as_root(), "gate"), (machine.run_as_root(), "present"), (machine.run(), "present")]
+    {
+        let running = start.command(READ_BUCKET).spawn()?;
+        expect_way(&running, way)?;
+        wait_for_line(&running, "started")?;
+        runs.push(running);
+    }
+    stall.remove();
+    runs.into_iter().try_for_each(|running| expect_bucket(&machine, &running.wait()?))
+}
+
+#[test]
+fn a_hub_model_that_an_agent_loads_needs_no_second_load() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let agent = machine.site.agent().env_remove("MODEL_DIR").env("HOME", machine.home()).spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    let running = machine.run().command(VLLM).spawn()?;
+    expect_way(&running, "present")?;
+    stall.remove();
+    let ended = running.wait()?;
+    agent.terminate()?.expect_status(exit::OK)?;
+    ensure!(machine.sent_weights(&[false]).is_empty(), "the client has fetched weights");
+    expect_model(&machine, &ended)
+}
+
+#[test]
+fn the_program_starts_if_the_agent_cannot_help() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    // It outlives the download, which reports the cause.
+    machine.install("vllm", "#!/bin/sh\nwhile ! test -e \"$WAIT_FOR\"; do sleep 0.05; done; exit 7\n")?;
+    let go = machine.site.scratch_dir().join("go");
+    let check = |start: AgentCommand, cause: &str| {
+        let running = start.env("WAIT_FOR", &go).spawn()?;
+        running.log().wait_for(cause, TIMEOUT, |line| line.line().contains(cause))?;
+        fs::write(&go, "")?;
+        let ended = running.wait()?;
+        fs::remove_file(&go)?;
+        ended.expect_status(7)
+    };
+    check(machine.run().command(["vllm", "bench"]), "--from")?;
+    check(machine.run().env("HF_HOME", "/usr/share/none").command(VLLM), "/usr/share/none")?;
+    machine
+        .site
+        .origin()
+        .server()
+        .faults()
+        .add(Rule::new(Fault::Error { status: 401, code: "Unauthorized".into() }));
+    check(machine.run().command(VLLM), "token")?;
+    check(machine.run_as_root().command(VLLM), "token")
+}
+
+/// Runs programs that show their state with `start`, and with env(1) in its place.
+fn expect_same_state(start: &AgentCommand, user: &[&str]) -> anyhow::Result<()> {
+    let prepare = [
+        "env",
+        "--ignore-signal=HUP,PIPE",
+        "--block-signal=USR2",
+        "LD_LIBRARY_PATH=/lib",
+        "prlimit",
+        "--nofile=500:",
+        "--core=7:",
+    ];
+    let wrapper = [user, &prepare].concat();
+    // The words of the agent are dropped up to the program.
+    let skip =
+        ["bash", "-c", r#"while [ "$1" != -- ]; do shift; done; shift; exec env -u _ -u PWD -u SHLVL "$@""#];
+    let programs: [&[&str]; 3] = [
+        &["grep", "-hE", "^(Sig[BI]|Cap|[UG]id|NoNew|Umask|Max)", "/proc/self/status", "/proc/self/limits"],
+        &["env", "--", "QUOTED='--a=\"b\"'"],
+        &["sh", "-c", "kill -TERM $$"],
+    ];
+    for program in programs {
+        let with = start.clone().wrapped_by(&wrapper).command(program).run()?;
+        let alone = start
+            .clone()
+            .wrapped_by([user, &skip, &["bash"]].concat())
+            .command([&prepare, program].concat())
+            .run()?;
+        let lines = |ended: &AgentOutput| {
+            ended.output.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
+        };
+        let (found, expected) = (lines(&with), lines(&alone));
+        ensure!(found == expected, "{:?}\n{}", found.symmetric_difference(&expected), with.log_text());
+        ensure!(with.status == alone.status, "{} instead of {}", with.status, alone.status);
+        ensure!(!expected.is_empty() || alone.status.signal().is_some(), "{}", alone.log_text());
+    }
+    Ok(())
+}
+
+#[test]
+fn the_program_has_the_state_and_the_end_that_it_has_alone() -> anyhow::Result<()> {
+    let (bucket, hub) = (Machine::with_bucket()?, Machine::with_hub(&[])?);
+    expect_same_state(&bucket.run(), &user::SETPRIV)?;
+    fs::remove_dir_all(bucket.site.model_dir())?;
+    expect_same_state(&bucket.run_as_root(), &[])?;
+    expect_same_state(&hub.run().option("--from", hub.site.origin().path()), &user::SETPRIV)?;
+    hub.wait_until_idle()
+}
+
+#[test]
+fn the_first_command_of_the_readme_prints_one_line_for_its_way() -> anyhow::Result<()> {
+    let readme = include_str!("../../../README.md");
+    let first =
+        readme.lines().map(str::trim).find(|line| line.starts_with("ossc-agent ")).context("no command")?;
+    let machine = Machine::with_hub(&[])?;
+    fs::copy(Build::UnderTest.binary()?, machine.site.scratch_dir().join("ossc-agent"))?;
+    let (words, _model) = first.rsplit_once(' ').context("no model")?;
+    // The program waits for the line, which it would not do alone.
+    let script = format!(
+        "unset OSSC_FROM OSSC_INCLUDE; WAIT_FOR=go {words} {REPOSITORY} 2>&1 >output | (head -n 1; touch go; cat >&2)"
+    );
+    let ended = machine.alone(&["sh", "-c", &script])?;
+    let line = String::from_utf8(ended.stdout)?;
+    ensure!(line.starts_with("ossc-agent: downloading ") && line.contains("hf://org/name"), "{line}");
+    ensure!(fs::read_to_string(machine.home().join("output"))?.contains(SHARDS[1]), "the program has failed");
+    machine.wait_until_idle()
+}
+
+#[test]
+fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
+    for (typed, working) in [
+        ("vllm serve org/name --port 1", "ossc-agent run vllm serve org/name --port 1"),
+        ("--from hf://org/name python 'a b.py'", "ossc-agent run --from hf://org/name python 'a b.py'"),
+        ("-- vllm serve org/name", "ossc-agent run -- vllm serve org/name"),
+        ("--from hf://org/name", "sudo ossc-agent --from hf://org/name"),
+        ("download org/name", "ossc-agent download hf://org/name"),
+    ] {
+        let binary = Build::UnderTest.binary()?;
+        let mut command = user::command_with("sh", &Vec::from_iter(binary.parent().map(Into::into)))?;
+        command.args(["-c", &format!("exec \"$0\" {typed}")]).arg(&binary);
+        let output = command
+            .env_clear()
+            .env("HOME", "/nonexistent")
+            .env("HF_ENDPOINT", "http://127.0.0.1:9")
+            .output()?;
+        let text = String::from_utf8(output.stderr)?;
+        ensure!(!output.status.success() && text.contains(working), "{typed}: {text}");
+    }
+    Ok(())
+}

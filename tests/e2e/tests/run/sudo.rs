@@ -1,0 +1,77 @@
+//! Tests of `ossc-agent run --sudo`, with the real sudo and its usual settings.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use anyhow::ensure;
+use e2e::agent::{AgentCommand, exit};
+use e2e::scratch::{run, unshare_mount_namespace};
+use e2e::user;
+use nix::sys::signal::Signal;
+use oss_server::ACCESS_KEY_SECRET;
+
+use super::machine::{Machine, WAY_CHOSEN, expect_way, wait_for_line};
+use super::{READ_BUCKET, expect_bucket, expect_same_state};
+
+/// `run --sudo` of a user with this rule. Only the processes of this test see the rule.
+fn run_with_rule(machine: &Machine, rule: &str) -> anyhow::Result<AgentCommand> {
+    let rules = machine.site.state_dir().join("sudoers");
+    fs::write(
+        &rules,
+        format!("Defaults env_reset, use_pty, !fqdn, !syslog, secure_path=/usr/bin\n{rule}\n"),
+    )?;
+    fs::set_permissions(&rules, Permissions::from_mode(0o440))?;
+    unshare_mount_namespace()?;
+    run(Command::new("mount").arg("--bind").arg(&rules).arg("/etc/sudoers"))?;
+    Ok(machine.run().arg("--sudo"))
+}
+
+pub(super) fn run_as_sudoer(machine: &Machine) -> anyhow::Result<AgentCommand> {
+    run_with_rule(machine, "nobody ALL=(root) NOPASSWD: ALL")
+}
+
+#[test]
+fn only_the_agent_is_elevated() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let start = run_as_sudoer(&machine)?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = start.clone().command(READ_BUCKET).spawn()?;
+    expect_way(&running, "gate")?;
+    wait_for_line(&running, "started")?;
+    for agent in machine.processes("elevated")? {
+        let arguments = fs::read_to_string(format!("/proc/{agent}/cmdline"))?;
+        ensure!(!arguments.contains(ACCESS_KEY_SECRET), "{arguments}");
+    }
+    stall.remove();
+    expect_bucket(&machine, &running.wait()?)?;
+    machine.wait_until_idle()?;
+    expect_same_state(&start, &user::SETPRIV)
+}
+
+#[test]
+fn the_agent_hides_its_files_and_ends_if_the_launcher_is_killed() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let mut running =
+        run_as_sudoer(&machine)?.command(["sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
+    wait_for_line(&running, "started")?;
+    let targets = machine.site.targets();
+    ensure!(targets.iter().all(|target| target.path().exists()), "the files are not visible");
+    ensure!(!machine.processes("elevated")?.is_empty(), "no agent runs");
+    running.process().signal(Signal::SIGKILL)?;
+    machine.wait_until_idle()?;
+    ensure!(!targets.iter().any(|target| target.path().exists()), "incomplete files are visible");
+    Ok(())
+}
+
+#[test]
+fn a_user_whom_sudo_refuses_gets_the_download() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let ended = run_with_rule(&machine, "nobody ALL=(root) NOPASSWD: /usr/bin/true\nDefaults !authenticate")?
+        .command(READ_BUCKET)
+        .run()?;
+    ended.expect_status(exit::OK)?;
+    ended.expect_event(WAY_CHOSEN, &["download_first", "sudo"])?;
+    expect_bucket(&machine, &ended)
+}
