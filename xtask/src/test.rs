@@ -11,6 +11,7 @@
 mod slowest;
 
 use std::num::NonZero;
+use std::path::PathBuf;
 use std::{fs, thread};
 
 use anyhow::{Context, Result};
@@ -25,7 +26,7 @@ pub(crate) struct Args {
     /// Run all tests that are not marked as slow, with a debug agent
     #[arg(long, group = "scope")]
     quick: bool,
-    /// Also test an emulated kernel, as continuous integration does
+    /// Also test the kernel lock in an emulated kernel, as continuous integration does
     #[arg(long, group = "scope")]
     ci: bool,
     /// Also run the tests that are marked as long, other S3 servers as `stores` does, and other kernels as `vm` does
@@ -76,9 +77,12 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     }
     steps.run("debug build", build::tests)?;
     let unit = if args.ci {
-        // An emulated machine uses only one processor, for as long as both others take.
+        // An emulated machine uses only one processor.
         steps.run("unit tests, lint and emulated kernel", || {
-            setup::alongside(|| kernels(&[CI_KERNEL]), || runner.unit().and(lint::lint()))
+            setup::alongside(
+                || vm::run_lock_checks(CI_KERNEL, &release_agent()),
+                || runner.unit().and(lint::lint()),
+            )
         })
     } else {
         steps.run("unit tests", || runner.unit())
@@ -86,7 +90,7 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)?;
     if args.all {
         steps.run("S3 servers", || stores::stores(&stores::Options::default()))?;
-        steps.run("kernels", || kernels(&KernelChoice::INTEGRATION))?;
+        steps.run("kernels", || vm::run(&KernelChoice::INTEGRATION, &release_agent()).map(drop))?;
     }
     Ok(())
 }
@@ -106,8 +110,8 @@ fn named(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     steps.run("end-to-end tests", || runner.end_to_end(&selection))
 }
 
-fn kernels(kernels: &[KernelChoice]) -> Result<()> {
-    vm::run(kernels, &cmd::root().join("target/release/ossc-agent")).map(drop)
+fn release_agent() -> PathBuf {
+    cmd::root().join("target/release/ossc-agent")
 }
 
 /// Runs tests with cargo-nextest.

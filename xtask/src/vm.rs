@@ -180,6 +180,8 @@ impl KernelChoice {
     }
 }
 
+/// Kills of agent and keeper on each file system, as among all checks (`lock::KILLS` of `ossc-kernel-check`).
+const LOCK_KILLS: usize = 4;
 /// Last lines of the console that are printed if a machine stops early. A kernel panic has about fifty lines.
 const CONSOLE_LINES: usize = 80;
 
@@ -217,6 +219,12 @@ pub(crate) fn vm(args: &Args) -> Result<()> {
 /// the tests must be installed already.
 pub(crate) fn run(kernels: &[KernelChoice], agent: &Path) -> Result<Vec<(KernelChoice, Vec<Line>)>> {
     run_checks(kernels, agent, Selection::default())
+}
+
+/// Like [`run`], for the checks that need the kernel lock.
+pub(crate) fn run_lock_checks(kernel: KernelChoice, agent: &Path) -> Result<()> {
+    let selection = Selection { scope: Scope::Lock { kills: LOCK_KILLS }, ..Selection::default() };
+    run_checks(&[kernel], agent, selection).map(drop)
 }
 
 /// Runs the selected checks.
