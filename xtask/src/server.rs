@@ -66,6 +66,8 @@ pub(crate) struct Settings {
     /// Time before each response in milliseconds. A new connection waits twice as long before its first request.
     pub(crate) latency_ms: u32,
     pub(crate) dialect: Dialect,
+    /// Name of the model on a hub. The default is [`REPOSITORY`].
+    pub(crate) repository: Option<String>,
     /// Whether unsigned requests are allowed.
     pub(crate) public: bool,
     /// With a path, the server uses TLS and writes the certificate of its certificate authority there.
@@ -111,7 +113,7 @@ impl Server {
         let (dialect, bucket) = match settings.dialect {
             Dialect::Oss => ("oss", BUCKET),
             Dialect::S3 => ("s3", BUCKET),
-            Dialect::HuggingFace => ("hugging-face", REPOSITORY),
+            Dialect::HuggingFace => ("hugging-face", settings.repository.as_deref().unwrap_or(REPOSITORY)),
         };
         command.args(["--listen", &listen.to_string(), "--dialect", dialect, "--bucket", bucket]);
         command.args(["--region", REGION, "--latency", &settings.latency_ms.to_string()]);

@@ -1,7 +1,7 @@
 //! `cargo xtask dist --try`: tests the packages as an administrator would use them. The .deb is tested on a new Debian
 //! with a real systemd (`container`), in these steps:
 //!
-//! 1. Install it, write the configuration from its example, and start an inference unit that wants the agent.
+//! 1. Install it, run the README's first command (`first_command`), write the configuration from its example, and start an inference unit that wants the agent.
 //! 2. Upgrade the package while that unit reads.
 //! 3. Kill agent and keeper together.
 //! 4. Add a second model with its own unit.
@@ -13,6 +13,7 @@
 //! failure ends the test and prints the journal of the agents.
 
 mod container;
+mod first_command;
 mod image;
 mod releases;
 mod rpm;
@@ -99,7 +100,7 @@ fn make_objects(directory: &Path) -> Result<()> {
 
 fn steps(container: &mut Container, server: &Server, objects: &Path) -> Result<()> {
     let before = files(container)?;
-    install(container, server)?;
+    install(container, server, objects)?;
     load(container, objects)?;
     second_model(container)?;
     reset(container)?;
@@ -119,7 +120,7 @@ fn steps(container: &mut Container, server: &Server, objects: &Path) -> Result<(
     Ok(())
 }
 
-fn install(container: &Container, server: &Server) -> Result<()> {
+fn install(container: &Container, server: &Server, objects: &Path) -> Result<()> {
     container.run("dpkg --install /root/first.deb >/dev/null && ! systemctl --quiet is-active ossc-agent")?;
     container.run("ossc-agent --version && test -s /usr/share/man/man1/ossc-agent.1.gz")?;
     container.run(
@@ -133,6 +134,7 @@ fn install(container: &Container, server: &Server) -> Result<()> {
         "the agent does not reject the unedited sample configuration with exit status 2"
     );
     report_step("installed: no unit was started, and the agent rejects the unedited sample configuration");
+    first_command::test_first_command(container, &objects.join(OBJECTS[0]))?;
     let (edit, endpoint) = ("sed --in-place --expression", server.endpoint());
     // The log is JSON, because `load` looks for events in it.
     container.run(&format!(

@@ -97,6 +97,8 @@ pub struct Config {
     pub sync_at_exit: bool,
     /// Program to start once the files are visible; empty = none.
     pub command: Vec<OsString>,
+    /// Whether that program is the one of `ossc-agent run`.
+    pub is_run: bool,
     /// Log settings.
     pub log: Log,
     /// Address of the status page; None = status only at the socket in the state directory of the model.

@@ -109,6 +109,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         exit_when_complete: settings.exit_when_complete,
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
+        is_run: flags.is_run,
         log: log(settings),
         status_address: status_page::address(settings)?,
         status_hosts: status_page::hosts(settings)?,

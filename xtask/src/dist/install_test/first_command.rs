@@ -1,0 +1,49 @@
+//! Runs the first command of the README in the container, as an ordinary user.
+//!
+//! A script stands for vLLM: it waits until the weights are in the cache of the hub's client, and prints their hash.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::container::Container;
+use crate::cmd;
+use crate::dist::report_step;
+use crate::server::{Dialect, Server, Settings};
+
+const WEIGHTS: &str = "model.safetensors";
+
+pub(super) fn test_first_command(container: &Container, weights: &Path) -> Result<()> {
+    let readme = fs::read_to_string(cmd::root().join("README.md")).context("cannot read README.md")?;
+    let line = readme.lines().map(str::trim).find(|line| line.starts_with("ossc-agent "));
+    let line = line.context("README.md has no command of ossc-agent")?;
+    let repository = line.rsplit(' ').next().unwrap_or_default();
+    let files = tempfile::tempdir().context("cannot create a directory for the repository")?;
+    fs::copy(weights, files.path().join(WEIGHTS)).context("cannot copy the weights")?;
+    fs::write(files.path().join("config.json"), "{}")?;
+    let hub = Server::start(&Settings {
+        directory: Some(files.path().to_owned()),
+        dialect: Dialect::HuggingFace,
+        repository: Some(repository.to_owned()),
+        public: true,
+        build: Some("debug"),
+        ..Settings::default()
+    })?;
+    let engine = format!(
+        "#!/bin/sh\ntimeout 60 sh -c 'until cd ~/.cache/huggingface/hub/models--*/snapshots/* && test -e {WEIGHTS}; \
+         do cd; sleep 0.1; done 2>/dev/null; sha256sum {WEIGHTS}'\n"
+    );
+    container.run("install --directory --owner=nobody /srv/home")?;
+    fs::write(container.root().join("srv/home/vllm"), engine)?;
+    let found = container.output(&format!(
+        "chmod 755 /srv/home/vllm
+         runuser -u nobody -- env HOME=/srv/home PATH=/srv/home:/usr/bin HF_ENDPOINT={} {line}",
+        hub.endpoint()
+    ))?;
+    let wanted = cmd::output(Command::new("sha256sum").arg(WEIGHTS).current_dir(files.path()))?;
+    ensure!(found == wanted, "`{line}` printed {found:?}");
+    report_step(&format!("`{line}` works as an ordinary user, beside the unedited configuration"));
+    Ok(())
+}
