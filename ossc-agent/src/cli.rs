@@ -4,6 +4,7 @@
 mod doctor;
 mod download;
 mod exit;
+mod help;
 mod hide;
 mod keeper;
 mod logging;
@@ -21,7 +22,7 @@ mod verify;
 mod warm;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::agent;
 use ossc_config::{Environment, Flags};
@@ -30,15 +31,14 @@ use ossc_sys::privileges;
 pub use exit::Exit;
 pub use reference::reference;
 
-/// Loads model files from OSS, S3 or another object store into the page cache, just ahead of the program that reads
-/// them.
+/// Start an inference server while its model is still downloading
 ///
-/// The files appear under the model directory at once, with their full size; a reader only waits for bytes that have
-/// not arrived yet. Without --pid, --cgroup or a COMMAND, the agent observes every reader and runs until SIGTERM or
-/// SIGINT. It serves every reader in any case.
+/// `run` needs no privileges. Without a command, the agent is a service and needs root: the files appear in the model
+/// directory at once, and each program that reads them waits only for the bytes that it needs. The service runs until
+/// SIGTERM or SIGINT, or as long as the PROGRAM after `--`.
 #[derive(Debug, Parser)]
 #[command(name = "ossc-agent", version, after_long_help = exit::HELP)]
-#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
+#[command(args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(flatten)]
     flags: Flags,
@@ -50,43 +50,45 @@ struct Cli {
 /// The subcommands. Without one, the program loads a model.
 #[derive(Debug, Subcommand)]
 enum CliCommand {
-    /// Load a model, and start a program on it
+    /// Start a program while its model downloads, as any user
     ///
-    /// The program runs as you, with your environment. For a model of a hub it starts at once, and needs no privileges.
-    /// Readers of a bucket's files wait in the kernel if you are root or give --sudo; otherwise the program starts after the
-    /// download.
+    /// The program runs as you, with your environment. For a model of Hugging Face it starts at once. For a bucket it
+    /// starts at once if you are root or give --sudo, and otherwise after the download.
     Run(Box<run::Run>),
-    /// Download a model or one object as any user, without privileges
+    /// Only download a model or one object, as any user
     ///
     /// A file appears under its name when it is complete and its checksum is right. Files that are there already are
     /// compared, not fetched again, and an interrupted download continues where it was. An agent that is started later
     /// for the same directory uses the files as they are.
     Download(Box<download::Download>),
-    /// Show which bytes of files are read or mapped, by which processes and in which order
+    /// Show which bytes of files a program reads, and in which order
     Trace(trace::Trace),
-    /// Create the certificates by which nodes that share blocks authenticate each other
+    /// Create certificates for nodes that share blocks
     #[command(subcommand)]
     Peers(peers::Peers),
-    /// Check this machine, the connection to the store and the model for everything that a load needs
+    /// Check this machine and the connection to the store
+    ///
+    /// Takes the settings of a load, and checks kernel, privileges, space, memory, permissions and throughput. The exit
+    /// status is 1 if a check failed.
     Doctor(Box<doctor::Doctor>),
-    /// Show, export, import or forget the learned orders in which models are read
+    /// Show, export, import or forget learned read orders
     Plan(plan::Plan),
-    /// Compare the files of a model with its bucket, whether an agent is running or not
+    /// Compare the files of a model with their source
     Verify(Box<verify::Verify>),
-    /// Create and check signed manifests, with which nodes verify blocks from other nodes
+    /// Sign and check the hashes with which peers verify blocks
     #[command(subcommand)]
     Manifest(manifest::Manifest),
-    /// Show the progress of a load, the readers that wait, and where the bytes come from
+    /// Show the progress of a load and the readers that wait
     Status(status::Status),
-    /// End the load of a model: its readers get errors, but the fetched bytes are kept
+    /// End a load; waiting readers get errors, fetched bytes are kept
     Cancel(status::Cancel),
-    /// Fetch files of a model next, before everything that no reader waits for
+    /// Move files to the front of a running load
     Prefetch(status::Prefetch),
-    /// Evict complete files that no program has open, to free their space; they are fetched again for the next reader
+    /// Free the space of unused files; the next reader fetches them again
     Evict(status::Evict),
     /// Hide incomplete files of model directories that no agent serves, so that no program reads zeros from them
     Hide(hide::Hide),
-    /// Read files from the disk into the page cache, with as many parallel requests as the disk can use
+    /// Read any files from the disk into the page cache
     Warm(warm::Warm),
     /// Run the agent, and restart it when it dies; for use as process 1 of a container
     Supervise(supervise::Supervise),
@@ -99,7 +101,7 @@ enum CliCommand {
     Elevate,
 }
 
-/// The same error with a similar subcommand, if one was mistyped. Clap suggests none if a COMMAND may follow `--`, so the
+/// The same error with a similar subcommand, if one was mistyped. Clap suggests none if a PROGRAM may follow `--`, so the
 /// word is parsed again without that argument.
 fn suggest_subcommand(error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else { return error };
@@ -113,7 +115,7 @@ fn suggest_subcommand(error: clap::Error) -> clap::Error {
 /// The clap definition of the command line, from which manuals and completions are generated.
 #[must_use]
 pub fn command() -> clap::Command {
-    Cli::command()
+    help::grouped(Cli::command())
 }
 
 /// Runs the program with this process's arguments; `main` ends with what it returns.
@@ -128,7 +130,8 @@ pub fn run() -> Exit {
     if arguments.get(1).is_none_or(|first| first != "run") {
         arguments = ossc_config::arguments::unquote_values(arguments);
     }
-    let cli = match Cli::try_parse_from(&arguments) {
+    let matches = help::abridged(command()).try_get_matches_from(&arguments);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments),
     };
@@ -205,9 +208,7 @@ mod tests {
         // As agents of released versions start their keepers.
         let started = "keeper --model-dir /m --log-level debug --log-format json --log-path /var/log/ossc";
         assert!(matches!(parse(started).unwrap().task, Some(CliCommand::Keeper(_))));
-        for wrong in
-            ["plan", "plan forget", "--pid 7 plan show", "show", "help", "trace", "trace --path x cat"]
-        {
+        for wrong in ["plan", "plan forget", "--pid 7 plan show", "show", "trace", "trace --path x cat"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }

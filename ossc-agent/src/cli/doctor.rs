@@ -10,10 +10,6 @@ use crate::doctor::{Options, Verdict, run_checks};
 use ossc_config::{Environment, Flags, Log, LogFormat, LogLevel};
 
 /// Arguments of `ossc-agent doctor`.
-///
-/// Accepts the flags, the environment and the configuration file of a load, and checks everything that this load
-/// depends on: kernel, privileges, space, memory, clock, routes, the store and its permissions, throughput. Changes nothing.
-/// The exit status is 1 if a check failed, else 0, even with warnings.
 #[derive(Debug, clap::Args)]
 pub(super) struct Doctor {
     #[command(flatten)]
@@ -23,11 +19,11 @@ pub(super) struct Doctor {
     #[arg(long)]
     json: bool,
 
-    /// How long the throughput of each source and the speed of the disk are measured; 0 skips both
+    /// Duration of the speed tests; 0 skips them
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     measure: u16,
 
-    /// Check what this systemd unit gets, such as `ossc-agent`: its settings, credentials, privileges and sandbox
+    /// Check with the settings, keys and sandbox of this systemd unit
     #[arg(long, value_name = "UNIT", conflicts_with = "Flags")]
     unit: Option<String>,
 }

@@ -21,12 +21,11 @@ const SHOWN: [&str; 6] = ["fsync", "vcpus", "workers", "bandwidth_limit", "reque
 #[derive(Debug, Args)]
 #[command(mut_args = select)]
 pub(super) struct Download {
-    /// What to download: oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/, gs://BUCKET/PREFIX/, hf://ORG/NAME, ms://ORG/NAME or
-    /// one object
+    /// hf://ORG/NAME, ms://ORG/NAME, s3://BUCKET/PREFIX/, oss://..., gs://... or one object
     source: String,
 
-    /// Directory for the files [default: a folder with the last name in SOURCE; for one object, the current folder; for a
-    /// model of a hub, the cache of the hub's clients]
+    /// Directory for the files [default: for a hub its cache, for one object the current directory, else the last name in
+    /// SOURCE]
     dir: Option<PathBuf>,
 
     #[command(flatten)]

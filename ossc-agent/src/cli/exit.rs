@@ -21,12 +21,13 @@ Exit status:
   6  the object store cannot be reached: name, connection, TLS, or no response in time
   7  verify: a file differs from the bucket, or from what was loaded
   8  verify: a file is incomplete, but no file differs
-  9  status, cancel, prefetch, evict: no agent serves the model directory, or it refuses; with --ready: not ready yet
+  9  status, cancel, prefetch, evict: no agent serves the model directory, or it refuses;
+     with --ready: not ready yet
  10  --exit-when-complete, download, status --ready complete --wait: some files cannot be loaded;
      the message names them and the reasons
 130  --exit-when-complete, download: stopped by SIGINT or `ossc-agent cancel` before the end
 143  --exit-when-complete, download: stopped by SIGTERM before the end
-  N  with a COMMAND: its own status; 128 + signal if a signal ended it; 127 if it cannot be started";
+  N  with a PROGRAM: its own status; 128 + signal if a signal ended it; 127 if it cannot be started";
 
 /// How the process ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -33,7 +33,8 @@ fn write(directory: &Path) -> io::Result<()> {
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         fs::write(directory.join(shell.file_name(PROGRAM)), completions(&mut command, shell)?)?;
     }
-    clap_mangen::generate_to(command, directory)
+    // The completions have added the subcommand `help` to the other copy, which needs no pages.
+    clap_mangen::generate_to(super::command(), directory)
 }
 
 /// The completions for a shell, without two mistakes of `clap_complete` 4.6 that hide those of all subcommands.

@@ -8,9 +8,9 @@ const WIDTH: usize = 100;
 
 const HEAD: &str = "# Commands
 
-The output of `ossc-agent --help`, and of `--help` for each command. To update this page, run
+Every command and option, including those that `--help` leaves out. To update this page, run
 `cargo run -p ossc-agent --example reference > docs/reference/cli.md`. Environment variables and keys of the configuration
-file are in [configuration.md](configuration.md).
+file are in [configuration](configuration.md).
 ";
 
 /// The whole document.
@@ -19,20 +19,31 @@ pub fn reference() -> String {
     let mut command = super::command();
     command.build();
     let mut text = HEAD.to_owned();
-    describe(&command, "ossc-agent", &mut text);
+    describe(&command, &command, "ossc-agent", &mut text);
     text
 }
 
-fn describe(command: &clap::Command, name: &str, text: &mut String) {
-    let help = command.clone().term_width(WIDTH).render_long_help().to_string();
+fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mut String) {
+    let mut shown = command.clone();
+    if name != root.get_name() && super::help::loads(command) {
+        let same = |a: &clap::Arg, b: &clap::Arg| a.get_id() == b.get_id() && a.get_help() == b.get_help();
+        let is_above =
+            |arg: &clap::Arg| !arg.is_positional() && root.get_arguments().any(|above| same(above, arg));
+        let shared = command.get_arguments().filter(|arg| is_above(arg) && !arg.is_hide_set());
+        let shared: Vec<_> = shared.filter_map(clap::Arg::get_long).map(|long| format!("--{long}")).collect();
+        shown = shown
+            .mut_args(|arg| if is_above(&arg) { arg.hide(true) } else { arg })
+            .after_long_help(format!("Options that are described under ossc-agent: {}", shared.join(", ")));
+    }
+    let help = shown.term_width(WIDTH).render_long_help().to_string();
     // Writing to a String cannot fail.
     write!(text, "\n## {name}\n\n```text\n").unwrap_or_default();
     for line in help.trim_end().lines() {
         writeln!(text, "{}", line.trim_end()).unwrap_or_default();
     }
     text.push_str("```\n");
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-        describe(below, &format!("{name} {}", below.get_name()), text);
+    for below in command.get_subcommands().filter(|below| below.get_name() != "help") {
+        describe(root, below, &format!("{name} {}", below.get_name()), text);
     }
 }
 

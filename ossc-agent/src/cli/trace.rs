@@ -55,7 +55,7 @@ pub(super) struct Trace {
     faults: FaultProbeMode,
 
     /// Program to start and trace; the trace ends with it, and returns its exit status
-    #[arg(last = true, value_name = "COMMAND")]
+    #[arg(last = true, value_name = "PROGRAM")]
     command: Vec<OsString>,
 }
 

@@ -41,17 +41,17 @@ pub struct Flags {
     pub config: Option<PathBuf>,
 
     /// Model to load: oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/, gs://BUCKET/PREFIX/, hf://ORG/NAME, ms://ORG/NAME or one
-    /// object. Repeat it for a model whose files are in several buckets
-    #[arg(long, visible_alias = "oss-path", value_name = "URL")]
+    /// object. Repeat it for a model whose files are in several buckets. Also --oss-path
+    #[arg(long, alias = "oss-path", value_name = "URL")]
     #[serde(deserialize_with = "lenient::urls")]
     pub from: Vec<String>,
 
-    /// Endpoint of the store; https if no scheme is given. S3 of AWS needs none
-    #[arg(long, visible_alias = "oss-endpoint", value_name = "HOST|URL")]
+    /// Endpoint of the store; https if no scheme is given. Amazon S3 needs none. Also --oss-endpoint
+    #[arg(long, alias = "oss-endpoint", value_name = "URL")]
     pub endpoint: Option<String>,
 
-    /// Region id such as cn-hangzhou or eu-west-1 [default: from the endpoint, else requested from the store]
-    #[arg(long, visible_alias = "oss-region", value_name = "ID")]
+    /// Region id such as cn-hangzhou or eu-west-1. Also --oss-region [default: from the endpoint, else requested from the store]
+    #[arg(long, alias = "oss-region", value_name = "ID")]
     pub region: Option<String>,
 
     /// Version of the request signature, 4 or 1; OSS accepts 1 only from old accounts and buckets [default: 4, or 1 if
@@ -67,7 +67,7 @@ pub struct Flags {
     #[arg(long, conflicts_with = "cname")]
     pub path_style: bool,
 
-    /// Where requests have the bucket: in the host name or in the path [default: what the endpoint accepts]
+    /// Addressing style: the bucket in the host name or in the path [default: detected]
     #[arg(long, value_name = "WHERE", conflicts_with_all = ["cname", "path_style"])]
     pub addressing: Option<Addressing>,
 
@@ -115,7 +115,7 @@ pub struct Flags {
     #[arg(long, value_name = "DIR")]
     pub model_dir: Option<PathBuf>,
 
-    /// Directory for what outlives a run besides the model, such as learned orders [default: /var/lib/ossc]
+    /// Directory for learned read orders and other state [default: /var/lib/ossc]
     #[arg(long, value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
 
@@ -164,7 +164,7 @@ pub struct Flags {
     #[arg(long = "takeover-deadline", value_name = "SECONDS")]
     pub takeover_deadline_sec: Option<u32>,
 
-    /// Reaction to an object that changes in the bucket during the load [default: fail]
+    /// What to do if an object changes in the bucket during the load [default: fail]
     #[arg(long, value_name = "WHAT")]
     pub on_change: Option<OnChange>,
 
@@ -254,7 +254,7 @@ pub struct Flags {
     pub peers: super::peers::PeerFlags,
 
     /// Program to start when the files are visible; the agent exits when it ends, with its status
-    #[arg(last = true, value_name = "COMMAND")]
+    #[arg(last = true, value_name = "PROGRAM")]
     #[serde(skip)]
     pub command: Vec<OsString>,
 

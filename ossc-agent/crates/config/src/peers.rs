@@ -20,7 +20,6 @@ const DEFAULT_SERVE_SLOTS: NonZeroU32 = NonZeroU32::new(16).unwrap();
 settings! {
 /// Settings for sharing blocks: flags, and the section `peers` of the JSON file.
 #[derive(Debug, Clone, Default, clap::Args, Deserialize)]
-#[command(next_help_heading = "Sharing blocks with other nodes")]
 #[serde(rename_all = "camelCase", default)]
 pub struct PeerFlags {
     /// Share blocks with other nodes, and serve them at this address [JSON: peers.listen]
@@ -109,9 +108,9 @@ pub struct PeerFlags {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Discovery {
-    /// The given nodes tell about further nodes.
+    /// The seeds report further nodes.
     Gossip,
-    /// The given nodes are all nodes.
+    /// The seeds are the complete list.
     List,
 }
 

@@ -63,7 +63,7 @@ pub enum Format {
     /// Lines of text, printed as the accesses happen
     #[default]
     Text,
-    /// JSON lines (docs/trace-format.md)
+    /// JSON lines (docs/reference/trace.md)
     Json,
     /// Chrome trace events, for ui.perfetto.dev
     Perfetto,

@@ -1,0 +1,221 @@
+//! Selects and groups what `-h` and `--help` show.
+//!
+//! `-h` fits one screen. `--help` adds the options that operators use, under headings. Tuning options and the commands
+//! that only units and images call are in the reference, the manual pages and the completions, which use [`grouped`]
+//! without [`abridged`].
+
+use std::fmt::Write as _;
+
+use clap::{Arg, Command};
+
+use super::exit;
+
+/// Commands in `-h`.
+const MAIN_COMMANDS: [&str; 5] = ["run", "download", "status", "doctor", "verify"];
+/// Commands that `--help` adds.
+const MORE_COMMANDS: [&str; 8] =
+    ["trace", "prefetch", "evict", "cancel", "warm", "plan", "peers", "manifest"];
+
+/// Ids of the options of a load in `-h`, and their texts there.
+const MAIN_OPTIONS: [(&str, &str); 5] = [
+    ("from", "The model: hf://, ms://, s3://, oss:// or gs://"),
+    ("model_dir", "Where the files go [default for a hub: its cache]"),
+    ("endpoint", "Address of the object store"),
+    ("include", "Load only these files; --exclude leaves files out"),
+    ("config", "Read settings from a JSON file"),
+];
+
+/// A heading and the ids of its options, separated by spaces.
+struct Group {
+    heading: &'static str,
+    /// In `--help`.
+    shown: &'static str,
+    /// In the reference only.
+    hidden: &'static str,
+}
+
+const GROUPS: [Group; 8] = [
+    Group {
+        heading: "Source",
+        shown: "exclude region offline",
+        hidden: "addressing path_style cname signature_version request_payer",
+    },
+    Group { heading: "Credentials", shown: "credentials credentials_file profile", hidden: "ecs_role" },
+    Group {
+        heading: "Files",
+        shown: "exit_when_complete fsync keep_edited in_memory",
+        hidden: "copy_dir state_dir no_warm expire_time_sec memory_budget block_size",
+    },
+    Group { heading: "Observed processes", shown: "pids cgroups", hidden: "no_observe" },
+    Group {
+        heading: "Network",
+        shown: "origin_proxy ca_file sources bandwidth_limit",
+        hidden: "vcpus workers origin_max_rate",
+    },
+    Group {
+        heading: "Failures",
+        shown: "reader_timeout_sec",
+        hidden: "on_change request_timeout_sec request_tries retry_pause_sec takeover_deadline_sec restart_deadline_sec",
+    },
+    Group {
+        heading: "Logs and metrics",
+        shown: "log_level log_format http",
+        hidden: "log_path audit_path http_remote http_host otlp",
+    },
+    Group {
+        heading: "Peers",
+        shown: "peers_listen peers_seeds peers_psk_file",
+        hidden: "peers_ca peers_cert peers_key insecure peers_discovery peers_advertise peers_cluster peers_node peers_zone \
+                 peers_gbps peers_serve_rate peers_serve_slots peers_linger_sec peers_manifest peers_manifest_key",
+    },
+];
+
+const EXAMPLES: &str = "\
+Examples:
+  ossc-agent run vllm serve Qwen/Qwen3-8B
+  ossc-agent run --from s3://BUCKET/PREFIX/ --model-dir DIR vllm serve DIR
+  sudo ossc-agent --from URL --model-dir DIR   # a service for all readers";
+const USAGE: &str = "\
+ossc-agent run [OPTIONS] PROGRAM [ARGS]...
+       ossc-agent [OPTIONS] [-- PROGRAM [ARGS]...]
+       ossc-agent COMMAND [OPTIONS]";
+const MORE: &str = "`ossc-agent help` has more: --pid, --cgroup, trace, peers, exit statuses.";
+const REFERENCE: &str = "All options: `man ossc-agent`, or docs/reference/cli.md.";
+
+/// Whether the command takes the options of a load.
+pub(super) fn loads(command: &Command) -> bool {
+    has(command, "from")
+}
+
+fn has(command: &Command, id: &str) -> bool {
+    command.get_arguments().any(|arg| arg.get_id() == id)
+}
+
+/// Puts the options of a load under their headings, in this command and in those below it.
+pub(super) fn grouped(command: Command) -> Command {
+    let mut command = command.mut_subcommands(grouped);
+    if !loads(&command) {
+        return command;
+    }
+    let main = MAIN_OPTIONS.iter().map(|(id, _)| (*id, None));
+    let others = GROUPS.iter().flat_map(|group| {
+        let ids = group.shown.split_whitespace().chain(group.hidden.split_whitespace());
+        ids.map(|id| (id, Some(group.heading)))
+    });
+    // `mut_arg` moves an option to the end, which puts the headings in order.
+    for (place, (id, heading)) in main.chain(others).enumerate() {
+        if has(&command, id) {
+            command = command.mut_arg(id, |arg| arg.help_heading(heading).display_order(100 + place));
+        }
+    }
+    command
+}
+
+/// The same command line, with the help texts for a terminal.
+pub(super) fn abridged(command: Command) -> Command {
+    let main = listing(&command, "Commands", &MAIN_COMMANDS);
+    let more = listing(&command, "More commands", &MORE_COMMANDS);
+    // Clap has one list of commands for both texts, so they are hidden there and listed before the options.
+    let command = command.mut_subcommands(|below| abridged_options(below).hide(true));
+    abridged_options(command)
+        .mut_arg("command", |arg| arg.hide(true))
+        .override_usage(USAGE)
+        .help_template("{about-with-newline}\n{before-help}{all-args}{after-help}")
+        .before_help(format!("{EXAMPLES}\n\n{main}"))
+        .before_long_help(format!("{EXAMPLES}\n\nUsage: {USAGE}\n\n{main}\n\n{more}"))
+        .after_help(MORE)
+        .after_long_help(format!("{}\n\n{REFERENCE}", exit::HELP))
+}
+
+fn listing(command: &Command, heading: &str, names: &[&str]) -> String {
+    let mut text = format!("{heading}:");
+    for below in names.iter().filter_map(|name| command.find_subcommand(name)) {
+        let about = below.get_about().map(ToString::to_string).unwrap_or_default();
+        // Writing to a String cannot fail.
+        write!(text, "\n  {:9} {about}", below.get_name()).unwrap_or_default();
+    }
+    text
+}
+
+fn abridged_options(command: Command) -> Command {
+    let mut command = command.mut_subcommands(abridged_options);
+    if !loads(&command) {
+        return command;
+    }
+    if command.get_after_long_help().is_none() {
+        command = command.after_long_help(REFERENCE);
+    }
+    // Its first source is an argument, and `--from` names further ones.
+    let is_download = has(&command, "source");
+    command.mut_args(|arg| {
+        if is_download && arg.get_id() == "from" { arg.hide_short_help(true) } else { abridged_option(arg) }
+    })
+}
+
+fn abridged_option(arg: Arg) -> Arg {
+    let id = arg.get_id().as_str();
+    let is_in = |ids: &str| ids.split_whitespace().any(|listed| listed == id);
+    if let Some((_, short)) = MAIN_OPTIONS.iter().find(|(main, _)| *main == id) {
+        let long = arg.get_help().cloned().unwrap_or_default();
+        arg.long_help(long).help(*short)
+    } else if GROUPS.iter().any(|group| is_in(group.shown)) {
+        arg.hide_short_help(true)
+    } else if GROUPS.iter().any(|group| is_in(group.hidden)) {
+        arg.hide(true)
+    } else {
+        arg
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::{command, reference};
+
+    /// What a terminal of 80 columns shows for these arguments.
+    fn shown(line: &str) -> String {
+        let words = std::iter::once("ossc-agent").chain(line.split_whitespace());
+        let error = abridged(command()).term_width(80).try_get_matches_from(words).unwrap_err();
+        assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp, "{line}: {error}");
+        error.to_string()
+    }
+
+    #[test]
+    fn each_option_of_a_load_has_one_place() {
+        let groups =
+            GROUPS.iter().flat_map(|group| [group.shown, group.hidden]).flat_map(str::split_whitespace);
+        let mut listed: Vec<_> = MAIN_OPTIONS.iter().map(|(id, _)| *id).chain(groups).collect();
+        let command = command();
+        let options = command.get_arguments().filter(|arg| !arg.is_positional());
+        let mut options: Vec<_> = options.map(|arg| arg.get_id().as_str()).collect();
+        listed.sort_unstable();
+        options.sort_unstable();
+        assert_eq!(listed, options);
+    }
+
+    #[test]
+    fn each_short_help_fits_one_screen() {
+        let first = shown("-h");
+        assert!(first.lines().count() <= 24, "{first}");
+        for name in MAIN_COMMANDS {
+            assert!(first.contains(&format!("\n  {name} ")), "{name}: {first}");
+        }
+        for below in command().get_subcommands() {
+            let text = shown(&format!("{} -h", below.get_name()));
+            assert!(text.lines().count() <= 30, "{text}");
+        }
+    }
+
+    #[test]
+    fn tuning_and_plumbing_are_in_the_reference_only() {
+        let (long, reference) = (shown("--help"), reference());
+        assert_eq!(shown("help"), long);
+        for word in ["--pid <", "--cgroup <", "\n  trace ", "\nPeers:", "\nExit status:"] {
+            assert!(long.contains(word) && reference.contains(word), "{word}");
+        }
+        for word in ["--block-size <", "--peers-zone <", "\n  keeper ", "\n  supervise "] {
+            assert!(!long.contains(word) && reference.contains(word), "{word}");
+        }
+        assert!(shown("help keeper").contains("--socket"));
+    }
+}
