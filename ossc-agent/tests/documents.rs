@@ -1,6 +1,5 @@
-//! Checks that the documentation matches the command line. The pages docs/reference/configuration.md and docs/guides/peers.md must
-//! contain every flag of a load, and no unknown flag. The program must accept every `ossc-agent` command in any
-//! document.
+//! Checks that the documentation matches the command line. The page docs/reference/configuration.md must contain every
+//! flag of a load, and no unknown flag. The program must accept every `ossc-agent` command on any page.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +20,7 @@ fn read(name: &str) -> anyhow::Result<String> {
 /// The README and all documents for users.
 fn documents() -> anyhow::Result<Vec<(String, String)>> {
     let mut names = vec!["README.md".to_owned(), "README.zh-CN.md".to_owned()];
-    for folder in ["guides", "concepts", "reference", "developers"] {
+    for folder in ["start", "guides", "concepts", "reference", "developers"] {
         for entry in fs::read_dir(root().join("docs").join(folder))? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             if name.ends_with(".md") {
@@ -34,7 +33,8 @@ fn documents() -> anyhow::Result<Vec<(String, String)>> {
 
 /// Long flags of a command and of its subcommands, and their released names.
 fn flags(command: &Command) -> BTreeSet<String> {
-    let names = command.get_arguments().filter_map(clap::Arg::get_long_and_visible_aliases).flatten();
+    let names = command.get_arguments().filter_map(clap::Arg::get_long);
+    let names = names.chain(command.get_arguments().filter_map(clap::Arg::get_all_aliases).flatten());
     let own = names.map(|flag| format!("--{flag}"));
     own.chain(command.get_subcommands().flat_map(flags)).collect()
 }
@@ -54,7 +54,7 @@ fn named(text: &str) -> BTreeSet<String> {
 fn name_every_flag_of_a_load_and_none_that_is_not() -> anyhow::Result<()> {
     let command = ossc_agent::cli::command();
     let mut load = flags(&Command::new("load").args(command.get_arguments().cloned()));
-    let text = format!("{}\n{}", read("docs/reference/configuration.md")?, read("docs/guides/peers.md")?);
+    let text = read("docs/reference/configuration.md")?;
     // Lines with cargo commands have flags of other programs.
     let named = named(&text.lines().filter(|line| !line.contains("cargo ")).collect::<Vec<_>>().join("\n"));
     for standard in ["--help", "--version"] {
@@ -96,7 +96,9 @@ fn commands(text: &str) -> Vec<Vec<String>> {
     let lines = code.lines().chain(spans);
     // Skips cargo commands, which may contain the name of the package.
     let lines = lines.filter(|line| !line.trim_start().starts_with("cargo "));
-    lines.filter(|line| line.split_whitespace().take(4).any(is_program)).map(words).collect()
+    let starts =
+        |line: &&str| line.split_whitespace().take(4).any(is_program) || line.contains(" -- ossc-agent ");
+    lines.filter(starts).map(words).collect()
 }
 
 fn is_program(word: &str) -> bool {
@@ -130,7 +132,7 @@ fn show_commands_that_the_program_takes() -> anyhow::Result<()> {
             }
         }
     }
-    assert!(tried > 20, "only {tried} commands were found in all documents");
+    assert!(tried > 80, "only {tried} commands were found in all documents");
     Ok(())
 }
 

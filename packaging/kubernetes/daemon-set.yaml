@@ -83,7 +83,7 @@ spec:
             allowPrivilegeEscalation: true
             capabilities:
               drop: ["ALL"]
-              # docs/concepts/security.md lists the purpose of each, and which ones the agent drops after the start.
+              # docs/reference/privileges.md lists the purpose of each, and which ones the agent drops after the start.
               add: [SYS_ADMIN, BPF, PERFMON, DAC_OVERRIDE, DAC_READ_SEARCH, FOWNER, LEASE, KILL, SYS_PTRACE, SYS_RESOURCE]
             seccompProfile:
               type: RuntimeDefault

@@ -71,7 +71,7 @@ fn mark_removal(dir: &Path) -> Option<Check> {
             name,
             "while a reader waits and another program removes its mark, the kernel lets later readers pass unasked \
              (CVE-2026-46150)",
-            "update the kernel; until then, do not stop a virus scanner during a load (docs/reference/readers.md, \"What remains\")",
+            "update the kernel; until then, do not stop a virus scanner during a load (docs/reference/readers.md, \"When readers can see zeros\")",
         )
     } else {
         Check::ok(name, "readers wait also after other programs have removed theirs")

@@ -43,7 +43,7 @@ spec:
             allowPrivilegeEscalation: true
             capabilities:
               drop: ["ALL"]
-              # docs/concepts/security.md lists the purpose of each.
+              # docs/reference/privileges.md lists the purpose of each.
               add: [SYS_ADMIN, BPF, DAC_OVERRIDE, FOWNER, LEASE, SYS_RESOURCE]
             seccompProfile:
               type: RuntimeDefault

@@ -37,6 +37,7 @@ mod left_behind;
 mod limits;
 mod listing;
 mod manifest;
+mod manual;
 mod memory;
 mod model_dir;
 mod nics;

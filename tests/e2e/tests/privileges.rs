@@ -29,7 +29,7 @@ const LEASE: u64 = 1 << 28;
 const SYS_ADMIN: u64 = 1 << 21;
 const SYS_RESOURCE: u64 = 1 << 24;
 const BPF: u64 = 1 << 39;
-/// The capabilities that docs/concepts/security.md lists.
+/// The capabilities that docs/reference/privileges.md lists.
 const AGENT_CAPABILITIES: u64 = SYS_ADMIN
     | CHOWN
     | DAC_OVERRIDE
@@ -62,7 +62,7 @@ fn threads(pid: Pid) -> anyhow::Result<Vec<(String, u64)>> {
     Ok(found)
 }
 
-/// Checks the capabilities of the agent's threads against docs/concepts/security.md.
+/// Checks the capabilities of the agent's threads against docs/reference/privileges.md.
 fn check_thread_capabilities(pid: Pid) -> anyhow::Result<()> {
     for (name, permitted) in threads(pid)? {
         let most = match name.as_str() {

@@ -1,35 +1,66 @@
-//! Lint rule: links in the documentation to files of this repository must work. Web links are not checked, because such
-//! a check would fail whenever another server or the network fails.
+//! Lint rule: links to files and headings of this repository must work. So must the paths of pages that code,
+//! messages and manifests name. Web links are not checked, because such a check would fail whenever another server or
+//! the network fails.
 
 use super::Finding;
 use super::tree::Tree;
 
 pub(super) fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
+    let mut report = |path: &str, index: usize, target: &str| {
+        let advice = format!("the repository has no `{target}`; correct or remove the link");
+        findings.push(Finding { path: path.to_owned(), line: index + 1, rule: "link", advice });
+    };
     for (path, text) in tree.ending_in(".md") {
-        let mut fenced = false;
+        for (index, line) in prose(text) {
+            for target in targets(&without_code(line)).iter().filter(|target| is_broken(tree, path, target)) {
+                report(path, index, target);
+            }
+        }
+    }
+    // The tests of this rule name pages that do not exist.
+    for (path, text) in tree.ending_in("").filter(|(path, _)| *path != "xtask/src/tidy/tests.rs") {
         for (index, line) in text.lines().enumerate() {
-            if line.trim_start().starts_with("```") {
-                fenced = !fenced;
-            }
-            if fenced {
-                continue;
-            }
-            for target in targets(&without_code(line)) {
-                if let Some(file) = local_file(path, &target)
-                    && !tree.has(&file)
-                {
-                    findings.push(Finding {
-                        path: path.to_owned(),
-                        line: index + 1,
-                        rule: "link",
-                        advice: format!("the repository has no file `{target}`; correct or remove the link"),
-                    });
-                }
+            for page in named_pages(line).filter(|page| !tree.has(page)) {
+                report(path, index, page);
             }
         }
     }
     findings
+}
+
+/// The lines outside of code blocks, with their indexes.
+fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut fenced = false;
+    text.lines().enumerate().filter(move |(_, line)| {
+        fenced ^= line.trim_start().starts_with("```");
+        !fenced
+    })
+}
+
+fn is_broken(tree: &Tree, from: &str, target: &str) -> bool {
+    let file = if target.starts_with('#') { Some(from.to_owned()) } else { local_file(from, target) };
+    let Some(file) = file else { return false };
+    match (target.split_once('#'), tree.text(&file)) {
+        (Some((_, wanted)), Some(text)) => {
+            !prose(text).any(|(_, line)| anchor(line).as_deref() == Some(wanted))
+        }
+        _ => !tree.has(&file),
+    }
+}
+
+/// The anchor that GitHub gives a heading. `None` for other lines.
+fn anchor(line: &str) -> Option<String> {
+    let title = line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' ')?.to_lowercase();
+    Some(title.replace(' ', "-").chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect())
+}
+
+/// Paths of pages from the root. Those with a placeholder, such as `cluster-N.md`, are left out.
+fn named_pages(line: &str) -> impl Iterator<Item = &str> {
+    let words = line.split(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '-')));
+    words.map(|word| word.trim_end_matches('.')).filter(|word| {
+        word.starts_with("docs/") && word.strip_suffix(".md").is_some_and(|name| !name.ends_with("-N"))
+    })
 }
 
 /// Removes `code spans` from a line.

@@ -94,17 +94,22 @@ fn a_dependency_has_its_reason() {
 }
 
 #[test]
-fn a_link_leads_to_a_file() {
+fn a_link_leads_to_a_file_and_a_heading() {
     let cases = [
         ("[a](b.md)", true),
-        ("[a](b.md#part)", true),
+        ("[a](b.md#one-part)", true),
+        ("[a](b.md#gone)", false),
+        ("[a](b.md#comment)", false),
+        ("[a](#gone)", false),
+        ("see docs/b.md.", true),
+        ("see docs/gone.md.", false),
         ("[a](../README.md \"title\")", true),
         ("[a](/docs/b.md), [c](gone.md)", false),
         ("[a](../xtask/src/)", true),
         ("[a](../xtask/gone/)", false),
         ("[a](../../README.md)", false),
         ("[a]: gone.md", false),
-        ("[a](https://example.com/x), [b](#part), [c](mailto:a@example.com)", true),
+        ("# Part\n[a](https://example.com/x#y), [b](#part), [c](mailto:a@example.com)", true),
         ("`[a](gone.md)`", true),
         ("```\n[a](gone.md)\n```", true),
         ("```\ncode\n```\n[a](gone.md)", false),
@@ -113,7 +118,7 @@ fn a_link_leads_to_a_file() {
         let found = places([
             ("README.md", ""),
             ("docs/a.md", text),
-            ("docs/b.md", ""),
+            ("docs/b.md", "## One `part`?\n```\n# comment\n```"),
             ("xtask/src/main.rs", "//! Header.\n"),
         ]);
         assert_eq!(found.is_empty(), kept, "{text}: {found:?}");

@@ -98,7 +98,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              # docs/concepts/security.md has the purpose of each.
+              # docs/reference/privileges.md has the purpose of each.
               add: [SYS_ADMIN, BPF, PERFMON, DAC_OVERRIDE, DAC_READ_SEARCH, FOWNER, LEASE, KILL, SYS_PTRACE, SYS_RESOURCE]
             seccompProfile: {type: RuntimeDefault}
             {{- include "ossc.unconfined" $ | nindent 12 }}

@@ -35,7 +35,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              # docs/concepts/security.md has the purpose of each.
+              # docs/reference/privileges.md has the purpose of each.
               add: [SYS_ADMIN, BPF, DAC_OVERRIDE, FOWNER, LEASE, SYS_RESOURCE]
             seccompProfile: {type: RuntimeDefault}
             {{- include "ossc.unconfined" . | nindent 12 }}

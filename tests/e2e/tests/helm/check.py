@@ -17,7 +17,7 @@ CHARTS = {version: for_version(version) for version in VERSIONS}
 FOREIGN = {"PodMonitor", "PrometheusRule"}
 # Secrets of the user, and the ConfigMap that each namespace has.
 EXISTING = {"oss", "peers", "kube-root-ca.crt"}
-DOCUMENTED = (ROOT / "docs/reference/configuration.md").read_text() + (ROOT / "docs/guides/peers.md").read_text()
+DOCUMENTED = (ROOT / "docs/reference/configuration.md").read_text()
 SECRET = "a-secret-of-the-test"
 
 

@@ -1,5 +1,5 @@
 //! Checks that the documented settings are exactly those that the agent reads. Every key of the JSON file and every
-//! environment variable must be listed in docs/reference/configuration.md or docs/guides/peers.md, and every key and variable in their
+//! environment variable must be listed in docs/reference/configuration.md, and every key and variable in its
 //! tables must be read. The schema of the Helm chart accepts the same keys.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,6 @@ use crate::peers::PeerFlags;
 use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
-const PEERS: &str = include_str!("../../../../../docs/guides/peers.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
 const READERS: [&str; 8] = [
@@ -96,9 +95,8 @@ pub(super) fn column(document: &str, word: &str) -> BTreeSet<String> {
 fn documented_json_keys_match_the_config_file() {
     let keys = keys();
     assert!(keys.len() > 30 && keys.contains("peers.pskFile") && keys.contains("logLevel"), "{keys:?}");
-    let mut named = column(CONFIGURATION, "JSON key");
-    assert!(named.remove("peers.*"), "the tables are not read");
-    named.extend(column(PEERS, "JSON (").iter().map(|key| format!("peers.{key}")));
+    let named = column(CONFIGURATION, "JSON key");
+    assert!(named.contains("peers.pskFile"), "the tables are not read");
     let unknown: Vec<_> = named.difference(&keys).collect();
     assert!(unknown.is_empty(), "no such keys: {unknown:?}");
     let silent = keys.difference(&named).filter(|key| !CONFIGURATION.contains(&format!("`{key}`")));
@@ -148,8 +146,7 @@ fn documented_variables_match_the_code() {
     // Test hooks, which no release build has.
     read.retain(|name| !name.starts_with("OSSC_TEST_"));
     assert!(read.contains("OSS_ACCESS_KEY_SECRET") && read.contains("OSSC_PEERS"), "{read:?}");
-    let documents = [CONFIGURATION, PEERS].concat();
-    let code = documents.split('`').skip(1).step_by(2);
+    let code = CONFIGURATION.split('`').skip(1).step_by(2);
     let words = code.flat_map(|code| code.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')));
     let named: BTreeSet<&str> = words
         .filter(|word| {
@@ -159,9 +156,7 @@ fn documented_variables_match_the_code() {
         })
         .filter(is_variable)
         .collect();
-    // `OSSC_PEERS*` stands for those of the other document; in texts, MODEL_DIR and the like are the setting's name.
-    let of_texts = ["MODEL_DIR", "OSSC_PEERS"];
-    let unknown: Vec<_> = named.difference(&read).filter(|name| !of_texts.contains(name)).collect();
+    let unknown: Vec<_> = named.difference(&read).collect();
     assert!(unknown.is_empty(), "read by no file: {unknown:?}");
     let silent: Vec<_> = read.difference(&named).collect();
     assert!(silent.is_empty(), "in no document: {silent:?}");
