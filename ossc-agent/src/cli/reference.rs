@@ -29,7 +29,9 @@ fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mu
         let same = |a: &clap::Arg, b: &clap::Arg| a.get_id() == b.get_id() && a.get_help() == b.get_help();
         let is_above =
             |arg: &clap::Arg| !arg.is_positional() && root.get_arguments().any(|above| same(above, arg));
-        let shared = command.get_arguments().filter(|arg| is_above(arg) && !arg.is_hide_set());
+        let shared = command
+            .get_arguments()
+            .filter(|arg| is_above(arg) && !arg.is_hide_set() && arg.get_id() != "help");
         let shared: Vec<_> = shared.filter_map(clap::Arg::get_long).map(|long| format!("--{long}")).collect();
         shown = shown
             .mut_args(|arg| if is_above(&arg) { arg.hide(true) } else { arg })

@@ -32,7 +32,7 @@ const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
 #[derive(Debug, Args)]
 #[command(mut_args = select, override_usage = "ossc-agent run [OPTIONS] PROGRAM [ARGS]...")]
 pub(super) struct Run {
-    /// Start the agent through sudo, so that readers wait in the kernel; the program still runs as you
+    /// Run only the agent as root, so that reads wait in the kernel
     #[arg(long)]
     sudo: bool,
 
@@ -40,10 +40,11 @@ pub(super) struct Run {
     access: AccessFlags,
 }
 
-/// Takes the program without a `--` in front of it.
+/// Shows the options of a load, and takes the program without a `--` in front of it.
 fn select(flag: clap::Arg) -> clap::Arg {
     if flag.get_id() != "command" {
-        return flag;
+        let is_useless = flag.get_id() == "exit_when_complete";
+        return flag.hide(is_useless);
     }
     let flag = flag.last(false).trailing_var_arg(true).required(true).hide(false);
     flag.value_name("PROGRAM").help("The program and its arguments, such as: vllm serve Qwen/Qwen3-8B")
