@@ -104,7 +104,7 @@ fn gate(dir: &Path) -> Check {
         Err(error) => Check::fail(
             "gate",
             error_chain(&error),
-            "no load starts without a gate; see docs/reference/kernels.md",
+            "the service needs a gate, but `run` and `download` work without one; see docs/reference/kernels.md",
         ),
     }
 }
