@@ -27,7 +27,8 @@ pub(crate) fn resolve(request: &Request, config: &Config) -> Result<Address, Oss
         return hub::address(request, bucket);
     }
     let host = request.host();
-    let path = request.path.strip_prefix('/').unwrap_or(&request.path);
+    let path = request.path.strip_prefix(&config.base_path).ok_or_else(|| OssError::of("NoSuchBucket"))?;
+    let path = path.strip_prefix('/').unwrap_or(path);
     if custom_domains.iter().any(|domain| domain == host) {
         return address(bucket, path);
     }

@@ -54,6 +54,10 @@ pub struct Config {
     pub tls: bool,
     /// Host names in the certificate, in addition to `localhost`, `<bucket>.localhost` and the loopback addresses.
     pub tls_names: Vec<String>,
+    /// Whether the server's certificate is that of the authority itself, as `openssl req -x509` makes it.
+    pub tls_self_signed: bool,
+    /// Path below which the server has its buckets, such as `/s3`. Empty is the root.
+    pub base_path: String,
     /// File for the request log, with one JSON line per request.
     pub log_file: Option<PathBuf>,
     /// Whether finished requests stay in memory for `Server::log`. The program does not need them.
@@ -85,6 +89,8 @@ impl Default for Config {
             custom_domains: Vec::new(),
             tls: false,
             tls_names: Vec::new(),
+            tls_self_signed: false,
+            base_path: String::new(),
             log_file: None,
             keep_log: true,
             metadata: None,

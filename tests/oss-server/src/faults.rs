@@ -32,6 +32,8 @@ pub enum Fault {
     },
     /// Ignore the range, and return the whole object with status 200.
     FullBody,
+    /// Return a range with status 200, as `rclone serve s3` does.
+    RangeWith200,
     /// Close the connection after this many body bytes.
     Short {
         /// Body bytes before the end.

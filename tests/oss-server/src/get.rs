@@ -20,6 +20,8 @@ use crate::response::{Body, Response};
 pub(crate) struct ResponseFault {
     /// Ignore the range, and return the whole object with status 200.
     pub(crate) ignore_range: bool,
+    /// Return a range with status 200.
+    pub(crate) range_with_200: bool,
     /// Behave as if the object had been replaced by one of the same size.
     pub(crate) replaced: bool,
     /// Added to the start and the end in `Content-Range`. The bytes are not changed.
@@ -69,7 +71,7 @@ pub(crate) fn answer(
                 .with_detail("RangeRequested", header.unwrap_or_default()));
         }
     };
-    let mut response = Response::empty(status);
+    let mut response = Response::empty(if fault.range_with_200 { 200 } else { status });
     response.length = range.end - range.start;
     if status == 206 {
         let first = range.start.saturating_add_signed(fault.shift_range);

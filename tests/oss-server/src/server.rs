@@ -55,8 +55,7 @@ impl Server {
     pub fn start(config: Config) -> Result<Self> {
         let listener = bind(config.listen).with_context(|| format!("cannot listen on {}", config.listen))?;
         let address = listener.local_addr().context("the listening socket has no address")?;
-        let identity =
-            if config.tls { Some(tls::identity(&config.bucket, &config.tls_names)?) } else { None };
+        let identity = if config.tls { Some(tls::identity(&config)?) } else { None };
         let (tls, ca_pem) = identity.map_or((None, None), |own| (Some(own.config), Some(own.ca_pem)));
         let service = Arc::new(Service::new(config).context("cannot create the log file")?);
         let (stop, stopped) = UnixStream::pair().context("cannot create a pair of sockets")?;

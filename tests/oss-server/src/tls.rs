@@ -11,6 +11,8 @@ use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::PrivateKeyDer;
 
+use crate::config::Config;
+
 /// TLS identity of the server.
 #[derive(Debug)]
 pub(crate) struct Identity {
@@ -21,8 +23,9 @@ pub(crate) struct Identity {
 }
 
 /// Creates a certificate authority and a certificate. The certificate is valid for the loopback addresses, `localhost`,
-/// the bucket below `localhost`, and `names`.
-pub(crate) fn identity(bucket: &str, names: &[String]) -> Result<Identity> {
+/// the bucket below `localhost`, and `tls_names`.
+pub(crate) fn identity(config: &Config) -> Result<Identity> {
+    let Config { bucket, tls_names: names, tls_self_signed, .. } = config;
     let ca_key = KeyPair::generate().context("cannot create the key of the certificate authority")?;
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -38,7 +41,14 @@ pub(crate) fn identity(bucket: &str, names: &[String]) -> Result<Identity> {
     let mut params = CertificateParams::new(names).context("a TLS name is not valid in a certificate")?;
     params.distinguished_name.push(DnType::CommonName, "oss-server");
     let key = KeyPair::generate().context("cannot create the server's key")?;
-    let certificate = params.signed_by(&key, &issuer).context("cannot sign the server's certificate")?;
+    let certificate = if *tls_self_signed {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.self_signed(&key)
+    } else {
+        params.signed_by(&key, &issuer)
+    };
+    let certificate = certificate.context("cannot sign the server's certificate")?;
+    let ca_pem = if *tls_self_signed { certificate.pem() } else { ca_pem };
     let key = PrivateKeyDer::try_from(key.serialize_der()).map_err(anyhow::Error::msg)?;
     let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()

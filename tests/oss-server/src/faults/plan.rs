@@ -78,6 +78,7 @@ impl FaultPlan {
         match &active.rule.fault {
             Fault::Error { status, code } => self.error = Some(OssError::with_status(*status, code.clone())),
             Fault::FullBody => self.response_fault.ignore_range = true,
+            Fault::RangeWith200 => self.response_fault.range_with_200 = true,
             Fault::Short { after } => self.cut = least(self.cut, *after),
             Fault::Reset { after } => self.reset = least(self.reset, *after),
             Fault::Garble { after } => self.garble = least(self.garble, *after),
