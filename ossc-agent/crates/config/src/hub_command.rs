@@ -112,7 +112,7 @@ impl<'a> Start<'a> {
 
     /// Splits `ORG/NAME:QUANTIZATION` of GGUF files.
     fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Option<&'n str>) {
-        match named.split_once(':') {
+        match named.split_once(':').filter(|(_, tag)| !tag.contains('/')) {
             Some((name, tag)) if matches!(self.engine.family, Family::Vllm | Family::Llama) => {
                 (name, Some(tag))
             }
