@@ -60,10 +60,9 @@ pub(super) fn resolve_config(flags: &Flags) -> Result<Config, Exit> {
     let config = ossc_config::resolve(flags, &Environment::from_process())
         .map_err(|error| exit::report(&agent::Error::from(error), false))?;
     let log = ossc_config::Log { path: None, ..config.log.clone() };
-    match logging::start(&log) {
-        Ok(_) => Ok(config),
-        Err(error) => Err(exit::report(&error, false)),
-    }
+    logging::start(&log).map_err(|error| exit::report(&error, false))?;
+    config.warnings.iter().for_each(|warning| tracing::warn!(event = "needless_setting_found", "{warning}"));
+    Ok(config)
 }
 
 /// Prints the report, and returns the exit status for it.
