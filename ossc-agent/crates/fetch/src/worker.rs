@@ -326,7 +326,7 @@ impl<S: Source + 'static> Worker<S> {
                 let readers_wait =
                     error.action != RetryAction::GiveUp && shared.retry_policy.reader_timeout.is_some();
                 // A load that ends when it is complete does not wait for a server whose responses are all invalid.
-                if error.action == RetryAction::GiveUp || is_invalid && readers_wait {
+                if error.action == RetryAction::GiveUp || is_invalid {
                     shared.send_event(Event::Refused(file.id(), error_chain(&*error.cause)));
                 }
                 if readers_wait {
