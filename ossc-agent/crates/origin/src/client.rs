@@ -101,18 +101,8 @@ impl Client {
     }
 
     /// All objects of the model under the prefix, or the one object that the prefix names. An empty result is an error.
-    /// The log names archived objects and those that are left out.
-    pub async fn list(&self) -> Result<Vec<Object>, Error> {
-        Ok(self.list_with_excluded().await?.objects)
-    }
-
-    /// Like [`Client::list`], with the objects that patterns leave out.
-    pub async fn list_with_excluded(&self) -> Result<Listing, Error> {
-        self.list_and_connect(0..=0).await
-    }
-
-    /// Like [`Client::list_with_excluded`], for a load. Meanwhile it opens connections to each source, so that the first
-    /// requests for bytes need not wait for handshakes: the fewest of `connections` at once, and the most to a distant store.
+    /// The log names archived objects and those that are left out. Meanwhile it opens connections to each source, so that the
+    /// first requests for bytes need not wait for handshakes: the fewest of `connections` at once, and the most to a distant store.
     pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing, Error> {
         let listing = self.list_sources(connections).await?;
         let archived = &listing.archived;
@@ -128,7 +118,7 @@ impl Client {
         Ok(listing)
     }
 
-    /// Like [`Client::list`], but returns archived objects separately instead of logging them.
+    /// The same without connections, and without a log line about archived objects.
     pub async fn list_with_archived(&self) -> Result<Listing, Error> {
         self.list_sources(0..=0).await
     }

@@ -97,3 +97,10 @@ fn client_is_send_and_debug_output_hides_secrets() {
     let shown = format!("{client:?} {:?} {:?}", client.connection(None), config("http://127.0.0.1:9", ""));
     assert!(shown.contains("AK1") && !shown.contains("SECRET"), "{shown}");
 }
+
+impl crate::Client {
+    /// The objects of the model.
+    pub(crate) async fn list(&self) -> Result<Vec<ossc_base::Object>, crate::Error> {
+        Ok(self.list_and_connect(0..=0).await?.objects)
+    }
+}

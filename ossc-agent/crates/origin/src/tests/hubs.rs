@@ -348,6 +348,6 @@ async fn a_path_in_a_repository_is_a_file_or_a_folder() {
         assert_eq!(objects.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(), [name], "{prefix}");
     }
     let default = Config { include: Vec::new(), ..config };
-    let listing = Client::new(default).unwrap().list_with_excluded().await.unwrap();
+    let listing = Client::new(default).unwrap().list_with_archived().await.unwrap();
     assert_eq!((listing.objects.len(), listing.excluded.len()), (1, 2), "one format of the weights");
 }

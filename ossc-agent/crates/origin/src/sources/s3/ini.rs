@@ -10,7 +10,8 @@ use crate::credentials::file::strip_comment;
 pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
     // The key above, and its indentation.
     let (mut is_inside, mut above) = (false, None::<(String, usize)>);
-    for line in text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with(['#', ';'])) {
+    let lines = text.lines().flat_map(|line| line.split('\r'));
+    for line in lines.filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         if let Some(name) = section_name(line) {
             (is_inside, above) = (is_section(name, section), None);
             continue;
