@@ -116,7 +116,7 @@ fn filled_in(word: &str) -> Option<&str> {
 
 #[test]
 fn show_commands_that_the_program_takes() -> anyhow::Result<()> {
-    let mut tried = 0;
+    let (mut command, mut tried) = (ossc_agent::cli::command(), 0);
     for (name, text) in documents()? {
         for words in commands(&text) {
             // Skips descriptions of the syntax, which contain brackets or bars.
@@ -124,7 +124,7 @@ fn show_commands_that_the_program_takes() -> anyhow::Result<()> {
                 continue;
             }
             let line = words.iter().filter_map(|word| filled_in(word));
-            match ossc_agent::cli::command().try_get_matches_from(line) {
+            match command.try_get_matches_from_mut(line) {
                 Ok(_) => tried += 1,
                 // The text only names the command, without its required arguments.
                 Err(error) if words.len() <= 3 && is_incomplete(error.kind()) => {}

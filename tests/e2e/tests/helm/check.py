@@ -16,7 +16,7 @@ CHARTS = {version: for_version(version) for version in VERSIONS}
 # Kinds of the Prometheus operator, for which Kubernetes has no schema.
 FOREIGN = {"PodMonitor", "PrometheusRule"}
 # Secrets of the user, and the ConfigMap that each namespace has.
-EXISTING = {"oss", "peers", "kube-root-ca.crt"}
+EXISTING = {"oss", "ossc-credentials", "peers", "kube-root-ca.crt"}
 DOCUMENTED = (ROOT / "docs/reference/configuration.md").read_text()
 SECRET = "a-secret-of-the-test"
 
@@ -158,7 +158,7 @@ def check_model(model, objects):
     assert pod["hostPID"] and "SYS_PTRACE" in pod["containers"][0]["securityContext"]["capabilities"]["add"]
     config = json.loads(objects["ConfigMap", NAMESPACE, agents[0][2]]["data"]["config.json"])
     keys = {*config, *config.get("peers", {})} - {"peers"}
-    assert all(f"`{key}`" in DOCUMENTED for key in keys), keys
+    assert all(re.search(rf"`(peers\.|prefetch\.)?{key}`", DOCUMENTED) for key in keys), keys
     assert ("endpoint" in config) == config["from"].startswith("oss://"), config
     for namespace in model["namespaces"]:
         claim = objects["PersistentVolumeClaim", namespace, model["name"]]
@@ -197,6 +197,9 @@ def check_example(path):
 
 
 check_token()
+guide = (ROOT / "docs/guides/kubernetes.md").read_text()
+guide = {"defaults": {}} | yaml.safe_load(re.search(r"```yaml\n(.*?)```", guide, re.S)[1])
+print("the guide", check(guide, VERSIONS[-1]), "objects")
 for title, each in SETS.items():
     for version in VERSIONS:
         print(title, version, check(each, version), "objects")
