@@ -1,4 +1,4 @@
-//! Tests of the model that a COMMAND names, and of the files that are loaded for it.
+//! Tests of the model that a COMMAND names, and of its files.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

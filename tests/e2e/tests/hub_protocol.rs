@@ -1,4 +1,4 @@
-//! Tests with responses of real hubs that look like something else, and with a name that lacks its hub.
+//! Tests with misleading responses of real hubs, and with a name without its hub.
 
 use std::fs;
 use std::process::Command;

@@ -1,6 +1,6 @@
-//! A download of a few bytes in a network namespace, for tests of settings and protocols.
+//! A download of a few bytes, for tests of settings and protocols.
 //!
-//! The namespace has only a loopback device, so an agent that misses a setting reaches no real store.
+//! Its network namespace has only a loopback device, so an agent that misses a setting reaches no real store.
 
 use std::fs;
 use std::path::PathBuf;

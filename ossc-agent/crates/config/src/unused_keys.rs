@@ -4,7 +4,6 @@
 //! `run` the settings of the model that the node's service loads. `merge` and `resolve` call this.
 
 use super::lenient::is_same_key;
-use super::merge::take;
 use ossc_base::Json;
 
 /// Values of the example.
@@ -16,8 +15,13 @@ const MACHINE_KEYS: [&str; 5] = ["originProxy", "caFile", "sources", "bandwidthL
 
 /// Removes the placeholders of the example. Its model directory stays for a bucket, which has no default directory.
 pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
-    let mut remove =
-        |key, value| file.get(key).and_then(Json::as_str) == Some(value) && take(file, key).is_some();
+    let Json::Object(entries) = file else { return };
+    let mut remove = |key, value| {
+        let is_placeholder = |(known, found): &mut (String, Json)| {
+            is_same_key("", known, key) && found.as_str() == Some(value)
+        };
+        entries.extract_if(.., is_placeholder).count() > 0
+    };
     remove("endpoint", EXAMPLE_ENDPOINT);
     if remove("ossPath", EXAMPLE_SOURCE) && is_for_hub {
         remove("modelDir", EXAMPLE_MODEL_DIR);

@@ -1,4 +1,4 @@
-//! Tests with the ways in which real servers of S3 differ, and with addresses that people paste.
+//! Tests with the differences between real servers of S3, and with pasted addresses.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
