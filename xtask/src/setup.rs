@@ -33,7 +33,7 @@ const fn needs(program: &'static str, package: &'static str, purpose: &'static s
     Dependency { program, package, purpose }
 }
 
-const TEST_DEPENDENCIES: [Dependency; 12] = [
+const TEST_DEPENDENCIES: [Dependency; 13] = [
     needs("cc", "gcc", "links all programs and compiles the C code of ring"),
     needs("mkfs.ext4", "e2fsprogs", "ext4 for the reader tests"),
     needs("mkfs.xfs", "xfsprogs", "xfs for the reader tests"),

@@ -25,7 +25,8 @@ pub(super) fn test_units(package: &Path, server: &Server, objects: &Path) -> Res
     for release in RELEASES {
         let mut container = Container::boot(release)?;
         fs::copy(package, container.root().join("root/first.deb"))?;
-        let outcome = check(&container, server).and_then(|()| check_keeper(&mut container, server, objects));
+        let outcome =
+            check(&container, server, objects).and_then(|()| check_keeper(&mut container, server, objects));
         if outcome.is_err() {
             container.run("journalctl --no-pager --output=short-precise | tail -n 100 >&2").ok();
         }
@@ -39,8 +40,8 @@ pub(super) fn test_units(package: &Path, server: &Server, objects: &Path) -> Res
     Ok(())
 }
 
-fn check(container: &Container, server: &Server) -> Result<()> {
-    install(container, server)?;
+fn check(container: &Container, server: &Server, objects: &Path) -> Result<()> {
+    install(container, server, objects)?;
     // The keys are in a credential of the unit.
     ensure!(
         !container.succeeds("ossc-agent doctor --measure=0"),
