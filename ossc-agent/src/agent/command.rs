@@ -10,7 +10,8 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
@@ -95,7 +96,7 @@ impl<'a> LoadCommand<'a> {
     /// there is none.
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Outcome> {
         if let Some(child) = &self.child {
-            // The launcher gets the signals of the terminal itself.
+            // Only an administrator sends SIGTERM to an elevated agent. Other signals are not for the program.
             if self.launcher.is_none() || caught.is_sigterm() {
                 child.forward_signal(caught.0);
             }
@@ -164,11 +165,17 @@ impl<'a> LoadCommand<'a> {
     }
 }
 
-/// Waits for the exit status that the launcher sends. A launcher that sends none was killed.
+/// Waits for the exit status that the launcher sends. A launcher that sends none was killed. If it closes the pipe after the
+/// status, the agent ends as after Ctrl-C.
 fn status_from_launcher() -> ExitStatus {
     let mut code = [0];
-    let read = io::stdin().read_exact(&mut code);
-    read.map_or(ExitStatus::from_raw(Signal::SIGKILL as i32), |()| exit_status(code[0]))
+    if io::stdin().read_exact(&mut code).is_err() {
+        return ExitStatus::from_raw(Signal::SIGKILL as i32);
+    }
+    let interrupt = || io::copy(&mut io::stdin(), &mut io::sink()).map(|_| kill(Pid::this(), Signal::SIGINT));
+    // Without this thread, the agent ends with the programs that remain.
+    std::thread::Builder::new().spawn(interrupt).ok();
+    exit_status(code[0])
 }
 
 /// Environment variables that the program does not inherit.

@@ -3,6 +3,9 @@
 //! sudo gets only the path of this program and the word `elevate`, so its treatment of the environment does not matter. Arguments,
 //! environment and umask follow in one line on the agent's standard input. The agent writes a line when the files are visible.
 //! It ends when the pipe closes, which the kernel does if this process is killed.
+//!
+//! sudo stops its whole process group a second time after Ctrl-Z, so it gets a group of its own. There it cannot ask for a
+//! password: a first call without a request does that.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -61,8 +64,19 @@ impl ElevatedAgent {
     pub(super) fn start() -> Result<Self, Failure> {
         let mut request = serde_json::to_vec(&Request::of_process()).map_err(io::Error::from)?;
         request.push(b'\n');
+        let program = std::env::current_exe()?;
+        let login = Command::new("sudo")
+            .arg("--")
+            .arg(&program)
+            .arg("elevate")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .status()?;
+        if !login.success() {
+            return Err(Failure::Exited(Exit::of_program(shell_status(login))));
+        }
         let mut command = Command::new("sudo");
-        command.arg("--").arg(std::env::current_exe()?).arg("elevate");
+        command.args(["-n", "--"]).arg(program).arg("elevate").process_group(0);
         let mut sudo = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let is_sent = sudo.stdin.as_mut().is_some_and(|pipe| pipe.write_all(&request).is_ok());
         if let Some(mut output) = sudo.stdout.take().filter(|_| is_sent).map(BufReader::new) {
@@ -80,33 +94,40 @@ impl ElevatedAgent {
     }
 
     /// Runs the program, and waits until it and the agent have ended.
-    pub(super) fn run(mut self, words: &[OsString]) -> Result<ExitStatus, Error> {
-        let result = run_program(words);
-        if let (Ok(status), Some(pipe)) = (&result, &mut self.0.stdin) {
-            // Fails if the agent has ended already.
-            pipe.write_all(&[shell_status(*status)]).ok();
-        }
-        // Closes the pipe. The agent reports its errors itself.
-        self.0.wait().ok();
+    pub(super) fn run(self, words: &[OsString]) -> Result<ExitStatus, Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let program = words.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
-        result.map_err(|source| Error::Command { program, source })
+        runtime
+            .and_then(|runtime| runtime.block_on(self.supervise(words)))
+            .map_err(|source| Error::Command { program, source })
     }
-}
 
-/// Runs the program, and forwards signals to it.
-fn run_program(words: &[OsString]) -> io::Result<ExitStatus> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    async fn supervise(mut self, words: &[OsString]) -> io::Result<ExitStatus> {
+        let mut pipe = self.0.stdin.take();
+        // The agent reports its errors itself. The runtime waits for this task, also after an error.
+        let mut agent = tokio::task::spawn_blocking(move || self.0.wait());
         let mut signals = Signals::listen()?;
         let mut program = ChildProcess::start(words, &[], |_| ())?.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(program.wait_forwarding(&mut signals).await)
-    })
+        let status = program.wait_forwarding(&mut signals).await;
+        // The agent may go on for programs that remain. The write fails if it has ended already.
+        pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
+        tokio::select! {
+            _ = &mut agent => {}
+            () = async { while !signals.next().await.is_shutdown() {} } => {}
+        }
+        Ok(status)
+    }
 }
 
 /// `ossc-agent elevate`: executes this program again with the settings of the launcher.
 pub(in crate::cli) fn elevate() -> Exit {
+    let mut line = Vec::new();
+    let read = io::stdin().lock().take(MAX_REQUEST_BYTES).read_until(b'\n', &mut line);
+    if matches!(read, Ok(0)) {
+        return Exit::SUCCESS;
+    }
     let execute = || -> io::Result<io::Error> {
-        let mut line = Vec::new();
-        io::stdin().lock().take(MAX_REQUEST_BYTES).read_until(b'\n', &mut line)?;
+        read?;
         let request: Request = serde_json::from_slice(&line).map_err(|_| io::ErrorKind::InvalidData)?;
         umask(Mode::from_bits_truncate(request.umask));
         let mut command = Command::new(std::env::current_exe()?);

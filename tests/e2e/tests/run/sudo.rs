@@ -8,6 +8,7 @@ use anyhow::ensure;
 use e2e::agent::{AgentCommand, exit};
 use e2e::scratch::{run, unshare_mount_namespace};
 use e2e::user;
+use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
 use oss_server::ACCESS_KEY_SECRET;
 
@@ -23,6 +24,8 @@ fn run_with_rule(machine: &Machine, rule: &str) -> anyhow::Result<AgentCommand> 
     )?;
     fs::set_permissions(&rules, Permissions::from_mode(0o440))?;
     unshare_mount_namespace()?;
+    // The rule of an earlier case, if there was one.
+    umount2("/etc/sudoers", MntFlags::MNT_DETACH).ok();
     run(Command::new("mount").arg("--bind").arg(&rules).arg("/etc/sudoers"))?;
     Ok(machine.run().arg("--sudo"))
 }
@@ -62,6 +65,21 @@ fn the_agent_hides_its_files_and_ends_if_the_launcher_is_killed() -> anyhow::Res
     running.process().signal(Signal::SIGKILL)?;
     machine.wait_until_idle()?;
     ensure!(!targets.iter().any(|target| target.path().exists()), "incomplete files are visible");
+    Ok(())
+}
+
+#[test]
+fn a_signal_ends_an_agent_that_waits_for_a_reader_elsewhere() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = run_as_sudoer(&machine)?.command(["true"]).spawn()?;
+    running.wait_for("first_reader_awaited")?;
+    running.interrupt()?.expect_status(exit::OK)?;
+    ensure!(machine.processes("")?.is_empty(), "the launcher has ended before the agent");
+    ensure!(
+        !machine.site.targets().iter().any(|target| target.path().exists()),
+        "incomplete files are visible"
+    );
     Ok(())
 }
 
