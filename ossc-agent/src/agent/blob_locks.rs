@@ -26,8 +26,6 @@ use ossc_sys::procfs;
 const LOCK_MODE: u32 = 0o664;
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long the client waits for a download that receives nothing. It may have a way to the hub that this process lacks.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Downloads the model into `cache` until it is complete, or until the process `program` has ended.
 ///
@@ -43,7 +41,6 @@ pub fn download_behind_locks(mut config: Config, cache: &HubCache, program: u32)
         return Err(ossc_modeldir::Error::Busy { path: cache.model_dir(), pid: None }.into());
     }
     ossc_sys::process::raise_nofile_limit().map_err(failed)?;
-    config.fetch.reader_timeout = config.fetch.reader_timeout.map(|timeout| timeout.min(IDLE_TIMEOUT));
     let mut locks = BlobLocks { cache, folder: &folder, program, held: HashMap::new(), demands: None };
     let options = DownloadOptions { names_folder: false, sync: config.sync_at_exit };
     pipeline::runtime()?.block_on(async {

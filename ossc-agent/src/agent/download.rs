@@ -339,6 +339,15 @@ impl RunningDownload {
         }
         let saved = self.store.persist();
         self.hub.iter().for_each(|hub| hub_cache::leave(&hub.cache, Some(&self.store)));
+        if result.is_err() && config.is_run && self.hub.is_some() {
+            // The hub's client fetches these files next, and needs their space.
+            let staging = self.store.staging();
+            let records = staging.records()?;
+            records
+                .iter()
+                .filter(|record| !record.is_complete())
+                .try_for_each(|record| staging.discard(record))?;
+        }
         let outcome = result?;
         saved?;
         if outcome == Outcome::Complete && self.hub.is_some() {

@@ -14,6 +14,9 @@ pub enum Error {
     /// The store refused a request or cannot be reached.
     #[error(transparent)]
     Oss(#[from] ossc_origin::Error),
+    /// A hub is too slow for a program that waits.
+    #[error("the hub has not listed {url} within {seconds} s")]
+    ListingTimeout { url: String, seconds: u64 },
     /// The model directory cannot be used.
     #[error(transparent)]
     Store(#[from] ossc_modeldir::Error),

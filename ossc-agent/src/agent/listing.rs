@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 pub(super) use self::checksums::add_checksums;
 use super::hub_files::HubFiles;
+use super::role::Role;
 use super::{Error, hub_cache, model_dirs, service};
 use ossc_base::{ByteSize, Object, error_chain, millis};
 use ossc_config::{Config, HubCache, is_commit};
@@ -20,6 +21,9 @@ use ossc_sys::systemd;
 
 /// Pause of a service between two attempts to reach the store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the listing of a hub may delay the program of `run`: as long as huggingface_hub waits before it uses its cache
+/// (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
+const RUN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of the log lines of a service that waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -197,8 +201,15 @@ pub(super) async fn list(
     connections: RangeInclusive<u32>,
 ) -> Result<Listing, Error> {
     let (began, opened) = (Instant::now(), *connections.end());
-    let mut listing = client.list_and_connect(connections).await?;
-    let hub = HubFiles::select(config, client, &mut listing).await?;
+    let select = async {
+        let mut listing = client.list_and_connect(connections).await?;
+        Ok::<_, Error>((HubFiles::select(config, client, &mut listing).await?, listing))
+    };
+    let delays_program =
+        config.is_run && config.hub_cache.is_some() && !matches!(Role::of_process(), Role::Downloader(_));
+    let timeout = if delays_program { RUN_TIMEOUT } else { Duration::MAX };
+    let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
+    let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
     // Small objects need more connections, which are opened while the files are laid out.
     if opened > 0 && began.elapsed() > ossc_origin::DISTANT_FROM {
         let (bytes, count) =

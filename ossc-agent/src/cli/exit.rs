@@ -113,6 +113,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
             | ossc_origin::Error::CaFile { .. }
             | ossc_origin::Error::NoRoots,
         ) => 2,
+        Error::ListingTimeout { .. } => 6,
         Error::Oss(_) => 3,
         Error::Store(_)
         | Error::Manifest(_)

@@ -45,6 +45,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
         return start(log);
     }
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
+    // The line of the way names the cause if the retries of a listing fail.
+    let shown = shown.into_iter().chain([("ossc_origin::session", Level::ERROR)]);
     let builder =
         tracing_subscriber::fmt().log_internal_errors(false).with_writer(|| Terminal).with_ansi(false);
     let subscriber = builder.fmt_fields(TextFields).event_format(BriefLines).finish();

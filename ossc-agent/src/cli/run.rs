@@ -10,6 +10,7 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use clap::Args;
 
@@ -27,6 +28,8 @@ pub(super) use sudo::elevate;
 
 /// Options with which llama.cpp reads from Hugging Face. Its client takes no locks (`common/download.cpp`).
 const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
+/// How long a program waits for a download that receives nothing. Its client may have a way to the hub that the agent lacks.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Arguments of `ossc-agent run`.
 #[derive(Debug, Args)]
@@ -95,7 +98,7 @@ impl Run {
             Ok(Outcome::CommandExited(status)) => end_like(status),
             Ok(outcome) => Exit::from(outcome),
             Err(error) if has_started || role != Role::Launcher => exit::report(&error, launch.log_on_stderr),
-            Err(error @ Error::Oss(_)) => launch.fail(&error),
+            Err(error @ (Error::Oss(_) | Error::ListingTimeout { .. })) => launch.fail(&error),
             Err(error) => launch.without_gate(None, &format!("readers cannot wait: {}", error_chain(&error))),
         }
     }
@@ -154,6 +157,7 @@ impl Launch {
             }
         } else {
             Terminal::set_shared(false);
+            let config = if self.is_optional { with_idle_timeout(config) } else { config };
             match agent::download_or_join(config, advice) {
                 Ok(Outcome::Interrupted(signal)) => return end_like(ExitStatus::from_raw(signal as i32)),
                 Ok(_) => {}
@@ -178,6 +182,13 @@ impl Launch {
     }
 }
 
+/// The same settings for a download that the program can do itself.
+fn with_idle_timeout(mut config: Config) -> Config {
+    config.fetch.reader_timeout =
+        Some(config.fetch.reader_timeout.map_or(IDLE_TIMEOUT, |given| given.min(IDLE_TIMEOUT)));
+    config
+}
+
 fn announce_other_load(url: &str) {
     Way::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
 }
@@ -194,7 +205,7 @@ fn start_downloader() -> std::io::Result<()> {
 /// The work of the downloader.
 fn download_beside(config: Config, program: u32) -> Exit {
     let (url, Some(cache)) = (config.url(), config.hub_cache.clone()) else { return Exit::USAGE };
-    match agent::download_behind_locks(config, &cache, program) {
+    match agent::download_behind_locks(with_idle_timeout(config), &cache, program) {
         Ok(download) if download.outcome == Outcome::Complete && download.progress.fetched > 0 => {
             let (size, note) =
                 (ByteSize(download.progress.fetched), agent::unverified_note(download.unverified));

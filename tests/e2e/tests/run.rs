@@ -92,6 +92,30 @@ fn the_client_fetches_the_rest_if_the_download_is_killed() -> anyhow::Result<()>
 }
 
 #[test]
+fn a_download_that_receives_nothing_leaves_file_and_space_to_the_client() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let go = machine.site.scratch_dir().join("go");
+    let running = machine.run().option("--reader-timeout", "1").env("WAIT_FOR", &go).command(VLLM).spawn()?;
+    running.log().wait_for("the end of the download", TIMEOUT, |line| line.str_field("way") == "alone")?;
+    let hidden = machine.cache().join("models--org--name/ossc/.ossc/incoming");
+    ensure!(fs::read_dir(hidden)?.count() == 0, "an incomplete file takes space");
+    stall.remove();
+    fs::write(go, "")?;
+    expect_model(&machine, &running.wait()?)
+}
+
+#[test]
+fn a_silent_hub_does_not_keep_the_program_from_starting() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    machine.install("vllm", "#!/bin/sh\nexit 7\n")?;
+    machine.site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
+    let ended = machine.run_as_root().command(VLLM).run()?;
+    ended.expect_status(7)?;
+    ended.expect_event(WAY_CHOSEN, &["alone", "has not listed"])
+}
+
+#[test]
 fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let [lower, upper, work] = ["lower", "upper", "work"].map(|name| machine.site.disk().path().join(name));
