@@ -50,6 +50,7 @@ mod warmup;
 pub use blob_locks::download_behind_locks;
 pub use download::{Download, DownloadOptions, download};
 pub use error::{Error, ManifestError};
+pub use hub_cache::leave_abandoned_cache;
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use other_load::{download_or_join, is_loaded_by_other_user};
 pub use pipeline::unverified_note;

@@ -9,11 +9,12 @@
 mod contents;
 mod folder;
 mod hand_over;
+mod index;
+mod links;
 mod paths;
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, eaccess};
@@ -21,11 +22,14 @@ use nix::unistd::{AccessFlags, eaccess};
 pub(super) use self::contents::{Contents, path};
 use self::folder::Folder;
 pub(super) use self::hand_over::{Listed, hand_over, leave, prepare, remove_replaced, take_back, unstage};
-pub(super) use self::paths::blob_of;
-use self::paths::{BLOBS, LOADED, REFS, SNAPSHOTS};
+pub(super) use self::index::Index;
+use self::links::{remove_broken_links, remove_links};
+use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
+pub(super) use self::paths::{blob_of, loaded_commit};
 use super::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
+use ossc_modeldir::FileRecord;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 
@@ -74,22 +78,13 @@ pub(super) fn id_of(cache: &HubCache) -> String {
     format!("{:016x}", hash.value())
 }
 
-/// Whether a file system is mounted at the model directory, so that no file can leave it.
-fn is_mounted(cache: &HubCache) -> bool {
-    let model_dir = Folder::open(&cache.folder).and_then(|folder| folder.find(HubCache::MODEL_DIR.as_ref()));
-    model_dir.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
-}
-
-fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
-    |source| Error::HubCache { path: cache.folder.clone(), source }
-}
-
 /// The cache that a model directory is in, with the revision of its last load.
 pub(super) fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
     let folder = model_dir.parent().filter(|_| model_dir.ends_with(HubCache::MODEL_DIR))?;
     let revision = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|it| is_plain(it));
-    let revision = revision.or_else(|| folder.join(SNAPSHOTS).is_dir().then(String::new))?;
     let is_hugging_face = folder.file_name()?.to_str()?.starts_with("models--");
+    let revision =
+        revision.or_else(|| (is_hugging_face && folder.join(SNAPSHOTS).is_dir()).then(String::new))?;
     let hub = if is_hugging_face { Hub::HuggingFace } else { Hub::ModelScope };
     Some(HubCache { hub, folder: folder.to_owned(), revision })
 }
@@ -112,23 +107,25 @@ pub(super) fn cached_commit(cache: &HubCache) -> Option<String> {
             // Any other text could lead out of the folder of the snapshots.
             named.filter(|commit| is_commit(commit))?
         }
+        _ if cache.is_flat()
+            && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) =>
+        {
+            return None;
+        }
         _ => cache.revision.clone(),
     };
     snapshot_dir(cache, &commit).is_dir().then_some(commit)
 }
 
-/// The commit whose files were loaded last; None also after a start that was interrupted.
-pub(super) fn loaded_commit(cache: &HubCache) -> Option<String> {
-    Folder::open(&cache.folder).ok()?.read(LOADED.as_ref())
-}
-
 /// Removes the links into the model directory that lead nowhere, or to versions that these objects are about to replace.
-pub(super) fn withdraw(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
+pub(super) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
     let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
     let new: HashMap<PathBuf, PathBuf> = objects.iter().filter_map(entries).collect();
     let withdraw = || {
         let folder = Folder::enter(&cache.folder)?;
         folder.remove(LOADED.as_ref())?;
+        // `hf cache rm` removes a model by its snapshots, also one without a complete file.
+        folder.child(&paths::snapshot(cache, commit))?;
         remove_links(&folder, |name, target, is_broken| {
             target.starts_with(HubCache::MODEL_DIR)
                 && (is_broken || new.get(target).is_some_and(|it| it != name))
@@ -173,6 +170,14 @@ pub(super) fn link_snapshot<'a>(
     link().map_err(failed(cache))
 }
 
+/// Tells a client without snapshots that it has these files, each with the commit that changed it last.
+pub(super) fn add_to_index(
+    cache: &HubCache,
+    entries: impl Iterator<Item = (String, String)>,
+) -> Result<(), Error> {
+    Folder::enter(&cache.folder).and_then(|folder| index::add(&folder, entries)).map_err(failed(cache))
+}
+
 /// Lets the revision name this commit, whose files are linked.
 pub(super) fn set_commit(cache: &HubCache, commit: &str) -> Result<(), Error> {
     let set = || {
@@ -186,26 +191,21 @@ pub(super) fn set_commit(cache: &HubCache, commit: &str) -> Result<(), Error> {
     set().map_err(failed(cache))
 }
 
+/// Leaves a cache to its user after a keeper has hidden files in its model directory, because no agent took them over.
+pub fn leave_abandoned_cache(model_dir: &Path) {
+    let Some(cache) = of_model_dir(model_dir) else { return };
+    let is_abandoned = |record: &FileRecord| {
+        let link = paths::destination(&cache, record.object()).map(|name| cache.folder.join(name));
+        link.is_ok_and(|link| link.is_symlink() && !link.exists())
+    };
+    if ossc_modeldir::file_records(model_dir).is_ok_and(|records| records.iter().any(is_abandoned)) {
+        leave(&cache, None);
+    }
+}
+
 /// Removes the links to files that are gone, because clients take them for a damaged cache.
 pub(super) fn tidy(cache: &HubCache) -> Result<(), Error> {
     Folder::enter(&cache.folder).and_then(|folder| remove_broken_links(&folder)).map_err(failed(cache))
-}
-
-fn remove_broken_links(folder: &Folder) -> io::Result<()> {
-    remove_links(folder, |_, target, is_broken| {
-        is_broken && (target.starts_with(HubCache::MODEL_DIR) || target.starts_with(BLOBS))
-    })
-}
-
-/// Removes the symbolic links that `is_unwanted` selects by their name, their target, and whether they lead nowhere.
-fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
-    folder.walk(Path::new(""), &mut |parent, name, kind| {
-        let at = parent.path().join(name.file_name().unwrap_or_default());
-        match kind.is_symlink().then(|| paths::target_of(&at)).flatten() {
-            Some(target) if is_unwanted(name, &target, !at.exists()) => std::fs::remove_file(at),
-            _ => Ok(()),
-        }
-    })
 }
 
 #[cfg(test)]

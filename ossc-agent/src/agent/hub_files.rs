@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::fs::File;
 
-use super::hub_cache::{self, Contents, Listed};
+use super::hub_cache::{self, Contents, Index, Listed};
 use super::{Error, hub_choice};
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache};
@@ -24,6 +24,8 @@ pub(crate) struct HubFiles {
     pub(super) duplicates: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
+    /// The commit that changed each file last, if the client keeps an index of these.
+    last_commits: Index,
 }
 
 impl HubFiles {
@@ -40,32 +42,24 @@ impl HubFiles {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
-        let mut hub = Self::split(cache, commit, &mut listing.objects, &mut listing.excluded);
+        let last_commits = if cache.is_flat() { client.last_commits() } else { Index::new() };
+        let mut hub = Self { last_commits, ..Self::new(cache, commit) };
+        hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         hub.leave_out_duplicates(config, &mut listing.objects, &mut listing.excluded);
         Ok(Some(hub))
     }
 
-    /// Moves the objects whose files the cache has to the excluded ones.
-    pub(super) fn split(
-        cache: &HubCache,
-        commit: String,
-        objects: &mut Vec<Object>,
-        excluded: &mut Vec<Object>,
-    ) -> Self {
-        let mut hub = Self {
-            cache: cache.clone(),
-            commit,
-            downloaded: Vec::new(),
-            duplicates: Vec::new(),
-            linked: Vec::new(),
-        };
-        hub.leave_out_downloaded(objects, excluded);
-        hub
+    /// A commit of which nothing is known yet.
+    pub(super) fn new(cache: &HubCache, commit: String) -> Self {
+        let (downloaded, duplicates, linked, last_commits) = Default::default();
+        Self { cache: cache.clone(), commit, downloaded, duplicates, linked, last_commits }
     }
 
-    fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
+    /// Moves the objects whose files the cache has to the excluded ones.
+    pub(super) fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
-        let downloaded: Vec<_> = objects.extract_if(.., |object| contents.has(object)).collect();
+        let is_there = |object: &mut Object| contents.has(object, self.last_commits.get(&object.name));
+        let downloaded: Vec<_> = objects.extract_if(.., is_there).collect();
         excluded.extend(downloaded.iter().cloned());
         self.downloaded.extend(downloaded);
     }
@@ -146,7 +140,7 @@ impl HubFiles {
             return Ok(());
         }
         hub_cache::remove_replaced(&self.cache, store, &self.linked)?;
-        hub_cache::withdraw(&self.cache, &objects_of(store))
+        hub_cache::withdraw(&self.cache, &self.commit, &objects_of(store))
     }
 
     /// Shows all files of the store, which are visible, in the cache. The incomplete ones are behind a gate.
@@ -176,11 +170,22 @@ impl HubFiles {
     /// Completes the snapshot of these objects, whose blobs exist, and lets the revision name it.
     pub(super) fn show(&self, loaded: &[Object]) -> Result<(), Error> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
-        let mut all = loaded.iter().chain(downloaded).chain(duplicates).peekable();
-        if all.peek().is_none() {
+        let all = || loaded.iter().chain(downloaded).chain(duplicates);
+        if all().next().is_none() {
             return Ok(());
         }
-        hub_cache::link_snapshot(cache, commit, all)?;
+        hub_cache::link_snapshot(cache, commit, all())?;
+        for object in downloaded {
+            let path = hub_cache::path(cache, commit, object);
+            if path.metadata().is_ok_and(|found| found.len() != object.size) {
+                tracing::warn!(
+                    event = "edited_file_kept",
+                    file = %object.name,
+                    real_path = %path.canonicalize().unwrap_or(path).display(),
+                    "file has another size than on the hub; it stays as it is. To load it again, remove its real path"
+                );
+            }
+        }
         if !downloaded.is_empty() {
             tracing::info!(
                 event = "downloaded_files_used",
@@ -189,7 +194,14 @@ impl HubFiles {
                 "files that the cache has already are used as they are"
             );
         }
-        match hub_cache::set_commit(cache, commit).and_then(|()| hub_cache::tidy(cache)) {
+        let entry =
+            |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
+        let update = || {
+            hub_cache::add_to_index(cache, all().filter_map(entry))?;
+            hub_cache::set_commit(cache, commit)?;
+            hub_cache::tidy(cache)
+        };
+        match update() {
             // The client also goes on if it cannot write the reference.
             Err(error) if loaded.is_empty() => {
                 tracing::debug!(

@@ -149,7 +149,8 @@ fn recorded_listing(config: &Config) -> Result<Listing, Error> {
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
     let (has_records, mut excluded) = (!objects.is_empty(), Vec::new());
-    let hub = HubFiles::split(cache, commit, &mut objects, &mut excluded);
+    let mut hub = HubFiles::new(cache, commit);
+    hub.leave_out_downloaded(&mut objects, &mut excluded);
     match hub_cache::loaded_commit(cache) {
         Some(loaded) if loaded == hub.commit && has_records => Ok(listing(objects, excluded, Some(hub))),
         None if !objects.is_empty() => Err(nothing()),

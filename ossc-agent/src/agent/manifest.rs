@@ -13,7 +13,7 @@ use nix::sys::stat::Mode;
 
 use super::listing::Listing;
 use super::verify::{ADVICE_LOAD, ADVICE_REFETCH, FileReport, Report, Status, list_objects, mismatch};
-use super::{Error, ManifestError};
+use super::{Error, ManifestError, hub_cache};
 use ossc_base::{BlockIndex, BlockSize, Digest, Layout, Object};
 use ossc_config::Config;
 use ossc_modeldir::Hasher;
@@ -40,7 +40,8 @@ pub struct ManifestSummary {
 /// # Errors
 /// If a request to the store fails, a file cannot be read or differs from the object, or the manifest cannot be written.
 pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary, Error> {
-    let (runtime, client, Listing { objects, .. }) = list_objects(config)?;
+    let (runtime, client, Listing { mut objects, hub, .. }) = list_objects(config)?;
+    objects.extend(hub.into_iter().flat_map(|hub| hub.downloaded));
     let total = objects.iter().map(|object| object.size).sum();
     // The same default as in the store.
     let block_size = config.store.block_size.unwrap_or_else(|| BlockSize::for_model(total));
@@ -160,9 +161,16 @@ fn checksum_file(
     layout: Layout,
     mut use_bytes: impl FnMut(&[u8]),
 ) -> io::Result<Vec<blake3::Hash>> {
-    let root = File::open(model_dir)?;
-    let mut file =
-        file::open_beneath(root.as_fd(), name, OFlag::O_RDONLY | OFlag::O_NOFOLLOW, Mode::empty())?;
+    let is_plain = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
+    let mut file = match hub_cache::of_model_dir(model_dir).filter(|_| is_plain) {
+        Some(cache) => {
+            ossc_sys::user_path::open(&hub_cache::snapshot_dir(&cache, &cache.revision).join(name))?
+        }
+        None => {
+            let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW;
+            file::open_beneath(File::open(model_dir)?.as_fd(), name, flags, Mode::empty())?
+        }
+    };
     let mut blocks = Vec::new();
     let mut buffer = vec![0; CHUNK];
     for block in (0..layout.block_count()).map(BlockIndex) {

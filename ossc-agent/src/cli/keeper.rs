@@ -50,8 +50,11 @@ impl Keeper {
         }
         let result = if self.accepted || self.model_dir.is_some() {
             ossc_keeper::run(&ossc_keeper::Config {
-                model_dir: self.model_dir,
+                model_dir: self.model_dir.clone(),
                 awaits_service: self.await_service,
+            })
+            .map(|()| {
+                self.model_dir.iter().for_each(|model_dir| crate::agent::leave_abandoned_cache(model_dir))
             })
         } else {
             let own = std::env::args_os().skip(2);

@@ -40,7 +40,7 @@ const AGENT_CAPABILITIES: u64 = SYS_ADMIN
     | BPF
     | SYS_PTRACE
     | SYS_RESOURCE;
-const KEEPER_CAPABILITIES: u64 = SYS_ADMIN | DAC_OVERRIDE | FOWNER | LEASE;
+const KEEPER_CAPABILITIES: u64 = SYS_ADMIN | DAC_OVERRIDE | FOWNER | CHOWN | LEASE;
 
 /// The value of a line in a status file of /proc.
 fn field(status: &str, name: &str) -> anyhow::Result<String> {

@@ -100,7 +100,7 @@ pub(crate) fn answer(
     }
     let path = request.path.trim_end_matches('/');
     if key.is_empty() && is_model_scope {
-        let file = |(key, object, id): &(&String, &Arc<Object>, String)| json!({"Type": "blob", "Path": key, "Size": object.size(), "Sha256": id, "CommittedDate": object.last_modified});
+        let file = |(key, object, id): &(&String, &Arc<Object>, String)| json!({"Type": "blob", "Path": key, "Size": object.size(), "Sha256": id, "Revision": git_id(&[id]), "CommittedDate": object.last_modified});
         let files: Vec<_> = ids.iter().map(file).collect();
         return Ok(document(request, &json!({"Code": 200, "Data": {"Files": files}, "Success": true})));
     }

@@ -1,6 +1,6 @@
 //! The folder of a model in the cache of its hub's clients.
 //!
-//! Pure but for the home directories of users. Called by `resolve`, and by `agent` for a download without a directory.
+//! Changes nothing. Called by `resolve`, and by `agent` for a download without a directory.
 
 use std::path::{Path, PathBuf};
 
@@ -37,6 +37,15 @@ impl HubCache {
     #[must_use]
     pub fn model_dir(&self) -> PathBuf {
         self.folder.join(Self::MODEL_DIR)
+    }
+
+    /// Whether the folder has the files of one revision, without snapshots: `models/ORG/NAME` of ModelScope before 1.38.
+    #[must_use]
+    pub fn is_flat(&self) -> bool {
+        let has_both_names =
+            self.folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
+        let is_in_models = self.folder.parent().is_some_and(|parent| parent.ends_with("models"));
+        self.hub == Hub::ModelScope && !(has_both_names && is_in_models)
     }
 }
 

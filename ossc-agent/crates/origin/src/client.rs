@@ -100,6 +100,12 @@ impl Client {
         Ok(None)
     }
 
+    /// The commit that changed each file last, by its path. Empty unless ModelScope was listed.
+    #[must_use]
+    pub fn last_commits(&self) -> std::collections::BTreeMap<String, String> {
+        self.sources.iter().flat_map(|located| located.source.last_commits()).collect()
+    }
+
     /// All objects of the model under the prefix, or the one object that the prefix names. An empty result is an error.
     /// The log names archived objects and those that are left out. Meanwhile it opens connections to each source, so that the
     /// first requests for bytes need not wait for handshakes: the fewest of `connections` at once, and the most to a distant store.

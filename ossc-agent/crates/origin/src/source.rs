@@ -2,6 +2,7 @@
 //!
 //! `client` lists through it, and `connection` asks it for the form of each GET. `sources` has the implementations.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::future::ready;
 use std::sync::Arc;
@@ -67,6 +68,11 @@ pub(crate) trait Source: Debug + Send + Sync {
     /// The commit that the load is pinned to, if the source has commits. Sends no request after a listing.
     fn commit(&self) -> BoxFuture<'_, Result<Option<String>, Error>> {
         Box::pin(ready(Ok(None)))
+    }
+
+    /// The commit that changed each file last, by its path, if the last listing names these.
+    fn last_commits(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
     }
 
     /// Sends one request whose error shows a rate limit, for which a listing would wait.

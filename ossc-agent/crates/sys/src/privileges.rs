@@ -37,9 +37,14 @@ pub const AGENT: &[Capability] = &[
     Capability::CAP_SYS_PTRACE,
     Capability::CAP_SYS_RESOURCE,
 ];
-/// The keeper, which hides files and checks whether they are in use.
-pub const KEEPER: &[Capability] =
-    &[Capability::CAP_SYS_ADMIN, Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER, Capability::CAP_LEASE];
+/// The keeper, which hides files, checks whether they are in use, and leaves them to the user of a hub's cache.
+pub const KEEPER: &[Capability] = &[
+    Capability::CAP_SYS_ADMIN,
+    Capability::CAP_DAC_OVERRIDE,
+    Capability::CAP_FOWNER,
+    Capability::CAP_CHOWN,
+    Capability::CAP_LEASE,
+];
 /// A thread that reads files of any user ahead. The kernel tells others not what is in memory (mincore(2)).
 pub const WARMUP: &[Capability] = &[Capability::CAP_FOWNER];
 /// A thread that uses the network: credentials files may belong to another user.

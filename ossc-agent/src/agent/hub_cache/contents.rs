@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
 
-use super::folder::path_of;
-use super::{is_mounted, loaded_commit, paths};
+use super::folder::{Folder, path_of};
+use super::index::{self, Index};
+use super::paths::{self, is_mounted, loaded_commit};
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord};
@@ -26,6 +27,8 @@ pub(in crate::agent) struct Contents<'a> {
     /// Canonical path of the model directory, if it exists.
     model_dir: Option<PathBuf>,
     is_mounted: bool,
+    /// Of a client without snapshots.
+    index: Index,
 }
 
 impl<'a> Contents<'a> {
@@ -36,7 +39,8 @@ impl<'a> Contents<'a> {
             records.entry(record.object().etag.as_str().to_owned()).or_default().push(record);
         }
         let model_dir = fs::canonicalize(cache.model_dir()).ok();
-        Self { cache, commit, records, model_dir, is_mounted: is_mounted(cache) }
+        let index = Folder::open(&cache.folder).map(|folder| index::read(&folder)).unwrap_or_default();
+        Self { cache, commit, records, model_dir, is_mounted: is_mounted(cache), index }
     }
 
     /// All ready files.
@@ -51,8 +55,8 @@ impl<'a> Contents<'a> {
         records.map(|record| (record, record.condition_of(&file))).find(|(_, it)| *it != Condition::Unknown)
     }
 
-    /// Whether the file of an object needs no load.
-    pub(in crate::agent) fn has(&self, object: &Object) -> bool {
+    /// Whether the file of an object needs no load. `last_commit` has changed the object last.
+    pub(in crate::agent) fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };
         let condition = self.record_of(object).map(|(_, condition)| condition);
         if matches!(condition, Some(Condition::Incomplete | Condition::Damaged)) {
@@ -71,8 +75,13 @@ impl<'a> Contents<'a> {
         let is_replaced = || {
             was_loaded(object.name.as_ref()) && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
         };
+        let is_indexed = last_commit.is_some() && self.index.get(&object.name) == last_commit;
         // ModelScope's snapshot of a branch may have the file of an earlier commit.
-        self.cache.hub == Hub::HuggingFace || condition.is_some() || is_replaced() || self.has_digest(object)
+        self.cache.hub == Hub::HuggingFace
+            || condition.is_some()
+            || is_indexed
+            || is_replaced()
+            || self.has_digest(object)
     }
 
     fn has_digest(&self, object: &Object) -> bool {

@@ -13,6 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::Mode;
+use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, linkat};
 
 use ossc_sys::privileges::{self, Capability};
@@ -64,6 +65,10 @@ impl Folder {
     /// Its path as long as it is open.
     pub(super) fn path(&self) -> PathBuf {
         path_of(&self.0)
+    }
+
+    pub(super) fn is_on_overlay(&self) -> bool {
+        fstatfs(&self.0).is_ok_and(|found| found.filesystem_type() == OVERLAYFS_SUPER_MAGIC)
     }
 
     /// Opens a folder below this one that exists.

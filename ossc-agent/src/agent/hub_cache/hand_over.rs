@@ -15,7 +15,9 @@ use nix::unistd::geteuid;
 
 use super::contents::Contents;
 use super::folder::{Folder, is_privileged};
-use super::{Error, failed, is_mounted, paths, remove_broken_links};
+use super::links::remove_broken_links;
+use super::paths::{self, failed, is_mounted};
+use crate::agent::Error;
 use ossc_base::{Object, error_chain};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, STATE_DIR, Staging, Store};
@@ -146,18 +148,23 @@ pub(in crate::agent) fn prepare(
         _ if is_in(&duplicates, record) => true,
         others => others.as_ref().is_some_and(|others| !is_in(others, record)),
     };
+    // overlayfs copies a file of a lower layer when it gets a hard link.
+    let is_on_overlay = folder.is_on_overlay();
+    let may_link = !is_on_overlay || listed.others.is_some_and(|[missing, _]| !missing.is_empty());
     let to_link = |record: &FileRecord| {
         let file = destination_of(&folder, cache, record).filter(|_| is_in(&cached, record))?;
         // The store opens it for writing, and an eviction would empty it under all of its names.
         let is_own = |about: fs::Metadata| {
             about.nlink() == 1 && (is_privileged() || about.uid() == geteuid().as_raw())
         };
-        (wanted(record.condition_of(&file)) && file.metadata().is_ok_and(is_own)).then_some(file)
+        let condition = record.condition_of(&file);
+        let may_be_copied = condition == Condition::Unsynced && is_on_overlay;
+        (wanted(condition) && !may_be_copied && file.metadata().is_ok_and(is_own)).then_some(file)
     };
     let is_due = |record: &FileRecord| {
         is_needless(record)
             || is_damaged(&folder, cache, record)
-            || record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok()
+            || may_link && record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok()
             || to_link(record).is_some()
     };
     if !Contents::read(cache, listed.commit).records().any(is_due) {
@@ -238,7 +245,11 @@ pub(in crate::agent) fn leave(cache: &HubCache, store: Option<&Store>) {
             return remove_broken_links(&folder).map_err(failed(cache));
         }
         let staging = match store {
-            Some(store) => store.staging(),
+            Some(store) => {
+                // The last save may have set the time of a file, which would count as edited. It has reported any error.
+                store.flush_records().unwrap_or_default();
+                store.staging()
+            }
             None => {
                 let root = folder.open_mount(HubCache::MODEL_DIR).map_err(failed(cache))?;
                 match Staging::lock(&cache.model_dir(), root, Duration::ZERO) {

@@ -1,9 +1,11 @@
-//! Names of the entries in the folder of a model, as its hub's clients have them.
+//! Finds the entries in the folder of a model, as its hub's clients name them.
 
 use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use super::folder::Folder;
+use crate::agent::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;
@@ -36,8 +38,8 @@ pub(in crate::agent) fn blob_of(cache: &HubCache, object: &Object) -> io::Result
 }
 
 /// The folder in which engines read the files of a commit.
-pub(super) fn snapshot(_cache: &HubCache, commit: &str) -> PathBuf {
-    Path::new(SNAPSHOTS).join(commit)
+pub(super) fn snapshot(cache: &HubCache, commit: &str) -> PathBuf {
+    if cache.is_flat() { PathBuf::new() } else { Path::new(SNAPSHOTS).join(commit) }
 }
 
 /// The entry that is the file itself once it is complete. ModelScope's client has no blobs, but d038c667 made some in its cache.
@@ -58,4 +60,19 @@ pub(super) fn staged(object: &Object) -> PathBuf {
 pub(super) fn target_of(path: &Path) -> Option<PathBuf> {
     let target = fs::read_link(path).ok()?;
     Some(target.components().skip_while(|part| *part == Component::ParentDir).collect())
+}
+
+/// The commit whose files were loaded last; None also after a start that was interrupted.
+pub(in crate::agent) fn loaded_commit(cache: &HubCache) -> Option<String> {
+    Folder::open(&cache.folder).ok()?.read(LOADED.as_ref())
+}
+
+/// Whether a file system is mounted at the model directory, so that no file can leave it.
+pub(super) fn is_mounted(cache: &HubCache) -> bool {
+    let model_dir = Folder::open(&cache.folder).and_then(|folder| folder.find(HubCache::MODEL_DIR.as_ref()));
+    model_dir.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
+}
+
+pub(super) fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
+    |source| Error::HubCache { path: cache.folder.clone(), source }
 }

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use nix::sys::stat::Mode;
 
+use super::paths::BLOBS;
 use super::*;
 use ossc_base::{ETag, Polynomial, SourceId, error_chain};
 
@@ -46,7 +47,7 @@ fn show(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error>
 }
 
 fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> bool {
-    Contents::read(cache, commit).has(object)
+    Contents::read(cache, commit).has(object, None)
 }
 
 #[test]
@@ -69,8 +70,8 @@ fn a_link_never_leads_to_another_version() {
     let (_scratch, cache) = loaded(&["a", "b"]);
     show(&cache, COMMIT, &[object("a", 'a'), object("b", 'b')]).unwrap();
     let new = [object("a", 'a'), object("b", 'c')];
-    withdraw(&cache, &new).unwrap();
     let next = COMMIT.replace('0', "1");
+    withdraw(&cache, &next, &new).unwrap();
     show(&cache, &next, &new).unwrap();
     let exists = |commit: &str, name| cache.folder.join(SNAPSHOTS).join(commit).join(name).exists();
     assert!(exists(COMMIT, "a") && !exists(COMMIT, "b") && exists(&next, "a") && exists(&next, "b"));
@@ -189,6 +190,6 @@ fn files_that_modelscope_lists_with_one_commit_stay_apart() {
     fs::write(cache.model_dir().join("b"), "y").unwrap();
     let objects = ["a", "b"].map(|name| Object { etag: ETag::new(COMMIT), ..object(name, '0') });
     show(&cache, "master", &objects).unwrap();
-    let read = |name| fs::read_to_string(cache.folder.join(SNAPSHOTS).join("master").join(name)).unwrap();
+    let read = |name| fs::read_to_string(snapshot_dir(&cache, "master").join(name)).unwrap();
     assert_eq!(["a", "b"].map(read), ["x", "y"]);
 }

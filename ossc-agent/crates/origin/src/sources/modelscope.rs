@@ -12,6 +12,9 @@ use crate::location::{Location, Parsed};
 use crate::provider::Provider;
 use crate::settings::{SettingError, Settings, Variables, is_machine_of};
 
+/// Minor version of the first client that has snapshots.
+const SNAPSHOTS_SINCE: u32 = 38;
+
 static PROVIDER: Provider = advice::provider("ModelScope", "ms", "ms:");
 
 /// `ms://ORG/NAME`.
@@ -55,8 +58,43 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     settings::configure(config, settings, endpoint, &["MODELSCOPE_API_TOKEN"], None)
 }
 
+/// Clients before 1.38 have the files in `models/ORG/NAME`, by default below `hub`. Later ones use such a folder if it has
+/// anything (`_find_legacy_repo_dir` of modelscope-hub), and else `models/ORG--NAME` with its snapshots.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
-    let cache = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
-    let cache = cache.or_else(|| Some(home?.join(".cache/modelscope")))?;
-    Some(cache.join("models").join(repository.replace('/', "--")))
+    let named = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
+    let cache = named.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
+    let (organization, name) = repository.split_once('/')?;
+    let flat = |above: &Path| above.join("models").join(organization).join(name.replace('.', "___"));
+    if has_earlier_client(env, home) {
+        return Some(flat(&named.unwrap_or_else(|| cache.join("hub"))));
+    }
+    let used =
+        [flat(&cache), flat(&cache.join("hub"))].into_iter().find(|folder| entries(folder).next().is_some());
+    Some(used.unwrap_or_else(|| cache.join("models").join(repository.replace('/', "--"))))
+}
+
+/// Whether a Python in `PATH`, or the user, has a client before 1.38.
+fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
+    let minor_version = |package: PathBuf| {
+        let version = package.file_name()?.to_str()?.strip_prefix("modelscope-1.")?;
+        version.split('.').next()?.parse::<u32>().ok()
+    };
+    let programs = std::env::split_paths(env.get_raw("PATH").unwrap_or_default());
+    let prefixes =
+        programs.filter_map(|bin| Some(bin.parent()?.to_owned())).chain(home.map(|it| it.join(".local")));
+    prefixes
+        .flat_map(|prefix| entries(&prefix.join("lib")))
+        .filter(|python| {
+            python.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"python3"))
+        })
+        .flat_map(|python| {
+            entries(&python.join("site-packages")).chain(entries(&python.join("dist-packages")))
+        })
+        .filter_map(minor_version)
+        .any(|minor| minor < SNAPSHOTS_SINCE)
+}
+
+/// The entries of a folder; none if it cannot be read.
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }

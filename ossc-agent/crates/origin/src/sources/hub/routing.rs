@@ -3,7 +3,7 @@
 //! A hub redirects the request for a large file to a signed address in its storage, which is valid for a while. The first
 //! connection that needs a file asks the hub for this [`Route`], and all connections use it. The token goes to the hub only.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use std::future::ready;
 use std::io;
@@ -54,6 +54,11 @@ pub(crate) trait Api: Debug + Send + Sync + 'static {
     /// As [`Source::commit`].
     fn commit_id(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send {
         ready(Ok(None))
+    }
+
+    /// As [`Source::last_commits`].
+    fn last_commits(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
     }
 
     /// Finds out what the settings do not say.
@@ -172,6 +177,10 @@ impl<A: Api> Source for Hub<A> {
 
     fn commit(&self) -> BoxFuture<'_, Result<Option<String>, Error>> {
         Box::pin(self.0.api.commit_id())
+    }
+
+    fn last_commits(&self) -> BTreeMap<String, String> {
+        self.0.api.last_commits()
     }
 
     fn probe_rate_limit(&self) -> BoxFuture<'_, Result<(), Error>> {

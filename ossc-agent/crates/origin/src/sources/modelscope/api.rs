@@ -2,7 +2,8 @@
 //!
 //! Protocol: `_legacy_api.py` of modelscope-hub.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
@@ -15,7 +16,7 @@ use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file, parse_json};
 use crate::sources::hub::routing::{Api, Hub};
 use crate::uri;
-use ossc_base::{Algorithm, Digest, Object};
+use ossc_base::{Algorithm, Digest, Object, lock};
 
 /// The hub leaves out what is beyond so many files and folders, without a word (`REPO_FILES_TRUNCATION_LIMIT` of its client).
 const MAX_ENTRIES: usize = 3000;
@@ -28,6 +29,7 @@ struct ModelScope {
     repository: Repository,
     /// Names the region of this machine.
     metadata_service: Option<InstanceRole>,
+    last_commits: Mutex<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize)]
@@ -59,7 +61,11 @@ struct Entry {
 
 pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
     let repository = Repository::open(config, HEADERS, observer)?;
-    Ok(Hub::boxed(ModelScope { repository, metadata_service: config.metadata_service.clone() }))
+    Ok(Hub::boxed(ModelScope {
+        repository,
+        metadata_service: config.metadata_service.clone(),
+        last_commits: Mutex::default(),
+    }))
 }
 
 impl ModelScope {
@@ -79,7 +85,14 @@ impl Api for ModelScope {
     async fn files(&self) -> Result<Vec<Object>, Error> {
         let response =
             self.repository.get_document(format!("{}&Recursive=True", self.first_target())).await?;
+        let entries = parse_json::<Page>(&response.body).map(|page| page.data.files).unwrap_or_default();
+        *lock(&self.last_commits) =
+            entries.into_iter().filter_map(|it| Some((it.path, it.revision?))).collect();
         parse_page(&response.body).map_err(|reason| self.repository.bad_listing(&reason))
+    }
+
+    fn last_commits(&self) -> BTreeMap<String, String> {
+        lock(&self.last_commits).clone()
     }
 
     async fn file_target(&self, path: &str) -> Result<String, Error> {
