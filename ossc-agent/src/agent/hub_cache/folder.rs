@@ -130,7 +130,7 @@ impl Folder {
             return Ok((None, inherited));
         }
         let id = |name| std::env::var(name).ok()?.parse::<u32>().ok();
-        Ok(match id("SUDO_UID").filter(|user| ![0, here.uid()].contains(user) && may_write(*user, &here)) {
+        Ok(match id("SUDO_UID").filter(|user| *user != 0 && may_write(*user, &here)) {
             Some(user) => (Some(Uid::from_raw(user)), inherited.or(id("SUDO_GID").map(Gid::from_raw))),
             None => (Some(Uid::from_raw(here.uid())), Some(group)),
         })
