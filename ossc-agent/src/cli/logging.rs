@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::field::{RecordFields, VisitOutput as _};
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::{LevelFilter, Targets, filter_fn};
 use tracing_subscriber::fmt::format::{DefaultVisitor, Format, Json, Writer};
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriter};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
@@ -46,11 +46,16 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     }
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
     // The line of the way names the cause if the retries of a listing fail.
-    let shown = shown.into_iter().chain([("ossc_origin::session", Level::ERROR)]);
+    let is_retry = |about: &Metadata<'_>| {
+        about.target() == "ossc_origin::session" && about.fields().field("error").is_some()
+    };
     let builder =
         tracing_subscriber::fmt().log_internal_errors(false).with_writer(|| Terminal).with_ansi(false);
     let subscriber = builder.fmt_fields(TextFields).event_format(BriefLines).finish();
-    subscriber.with(Targets::new().with_default(Level::WARN).with_targets(shown)).init();
+    subscriber
+        .with(Targets::new().with_default(Level::WARN).with_targets(shown))
+        .with(filter_fn(move |about| !is_retry(about)))
+        .init();
     Ok(None)
 }
 
