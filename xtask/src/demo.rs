@@ -139,9 +139,9 @@ const REAL_BUCKET: &str = r#"
   cargo xtask build                                            # target/release/ossc-agent, optimised
   export OSS_ACCESS_KEY_ID=...  OSS_ACCESS_KEY_SECRET=...      # or a RAM role; none for a public bucket
   export OSS_ENDPOINT=oss-cn-hangzhou-internal.aliyuncs.com OSS_REGION=cn-hangzhou
-  sudo -E target/release/ossc-agent --oss-path oss://BUCKET/PREFIX/ --model-dir /models -- \
+  target/release/ossc-agent run --sudo --from oss://BUCKET/PREFIX/ --model-dir /models \
       llama-server --model /models/MODEL-00001-of-0000N.gguf
-  (target/release/ossc-agent --help explains every setting)"#;
+  (target/release/ossc-agent --help has more settings)"#;
 
 fn heading(text: &str) {
     println!("\n== {text}");

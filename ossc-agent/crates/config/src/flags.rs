@@ -67,7 +67,7 @@ pub struct Flags {
     #[arg(long, conflicts_with = "cname")]
     pub path_style: bool,
 
-    /// Addressing style: the bucket in the host name or in the path [default: detected]
+    /// Addressing style: the bucket in the host name or in the path [default: auto]
     #[arg(long, value_name = "WHERE", conflicts_with_all = ["cname", "path_style"])]
     pub addressing: Option<Addressing>,
 

@@ -134,7 +134,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     };
     if env.is_from_sudo() && wants_keys && config.sources.iter().any(has_no_keys) {
         config.warnings.push(
-            "no credentials found, so requests are anonymous. sudo removes variables: keep them with `sudo -E ossc-agent`"
+            "no credentials found, so requests are anonymous. sudo removes variables: keep them with `sudo -E ossc-agent`, \
+             or use `ossc-agent run --sudo`"
                 .to_owned(),
         );
     }
