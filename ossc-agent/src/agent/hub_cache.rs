@@ -16,6 +16,7 @@ mod paths;
 use std::collections::HashMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nix::unistd::{AccessFlags, eaccess};
 
@@ -69,6 +70,13 @@ pub(super) fn check_loadable(cache: &HubCache) -> Result<(), Error> {
         }
         _ => Ok(()),
     }
+}
+
+/// Whether this process could fill the model directory now.
+pub(super) fn is_free(cache: &HubCache) -> bool {
+    let model_dir = cache.model_dir();
+    eaccess(folder::nearest_folder(&model_dir), AccessFlags::W_OK).is_ok()
+        && (!model_dir.exists() || ossc_modeldir::check_unlocked(&model_dir, Duration::ZERO).is_ok())
 }
 
 /// A file name that tells the folder of a model from all others.

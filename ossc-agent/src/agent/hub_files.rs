@@ -100,6 +100,10 @@ impl HubFiles {
         };
         let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
         self.leave_out_downloaded(&mut added, excluded);
+        // A model that is otherwise complete needs neither a write nor the lock.
+        if objects.is_empty() && !added.is_empty() && !hub_cache::is_free(&self.cache) {
+            return excluded.extend(added);
+        }
         objects.extend(added);
         self.leave_out_duplicates(config, objects, excluded);
     }

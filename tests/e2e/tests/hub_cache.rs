@@ -312,6 +312,25 @@ fn a_blob_with_a_wrong_byte_is_fetched_again() -> anyhow::Result<()> {
     check_blobs(&site, 3)
 }
 
+#[test]
+fn blobs_that_a_power_loss_has_damaged_are_fetched_again() -> anyhow::Result<()> {
+    let site = site()?;
+    by_download(&site)?;
+    let snapshot = snapshot(&site)?;
+    // One has a hole and one has other bytes. Both keep their times.
+    let damage = format!(
+        r#"cd "$0"; time=$(stat -Lc %y {WEIGHTS}); fallocate -p -l 64K {WEIGHTS}
+printf wrong 1<> {MERGES}; touch -d "$time" {WEIGHTS} {MERGES}"#
+    );
+    shell(&damage, &snapshot)?;
+    let _device = site.disk().device()?;
+    site.disk().mount_again()?;
+    let _refused = site.origin().server().faults().add(refusal(CONFIG));
+    by_download(&site)?;
+    verify(&site, &snapshot)?;
+    check_blobs(&site, 3)
+}
+
 /// Fills the cache as d038c667 does: the files stay in the model directory, and the blobs are links to them. The load ends
 /// when so many files are `complete`. Returns the snapshot.
 fn fill_with_links(site: &TestNode, complete: usize) -> anyhow::Result<PathBuf> {
@@ -336,7 +355,8 @@ for file in HfApi().list_repo_tree(sys.argv[-1], recursive=True): print(file.pat
         symlink(format!("{}blobs/{id}", "../".repeat(2 + name.matches('/').count())), snapshot.join(name))?;
     }
     ["refs/main", ".ossc-commit"].iter().try_for_each(|name| fs::write(folder.join(name), commit))?;
-    let give = r#"find "$0" -name .ossc -prune -o -type d -exec chown 65534:65534 {} +"#;
+    // The state directory of an incomplete model is closed, and stays with root.
+    let give = r#"find "$0" -perm 700 -prune -o -type d -exec chown 65534:65534 {} +"#;
     run(Command::new("sh").args(["-c", give]).arg(cache(site)))?;
     Ok(snapshot)
 }
@@ -353,6 +373,18 @@ fn a_complete_cache_of_d038c667_is_converted_without_a_fetch() -> anyhow::Result
     ensure!(fs::metadata(snapshot.join(WEIGHTS))?.ino() == inode, "the weights are another file");
     ensure!(fs::read_to_string(snapshot.join(CONFIG))? == "edited", "the edit is gone");
     Ok(())
+}
+
+#[test]
+fn the_user_updates_a_cache_that_an_agent_of_d038c667_has_filled() -> anyhow::Result<()> {
+    let site = site()?;
+    let first = fill_with_links(&site, 3)?;
+    site.origin().server().put(CONFIG, Object::synthetic(1, 800));
+    let _refused = [WEIGHTS, MERGES].map(|name| site.origin().server().faults().add(refusal(name)));
+    by_download(&site)?;
+    ensure!(fs::metadata(snapshot(&site)?.join(CONFIG))?.len() == 800, "the branch has an earlier version");
+    verify(&site, &first)?;
+    shell(r#"test -z "$(find "$0"/blobs -type l)""#, &folder(&site)).map(drop)
 }
 
 #[test]

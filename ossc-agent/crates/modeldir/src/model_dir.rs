@@ -243,13 +243,17 @@ impl Entry {
 }
 
 /// Opens a data file for reading and writing. Its mode refuses that to an owner without privileges, who may change the
-/// mode; the caller sets it again.
+/// mode for a moment.
 pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     let open = |flags| file::open_beneath(dir.as_fd(), path, flags | OFlag::O_NOFOLLOW, Mode::empty());
     match open(OFlag::O_RDWR) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            fchmod(open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)?, Mode::S_IRUSR | Mode::S_IWUSR)?;
-            open(OFlag::O_RDWR)
+            let read_only = open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)?;
+            let mode = Mode::from_bits_truncate(FileStat::of(&read_only)?.mode);
+            fchmod(&read_only, mode | Mode::S_IWUSR)?;
+            let opened = open(OFlag::O_RDWR);
+            fchmod(&read_only, mode)?;
+            opened
         }
         outcome => outcome,
     }

@@ -95,7 +95,7 @@ impl StateDir {
         let mut stat = examine(&dir)?;
         let untrusted = |problem| Error::UntrustedStateDir { path: path.clone(), problem };
         let is_own = stat.uid == geteuid().as_raw();
-        if !is_own || stat.mode & 0o022 != 0 {
+        if !is_own || stat.mode & 0o022 != 0 || adopt::has_files_of_root(&dir) {
             if !adopt::is_allowed(model, &dir).map_err(Error::io("examine", model.path()))? {
                 return Err(untrusted(if is_own {
                     "other users may write in it"

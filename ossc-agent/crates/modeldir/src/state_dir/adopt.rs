@@ -5,7 +5,7 @@
 //! the model directory anyway: then trusting the ready files gives nobody more power over readers.
 
 use std::fs::{File, TryLockError};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
@@ -17,7 +17,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, fchownat, geteuid, unlinkat};
 
 use super::lock::LOCK_FILE;
-use super::{INCOMING_DIR, READY_DIR, file_names, open_directory, remove_if_exists};
+use super::{FILE_MODE, INCOMING_DIR, READY_DIR, file_names, open_directory, read_whole, remove_if_exists};
 use crate::error::Error;
 use crate::model_dir::{ModelDir, path_only_flags};
 use crate::object_path::STATE_DIR;
@@ -39,10 +39,17 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     let (model, state) = (model.root().metadata()?, state.metadata()?);
     let sharing = if model.mode() & STICKY == 0 { model.mode() & WRITABLE_BY_OTHERS } else { 0 };
     Ok(match state.mode() & WRITABLE_BY_OTHERS {
+        0 if state.uid() == geteuid().as_raw() => true,
         0 => geteuid().is_root() && (model.uid() == state.uid() || sharing != 0),
         WRITABLE_BY_GROUP => sharing & WRITABLE_BY_GROUP != 0 && model.gid() == state.gid(),
         _ => false,
     })
+}
+
+/// Whether a user cannot lock a state directory, because an agent of d038c667 has given away the directories but not the files.
+pub(super) fn has_files_of_root(state: &File) -> bool {
+    let lock = file::open_beneath(state.as_fd(), Path::new(LOCK_FILE), path_only_flags(), Mode::empty());
+    !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)
 }
 
 /// Moves the files of the state directory `old` into a new one, which gets its name, and returns that.
@@ -71,6 +78,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         move_files(&from, &to).map_err(failed())?;
         if name == INCOMING_DIR {
             change_owner(&to).map_err(failed())?;
+        } else if !geteuid().is_root() {
+            copy_files_of_others(&to).map_err(failed())?;
         }
         unlinkat(old, name, UnlinkatFlags::RemoveDir).unwrap_or_default();
     }
@@ -114,16 +123,30 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     Ok(new)
 }
 
-/// Moves the regular files of one directory into another, and removes those that have further names. A user without
-/// privileges cannot change the files of others, and removes them as well.
+/// Moves the regular files of one directory into another, and removes those that have further names.
 fn move_files(from: &File, to: &File) -> io::Result<()> {
     for name in file_names(from)? {
         renameat2(from, name.as_str(), to, name.as_str(), RenameFlags::empty())?;
         let moved = file::open_beneath(to.as_fd(), Path::new(&name), path_only_flags(), Mode::empty())?;
         let stat = moved.metadata()?;
-        let is_usable = geteuid().is_root() || stat.uid() == geteuid().as_raw();
-        if !stat.is_file() || stat.nlink() != 1 || !is_usable {
+        if !stat.is_file() || stat.nlink() != 1 {
             remove_if_exists(to, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the ready files of other users by copies that this one can change. Removes those that it cannot read.
+fn copy_files_of_others(ready: &File) -> io::Result<()> {
+    for name in file_names(ready)? {
+        let open = |flags| file::open_beneath(ready.as_fd(), Path::new(&name), flags, FILE_MODE);
+        if open(path_only_flags())?.metadata()?.uid() == geteuid().as_raw() {
+            continue;
+        }
+        let bytes = read_whole(ready, &name);
+        remove_if_exists(ready, &name)?;
+        if let Ok(bytes) = bytes {
+            open(OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?.write_all(&bytes)?;
         }
     }
     Ok(())
