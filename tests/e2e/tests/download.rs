@@ -146,11 +146,22 @@ impl Container {
     }
 }
 
+/// Moves this thread into a network namespace whose sockets buffer 256 KiB. Otherwise the server sends megabytes that a download
+/// on a busy processor has not read when it is killed.
+fn limit_socket_buffers() -> anyhow::Result<()> {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
+    for buffer in ["tcp_rmem", "tcp_wmem"] {
+        fs::write(format!("/proc/sys/net/ipv4/{buffer}"), "4096 131072 262144")?;
+    }
+    e2e::scratch::run(Command::new("ip").args(["link", "set", "lo", "up"]))
+}
+
 #[test]
 fn a_killed_download_fetches_only_blocks_in_flight_again() -> anyhow::Result<()> {
     const CONNECTIONS: u64 = 2;
     /// Larger than a block of this model, and what the server may have sent into the socket of a killed download.
     const IN_FLIGHT: u64 = 2 * MIB;
+    limit_socket_buffers()?;
     let config = Config { rate: 60_000_000, ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(4, 48 * MIB + 5))?;
     let (origin, dir) = (site.origin(), directory_of(&site, NOBODY)?);
