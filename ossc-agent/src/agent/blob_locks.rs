@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub fn download_behind_locks(mut config: Config, cache: &HubCache, program: u32) -> Result<Download, Error> {
     let folder = lock_folder(cache);
     let failed = |source| Error::HubCache { path: folder.clone(), source };
-    // Without write permission, the download still finds out whether the model is complete.
+    // Without write permission, the download still detects whether the model is complete.
     let opened = fs::create_dir_all(&folder).and_then(|()| File::open(&folder));
     // Two downloads would share the blobs among them, but only one can have the model directory.
     if let Ok(Err(TryLockError::WouldBlock)) = opened.as_ref().map(File::try_lock) {

@@ -9,7 +9,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use ossc_modeldir::Store;
 
-/// Interval of syncs of complete files while others are fetched, because writing to the disk takes processor time and
+/// Interval of syncs of complete files while others are fetched, because writing to the disk takes CPU time and
 /// memory from the load. The kernel does not write earlier by itself, either (vm.dirty_expire_centisecs).
 const SYNC_EVERY: Duration = Duration::from_secs(30);
 

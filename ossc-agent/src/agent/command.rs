@@ -1,5 +1,5 @@
 //! Starts the COMMAND of a load, forwards signals to it, and waits for its exit. If it leaves programs behind that may
-//! read the model, the load goes on for them.
+//! read the model, the load continues for them.
 //!
 //! The program does not wait for the eBPF probes, which the kernel attaches meanwhile. They find it and its child processes
 //! when they are attached. Until then, the gate reports its accesses to incomplete files.
@@ -130,7 +130,7 @@ impl<'a> LoadCommand<'a> {
     }
 
     /// The status of a program that has exited, and what remains of it. After a signal that ended the program, that is
-    /// nothing. `is_awaited`: the load is incomplete and goes on for programs that remain.
+    /// nothing. `is_awaited`: the load is incomplete and continues for programs that remain.
     pub(super) fn ended(&mut self, readers: &[u32], is_awaited: bool) -> Option<(ExitStatus, Remaining)> {
         let (status, programs) = self.ended.as_mut()?;
         let remaining = if self.is_stopped { Remaining::Nothing } else { programs.find(readers, is_awaited) };

@@ -1,6 +1,6 @@
 //! `ossc-agent download`: fetches a model as any user, without privileges. It has the steps of every load
 //! (`pipeline`), but neither gate nor keeper: a file gets its name only when it is complete and its checksum is
-//! right. An agent that is started later for the same directory goes on with these files. `cli` calls [`download`].
+//! right. An agent that is started later for the same directory continues with these files. `cli` calls [`download`].
 
 use std::collections::HashSet;
 use std::io;
@@ -69,7 +69,7 @@ pub(super) trait DownloadObserver {
 }
 
 /// Fetches the objects of `config` that are missing in the model directory. What was fetched before a signal or an error
-/// is kept, and the next download or agent goes on with it.
+/// is kept, and the next download or agent continues with it.
 ///
 /// # Errors
 /// If the object store refuses a request or cannot be reached, or the directory cannot store the files.

@@ -40,7 +40,7 @@ pub(super) fn create_folders(cache: &HubCache) -> Result<(), Error> {
 }
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
-/// whoever writes there uses the descriptor.
+/// writers use the descriptor.
 pub(super) fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
     let open = || {
         let folder = Folder::create(&cache.folder)?;

@@ -206,7 +206,7 @@ impl HubFiles {
             hub_cache::tidy(cache)
         };
         match update() {
-            // The client also goes on if it cannot write the reference.
+            // The client also continues if it cannot write the reference.
             Err(error) if loaded.is_empty() => {
                 tracing::debug!(
                     event = "hub_cache_not_updated",

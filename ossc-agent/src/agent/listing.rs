@@ -64,7 +64,7 @@ impl Listing {
 /// Finds the objects of the model.
 pub(super) async fn find_objects(config: &Config, client: &ossc_origin::Client) -> Result<Listing, Error> {
     if config.offline {
-        // The store finds out which files are complete.
+        // The store detects which files are complete.
         return recorded_listing(config);
     }
     let cache = config.hub_cache.as_ref();

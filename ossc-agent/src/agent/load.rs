@@ -156,7 +156,7 @@ async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Opt
 }
 
 impl<'a> Load<'a> {
-    /// Starts everything that needs visible files. The load goes on until the status server is dropped.
+    /// Starts everything that needs visible files. The load continues until the status server is dropped.
     fn start(config: &'a Config, mut parts: LoadParts) -> (Self, Option<Server>) {
         let (cancel, cancelled) = unbounded_channel();
         let (evict, evictions) = unbounded_channel();

@@ -143,7 +143,7 @@ impl ReaderProtection {
         &self.gate.gate
     }
 
-    /// All holders. The lock must release a file before the gate lets its readers go on, and the keeper only after the
+    /// All holders. The lock must release a file before the gate lets its readers continue, and the keeper only after the
     /// gate has removed its mark.
     fn holders(&self) -> [&dyn Holder; 4] {
         [&*self.gate.lock, &self.gate, &self.keeper, &self.fd_store]

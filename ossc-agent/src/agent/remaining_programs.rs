@@ -126,7 +126,7 @@ fn living_programs(readers: &[u32]) -> String {
         readers.contains(pid) || is_child()
     };
     let left = procfs::process_ids().unwrap_or_default().into_iter().filter(is_left);
-    // Readers outside of the agent's pid namespace have no number, so nobody knows when they end.
+    // Readers outside of the agent's pid namespace have no number, so their end cannot be detected.
     let outside = readers.iter().find(|pid| **pid == 0);
     let name = |pid: u32| match procfs::name_of(pid) {
         Ok(name) => format!("{name} ({pid})"),

@@ -102,7 +102,7 @@ fn as_table(report: &Report) -> String {
     }
     for name in &report.others {
         line(format_args!(
-            "{name:?} is no file of the model, and ossc-agent did not create it: programs may take it for one"
+            "{name:?} is not part of the model, and ossc-agent did not create it: programs may take it for one"
         ));
     }
     let bad = report.files.iter().filter(|file| file.status != Status::Ok).count();

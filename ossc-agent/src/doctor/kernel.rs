@@ -66,10 +66,10 @@ fn privileges() -> Check {
 /// Whether readers stay held when a virus scanner stops. `None` if that cannot be tried, which `gate` reports.
 fn mark_removal(dir: &Path) -> Option<Check> {
     let name = "other fanotify marks";
-    Some(if ossc_gate::forgets_to_ask(dir).ok()? {
+    Some(if ossc_gate::drops_events_on_unmark(dir).ok()? {
         Check::warn(
             name,
-            "while a reader waits and another program removes its mark, the kernel lets later readers pass unasked \
+            "while a reader waits and another program removes its mark, the kernel does not hold later readers \
              (CVE-2026-46150)",
             "update the kernel; until then, do not stop a virus scanner during a load (docs/reference/readers.md, \"When readers can see zeros\")",
         )

@@ -227,7 +227,7 @@ async fn read_first_bytes(client: &Client, object: &Object) -> Result<(), Error>
 /// What to do about the error of a listing or of a read.
 fn advice(error: &Error, source: &ossc_origin::Config, is_listing: bool) -> String {
     (source.kind.advice)(error, source, is_listing)
-        .unwrap_or_else(|| "the message above names the cause".to_owned())
+        .unwrap_or_else(|| "correct the cause of this error, then run the doctor again".to_owned())
 }
 
 /// Measures the throughput of each source, or of the default route. They are measured one after another, so that each
@@ -332,7 +332,7 @@ fn read_by_thread(
     })
 }
 
-/// Reads the object again and again, from block number `index` on. Returns the received bytes, and why it ended early.
+/// Reads the object repeatedly, from block number `index` on. Returns the received bytes, and why it ended early.
 async fn read_until(
     client: &Client,
     object: &Object,

@@ -106,7 +106,7 @@ fn check_second_load_waits_less(between: fn(&TestNode) -> anyhow::Result<()>) ->
     }
     let [first, second] = held;
     ensure!(first > 0, "the first reader did not wait, so this test proves nothing");
-    ensure!(!site.model_dir().join(ORDER_OBJECT).exists(), "the learned order is no file of the model");
+    ensure!(!site.model_dir().join(ORDER_OBJECT).exists(), "the learned order is not part of the model");
     ensure!(
         second * 100 <= first * MAX_HELD_PERCENT,
         "{second} reads of the second load waited, more than {MAX_HELD_PERCENT} % of the {first} of the first one"

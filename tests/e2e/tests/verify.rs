@@ -141,13 +141,13 @@ fn verify_detects_modified_files() -> anyhow::Result<()> {
             "bytes, not 25165923",
             "did not make",
             "0 of 3",
-            "\"notes\" is no file of the model",
+            "\"notes\" is not part of the model",
         ],
     )?;
 
     // The next load repairs the files.
     site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
-    expect_output(&expect(&site, 0, 0)?, &["\"notes\" is no file of the model", "3 of 3"])?;
+    expect_output(&expect(&site, 0, 0)?, &["\"notes\" is not part of the model", "3 of 3"])?;
     ensure!(fs::read(site.model_dir().join("notes"))? == b"mine");
     site.verify_files()
 }

@@ -162,7 +162,7 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         inode_ino: at("inode", "i_ino")?,
         inode_sb: at("inode", "i_sb")?,
         super_block_dev: at("super_block", "s_dev")?,
-        // Without these offsets some accesses are not reported (see `attach` and docs/trace.md), but all others are.
+        // Without these offsets some accesses are not reported (see `attach` and docs/reference/trace.md), but all others are.
         inode_marks: at("inode", "i_fsnotify_mask").unwrap_or(0),
         request_position: at("kiocb", "ki_pos").unwrap_or(0),
         buffers_count: at("iov_iter", "count").unwrap_or(0),

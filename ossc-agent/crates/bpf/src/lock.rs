@@ -1,4 +1,4 @@
-//! Locks incomplete files in the kernel. Programs of eBPF fail their readers when no process holds them any more. They
+//! Locks incomplete files in the kernel. eBPF programs fail their readers when no process holds them any more. They
 //! are pinned in /sys/fs/bpf, and work when agent, keeper and container are gone.
 //!
 //! `agent` makes a lock for its model directory before the first incomplete file is visible, adds each of these files, and
@@ -33,7 +33,7 @@ use shared::Variant;
 /// The calls that the gate holds, which decide what other processes may have open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldCalls {
-    /// Only open(2) is held: only agent and keeper have incomplete files open, so nobody else may read one.
+    /// Only open(2) is held: only agent and keeper have incomplete files open, so no other process may read one.
     Opens,
     /// Only open(2) of most files. Others may be open, and their reads are held, but not their mappings.
     OpensAndReads,
@@ -99,7 +99,7 @@ impl KernelLock {
         shared::read_note(&self.pinned, shared::HOOKS).unwrap_or_default().display().to_string()
     }
 
-    /// Refuses the file's readers once nobody holds them. Any descriptor suffices but one that was opened with `O_PATH`.
+    /// Refuses the file's readers once no process holds them. Any descriptor suffices but one that was opened with `O_PATH`.
     ///
     /// # Errors
     /// The lock has no room, or somebody has removed it.
@@ -149,7 +149,7 @@ impl KernelLock {
         self.request(file, LOCK_ADD)
     }
 
-    /// Refuses nobody the file any more, which is complete.
+    /// Unlocks a complete file.
     ///
     /// # Errors
     /// Somebody has removed the lock.
@@ -183,7 +183,7 @@ fn remove(lock: &PinnedLock) -> Result<(), LockError> {
     lock.remove().map_err(|source| LockError::Remove { path: lock.path().to_owned(), source })
 }
 
-/// A number that nobody can guess.
+/// An unguessable number.
 fn random() -> io::Result<u64> {
     let mut bytes = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;

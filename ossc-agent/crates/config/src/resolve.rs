@@ -63,7 +63,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     let fetch = fetch(settings)?;
     if settings.exit_when_complete && !settings.command.is_empty() {
         warnings.push(
-            "--exit-when-complete has no effect with a COMMAND: the agent ends when the command ends"
+            "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"
                 .to_owned(),
         );
     }
@@ -86,7 +86,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         // Longer than a service manager takes to restart an agent, shorter than a person waits before asking why.
         takeover_deadline: seconds(settings.takeover_deadline_sec, 120),
         on_change: settings.on_change.unwrap_or_default(),
-        // Many times what a restart takes, and no longer than a reader of a service that was stopped for good should be
+        // Many times what a restart takes, and no longer than a reader of a service that was stopped permanently should be
         // kept from its error.
         restart_deadline: seconds(settings.restart_deadline_sec, 30),
         secret_variables: secret_values(env),
@@ -277,7 +277,7 @@ fn fetch(settings: &Flags) -> Result<ossc_fetch::Config, Error> {
     }
     if let Some(tries) = settings.request_tries {
         config.tries = bounded_count("request tries", tries, MAX_ATTEMPTS)?;
-        // Whoever sets only the tries means the readers, too.
+        // Tries without a reader timeout limit the readers, too.
         config.reader_timeout = None;
     }
     if let Some(seconds) = settings.reader_timeout_sec {

@@ -47,7 +47,7 @@ impl Checksums {
     }
 
     /// True once for a file without an answer: the caller is to [`Self::ask`].
-    pub(super) fn is_first_question(&self, file: &File) -> bool {
+    pub(super) fn is_first_request(&self, file: &File) -> bool {
         !self.is_answered(file) && self.advance(file, ASKED) == UNKNOWN
     }
 

@@ -92,7 +92,7 @@ impl Connections {
         self.limit.borrow().role(number)
     }
 
-    /// Whether this connection was added to the initial ones, and is not active any more.
+    /// Whether this connection was added to the initial ones, and is no longer active.
     pub(super) fn is_surplus(&self, number: u32) -> bool {
         number >= self.initial && self.role(number) != Role::Active
     }

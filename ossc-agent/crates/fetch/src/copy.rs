@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 
 use super::context::FetchContext;
-use super::queue::ControlFlow;
+use super::queue::AfterBlock;
 use super::scheduler::BlockPicker;
 use super::{Fetcher, StartError};
 use ossc_base::{BlockIndex, Extent, FileId, lock};
@@ -120,7 +120,7 @@ impl Fetcher {
             let fill = move || {
                 let mut buffer = AlignedBuffer::new(READ_SIZE);
                 while let Some(extent) = shared.queue.next_from_copy(&*copies) {
-                    if copy_block(&shared, &copies, &extent, &mut buffer) == ControlFlow::Break {
+                    if copy_block(&shared, &copies, &extent, &mut buffer) == AfterBlock::Break {
                         return;
                     }
                 }
@@ -141,7 +141,7 @@ fn copy_block(
     copies: &ModelCopy,
     extent: &Extent,
     buffer: &mut AlignedBuffer,
-) -> ControlFlow {
+) -> AfterBlock {
     let (id, block) = (extent.file, BlockIndex(extent.blocks.start));
     if let (Some(file), Some(copy)) = (shared.store.file(id), copies.file_with_block(id, block)) {
         // The block may be written before its checksum is complete, because readers wait until it is committed.
@@ -160,13 +160,13 @@ fn copy_block(
                     "cannot write a block from the copy on the disk; the rest of the model comes from the object store"
                 );
                 shared.queue.give_back(extent);
-                return ControlFlow::Break;
+                return AfterBlock::Break;
             }
             Err(damage) => discard_copy(copy, &damage),
         }
     }
     shared.queue.give_back(extent);
-    ControlFlow::Continue
+    AfterBlock::Continue
 }
 
 /// Copies a block that a connection is also fetching. The connection may have written a part of it already, so the

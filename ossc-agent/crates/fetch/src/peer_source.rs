@@ -5,7 +5,7 @@ use tokio::sync::watch;
 
 use super::block_checks::BlockChecks;
 use super::context::{FetchContext, ShutdownPhase};
-use super::queue::ControlFlow;
+use super::queue::AfterBlock;
 use super::scheduler::BlockPicker;
 use super::transfer::{Sender, Transfer, TransferError};
 use ossc_base::{BlockIndex, FileId, Priority};
@@ -59,7 +59,7 @@ pub(super) async fn fetch_from_peers(
         transfer.choose_chunk_size(true);
         let checks = BlockChecks::new(body.block_crc64(), body.expected_hash());
         match transfer.receive(&mut *body, Sender::Peer(checks)).await {
-            Ok(ControlFlow::Continue | ControlFlow::Break) => {
+            Ok(AfterBlock::Continue | AfterBlock::Break) => {
                 fetch.received(body, Ok(()));
                 return PeerFetch::Done;
             }

@@ -47,7 +47,7 @@ pub(super) enum Work {
 
 /// Whether to continue with the next block of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ControlFlow {
+pub(super) enum AfterBlock {
     Continue,
     Break,
 }
@@ -358,16 +358,16 @@ impl Queue {
 
     /// Called when the store has committed a block from the copy on a disk. Counts a block once, although two threads may
     /// copy it: one takes it from the queue, and another hedges it.
-    pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> ControlFlow {
+    pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.complete_block(file, block, true)
     }
 
     /// Called when the store has committed a block that a connection fetched.
-    pub(super) fn block_ready(&self, file: FileId, block: BlockIndex) -> ControlFlow {
+    pub(super) fn block_ready(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.complete_block(file, block, false)
     }
 
-    fn complete_block(&self, file: FileId, block: BlockIndex, is_copied: bool) -> ControlFlow {
+    fn complete_block(&self, file: FileId, block: BlockIndex, is_copied: bool) -> AfterBlock {
         let (done, flow, is_full) = self.state.with(|state| {
             let pending = state.scheduler.block_ready(file, block);
             let is_full = pending == Some(0);
@@ -384,7 +384,7 @@ impl Queue {
                 known.into_iter().for_each(|known| known.set_from_copy(block));
             }
             let is_cancelled = state.closing || state.scheduler.failure(file).is_some();
-            let flow = if is_cancelled { ControlFlow::Break } else { ControlFlow::Continue };
+            let flow = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };
             // A block from the copy on a disk arrives again from the connection that was also fetching it.
             let done = pending.map_or_else(Vec::new, |_| state.waiters.block_ready(file, block));
             (done, flow, is_full)

@@ -61,6 +61,6 @@ fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
             REPORT_AFTER.as_secs()
         );
     } else {
-        tracing::info!(event = "requests_recovered", readers, "no request fails any more");
+        tracing::info!(event = "requests_recovered", readers, "requests succeed again");
     }
 }

@@ -6,7 +6,7 @@
 //! counting from zero. Throttled requests (QPS and bandwidth limits) wait longer, and only the sum of their waits is
 //! limited, as in ossfs 2.
 //!
-//! Readers go on waiting after the last try (`reader_timeout`), and their bytes are requested again.
+//! Readers keep waiting after the last try (`reader_timeout`), and their bytes are requested again.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ use super::progress::FileState;
 use ossc_base::{BlockIndex, Extent, FileId, Layout, Priority};
 
 /// Maximum of demanded blocks that `BlockPicker::claim` gets. If it takes none of these, it would take no other.
-const MOST_CLAIMED: usize = 64;
+const MAX_CLAIMED: usize = 64;
 
 /// Adjacent blocks that were requested and are not handed out yet.
 #[derive(Debug)]
@@ -223,7 +223,7 @@ impl BlockScheduler {
             let demanded = [&self.ranges, &self.whole_files].into_iter().flatten();
             let demanded =
                 demanded.filter(|request| !self.is_backing_off(request.file, now, Priority::Demand));
-            let mut blocks = demanded.flat_map(|request| missing_of(&self.files, request)).take(MOST_CLAIMED);
+            let mut blocks = demanded.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
             picker.claim(&mut blocks)
         };
         let (at, priority) = match claimed {
@@ -294,7 +294,7 @@ impl BlockScheduler {
         self.change(extent.file, |file| file.fail(extent.blocks.clone(), retry_at)).unwrap_or(false)
     }
 
-    /// The same for blocks that cannot be fetched for now, whose readers go on waiting. Demands of the file back off until
+    /// The same for blocks that cannot be fetched for now, whose readers keep waiting. Demands of the file back off until
     /// `demand_retry_at`.
     pub(super) fn back_off(&mut self, extent: &Extent, retry_at: Instant, demand_retry_at: Instant) {
         self.change(extent.file, |file| file.back_off(extent.blocks.clone(), retry_at, demand_retry_at));

@@ -374,7 +374,7 @@ mod tests {
                 assert!(!waiting.is_stalled(false, false), "round {round}, position {position}");
             }
         }
-        // The first request is not served any more.
+        // The first request is no longer served.
         let mut skipped = queue.pop_front().unwrap();
         let mut timeouts = 0;
         while !skipped.is_stalled(false, false) {

@@ -19,7 +19,7 @@ use super::connections::RequestMeter;
 use super::context::FetchContext;
 use super::file_sink::FileSink;
 use super::nic_balancer::RxSnapshot;
-use super::queue::ControlFlow;
+use super::queue::AfterBlock;
 use super::request_size::{ENDGAME, SLOW_NIC};
 use super::source::{Body, RequestError, RetryAction, Source};
 use super::stall_detector::{Timeout, WaitKind};
@@ -123,7 +123,7 @@ impl<'a> Transfer<'a> {
         source: &mut impl Source,
         nic: usize,
         is_new_connection: bool,
-    ) -> Result<ControlFlow, TransferError> {
+    ) -> Result<AfterBlock, TransferError> {
         let FetchContext { stall_detector, nics, connections, .. } = self.shared;
         let mut meter = RequestMeter::start(connections, is_new_connection);
         self.latency = Duration::ZERO;
@@ -165,7 +165,7 @@ impl<'a> Transfer<'a> {
         &mut self,
         body: &mut impl Body,
         mut sender: Sender<'_>,
-    ) -> Result<ControlFlow, TransferError> {
+    ) -> Result<AfterBlock, TransferError> {
         self.shared.checksums.on_response(self.file, body);
         body.limit_pieces(usize::try_from(self.chunks.size).unwrap_or(usize::MAX));
         self.allowed = 0;
@@ -178,8 +178,8 @@ impl<'a> Transfer<'a> {
             if self.is_failing {
                 self.set_failing(false);
             }
-            if self.position == self.block_end() && self.commit(&sender) == ControlFlow::Break {
-                return Ok(ControlFlow::Break);
+            if self.position == self.block_end() && self.commit(&sender) == AfterBlock::Break {
+                return Ok(AfterBlock::Break);
             }
             let Sender::Origin(request) = &sender else { continue };
             self.consecutive_stalls = 0;
@@ -187,7 +187,7 @@ impl<'a> Transfer<'a> {
                 self.check_speed(request, self.position)?;
             }
         }
-        Ok(ControlFlow::Continue)
+        Ok(AfterBlock::Continue)
     }
 
     /// Fails if a request, whose bytes have arrived up to `offset`, should continue through another NIC.
@@ -372,12 +372,12 @@ impl<'a> Transfer<'a> {
     }
 
     /// Commits the first remaining block, which is written, so that readers can have it.
-    fn commit(&mut self, sender: &Sender<'_>) -> ControlFlow {
+    fn commit(&mut self, sender: &Sender<'_>) -> AfterBlock {
         let block = self.block();
         if !self.file.commit_if_current(self.generation, block, self.crc64.value()) {
             // The file was evicted, or its bytes were lost, since the transfer began.
             self.shared.queue.give_back(&self.remaining);
-            return ControlFlow::Break;
+            return AfterBlock::Break;
         }
         if let Sender::Peer(_) = sender {
             self.shared.queue.record_peer_block(self.remaining.file, block);

@@ -2,7 +2,7 @@
 //! thread, and shares only the queue with other connections. `worker_threads` runs these tasks.
 //!
 //! A failed request is retried on a new connection as `retry` allows. After all tries, the blocks go back to the queue,
-//! and their readers go on waiting (`reader_timeout`). If the object store refuses a block, its waiters get an error at
+//! and their readers keep waiting (`reader_timeout`). If the object store refuses a block, its waiters get an error at
 //! once, and those of the whole file if its object was replaced. The next free connection finalizes a full file.
 
 mod finalize;
@@ -189,7 +189,7 @@ impl<S: Source + 'static> Worker<S> {
         }
         if bytes < file.layout().size()
             && self.source.needs_digest_request(file.object())
-            && self.shared.checksums.is_first_question(file)
+            && self.shared.checksums.is_first_request(file)
         {
             let (shared, file, source) =
                 (Arc::clone(&self.shared), Arc::clone(file), (self.connector)(self.nic));

@@ -21,7 +21,7 @@ const INITIAL_PARALLEL_FILES: u32 = 2;
 const CONTENTION_RATIO: u32 = 10;
 
 /// Concurrent writers per file: one writes, and the next one waits in the kernel, which lets it in at once. A task that
-/// had to be woken first would be too late, and the file would be idle (docs/performance.md). More writers would only
+/// had to be woken first would be too late, and the file would be idle (docs/developers/data-path.md). More writers would only
 /// keep processors busy, because they spin in the kernel (`rwsem_optimistic_spin`).
 const SLOTS_PER_FILE: u32 = 2;
 

@@ -37,7 +37,7 @@ const STEP_LOAD_TIME: Duration = Duration::from_secs(30);
 const MIN_LOAD_TIME_TO_SHRINK: Duration = Duration::from_secs(60);
 /// How long a probe has an effect, in requests of one connection.
 const PROBE_REQUESTS: f64 = 4.0;
-/// Growth goes on if the throughput has gained this share of what the new connections could add.
+/// Growth continues if the throughput has gained this share of what the new connections could add.
 const LINEAR_GAIN: f64 = 0.6;
 /// A smaller ratio of two throughputs is noise.
 const MIN_GAIN: f64 = 1.1;
@@ -227,7 +227,7 @@ impl ConnectionController {
         self.reduce(1, now);
     }
 
-    /// Reduces the limit towards the initial one, because new connections fail again and again.
+    /// Reduces the limit towards the initial one, because new connections fail repeatedly.
     pub fn on_refused(&mut self, now: Instant) {
         if self.limit > self.initial {
             self.reduce(self.initial, now);

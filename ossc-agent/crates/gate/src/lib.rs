@@ -50,10 +50,10 @@ use self::event_loop::GateThread;
 pub use self::fetch_request::{FetchReply, RangeFetcher};
 pub use self::gated_file::GatedFile;
 use self::mailbox::{Mailbox, Message};
-pub use self::mark_removal::forgets_to_ask;
+pub use self::mark_removal::drops_events_on_unmark;
 pub use self::metrics::{GateMetrics, GateStats, WaitingReader};
 pub use self::mode::{Mode, RangeAccuracy, new_group, probe, probe_kernel};
-pub use self::single_reads::example_descriptors;
+pub use self::single_reads::probe_fds;
 pub use self::visibility::HiddenReaders;
 use ossc_base::{Access, ByteRange};
 use ossc_keeper::{InheritedEvent, PendingEvents};
@@ -143,7 +143,7 @@ impl Gate {
         self.shared.mailbox.send(Message::Fail(inode, Errno::EIO));
     }
 
-    /// Removes the mark from a complete file, for good, and lets its held readers continue.
+    /// Removes the mark from a complete file permanently, and lets its held readers continue.
     pub fn release(&self, file: &dyn GatedFile) {
         let path = file.path().display();
         if !file.covers(ByteRange::new(0, file.layout().size())) {

@@ -1,8 +1,8 @@
-//! Tests whether the kernel forgets to ask when another program removes its fanotify mark.
+//! Tests whether the kernel drops permission events when another program removes its fanotify mark.
 //!
 //! While a reader is held, a removed mark of an unrelated group on the same mount or file system stays in the kernel's
 //! list. Kernels without the fix for CVE-2026-46150 then let every later reader pass (`fsnotify_prepare_user_wait`,
-//! fs/notify/mark.c). The doctor calls [`forgets_to_ask`].
+//! fs/notify/mark.c). The doctor calls [`drops_events_on_unmark`].
 
 use std::fs::File;
 use std::io;
@@ -17,7 +17,7 @@ use super::mode::{ScratchFile, new_group, wait_for_any};
 use ossc_sys::fanotify::{EventBuffer, Group, Mark};
 
 /// Whether this kernel lets a reader pass after such a removal. Tries it with a file without a name in `dir`.
-pub fn forgets_to_ask(dir: &Path) -> Result<bool, Error> {
+pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
     let scratch = ScratchFile::create(dir)?;
     let (group, other) = (new_group()?, Group::for_notifications().map_err(Error::Group)?);
     let result = thread::scope(|scope| {

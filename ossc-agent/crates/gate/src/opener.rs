@@ -12,7 +12,7 @@ use super::visibility::HiddenReaders;
 use ossc_sys::{mounts, procfs};
 
 /// Process names (proc_pid_comm(5), at most 15 bytes) of programs that search the files they copy for holes, or attach
-/// a file to a loop device, whose reads send no events. docs/semantics.md has the same list.
+/// a file to a loop device, whose reads send no events. docs/reference/readers.md has the same list.
 const WHOLE_FILE_PROGRAMS: [&str; 18] = [
     // Archives and copies: SEEK_HOLE, SEEK_DATA, FIEMAP.
     "tar",

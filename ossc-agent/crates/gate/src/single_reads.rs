@@ -20,7 +20,7 @@ use ossc_sys::procfs::WaitingCall;
 
 /// Two descriptors of one file in `dir`: reads of the first are held, as in files of the gate, and those of the second are
 /// not. A lock learns from them which reads it must refuse.
-pub fn example_descriptors(dir: &Path) -> Result<(File, File), Error> {
+pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
     let scratch = ScratchFile::create(dir)?;
     let group = new_group()?;
     let open = || -> io::Result<_> {

@@ -125,7 +125,7 @@ impl ControlSocket {
         })
     }
 
-    /// Name of the link of the client with this address. Whoever lists the directory does not learn the address from it.
+    /// Name of the link of the client with this address. A listing of the directory does not reveal the address.
     fn proof_name(self, address: &[u8]) -> String {
         format!("{}.{}", self.name, hex(&Sha256::digest(address)))
     }

@@ -17,7 +17,7 @@ use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
 pub const STATE_DIR: &str = ".ossc";
 /// Longest path with its final NUL (PATH_MAX, limits.h).
 const PATH_MAX: usize = 4096;
-/// Bytes of SHA-256 in the names of state files: nobody can find two names that share 128 bits.
+/// Bytes of SHA-256 in the names of state files: a collision in 128 bits is infeasible.
 const HASH_BYTES: usize = 16;
 
 /// A file's name below the model directory, checked.

@@ -1,7 +1,7 @@
 //! Audit log with one JSON line for each request that is sent. A separate thread writes the lines. The task that ends a
 //! request puts its line into a bounded queue and continues. If the queue is full, the line is dropped, and the next
 //! line that is written has the number of dropped lines. `request_observer` drives the log, and `peer` does so for
-//! requests to peers. docs/audit.md describes the fields.
+//! requests to peers. docs/reference/monitoring.md describes the fields.
 
 mod peer;
 

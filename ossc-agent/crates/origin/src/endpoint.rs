@@ -43,7 +43,7 @@ pub(crate) struct Endpoint {
     /// Gives the host name for another region, if the name contains the region.
     pub(crate) host_in_region: fn(host: &str, region: &str) -> Option<String>,
     address: Address,
-    /// Address that the client uses since it found out that the first one is wrong.
+    /// Address that the client uses since it detected that the first one is wrong.
     found_address: OnceLock<Address>,
     /// Region from the settings or the endpoint, else as found.
     region: OnceLock<String>,

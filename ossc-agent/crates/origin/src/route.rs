@@ -19,7 +19,7 @@ const MIN_LIFETIME: Duration = Duration::from_secs(10);
 /// Where to request the bytes of a file.
 pub(crate) struct Route {
     pub(crate) server: Authority,
-    /// Path and query. Whoever knows a signed one may read the file.
+    /// Path and query. A signed one grants access to the file.
     target: Secret,
     /// The hub sends the bytes itself, and wants the token.
     pub(crate) is_at_hub: bool,

@@ -58,7 +58,7 @@ struct Records {
     outgoing: BytesMut,
     /// The other end has sent `close_notify`.
     is_closed: bool,
-    /// After an error of the protocol, rustls is not called any more.
+    /// After an error of the protocol, rustls is no longer called.
     has_failed: bool,
 }
 
@@ -135,7 +135,7 @@ impl TlsStream {
         &self.socket
     }
 
-    /// Number of bytes that have arrived and are not in the socket any more.
+    /// Number of bytes that have arrived and are no longer in the socket.
     pub(super) fn buffered(&self) -> usize {
         self.records.plaintext.len() + self.records.pending.len()
     }
@@ -210,7 +210,7 @@ impl Records {
     }
 
     /// Has rustls process received records and a message to send. Decrypted bytes go into `room` and `plaintext`, and what
-    /// is to be sent into `outgoing`. Returns the length of the records that are not needed any more.
+    /// is to be sent into `outgoing`. Returns the length of the records that are no longer needed.
     fn process(
         &mut self,
         records: &mut [u8],
@@ -238,7 +238,7 @@ impl Records {
         }
     }
 
-    /// Handles the next state of rustls. Returns the length of the records that are not needed any more, and whether there
+    /// Handles the next state of rustls. Returns the length of the records that are no longer needed, and whether there
     /// may be another state before more records arrive.
     fn advance(
         &mut self,

@@ -21,7 +21,7 @@ use tls::Certificates;
 pub(super) use tls::{cluster_name, node_name};
 
 /// Interval between checks whether certificate files have changed.
-const RELOAD_EVERY: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Authentication of all connections of this node.
 pub(super) enum Auth {
@@ -99,7 +99,7 @@ impl Auth {
     pub(super) async fn reload_periodically(&self) {
         if let Self::Tls(certificates) = self {
             loop {
-                tokio::time::sleep(RELOAD_EVERY).await;
+                tokio::time::sleep(RELOAD_INTERVAL).await;
                 certificates.reload();
             }
         }

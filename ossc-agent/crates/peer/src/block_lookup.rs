@@ -20,7 +20,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(50), MAX_PAUSE);
 /// Busy peers in a round after which no more are asked: if all are busy, requests only add to the load.
 const MAX_BUSY_PEERS: u32 = 2;
-/// Age from which an announcement does not prove any more that a node lacks a block.
+/// Age from which an announcement no longer proves that a node lacks a block.
 const AVAILABILITY_TTL: Duration = Duration::from_secs(1);
 
 /// State of the lookup of one block.
@@ -266,7 +266,7 @@ impl PeerScheduler {
         Some(node)
     }
 
-    /// Records that the answer of a node is not needed any more.
+    /// Records that the answer of a node is no longer needed.
     pub(super) fn on_cancelled(&mut self, node: NodeIndex) {
         self.nodes[node].on_request_ended();
     }

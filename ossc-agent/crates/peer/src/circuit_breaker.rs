@@ -8,7 +8,7 @@ use ossc_base::Backoff;
 use ossc_flow::{CircuitBreaker, TokenBucket, transfer_time};
 
 /// Breaker of a peer at the start. A failure pauses requests for 1 s, and each further one for twice as long, up to
-/// 30 s. After 5 failures in a row, about 15 s without any success, the peer does not own blocks any more.
+/// 30 s. After 5 failures in a row, about 15 s without any success, the peer no longer owns blocks.
 pub(super) const CLOSED_BREAKER: CircuitBreaker =
     CircuitBreaker::new(Backoff::new(Duration::from_secs(1), Duration::from_secs(30)), 5);
 

@@ -27,7 +27,7 @@ pub(super) struct PeerContext {
     /// Distinguishes this process from another one with the same name.
     pub(super) instance: u64,
     /// Addresses at which other nodes answer under the name of this one.
-    pub(super) namesakes: Mutex<BTreeSet<SocketAddr>>,
+    pub(super) name_conflicts: Mutex<BTreeSet<SocketAddr>>,
     pub(super) cluster: Name,
     pub(super) weight: f64,
     pub(super) started: Instant,

@@ -166,7 +166,7 @@ impl Peers {
         let inner = Arc::new(PeerContext {
             me,
             instance: fastrand::u64(..),
-            namesakes: Mutex::default(),
+            name_conflicts: Mutex::default(),
             cluster: config.cluster.clone(),
             weight: config.weight,
             started,
@@ -268,8 +268,8 @@ impl Peers {
 
     /// Addresses at which other nodes answer under the name of this one. No blocks are shared with them.
     #[must_use]
-    pub fn namesakes(&self) -> Vec<SocketAddr> {
-        lock(&self.inner.namesakes).iter().copied().collect()
+    pub fn name_conflicts(&self) -> Vec<SocketAddr> {
+        lock(&self.inner.name_conflicts).iter().copied().collect()
     }
 
     /// Summary of each peer, including those that have left.

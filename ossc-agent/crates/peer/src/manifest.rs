@@ -36,7 +36,7 @@ const CONTEXT: &[u8] = b"ossc manifest 1\n";
 /// Bytes before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410 section 4).
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 /// Largest key file, bytes.
-const LONGEST_KEY: u64 = 64 << 10;
+const MAX_KEY_BYTES: u64 = 64 << 10;
 /// Largest manifest, bytes: 664 GB in blocks of 128 KiB are 340 MB.
 const LONGEST: u64 = 1 << 30;
 
@@ -121,7 +121,7 @@ impl Manifest {
     /// If the key cannot be used, or the file exists already or cannot be written.
     pub fn sign_and_write(&self, path: &Path, key: &Path) -> Result<(), Error> {
         let sign = "sign the manifest with";
-        let pem = small_file::read(key, LONGEST_KEY).map_err(Error::file(sign, key))?;
+        let pem = small_file::read(key, MAX_KEY_BYTES).map_err(Error::file(sign, key))?;
         let pem = Zeroizing::new(text::to_utf_8(&pem).into_owned());
         let der = PrivatePkcs8KeyDer::from_pem_slice(&pem).map_err(Error::file(sign, key))?;
         let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der());
@@ -138,7 +138,7 @@ impl Manifest {
     /// If a file cannot be read, or the signature does not match.
     pub fn read_and_verify(path: &Path, public_key: &Path) -> Result<Self, Error> {
         let (verify, read) = ("verify the manifest with", "use the manifest");
-        let pem = small_file::read(public_key, LONGEST_KEY).map_err(Error::file(verify, public_key))?;
+        let pem = small_file::read(public_key, MAX_KEY_BYTES).map_err(Error::file(verify, public_key))?;
         let der = SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&pem));
         let der = der.map_err(Error::file(verify, public_key))?;
         let raw = der.strip_prefix(&SPKI).filter(|raw| raw.len() == 32);

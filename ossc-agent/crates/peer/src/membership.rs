@@ -83,7 +83,7 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
                 for member in &members {
                     states.entry(*member).or_default();
                 }
-                lock(&inner.namesakes).retain(|member| members.contains(member));
+                lock(&inner.name_conflicts).retain(|member| members.contains(member));
                 for (_, gone) in states.extract_if(|member, _| !members.contains(member)) {
                     gone.on_gone(&inner);
                 }
@@ -175,7 +175,7 @@ fn on_reply(
         Ok((announcement, instance)) if announcement.name == inner.me => {
             state.is_me = instance == Some(inner.instance);
             (state.heard, state.failures) = (Some(Instant::now()), 0);
-            if !state.is_me && lock(&inner.namesakes).insert(member) {
+            if !state.is_me && lock(&inner.name_conflicts).insert(member) {
                 tracing::warn!(
                     event = "node_name_taken",
                     node = %inner.me,
@@ -185,7 +185,7 @@ fn on_reply(
             }
         }
         Ok((announcement, _)) => {
-            lock(&inner.namesakes).remove(&member);
+            lock(&inner.name_conflicts).remove(&member);
             if state.name.is_none() {
                 tracing::info!(
                     event = "peer_discovered",

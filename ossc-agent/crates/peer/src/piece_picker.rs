@@ -52,7 +52,7 @@ impl PeerScheduler {
     /// the origin, so that peers that wait for this node get their blocks.
     pub fn claim(&mut self, at: (FileId, BlockIndex), now: Instant) -> bool {
         self.refresh(now);
-        let source = match self.is_to_read_origin(at, now) {
+        let source = match self.should_read_origin(at, now) {
             true => BlockSource::Origin,
             false if self.in_flight.peer_count() < self.settings.peer_slots => FROM_HOLDER,
             false => return false,
@@ -98,7 +98,7 @@ impl PeerScheduler {
                 // Planned blocks come before the others and may be anywhere in the model.
                 continue;
             }
-            if self.is_to_read_origin(at, now) {
+            if self.should_read_origin(at, now) {
                 if origin_free && position <= own_limit {
                     return Some((at, BlockSource::Origin));
                 }
@@ -150,7 +150,7 @@ impl PeerScheduler {
     }
 
     /// Whether this node is to read the block from the origin, because of its ranks or because it was assigned.
-    fn is_to_read_origin(&mut self, at: BlockId, now: Instant) -> bool {
+    fn should_read_origin(&mut self, at: BlockId, now: Instant) -> bool {
         self.taken_over.contains(&at) || self.origin_only.contains(&at) || self.is_assigned_to_me(at, now)
     }
 

@@ -1,4 +1,4 @@
-//! Connectivity check of the configured seed peers, for `doctor`. It finds out before a load whether the seeds can be
+//! Connectivity check of the configured seed peers, for `doctor`. It detects before a load whether the seeds can be
 //! reached and accept this node.
 //!
 //! It polls each seed as `membership` does, over a connection of its own.

@@ -19,7 +19,7 @@ const URGENT_SLOTS: usize = 4;
 /// Most blocks queued or sent for one peer: its usual requests, and as many again for its readers.
 const PER_PEER: u32 = 8;
 /// Most blocks queued for all peers; further requests are refused.
-const MOST_QUEUED: u32 = 256;
+const MAX_QUEUED: u32 = 256;
 
 /// Upload slots and rate limiter.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl UploadSlots {
         }
         let mut by_peer = lock(&self.by_peer);
         let count = by_peer.entry(peer.clone()).or_default();
-        if *count >= PER_PEER || self.queue() >= MOST_QUEUED {
+        if *count >= PER_PEER || self.queue() >= MAX_QUEUED {
             return None;
         }
         *count += 1;

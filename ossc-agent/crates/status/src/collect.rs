@@ -403,7 +403,7 @@ fn sharing(peers: &Peers) -> PeerSharing {
     let exchanged = |node: &PeerSummary| node.received_bytes.saturating_add(node.served_bytes);
     nodes.sort_by_cached_key(|node| (std::cmp::Reverse(exchanged(node)), node.name.clone()));
     nodes.truncate(MAX_NODES);
-    let same_name = peers.namesakes().iter().map(ToString::to_string).collect();
+    let same_name = peers.name_conflicts().iter().map(ToString::to_string).collect();
     PeerSharing { members, quarantined, bytes, requests, same_name, nodes }
 }
 

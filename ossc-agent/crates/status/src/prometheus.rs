@@ -1,5 +1,5 @@
 //! Exports the metrics in the OpenMetrics text format, for Prometheus. It exports the numbers of a [`Snapshot`], and in
-//! addition labelled metrics and histograms of durations. docs/status.md lists them, and which names are old.
+//! addition labelled metrics and histograms of durations. docs/reference/monitoring.md lists them, and which names are old.
 
 use std::fmt;
 

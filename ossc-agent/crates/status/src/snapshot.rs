@@ -1,5 +1,5 @@
 //! Snapshot of a running load, for people and programs. The terminal, the JSON, the web page and the metrics are all
-//! made from this one value, so that they cannot contradict each other. docs/status.md describes the JSON, which also has
+//! made from this one value, so that they cannot contradict each other. docs/reference/monitoring.md describes the JSON, which also has
 //! released names (`old_names`). [`VERSION`] is raised when a field is removed or changes its meaning, but not when one is
 //! added.
 
@@ -50,7 +50,7 @@ pub struct Snapshot {
     /// Files that other programs deleted, replaced or cut while the agent runs; if there are very many, the first ones.
     #[serde(default)]
     pub displaced: Vec<DisplacedFile>,
-    /// Files that the store refuses, or whose fetch failed for good; if there are very many, the first ones.
+    /// Files that the store refuses, or whose fetch failed permanently; if there are very many, the first ones.
     #[serde(default)]
     pub refused: Vec<RefusedFile>,
     /// The disk, if it limits the speed of the load, and not the network.
@@ -134,7 +134,7 @@ pub struct DisplacedFile {
     pub what: String,
 }
 
-/// A file that the store refuses, which the agent requests again from time to time, or a file that failed for good, which is
+/// A file that the store refuses, which the agent requests again from time to time, or a file that failed permanently, which is
 /// loaded again only after a restart of the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedFile {

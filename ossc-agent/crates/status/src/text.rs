@@ -128,7 +128,7 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
         )?;
     }
     for name in &snapshot.others {
-        writeln!(out, "{} is no file of the model", printable(name))?;
+        writeln!(out, "{} is not part of the model", printable(name))?;
     }
     Ok(())
 }
@@ -393,7 +393,7 @@ pub(super) mod tests {
             "loading: 5.0 GiB of 8.0 GiB (62 %), 1 of 2 files, time left: 1 min 15 s",
             "agent 1 (process 7), running for 1 h 1 min; gate: pre-content",
             "a WAS DELETED BY ANOTHER PROGRAM: start the agent again",
-            "old.index? is no file of the model",
+            "old.index? is not part of the model",
             "store by eth0",
             "1.0 GiB/s",
             "8 of 16 connections active; requests: 9, 1 of them retries; 2 failed, 1 cancelled",

@@ -24,7 +24,7 @@ thread_local! {
 }
 
 /// The action of SIGBUS before the first call of [`guard`].
-static FORMER_ACTION: OnceLock<Result<SigAction, Errno>> = OnceLock::new();
+static PREVIOUS_ACTION: OnceLock<Result<SigAction, Errno>> = OnceLock::new();
 
 /// Calls `read`, which reads these addresses. `None` if pages were missing: they are private memory from then on, and the
 /// mapping must not be used to write them.
@@ -40,7 +40,7 @@ pub(crate) unsafe fn guard<R>(addresses: Range<usize>, read: impl FnOnce() -> R)
         // SAFETY: the handler only uses variables of its thread, mmap(2) and sigaction(2).
         unsafe { sigaction(Signal::SIGBUS, &action) }
     };
-    FORMER_ACTION.get_or_init(install).as_ref().ok()?;
+    PREVIOUS_ACTION.get_or_init(install).as_ref().ok()?;
     set_guarded([addresses.start, addresses.end]);
     let result = read();
     set_guarded([0, 0]);
@@ -67,7 +67,7 @@ extern "C" fn on_bus_error(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void)
         return;
     }
     let default = || SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
-    let former = FORMER_ACTION.get().and_then(|former| former.ok()).unwrap_or_else(default);
+    let former = PREVIOUS_ACTION.get().and_then(|former| former.ok()).unwrap_or_else(default);
     // The access is repeated after the return, and then has the former effect.
     // SAFETY: an action that was installed before, or the default one.
     let _former = unsafe { sigaction(Signal::SIGBUS, &former) };

@@ -25,7 +25,7 @@ use ossc_base::ByteRange;
 #[derive(Debug)]
 pub struct MappedFile {
     mapping: Mapping,
-    /// Parts of the file were missing. Then private memory may be in their place, so the mapping is not used any more.
+    /// Parts of the file were missing. Then private memory may be in their place, so the mapping is no longer used.
     is_lost: AtomicBool,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Since Linux 5.18, a page fault in a mapping with `MADV_HUGEPAGE` reads a whole huge page (`do_sync_mmap_readahead` in
 //! mm/filemap.c). Where the file system supports large folios (XFS since Linux 5.18, ext4 since 6.16), this takes far less
-//! processor time than single pages, and programs map the file with few page faults.
+//! CPU time than single pages, and programs map the file with few page faults.
 //!
 //! On older kernels, posix_fadvise(2) with `POSIX_FADV_WILLNEED` starts the reads and returns. Each call reads at most
 //! one disk request (`force_page_cache_ra` in mm/readahead.c), whose size is the larger of `max_sectors_kb` and

@@ -3,7 +3,7 @@
 //!
 //! Called by `cli`, `agent` and `keeper`, and by every module that starts a thread. Capabilities belong to a thread,
 //! and a new thread inherits those of the thread that started it. So [`spawn`] starts each long-lived thread with those
-//! that it needs, and the main threads call [`retain_capabilities`] when their set-up is done. docs/security.md explains
+//! that it needs, and the main threads call [`retain_capabilities`] when their set-up is done. docs/reference/privileges.md explains
 //! what each capability is for. A capability that cannot be dropped is only logged, since the program works the same
 //! with it.
 

@@ -1,8 +1,8 @@
 //! Exports a load as an OpenTelemetry trace, for operators who monitor services with such tools. There is one span
 //! for the load, and below it one for each step, each file and a sample of the requests to the store. They go to a
 //! collector (OTLP, protobuf over HTTP) in batches, from a thread of their own. Spans that the collector does not
-//! accept are dropped, and the load goes on. The trace is made by `agent`, and steps are reported where they happen
-//! (`agent`, `oss`). docs/status.md lists the spans.
+//! accept are dropped, and the load continues. The trace is made by `agent`, and steps are reported where they happen
+//! (`agent`, `oss`). docs/reference/monitoring.md lists the spans.
 
 mod send;
 

@@ -1,4 +1,4 @@
-//! Writes a trace as JSON lines, for programs (docs/trace-format.md). Only this module knows the format. Every change
+//! Writes a trace as JSON lines, for programs (docs/reference/trace.md). Only this module knows the format. Every change
 //! but an added field or record type raises [`VERSION`].
 
 use std::io::{self, Write};

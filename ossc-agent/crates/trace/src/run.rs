@@ -121,7 +121,7 @@ async fn trace<'a>(
         tracing::debug!(event = "trace_summary_failed", %error, "cannot write the summary of the trace");
     }
     match (status, command) {
-        // The command is not traced any more, but still gets the signals, and its status becomes the agent's.
+        // The command is no longer traced, but still gets the signals, and its status becomes the agent's.
         (None, Some(mut command)) => Ok(Some(shell_status(command.wait_forwarding(&mut signals).await))),
         (status, _) => Ok(status),
     }

@@ -24,7 +24,7 @@ pub(super) struct FileCounts {
     all_threads: PatternDetector,
 }
 
-/// Summary of one file. Its fields are those of a `file_summary` record (docs/trace-format.md).
+/// Summary of one file. Its fields are those of a `file_summary` record (docs/reference/trace.md).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(super) struct FileSummary {
     /// Bytes of the file.
@@ -133,7 +133,7 @@ impl FileCounts {
     }
 }
 
-/// Summary of a whole trace. Its fields are those of a `summary` record (docs/trace-format.md).
+/// Summary of a whole trace. Its fields are those of a `summary` record (docs/reference/trace.md).
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Summary {
     /// From the start of the probes to their end.

@@ -140,7 +140,7 @@ impl Load<'_> {
     }
 
     /// Ends gate and keeper. Files that became complete since `fail_readers` become visible again. If incomplete files
-    /// cannot be hidden, the keeper goes on failing their readers.
+    /// cannot be hidden, the keeper keeps failing their readers.
     fn release_readers(&self, protection: Option<ReaderProtection>) -> Result<(), Error> {
         let store = &self.parts.store;
         // Some were evicted since.

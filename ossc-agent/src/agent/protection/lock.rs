@@ -91,7 +91,7 @@ impl FileLock {
         }
     }
 
-    /// Locks a complete file before it is emptied. Its present readers go on.
+    /// Locks a complete file before it is emptied. Its present readers continue.
     pub(super) fn add_complete(&self, file: &File) {
         self.add(file, |lock, fd| lock.add_readable(fd).map(|()| false));
     }
@@ -142,7 +142,7 @@ impl FileLock {
 
     /// Attaches a lock under which the gate can hold single reads.
     fn attach_for_reads(&self) -> Result<KernelLock, Box<dyn std::error::Error>> {
-        let (held, silent) = ossc_gate::example_descriptors(&self.model_dir)?;
+        let (held, silent) = ossc_gate::probe_fds(&self.model_dir)?;
         let lock = KernelLock::new(&self.model_dir, self.group.as_fd(), HeldCalls::OpensAndReads)?;
         if let Err(error) = lock.distinguish(held.as_fd(), silent.as_fd()) {
             lock.remove()?;

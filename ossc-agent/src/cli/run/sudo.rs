@@ -109,7 +109,7 @@ impl ElevatedAgent {
         let mut signals = Signals::listen()?;
         let mut program = ChildProcess::start(words, &[], |_| ())?.ok_or(io::ErrorKind::InvalidInput)?;
         let status = program.wait_forwarding(&mut signals).await;
-        // The agent may go on for programs that remain. The write fails if it has ended already.
+        // The agent may continue for programs that remain. The write fails if it has ended already.
         pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
         tokio::select! {
             _ = &mut agent => {}

@@ -81,7 +81,7 @@ pub enum LockError {
     /// The programs do not answer.
     #[error("the lock does not accept a file; it was removed, or is full")]
     Request(#[source] io::Error),
-    /// Reads of some descriptors would pass unasked.
+    /// Reads of some descriptors would send no permission event.
     #[error("the kernel does not show which descriptors send events")]
     Indistinguishable,
     /// The lock stays.

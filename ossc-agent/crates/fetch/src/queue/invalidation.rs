@@ -69,7 +69,7 @@ impl Queue {
         self.refetch(file.id(), |block| file.ready().is_ready(block));
     }
 
-    /// Fetches the blocks of a full file that are not ready any more, before the background, unless the file has failed.
+    /// Fetches the blocks of a full file that are no longer ready, before the background, unless the file has failed.
     /// `is_ready` asks the store about a block.
     pub(crate) fn refetch(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
         self.state.with(|state| {

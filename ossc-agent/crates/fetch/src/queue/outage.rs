@@ -27,7 +27,7 @@ impl State {
 }
 
 impl Queue {
-    /// Takes blocks back whose tries are used up. Their readers go on waiting, and planned and background work does not
+    /// Takes blocks back whose tries are used up. Their readers keep waiting, and planned and background work does not
     /// fetch from the file for `retry_pause`.
     pub(crate) fn back_off(&self, remaining: &Extent, retry_pause: Duration) {
         let now = Instant::now();

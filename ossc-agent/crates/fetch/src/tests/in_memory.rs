@@ -13,7 +13,7 @@ use crate::Config;
 use crate::block_checks::BlockChecks;
 use crate::context::FetchContext;
 use crate::file_sink::FileSink;
-use crate::queue::{ControlFlow, Work};
+use crate::queue::{AfterBlock, Work};
 use crate::rate_limit::RateLimiter;
 use crate::source::{Body, RequestError, RetryAction};
 use crate::transfer::{Sender, Transfer};
@@ -93,7 +93,7 @@ fn receive_block(max_rate: Option<NonZeroU64>, on_piece: impl Fn(&File, &[u8], u
         let checks = BlockChecks::new(checksum(CrcAlgorithm::Crc64Xz, &right), None);
         let received = transfer.receive(&mut body, Sender::Peer(checks));
         let received = tokio::time::timeout(Duration::ZERO, received).await.expect("the limit was exceeded");
-        assert_eq!(received.unwrap(), ControlFlow::Continue);
+        assert_eq!(received.unwrap(), AfterBlock::Continue);
     });
     let mut found = vec![0; right.len()];
     assert_eq!(file.read_at(0, &mut found).unwrap(), found.len());

@@ -45,7 +45,7 @@ fn no_lost_wakeups_under_contention() {
     let queue = Queue::new(scheduler, VecDeque::new(), None);
     let ready: Vec<_> = (0..BLOCKS).map(|_| AtomicBool::new(false)).collect();
     let is_ready = |block: BlockIndex| ready[block.0 as usize].load(Ordering::Acquire);
-    // One reader after the other asks for a few blocks, so that the tasks go idle again and again.
+    // One reader after the other asks for a few blocks, so that the tasks go idle repeatedly.
     let read = |seed| {
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..BLOCKS / 2 {

@@ -86,7 +86,7 @@ impl<S: Source + 'static> Worker<S> {
     }
 }
 
-/// Lets the readers of a full file go on, and finalizes it when its digest is calculated.
+/// Lets the readers of a full file continue, and finalizes it when its digest is calculated.
 async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
     loop {
         let (waiter, hashed) = oneshot::channel();

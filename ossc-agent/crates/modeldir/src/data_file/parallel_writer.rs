@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use ossc_base::{ByteRange, lock};
 use ossc_sys::mapped_file::MappedFile;
 
-/// Threads that use pwrite(2) at the same time. A mapping costs a quarter more processor time than to wait for one other
+/// Threads that use pwrite(2) at the same time. A mapping costs a quarter more CPU time than to wait for one other
 /// write.
 const MAX_PWRITES: u32 = 2;
 

@@ -2,7 +2,7 @@
 //!
 //! These users could change any entry of the directory at any time, and lead root's writes to other files by hard links.
 //! So the files are moved into a new directory, which belongs to this process. Done only if they can replace every file of
-//! the model directory anyway: then trusting the ready files gives nobody more power over readers.
+//! the model directory anyway: then trusting the ready files gives no user more power over readers.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
@@ -83,7 +83,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         }
         unlinkat(old, name, UnlinkatFlags::RemoveDir).unwrap_or_default();
     }
-    // The files are moved, and a start that is interrupted here goes on with the new directory.
+    // The files are moved, and a start that is interrupted here continues with the new directory.
     rollback.disarm();
     let root = &**model.root();
     let empty_old = || -> io::Result<()> {

@@ -22,7 +22,7 @@ fn error(status: u16, code: &str, rest: &str) -> MockResponse {
     reply(status, "", &format!("<Error><Code>{code}</Code><Message>m</Message>{rest}</Error>"))
 }
 
-/// A page with these keys; `next` is the XML that tells how the listing goes on.
+/// A page with these keys; `next` is the XML that tells how the listing continues.
 fn page(keys: &[&str], next: &str) -> MockResponse {
     let entry = |key: &&str| {
         format!(

@@ -260,7 +260,7 @@ mod tests {
         lock(&a.current).1 = [None; 3];
         a.reload();
         meet(&a, &b).await.unwrap();
-        // Certificates of another authority are loaded, and the old peer is not trusted any more.
+        // Certificates of another authority are loaded, and the old peer is no longer trusted.
         std::fs::write(&files.certificate, good).unwrap();
         let other = tempfile::tempdir().unwrap();
         let new = issued(other.path(), "blue", "a");

@@ -58,7 +58,7 @@ impl InFlight {
         self.blocks.get(&at).map(|block| block.source)
     }
 
-    /// Records that the fetch of a block begins, or goes on from another source.
+    /// Records that the fetch of a block begins, or continues from another source.
     pub(crate) fn start(&mut self, at: BlockId, source: BlockSource, now: Instant) {
         let new = InFlightBlock { source, since: now, urgent: false, asked: None };
         let block = self.blocks.entry(at).or_insert(new);

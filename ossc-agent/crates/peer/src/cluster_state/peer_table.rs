@@ -217,7 +217,7 @@ impl Node {
         self.asked += 1;
     }
 
-    /// Records that a request has ended, or that its answer is not needed any more.
+    /// Records that a request has ended, or that its answer is no longer needed.
     pub(crate) fn on_request_ended(&mut self) {
         self.outstanding_requests = self.outstanding_requests.saturating_sub(1);
     }

@@ -24,7 +24,7 @@ const GRACE: Duration = Duration::from_secs(600);
 /// Most messages that are being sent; further ones are dropped, as datagrams would be.
 const MOST_SENT: usize = 32;
 /// Most received messages in the queue; further ones are dropped.
-const MOST_RECEIVED: usize = 256;
+const MAX_RECEIVED: usize = 256;
 
 /// Queue for the gossip messages that the server receives.
 pub(crate) type MessageSender = mpsc::Sender<(SocketAddr, ChitchatMessage)>;
@@ -84,7 +84,7 @@ struct HttpTransport {
 #[async_trait::async_trait]
 impl Transport for HttpTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let (sender, incoming) = mpsc::channel(MOST_RECEIVED);
+        let (sender, incoming) = mpsc::channel(MAX_RECEIVED);
         if let Some(inner) = self.inner.upgrade() {
             *lock(&inner.gossip) = Some(sender);
         }

@@ -12,7 +12,7 @@ use nix::errno::Errno;
 
 use super::{EventBuffer, Group, Mark};
 
-/// Makes descriptors silent.
+/// Creates descriptors that send no fanotify events.
 #[derive(Debug)]
 pub struct Silencer {
     group: Group,

@@ -2,7 +2,7 @@
 //! agent are opened here, for `oss`, `peer` and `telemetry`.
 //!
 //! The next address is tried 250 ms after the one before, or as soon as that fails, and the first connection wins. What
-//! worked is remembered and tried first. Addresses that work take turns, which spreads connections over the servers.
+//! worked is remembered and tried first. Working addresses are used round-robin, which spreads connections over the servers.
 //! An address that takes a connection and then leaves a request unanswered is tried last, until it answers one.
 
 use std::collections::HashMap;
@@ -81,7 +81,7 @@ impl Remote {
     }
 
     /// Waits for a `response` of the address; `is_answer` says whether the result shows that the address works. If the caller
-    /// gives up by dropping the future, and the address has answered nobody meanwhile, it counts as silent.
+    /// gives up by dropping the future, and the address has answered no request meanwhile, it counts as silent.
     pub async fn watch<T>(&self, response: impl Future<Output = T>, is_answer: impl FnOnce(&T) -> bool) -> T {
         let mut wait = Wait { remote: self, since: Some(Instant::now()) };
         let result = response.await;

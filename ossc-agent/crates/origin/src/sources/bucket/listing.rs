@@ -101,7 +101,7 @@ async fn list_all_pages(session: &Session, prefix: &str, paging: Paging) -> Resu
         let response = session.request(Method::GET, "", &query, &[]).await?;
         let page =
             parse(&response.body, prefix, paging, session.endpoint.provider.polynomial).map_err(refuse)?;
-        // Some stores that speak S3 return the same pages again and again, with new tokens.
+        // Some stores that speak S3 return the same pages repeatedly, with new tokens.
         let first = page.objects.first().filter(|_| is_plain).map(|first| first.object.key.clone());
         let token = match &page.next {
             Some(Cursor::Token(token)) => Some(format!("token {token}")),
@@ -132,7 +132,7 @@ async fn list_all_pages(session: &Session, prefix: &str, paging: Paging) -> Resu
     Err(refuse(format!("it has more than {MAX_PAGES} pages")))
 }
 
-/// Gives symbolic links the size and version of their targets, and finds out which archived objects of S3 are restored,
+/// Gives symbolic links the size and version of their targets, and detects which archived objects of S3 are restored,
 /// because its listing does not say it. A link without a readable target is left out, unless it is a weight file.
 async fn resolve_symlinks<B: Bucket>(
     bucket: &B,

@@ -84,7 +84,7 @@ struct Shared<A> {
 #[derive(Debug, Default)]
 struct FileRoute {
     route: OnceCell<Arc<Route>>,
-    /// The request to the hub, which goes on if the load gives up waiting: the next try then gets its result.
+    /// The request to the hub, which continues if the load gives up waiting: the next try then gets its result.
     search: tokio::sync::Mutex<Option<JoinHandle<Result<Route, Error>>>>,
 }
 

@@ -210,7 +210,7 @@ async fn discover_region(session: &Session) -> bool {
     tracing::warn!(
         event = "region_unknown",
         why,
-        "cannot find out the bucket's region; using signature V1, which OSS refuses for new accounts and \
+        "cannot detect the bucket's region; using signature V1, which OSS refuses for new accounts and \
              buckets: set OSS_REGION, such as cn-hangzhou"
     );
     true
