@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{AgentCommand, Build, FILES_VISIBLE, exit};
+use e2e::agent::{ALL_COMPLETE, AgentCommand, Build, FILES_VISIBLE, exit};
 use e2e::origin::{ModelFile, REPOSITORY, from_store, shards};
 use e2e::python;
 use e2e::scratch::FileSystem;
@@ -142,6 +142,8 @@ fn engines_find_the_model_by_its_name_while_it_loads() -> anyhow::Result<()> {
     verify_found(&site)?;
     let (sent, size) = (site.origin().bytes_sent(), site.origin().size());
     ensure!(sent < size * 11 / 10, "the hub sent {sent} bytes of a model of {size}");
+    // Readers do not wait for the hash of a file.
+    agent.wait_for(ALL_COMPLETE)?;
     agent.terminate()?.expect_status(exit::OK)?;
     let found = client(&site, SCAN)?;
     ensure!(found == "0 [(1, 4)]", "{found}");
