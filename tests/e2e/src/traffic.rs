@@ -1,39 +1,35 @@
-//! Exact checks of the bytes that the test server sends to a cluster.
+//! Exact checks of the requests that agents send, on a machine that may be busy.
 
-use std::ops::RangeInclusive;
-
-use anyhow::{bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 
 use crate::agent::{AgentOutput, REQUEST_STALLED};
-use crate::cluster::Cluster;
 use crate::events::named;
+use crate::origin::Origin;
 
-/// Bytes that the server sent during a load, and how many it may send.
-#[derive(Debug)]
-pub struct Traffic {
-    sent: u64,
-    allowed: RangeInclusive<u64>,
-    has_stalls: bool,
-}
+/// Most loads of one test.
+const ATTEMPTS: usize = 10;
 
-impl Traffic {
-    /// The agents must log at the level `debug`.
-    #[must_use]
-    pub fn of(cluster: &Cluster, agents: &[AgentOutput], limit: u64) -> Self {
+/// The agents of a load, which have logged at the level `debug`, and the result of the check of its traffic.
+pub type Load = (Vec<AgentOutput>, anyhow::Result<()>);
+
+/// Runs a load until its traffic is right, or wrong without a stalled request. A busy machine delays a response at times, and
+/// the agent requests its bytes again on a new connection: such a load proves nothing. Every other error ends the test.
+pub fn repeat_after_stalls(load: impl Fn() -> anyhow::Result<Load>) -> anyhow::Result<()> {
+    let mut last = anyhow!("no load");
+    for _ in 0..ATTEMPTS {
+        let (agents, traffic) = load()?;
         let has_stalls = agents.iter().any(|agent| named(&agent.log, REQUEST_STALLED).next().is_some());
-        Self { sent: cluster.origin().bytes_sent(), allowed: cluster.origin().size()..=limit, has_stalls }
+        match traffic {
+            Err(error) if has_stalls => last = error,
+            traffic => return traffic,
+        }
     }
+    Err(last).context("each load had a stalled request")
 }
 
-/// Checks the traffic of a load to the byte. A busy machine delays a response at times, and the agent requests its bytes again.
-/// Such a load proves nothing, and is repeated.
-pub fn check_traffic(load: impl Fn() -> anyhow::Result<Traffic>) -> anyhow::Result<()> {
-    for _ in 0..10 {
-        let Traffic { sent, allowed, has_stalls } = load()?;
-        if allowed.contains(&sent) {
-            return Ok(());
-        }
-        ensure!(has_stalls, "the server sent {sent} bytes, not {allowed:?}");
-    }
-    bail!("each load had a stalled request")
+/// Checks that the server has sent the model, and at most `limit` bytes.
+pub fn check_sent(origin: &Origin, limit: u64) -> anyhow::Result<()> {
+    let (sent, allowed) = (origin.bytes_sent(), origin.size()..=limit);
+    ensure!(allowed.contains(&sent), "the server sent {sent} bytes, not {allowed:?}");
+    Ok(())
 }

@@ -12,6 +12,7 @@ use e2e::origin::{PREFIX, from_store, shards};
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
+use e2e::traffic::repeat_after_stalls;
 use oss_server::{Config, Dialect, Distance, Entry, Object, Operation};
 
 use crate::{MIB, reader_command};
@@ -49,15 +50,24 @@ fn slow_connections_grow_to_256_within_128_mib_over_https() -> anyhow::Result<()
 
 #[test]
 fn requests_are_long_against_the_latency_and_flags_limit_the_connections() -> anyhow::Result<()> {
-    let site = TestNode::new(FileSystem::Ext4, distant(100, 2_000_000), shards(2, 16 * MIB))?;
-    let start = site.agent().option("--threads", "2").option("--connections", "5");
-    start.option("--block-size", "128K").arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    repeat_after_stalls(|| {
+        let site = TestNode::new(FileSystem::Ext4, distant(100, 2_000_000), shards(2, 16 * MIB))?;
+        let start =
+            site.agent().option("--threads", "2").option("--connections", "5").option("--log-level", "debug");
+        let ended = start.option("--block-size", "128K").arg("--exit-when-complete").run()?;
+        ended.expect_status(exit::OK)?;
+        site.verify_files()?;
+        Ok((vec![ended], check_requests(&site)))
+    })
+}
+
+fn check_requests(site: &TestNode) -> anyhow::Result<()> {
     let (blocks, requests) = (256, site.origin().request_count(Operation::Get));
     ensure!(requests < blocks / 2, "{requests} requests for {blocks} blocks");
     let used = connections(&site.origin().server().log().select(|_| true), 0);
     ensure!(used == 10, "{used} connections");
     ensure!(site.origin().bytes_sent() == site.origin().size(), "{} bytes", site.origin().bytes_sent());
-    site.verify_files()
+    Ok(())
 }
 
 #[test]

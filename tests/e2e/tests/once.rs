@@ -9,6 +9,7 @@ use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::origin::shards;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
+use e2e::traffic::{Load, repeat_after_stalls};
 use oss_server::Config;
 
 use crate::{MIB, reader_command};
@@ -20,10 +21,14 @@ const KINDS: [&str; 4] = ["pread", "mmap-shared", "io-uring", "sha256sum"];
 
 #[test]
 fn each_byte_is_fetched_by_one_request() -> anyhow::Result<()> {
+    repeat_after_stalls(load_with_readers)
+}
+
+fn load_with_readers() -> anyhow::Result<Load> {
     let files = shards(3, 64 * MIB + 77);
     let site = TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, files)?;
     let (targets, copies) = (site.targets(), site.scratch_dir());
-    let agent = site.agent().spawn()?;
+    let agent = site.agent().option("--log-level", "debug").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     let readers = (0..16)
         .map(|index| {
@@ -37,8 +42,12 @@ fn each_byte_is_fetched_by_one_request() -> anyhow::Result<()> {
         reader.expect_correct(TIMEOUT)?;
     }
     agent.wait_for(ALL_COMPLETE)?;
-    agent.terminate()?.expect_status(exit::OK)?;
+    let ended = agent.terminate()?;
+    ended.expect_status(exit::OK)?;
+    Ok((vec![ended], check_ranges(&site)))
+}
 
+fn check_ranges(site: &TestNode) -> anyhow::Result<()> {
     for file in site.origin().files() {
         let ranges = site.origin().sent_ranges(file);
         let mut end = 0;

@@ -14,7 +14,7 @@ use e2e::malicious_peer::{Attack, MaliciousPeer};
 use e2e::origin::shards;
 use e2e::scratch::{Scratch, run};
 use e2e::status_client;
-use e2e::traffic::{Traffic, check_traffic};
+use e2e::traffic::{self, repeat_after_stalls};
 use nix::sys::signal::Signal;
 use oss_server::{Config, Operation};
 use serde_json::Value;
@@ -368,14 +368,14 @@ fn peers_need_authentication_or_the_insecure_flag() -> anyhow::Result<()> {
 
 #[test]
 fn a_node_alone_reads_the_model_once() -> anyhow::Result<()> {
-    check_traffic(|| {
+    repeat_after_stalls(|| {
         let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
         let agent = cluster.agent(0).option("--log-level", "debug").spawn()?;
         agent.wait_for(ALL_COMPLETE)?;
         let ended = agent.terminate()?;
         ended.expect_status(exit::OK)?;
         cluster.verify_files(0)?;
-        Ok(Traffic::of(&cluster, &[ended], cluster.origin().size()))
+        Ok((vec![ended], traffic::check_sent(cluster.origin(), cluster.origin().size())))
     })
 }
 
@@ -409,7 +409,7 @@ fn nodes_that_know_one_other_find_all() -> anyhow::Result<()> {
 
 /// Loads a model with a malicious peer, which must be quarantined. The server may send `percent` of the model.
 fn load_beside_malicious_peer(attack: Attack, percent: u64) -> anyhow::Result<()> {
-    check_traffic(|| {
+    repeat_after_stalls(|| {
         let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
         let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), attack)?;
         let agent = agent_with_list(&cluster, 0)?;
@@ -419,7 +419,7 @@ fn load_beside_malicious_peer(attack: Attack, percent: u64) -> anyhow::Result<()
         ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
         ended.expect_event("peer_quarantined", &[])?;
         cluster.verify_files(0)?;
-        Ok(Traffic::of(&cluster, &[ended], cluster.origin().size() * percent / 100))
+        Ok((vec![ended], traffic::check_sent(cluster.origin(), cluster.origin().size() * percent / 100)))
     })
 }
 
@@ -435,7 +435,7 @@ fn forged_peer_blocks_are_detected_and_refetched() -> anyhow::Result<()> {
 
 #[test]
 fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()> {
-    check_traffic(|| {
+    repeat_after_stalls(|| {
         let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
         let first = agent_with_list(&cluster, 0)?;
         first.wait_for(ALL_COMPLETE)?;
@@ -451,13 +451,13 @@ fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()
         let ended = [first.terminate()?, second.terminate()?];
         ended.iter().try_for_each(|ended| ended.expect_status(exit::OK))?;
         // The whole model once, and one byte of each file, with which the second node gets the checksum from OSS.
-        Ok(Traffic::of(&cluster, &ended, cluster.origin().size() + 2))
+        Ok((ended.into(), traffic::check_sent(cluster.origin(), cluster.origin().size() + 2)))
     })
 }
 
 #[test]
 fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
-    check_traffic(|| {
+    repeat_after_stalls(|| {
         let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
         let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::SlowTrickle)?;
         let agent = agent_with_list(&cluster, 0)?;
@@ -466,7 +466,7 @@ fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
         ended.expect_status(exit::OK)?;
         ensure!(evil.blocks_sent() > 0, "no request to the malicious peer: {}", ended.log_text());
         cluster.verify_files(0)?;
-        Ok(Traffic::of(&cluster, &[ended], cluster.origin().size()))
+        Ok((vec![ended], traffic::check_sent(cluster.origin(), cluster.origin().size())))
     })
 }
 

@@ -13,6 +13,7 @@ use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::status_client;
 use e2e::test_node::TestNode;
+use e2e::traffic::{Load, check_sent, repeat_after_stalls};
 use nix::sys::signal::Signal;
 use oss_server::{ACCESS_KEY_ID, Authorization, Config, Dialect, Fault, Operation, Rule};
 use serde_json::{Value, json};
@@ -77,9 +78,13 @@ fn others(count: usize, size: u64) -> Vec<ModelFile> {
 
 #[test]
 fn readers_see_the_files_of_both_stores() -> anyhow::Result<()> {
+    repeat_after_stalls(load_from_both_stores)
+}
+
+fn load_from_both_stores() -> anyhow::Result<Load> {
     let config = Config { rate: RATE, ..Config::default() };
     let site = TwoStores::new(&config, shards(2, 24 * MIB + 5), others(2, 24 * MIB + 7))?;
-    let agent = site.agent().env("OSSC_HTTP", "0").spawn()?;
+    let agent = site.agent().env("OSSC_HTTP", "0").option("--log-level", "debug").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     let readers = ["pread", "mmap-shared", "io-uring", "dd"].map(|kind| {
         let reading = reader_command(kind, &site.node.scratch_dir()).ops(8);
@@ -93,11 +98,11 @@ fn readers_see_the_files_of_both_stores() -> anyhow::Result<()> {
     agent.wait_for(ALL_COMPLETE)?;
     let status = status_client::status(status_client::http_address(&agent)?)?;
     ensure!(status["source"] == site.urls().join(" "), "{}", status["source"]);
-    agent.terminate()?.expect_status(exit::OK)?;
+    let ended = agent.terminate()?;
+    ended.expect_status(exit::OK)?;
     site.verify_files()?;
     for (origin, scheme) in [(site.node.origin(), Authorization::V4Header), (&site.other, Authorization::Aws)]
     {
-        ensure!(origin.bytes_sent() == origin.size(), "{} of {} bytes", origin.bytes_sent(), origin.size());
         let foreign = origin.server().log().select(|entry| entry.authorization != scheme);
         ensure!(foreign.is_empty(), "requests with other keys: {foreign:#?}");
     }
@@ -105,7 +110,10 @@ fn readers_see_the_files_of_both_stores() -> anyhow::Result<()> {
     let report: Value = serde_json::from_slice(&verified.stdout).context("the report")?;
     ensure!(report["status"] == "ok" && report["files"].as_array().is_some_and(|files| files.len() == 4));
     ensure!(report["from"] == json!(site.urls()) && report["oss_path"] == site.urls()[0], "{report}");
-    Ok(())
+    let traffic = [site.node.origin(), &site.other]
+        .into_iter()
+        .try_for_each(|origin| check_sent(origin, origin.size()));
+    Ok((vec![ended], traffic))
 }
 
 #[test]
