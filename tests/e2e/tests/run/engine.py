@@ -12,7 +12,7 @@ from pathlib import Path
 
 print("started", flush=True)
 
-from huggingface_hub import hf_hub_download, list_repo_files  # noqa: E402
+from huggingface_hub import hf_hub_download, list_repo_files
 
 while "WAIT_FOR" in os.environ and not Path(os.environ["WAIT_FOR"]).exists():
     time.sleep(0.01)
