@@ -1,4 +1,4 @@
-//! `ossc-agent run`: starts a program on a model, in the best way that the caller has.
+//! `ossc-agent run`: starts a program on a model, in the best way available.
 //!
 //! With privileges or `--sudo`, this process stays the parent of the program, because incomplete files must be hidden after its
 //! end. In every other way this process becomes the program, which then has the process id, too.

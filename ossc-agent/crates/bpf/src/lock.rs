@@ -1,4 +1,4 @@
-//! Locks incomplete files in the kernel. eBPF programs fail their readers when no process holds them any more. They
+//! Locks incomplete files in the kernel. The eBPF programs fail their readers when no process holds them any more. They
 //! are pinned in /sys/fs/bpf, and work when agent, keeper and container are gone.
 //!
 //! `agent` makes a lock for its model directory before the first incomplete file is visible, adds each of these files, and

@@ -1,6 +1,6 @@
 //! `run --sudo`: starts the agent through sudo, and the program without it.
 //!
-//! sudo gets only the path of this program and the word `elevate`, so its treatment of the environment does not matter. Arguments,
+//! The command sudo gets only the path of this program and the word `elevate`, so its treatment of the environment does not matter. Arguments,
 //! environment and umask follow in one line on the agent's standard input. The agent writes a line when the files are visible.
 //! It ends when the pipe closes, which the kernel does if this process is killed.
 //!

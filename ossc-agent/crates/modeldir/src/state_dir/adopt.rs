@@ -1,4 +1,4 @@
-//! Takes over a state directory that another user owns, or in which a team may write.
+//! Takes over a state directory that another user owns or a team may write.
 //!
 //! These users could change any entry of the directory at any time, and lead root's writes to other files by hard links.
 //! So the files are moved into a new directory, which belongs to this process. Done only if they can replace every file of
