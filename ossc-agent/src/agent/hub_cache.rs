@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use nix::unistd::{AccessFlags, eaccess};
 
-pub(super) use self::contents::{Contents, path};
+pub(super) use self::contents::{Contents, path, shared_blobs};
 use self::folder::Folder;
 pub(super) use self::hand_over::{Listed, hand_over, leave, prepare, remove_replaced, take_back, unstage};
 pub(super) use self::index::Index;

@@ -45,6 +45,13 @@ impl HubFiles {
         let last_commits = if cache.is_flat() { client.last_commits() } else { Index::new() };
         let mut hub = Self { last_commits, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
+        if config.weights.is_some() && !listing.objects.is_empty() {
+            let shared = hub_cache::shared_blobs(cache);
+            let is_shared = |object: &mut Object| {
+                hub_cache::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob))
+            };
+            listing.excluded.extend(listing.objects.extract_if(.., is_shared));
+        }
         hub.leave_out_duplicates(config, &mut listing.objects, &mut listing.excluded);
         Ok(Some(hub))
     }

@@ -133,6 +133,24 @@ fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers() -> anyhow::Re
 }
 
 #[test]
+fn a_blob_of_the_shared_store_is_left_to_the_client() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    ensure!(machine.alone(&VLLM)?.status.success(), "the client has failed");
+    // The client makes this layout only after a download with Xet, which the test hub lacks.
+    let script = format!(
+        "cd .cache/huggingface/hub; mv models--org--name models--org--copy; blob=$(realpath models--org--copy/snapshots/*/{}); \
+         mkdir -p blobs/ab; mv $blob blobs/ab/abc; ln -s ../../blobs/ab/abc $blob",
+        SHARDS[0]
+    );
+    ensure!(machine.alone(&["sh", "-ec", &script])?.status.success(), "no shared store");
+    machine.site.origin().server().log().clear();
+    machine.run_as_root().command(VLLM).run()?.expect_status(exit::OK)?;
+    let to_agent = machine.sent_weights(&[true]);
+    ensure!(to_agent == SHARDS[1..], "to the agent {to_agent:?}");
+    Ok(())
+}
+
+#[test]
 fn the_download_ends_with_the_program() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));

@@ -3,7 +3,7 @@
 //! For Hugging Face the rule is that of its client: an entry in the snapshot or a blob is the file, also after an edit. The
 //! ready files of earlier loads add what they know about the same inodes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -93,6 +93,24 @@ impl<'a> Contents<'a> {
         file.metadata().is_ok_and(|found| found.len() == object.size)
             && ossc_modeldir::digest_of(&file, expected).is_ok_and(|found| found == *expected)
     }
+}
+
+/// Names of the blobs that other repositories have in the shared store of huggingface_hub 2. The client links such a blob
+/// instead of downloading it (its `utils/_shared_blobs.py`).
+pub(in crate::agent) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
+    let root = cache.folder.parent().filter(|root| root.join(paths::BLOBS).is_dir());
+    let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+    let blobs = root
+        .into_iter()
+        .flat_map(entries)
+        .flat_map(|repository| entries(&repository.path().join(paths::BLOBS)));
+    let is_shared = |blob: &Path| {
+        fs::read_link(blob).is_ok_and(|target| target.starts_with("../../blobs")) && blob.exists()
+    };
+    blobs
+        .filter(|blob| is_shared(&blob.path()))
+        .filter_map(|blob| blob.file_name().into_string().ok())
+        .collect()
 }
 
 /// The path by which the client finds the file of an object.
