@@ -54,7 +54,7 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<i32> {
     let program = std::env::current_exe()?;
     std::fs::write(OWN_NAME, NAME)?;
     'start: loop {
-        let mut agent = Command::new(&program).args(arguments).spawn()?;
+        let mut agent = ossc_sys::start_state::restore(Command::new(&program).args(arguments)).spawn()?;
         let status = supervisor.wait_for_agent(&mut agent)?;
         let restart_at = Instant::now() + RESTART_DELAY;
         // An agent that was killed is restarted in any case.
