@@ -15,6 +15,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::fcntl::OFlag;
+use nix::sys::stat::{major, minor};
 
 use super::{FILE_MODE, remove_if_exists};
 use crate::error::Error;
@@ -117,17 +118,25 @@ impl Lock {
 /// Whether a process of another user has the lock. Any process can lock a file that it can read (`access`).
 fn is_locked_by_other_user(lock: &File) -> bool {
     let (Ok(own), Ok(locks)) = (lock.metadata(), fs::read_to_string(LOCK_TABLE)) else { return false };
-    // For example `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF`, with the pid and the inode (proc_locks(5)).
-    let holder = locks.lines().find_map(|line| {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        let ino = fields.get(5)?.rsplit(':').next()?;
-        let is_ours = fields.get(1) == Some(&"FLOCK") && ino.parse() == Ok(own.ino());
-        fields.get(4).filter(|_| is_ours).map(|pid| (*pid).to_owned())
-    });
+    let holder = holder_in(&locks, own.dev(), own.ino(), |pid| has_open(pid, lock));
     // The owner of /proc/PID may be root for any process.
     let status = holder.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok());
     let uid = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix("Uid:")));
     uid.and_then(|ids| ids.split_whitespace().next()?.parse().ok()).is_some_and(|uid: u32| uid != own.uid())
+}
+
+/// The process that has locked a file, by lines such as `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF` (proc_locks(5)). Files of
+/// other file systems have the same inode numbers. On btrfs, stat(2) names another device than these lines, so `has_open` decides.
+fn holder_in(locks: &str, device: u64, ino: u64, has_open: impl Fn(u32) -> bool) -> Option<u32> {
+    let device = format!("{:02x}:{:02x}", major(device), minor(device));
+    let holders = locks.lines().filter_map(|line| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let (on, number) = fields.get(5)?.rsplit_once(':')?;
+        let is_candidate = fields.get(1) == Some(&"FLOCK") && number.parse() == Ok(ino);
+        Some((fields.get(4).filter(|_| is_candidate)?.parse().ok()?, on == device))
+    });
+    let exact = holders.clone().find(|(_, is_on_device)| *is_on_device);
+    exact.or_else(|| holders.clone().find(|(pid, _)| has_open(*pid))).map(|(pid, _)| pid)
 }
 
 /// The pid in the lock file; `None` in the moment before it is written.
@@ -166,6 +175,16 @@ mod tests {
     use tracing_subscriber::layer::{Context, SubscriberExt};
 
     use super::*;
+
+    #[test]
+    fn a_lock_of_the_same_inode_number_on_another_device_has_no_say() {
+        let locks =
+            "1: FLOCK  ADVISORY  WRITE 11 07:01:15 0 EOF\n2: FLOCK  ADVISORY  WRITE 22 07:0a:15 0 EOF\n";
+        let device = nix::sys::stat::makedev;
+        assert_eq!(holder_in(locks, device(7, 10), 15, |_| true), Some(22));
+        assert_eq!(holder_in(locks, device(0, 50), 15, |pid| pid == 22), Some(22));
+        assert_eq!(holder_in(locks, device(7, 10), 16, |_| true), None);
+    }
 
     /// Kills the process that has the lock when the wait is logged, and counts these log lines.
     struct KillLockHolder(Arc<Mutex<(Child, usize)>>);
