@@ -1,9 +1,9 @@
-//! Configures host name resolution for statically linked builds. In these, such as the packages (`cargo xtask dist`),
+//! Configures name look-ups for statically linked builds. In these, such as the packages (`cargo xtask dist`),
 //! the C library is inside the program and cannot load the machine's plugins for name look-ups. `cli` calls this
 //! module before the first look-up.
 
-/// Restricts name look-ups to /etc/hosts and DNS. Everything else in /etc/nsswitch.conf is a plugin of the machine's C
-/// library, which a statically linked one cannot load. In a dynamically linked program, nothing changes.
+/// Restricts look-ups of hosts, users and groups to the files in /etc and DNS. Everything else in /etc/nsswitch.conf is a plugin
+/// of the machine's C library, which crashes a statically linked one. In a dynamically linked program, nothing changes.
 pub fn disable_nss_modules() {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     {
@@ -12,8 +12,11 @@ pub fn disable_nss_modules() {
             /// Of glibc's <nss.h>.
             fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
         }
-        // SAFETY: both strings end with a NUL and are only read; no other thread looks names up yet.
-        let status = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
-        debug_assert_eq!(status, 0, "the database and both services are glibc's own");
+        let accounts = [c"passwd", c"group", c"initgroups"].map(|database| (database, c"files"));
+        for (database, services) in accounts.into_iter().chain([(c"hosts", c"files dns")]) {
+            // SAFETY: both strings end with a NUL and are only read; no other thread looks names up yet.
+            let status = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
+            debug_assert_eq!(status, 0, "the databases and services are glibc's own");
+        }
     }
 }
