@@ -127,12 +127,15 @@ fn warming_leaves_the_page_cache_of_other_programs_alone() -> anyhow::Result<()>
     ensure!(cached_bytes(&files[0])? > 32 * MIB, "little was read: {warm:?}");
     ensure!(cached_bytes(&other)? > 24 * MIB, "{} bytes are left", cached_bytes(&other)?);
 
-    let warm = inside()
-        .arg(Build::UnderTest.binary()?)
-        .args(["warm", "--reclaim"])
-        .arg(site.model_dir())
-        .output()?;
-    ensure!(warm.status.success(), "{warm:?}");
-    ensure!(cached_bytes(&other)? < 24 * MIB, "little was evicted: {warm:?}");
-    Ok(())
+    // The kernel may first evict the pages of the model, which were read only once.
+    eventually(|| {
+        let warm = inside()
+            .arg(Build::UnderTest.binary()?)
+            .args(["warm", "--reclaim"])
+            .arg(site.model_dir())
+            .output()?;
+        ensure!(warm.status.success(), "{warm:?}");
+        ensure!(cached_bytes(&other)? < 24 * MIB, "little was evicted: {warm:?}");
+        Ok(())
+    })
 }
