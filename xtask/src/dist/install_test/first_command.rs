@@ -23,11 +23,13 @@ pub(super) fn test_first_command(container: &Container, weights: &Path) -> Resul
     let files = tempfile::tempdir().context("cannot create a directory for the repository")?;
     fs::copy(weights, files.path().join(WEIGHTS)).context("cannot copy the weights")?;
     fs::write(files.path().join("config.json"), "{}")?;
+    container.run("install --directory --owner=nobody /srv/home")?;
     let hub = Server::start(&Settings {
         directory: Some(files.path().to_owned()),
         dialect: Dialect::HuggingFace,
         repository: Some(repository.to_owned()),
         public: true,
+        tls: Some(container.root().join("srv/home/ca.pem")),
         build: Some("debug"),
         ..Settings::default()
     })?;
@@ -35,11 +37,11 @@ pub(super) fn test_first_command(container: &Container, weights: &Path) -> Resul
         "#!/bin/sh\ntimeout 60 sh -c 'until cd ~/.cache/huggingface/hub/models--*/snapshots/* && test -e {WEIGHTS}; \
          do cd; sleep 0.1; done 2>/dev/null; sha256sum {WEIGHTS}'\n"
     );
-    container.run("install --directory --owner=nobody /srv/home")?;
     fs::write(container.root().join("srv/home/vllm"), engine)?;
     let found = container.output(&format!(
-        "chmod 755 /srv/home/vllm
-         runuser -u nobody -- env HOME=/srv/home PATH=/srv/home:/usr/bin HF_ENDPOINT={} {line}",
+        "chmod 755 /srv/home/vllm /srv/home/ca.pem
+         runuser -u nobody -- env HOME=/srv/home PATH=/srv/home:/usr/bin SSL_CERT_FILE=/srv/home/ca.pem \
+         HF_ENDPOINT={} {line}",
         hub.endpoint()
     ))?;
     let wanted = cmd::output(Command::new("sha256sum").arg(WEIGHTS).current_dir(files.path()))?;
