@@ -16,6 +16,7 @@ use nix::sys::stat::Mode;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, linkat};
 
+use crate::agent::Role;
 use ossc_sys::privileges::{self, Capability};
 use ossc_sys::{file, small_file, user_path};
 
@@ -101,7 +102,7 @@ impl Folder {
                 (child, _) => child?,
             };
             if created.is_ok() && is_privileged() {
-                folder.give(&child.0, FOLDER_MODE | folder.team_bits(0o070)?)?;
+                folder.give(&child.0, folder.added_bits(FOLDER_MODE, 0o070)?)?;
             }
             folder = child;
         }
@@ -113,6 +114,12 @@ impl Folder {
         let folder = self.child(name.parent().unwrap_or(Path::new("")))?;
         let at = folder.path().join(name.file_name().unwrap_or_default());
         Ok((folder, at))
+    }
+
+    /// The bits that root adds to the mode of a new entry, because its umask is not that of the user. The agent of `run --sudo` has
+    /// that umask.
+    fn added_bits(&self, mode: u32, team: u32) -> io::Result<u32> {
+        Ok(if matches!(Role::of_process(), Role::Elevated(_)) { 0 } else { mode | self.team_bits(team)? })
     }
 
     /// `bits` if the members of this folder's group share what is in it, else 0.
@@ -171,7 +178,7 @@ impl Folder {
         let path = self.temporary()?;
         let file = File::create_new(&path)?;
         if is_privileged() {
-            self.give(&file, FILE_MODE | self.team_bits(GROUP_WRITE)?)?;
+            self.give(&file, self.added_bits(FILE_MODE, GROUP_WRITE)?)?;
         }
         Ok((file, path))
     }
