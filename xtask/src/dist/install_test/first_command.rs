@@ -13,6 +13,8 @@ use crate::cmd;
 use crate::dist::report_step;
 use crate::server::{Dialect, Server, Settings};
 
+/// The root certificates of Debian's package ca-certificates.
+const ROOTS: &str = "/etc/ssl/certs/ca-certificates.crt";
 const WEIGHTS: &str = "model.safetensors";
 
 pub(super) fn test_first_command(container: &Container, weights: &Path) -> Result<()> {
@@ -24,12 +26,14 @@ pub(super) fn test_first_command(container: &Container, weights: &Path) -> Resul
     fs::copy(weights, files.path().join(WEIGHTS)).context("cannot copy the weights")?;
     fs::write(files.path().join("config.json"), "{}")?;
     container.run("install --directory --owner=nobody /srv/home")?;
+    // The package only recommends them, and a hub may redirect to https.
+    fs::copy(ROOTS, container.root().join("srv/home/ca.pem"))
+        .with_context(|| format!("cannot copy {ROOTS}"))?;
     let hub = Server::start(&Settings {
         directory: Some(files.path().to_owned()),
         dialect: Dialect::HuggingFace,
         repository: Some(repository.to_owned()),
         public: true,
-        tls: Some(container.root().join("srv/home/ca.pem")),
         build: Some("debug"),
         ..Settings::default()
     })?;
