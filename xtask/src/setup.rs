@@ -67,11 +67,7 @@ const KERNEL_DEPENDENCIES: [Dependency; 5] = [
 ];
 
 const CONTAINER_DEPENDENCIES: [Dependency; 2] = [
-    needs(
-        "podman",
-        "podman",
-        "builds and runs the container image; its seccomp profile restricts containers of tests",
-    ),
+    needs("podman", "podman", "builds and runs the container image, and containers of tests"),
     needs("crun", "crun", "starts containers"),
 ];
 
