@@ -13,6 +13,7 @@ mod deny;
 mod dist;
 mod ebpf;
 mod fuzz;
+mod kubernetes;
 mod lint;
 mod plot;
 mod server;
@@ -59,6 +60,8 @@ enum Command {
     Stores(stores::Options),
     /// Load a model on many nodes that share blocks, each in a network namespace behind a limited link (root)
     Cluster(cluster::Args),
+    /// Test the Helm chart and the CSI driver in a Kubernetes cluster with three nodes (root; needs micromamba)
+    Kubernetes(kubernetes::Args),
     /// Test the agent on several kernels, in emulated machines and on this one, and write docs/reference/kernels.md (root)
     Vm(vm::Args),
 }
@@ -78,6 +81,7 @@ fn main() -> ExitCode {
         Command::Bench(args) => bench::bench(&args),
         Command::Stores(options) => stores::stores(&options),
         Command::Cluster(args) => cluster::cluster(&args),
+        Command::Kubernetes(args) => kubernetes::kubernetes(&args),
         Command::Vm(args) => vm::vm(&args),
     };
     match outcome {

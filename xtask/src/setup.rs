@@ -17,7 +17,7 @@ use nix::unistd::Uid;
 
 use crate::arch::Arch;
 use crate::cmd::{self, find};
-use crate::toolchain::{test_model, tools_dir, venv, venv_python};
+use crate::toolchain::{cache_dir, test_model, tools_dir, venv, venv_python};
 
 pub(crate) use ebpf::ebpf;
 
@@ -92,6 +92,27 @@ const STORE_DEPENDENCIES: [Dependency; 3] = [
 /// Packages of conda-forge.
 const STORE_PACKAGES: [&str; 5] =
     ["minio-server=2025.01.20.14.49.07", "garage=2.2.0", "seaweedfs=4.18", "rclone=1.73.3", "awscli=2.36.47"];
+
+const KUBERNETES_DEPENDENCIES: [Dependency; 8] = [
+    needs("containerd", "containerd", "the container runtime of the nodes"),
+    needs("runc", "runc", "starts their containers"),
+    needs("/usr/lib/cni/ptp", "containernetworking-plugins", "connects their pods"),
+    needs("busybox", "busybox-static", "reads models in pods"),
+    needs("ip", "iproute2", "connects the nodes"),
+    needs("openssl", "openssl", "creates keys of the cluster"),
+    needs("strip", "binutils", "removes debug information from programs in images"),
+    needs("curl", "curl", "the chart of the previous release needs it in an image"),
+];
+/// Packages of conda-forge. One node uses this runc, which treats read-only mounts differently than runc 1.1.
+const KUBERNETES_PACKAGES: [&str; 7] = [
+    "kubernetes-server=1.34.3",
+    "kubernetes-node=1.34.3",
+    "kubernetes-client=1.34.3",
+    "kubernetes-helm=4.2.0",
+    "etcd=3.4.16",
+    "coredns=1.8.4",
+    "runc=1.4.1",
+];
 
 const CONTENDER_DEPENDENCIES: [Dependency; 5] = [
     needs("rclone", "rclone", "a mount to compare with"),
@@ -236,14 +257,26 @@ pub(crate) fn stores() -> Result<()> {
 
 /// Installs further S3 servers and the `aws` command from conda-forge, for `stores`. Returns the folder of the programs.
 pub(crate) fn conda_stores() -> Result<PathBuf> {
-    let folder = tools_dir().join("s3-servers");
-    if !has_wheels(&folder, &STORE_PACKAGES) {
+    conda(&tools_dir().join("s3-servers"), &STORE_PACKAGES)
+}
+
+/// Installs the programs of a cluster, for `kubernetes`.
+pub(crate) fn kubernetes() -> Result<()> {
+    programs(&KUBERNETES_DEPENDENCIES)?;
+    programs(&CONTAINER_DEPENDENCIES)?;
+    python(&[DEMO_PACKAGES, TEST_PACKAGES])?;
+    conda(&cache_dir().join("kubernetes"), &KUBERNETES_PACKAGES).map(drop)
+}
+
+/// Installs packages of conda-forge into a folder, unless it has them. Returns the folder of the programs.
+fn conda(folder: &Path, packages: &[&str]) -> Result<PathBuf> {
+    if !has_wheels(folder, packages) {
         ensure!(find("micromamba").is_some(), "micromamba is missing; see https://mamba.readthedocs.io");
-        println!("setup: installing {} into {}", STORE_PACKAGES.join(" "), folder.display());
+        println!("setup: installing {} into {}", packages.join(" "), folder.display());
         let mut create = Command::new("micromamba");
-        create.args(["create", "--quiet", "--yes", "--channel=conda-forge", "--prefix"]).arg(&folder);
-        cmd::run_quietly(create.args(STORE_PACKAGES))?;
-        fs::write(folder.join(INSTALLED), STORE_PACKAGES.join(" "))?;
+        create.args(["create", "--quiet", "--yes", "--channel=conda-forge", "--prefix"]).arg(folder);
+        cmd::run_quietly(create.args(packages))?;
+        fs::write(folder.join(INSTALLED), packages.join(" "))?;
     }
     Ok(folder.join("bin"))
 }

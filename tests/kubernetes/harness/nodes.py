@@ -1,0 +1,32 @@
+"""What the driver says about a node, and what it leaves there."""
+
+from . import api
+from .machine import Machine
+from .process import wait_for
+from .store import Model
+
+# Mounts, files, and the pinned programs of the kernel lock. The kubelet's pod folders are its own to delete.
+REMAINS = """
+grep -E 'ossc|kubernetes.io~csi' /proc/mounts | grep -Ev ' /var/(lib|log) | /run/containerd/' | cut -d' ' -f2
+find /var/lib/ossc* /run/ossc /var/lib/kubelet/plugins /var/lib/kubelet/plugins_registry ! -type d 2>/dev/null
+find /sys/fs/bpf -path '*ossc*' ! -type d
+"""
+
+
+def metadata(node: str, kind: str) -> dict[str, str]:
+    return api.get(f"nodes/{node}")["metadata"].get(kind, {})
+
+
+def label(node: str, labels: dict[str, str | None]) -> None:
+    api.patch(f"nodes/{node}", "", {"metadata": {"labels": labels}})
+
+
+def wait_until_complete(node: str, model: Model) -> None:
+    wait_for(f"{node} to have {model.name}", lambda: metadata(node, "labels").get(model.label) == "complete")
+
+
+def remains(node: str) -> list[str]:
+    """Everything of ossc on a node and in its object, except for empty folders and the administrator's label."""
+    keys = [*metadata(node, "labels"), *metadata(node, "annotations")]
+    found = Machine(node).shell(f"set +e\n{REMAINS}\ntrue").splitlines()
+    return found + [key for key in keys if "ossc/" in key and key != "ossc/model"]

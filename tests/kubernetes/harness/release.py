@@ -1,0 +1,126 @@
+"""Installs and changes the Helm release `ossc`, with the chart of this tree or with that of d038c667."""
+
+import json
+import os
+import re
+import shutil
+from pathlib import Path
+
+from . import api, images, store
+from .api import Object
+from .layout import NODES, ROOT, STATE
+from .process import run, wait_for
+from .reader import NAMESPACE as READERS
+
+NAMESPACE = "ossc"
+REPOSITORY = "registry.test/ossc"
+# Two names of the agent's image. A change from one to the other is an upgrade.
+TAGS = ("first", "second")
+PREVIOUS = "d038c667"
+DRIVERS, KEEPERS = "app.kubernetes.io/name=ossc,!ossc/keeper", "ossc/keeper=ossc"
+# linux/capability.h
+CAP_SYS_RESOURCE = 24
+
+
+def tests_previous() -> bool:
+    """Whether `--previous` was given."""
+    return bool(os.environ.get("OSSC_PREVIOUS"))
+
+
+def agent(previous: bool = False) -> Path:
+    return Path(os.environ["OSSC_PREVIOUS_AGENT" if previous else "OSSC_AGENT"])
+
+
+def tree(previous: bool = False) -> Path:
+    """A folder with a copy of `packaging`."""
+    folder = STATE / (PREVIOUS if previous else "tree")
+    if folder.exists():
+        return folder
+    if previous:
+        run("git", "archive", f"--prefix={PREVIOUS}/", f"--output={folder}.tar", PREVIOUS, "packaging", cwd=ROOT)
+        run("tar", "-xf", f"{folder}.tar", cwd=STATE)
+    else:
+        shutil.copytree(ROOT / "packaging", folder / "packaging")
+    # A container cannot start with a capability that its node lacks, and some sandboxes withhold this one.
+    [bounding] = re.findall(r"CapBnd:\s*(\w+)", Path("/proc/self/status").read_text())
+    if not int(bounding, 16) >> CAP_SYS_RESOURCE & 1:
+        for file in folder.rglob("*.yaml"):
+            file.write_text(re.sub(r", SYS_RESOURCE|\n *- SYS_RESOURCE", "", file.read_text()))
+    return folder
+
+
+def entry(model: store.Model, **settings: object) -> Object:
+    """An element of `models`, with a claim for the readers."""
+    return {"name": model.name, "from": model.url, "namespaces": [READERS], **settings}
+
+
+def merge(values: Object, changes: Object) -> Object:
+    nested = {key: merge(values.get(key, {}), value) for key, value in changes.items() if isinstance(value, dict)}
+    return values | changes | nested
+
+
+def pods(selector: str, node: str = "") -> list[Object]:
+    return api.items("pods", NAMESPACE, labelSelector=selector, fieldSelector=node and f"spec.nodeName={node}")
+
+
+def wait_until_rolled_out() -> None:
+    """Waits until the DaemonSets have only their newest pods, besides those that are terminating."""
+
+    def is_current(daemon_set: Object) -> bool:
+        status = daemon_set["status"]
+        counts = {status.get(key, 0) for key in ("desiredNumberScheduled", "updatedNumberScheduled", "numberReady")}
+        return status.get("observedGeneration") == daemon_set["metadata"]["generation"] and len(counts) == 1
+
+    wait_for("the DaemonSets to roll out", lambda: all(map(is_current, api.items("daemonsets", NAMESPACE))))
+
+
+def wait_for_drivers(nodes: tuple[str, ...] = NODES) -> None:
+    wait_for("the drivers to register", lambda: all(api.get(f"csinodes/{node}")["spec"]["drivers"] for node in nodes))
+
+
+class Release:
+    """The values of the release. All its endpoints are servers of the tests."""
+
+    def __init__(self, changes: Object, previous: bool = False) -> None:
+        self.previous = previous or tests_previous()
+        self.values: Object = {
+            "image": {"repository": REPOSITORY, "tag": TAGS[0]},
+            "defaults": {"endpoint": store.endpoint()},
+            "credentials": {"accessKeyId": store.KEY[0], "accessKeySecret": store.KEY[1]},
+            "volumes": {"env": {"HF_ENDPOINT": store.endpoint(store.HUB_PORT)}},
+        }
+        if self.previous:
+            old = {"toolsImage": "registry.test/tools:1", "defaults": {"requests": {"cpu": "50m"}}}
+            self.values = merge(self.values, old)
+        self.values = merge(self.values, changes)
+
+    def load_images(self) -> None:
+        images.agent([f"{REPOSITORY}:{tag}" for tag in TAGS], agent(self.previous))
+        if self.previous:
+            images.tools(self.values["toolsImage"])
+
+    def helm(self, action: str, *options: str) -> str:
+        values = {key: value for key, value in self.values.items() if key != "volumes" or not self.previous}
+        chart = tree(self.previous) / "packaging/helm/ossc"
+        return run("helm", action, "ossc", chart, "-n", NAMESPACE, "--values=-", *options, stdin=json.dumps(values))
+
+    def install(self) -> None:
+        self.load_images()
+        api.add_namespace(NAMESPACE, "privileged")
+        self.helm("install")
+
+    def wait(self) -> None:
+        wait_until_rolled_out()
+        if not self.previous:
+            wait_for_drivers()
+
+    def upgrade(self, **changes: object) -> None:
+        """Returns without waiting for pods."""
+        self.values = merge(self.values, changes)
+        self.helm("upgrade")
+
+    def upgrade_image(self) -> None:
+        self.upgrade(image={"tag": TAGS[self.values["image"]["tag"] == TAGS[0]]})
+
+    def uninstall(self) -> str:
+        return run("helm", "uninstall", "ossc", "-n", NAMESPACE, "--timeout=200s")

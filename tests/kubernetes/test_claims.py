@@ -1,0 +1,136 @@
+"""The chart's `models` and their claims, while the administrator changes the release."""
+
+import time
+
+from harness import api, nodes, reader, release, store
+from harness.case import ClusterTest
+from harness.layout import NODES
+from harness.machine import Machine
+from harness.process import CommandError, run, wait_for
+from harness.reader import claim
+from harness.release import KEEPERS, entry
+from harness.store import MIB, Model
+
+
+def keepers() -> set[str]:
+    return {pod["metadata"]["name"] for pod in release.pods(KEEPERS) if "deletionTimestamp" not in pod["metadata"]}
+
+
+class Claims(ClusterTest):
+    def test_readers_wait_during_upgrades(self) -> None:
+        model, other = Model(48, shards=4), Model()
+        installed = self.install(models=[entry(model)])
+        # The load cannot end with this store.
+        slow = self.serve(model, other, rate=MIB // 8)
+        readers = [reader.start(claim(model), node) for node in NODES]
+        for each in readers:
+            each.wait_for("started")
+        installed.wait()
+        with self.subTest("a model for other nodes leaves the keepers alone"):
+            before = keepers()
+            installed.upgrade(models=[entry(model), entry(other, nodeSelector={"pool": "other"})])
+            installed.wait()
+            self.assertEqual(keepers(), before)
+        installed.upgrade_image()
+        installed.wait()
+        run("kubectl", "rollout", "restart", "daemonset", "--namespace=ossc")
+        installed.wait()
+        slow.stop()
+        self.serve(model, other)
+        for each in readers:
+            each.expect(model)
+
+    def test_a_new_key_reaches_a_running_load(self) -> None:
+        model, key = Model(32), ("new-id", "new-secret")
+        installed = self.install(models=[entry(model)])
+        slow = self.serve(model, rate=MIB // 8, keys=[store.KEY, key])
+        pod = reader.start(claim(model))
+        pod.wait_for("started")
+        installed.upgrade(credentials={"accessKeyId": key[0], "accessKeySecret": key[1]})
+        installed.wait()
+        slow.stop()
+        self.serve(model, keys=[key])
+        pod.expect(model)
+
+    def test_events_and_nodes_name_the_cause(self) -> None:
+        model, missing = Model(), Model()
+        self.install(models=[entry(model), entry(missing)])
+        server = self.serve(model, keys=[(store.KEY[0], "another-secret")])
+        self.report(reader.start(claim(model)).expect_refusal("SignatureDoesNotMatch"))
+        wait_for(
+            "the node to name it",
+            lambda: f"{model.url} failed" in nodes.metadata("node1", "annotations")["ossc/models"],
+        )
+        server.stop()
+        self.serve(model)
+        self.report(reader.start(claim(missing)).expect_refusal(missing.url))
+
+    def test_the_default_requests_fit_a_busy_node(self) -> None:
+        model = Model()
+        self.prepare()
+        self.serve(model)
+        busy = reader.manifest({"emptyDir": {}})
+        processors = int(api.get("nodes/node1")["status"]["allocatable"]["cpu"])
+        busy["spec"]["containers"][0]["resources"] = {"requests": {"cpu": f"{processors * 1000 - 200}m"}}
+        neighbour = reader.create(busy)
+        neighbour.wait_for("started")
+        installed = release.Release({"models": [entry(model)]})
+        installed.values["defaults"].pop("requests", None)
+        installed.install()
+        reader.start(claim(model)).expect(model)
+        self.assertTrue(api.is_ready(neighbour.pod()), "the driver has preempted a pod")
+
+    def test_a_pod_that_has_waited_a_minute_starts_at_once(self) -> None:
+        model = Model()
+        self.install(models=[entry(model)])
+        refusing = self.serve(model, keys=[("other-id", "other-secret")])
+        pod = reader.start(claim(model))
+        pod.expect_refusal()
+        created = time.time()
+        plain = reader.start({"emptyDir": {}}, "node2").wait_for("started") - created
+        # The kubelet's backoff would have reached 64 s.
+        time.sleep(max(0, created + 66 - time.time()))
+        refusing.stop()
+        server = self.serve(model)
+        corrected = time.time()
+        started = pod.wait_for("started")
+        visible = min(each["time"] for each in server.requests() if each["range"]) / 1000
+        self.report(
+            f"started {started - corrected:.1f} s after the store took the key, {started - visible:.1f} s after"
+        )
+        self.report(f"its first byte was sent; a pod with an emptyDir takes {plain:.1f} s")
+        self.assertLess(started - visible, plain + 3)
+        pod.expect(model)
+
+    def test_a_model_in_use_is_removed_and_added_again(self) -> None:
+        model = Model()
+        installed = self.install(models=[entry(model)])
+        self.serve(model)
+        first = reader.start(claim(model))
+        first.expect(model)
+        installed.upgrade(models=[])
+        with self.assertRaisesRegex(CommandError, model.name) as refusal:
+            installed.upgrade(models=[entry(model)])
+        self.report(str(refusal.exception).splitlines()[1])
+        first.expect_again(model)
+        first.delete()
+        wait_for("the volume to be deleted", lambda: not api.items("persistentvolumes"))
+        installed.upgrade(models=[entry(model)])
+        reader.start(claim(model)).expect(model)
+
+    def test_models_are_loaded_ahead_on_their_nodes(self) -> None:
+        model = Model(8)
+        self.install(models=[entry(model, nodeSelector={"pool": "gpu"})])
+        server = self.serve(model)
+        nodes.label("node2", {"pool": "gpu"})
+        name = f"model.ossc/{model.name}"
+        wait_for("node2 to have the model", lambda: nodes.metadata("node2", "labels").get(name) == "complete")
+        self.assertNotIn(name, nodes.metadata("node1", "labels"))
+        for path in (f"/var/lib/ossc-models/{model.name}", f"/run/ossc/var/lib/ossc-models/{model.name}"):
+            self.assertEqual(Machine("node2").shell(f"cat {path}/config.json").encode(), model.files["config.json"])
+        before = server.sent()
+        pod = reader.start(claim(model), node="")
+        pod.expect(model)
+        self.assertEqual(pod.pod()["spec"]["nodeName"], "node2")
+        reader.start(reader.volume(model), "node2").expect(model)
+        self.assertLess(server.sent() - before, 1024, "claim and volume share the node's copy")
