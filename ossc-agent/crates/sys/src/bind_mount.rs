@@ -1,0 +1,189 @@
+//! Read-only bind mounts that a container runtime cannot make writable.
+//!
+//! The CSI driver mounts its volumes with these. Each tree of mounts is built in a private mount namespace and then
+//! attached as a whole (open_tree(2), Linux 5.2), so that no step propagates to the source, and no pod sees half of it.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use nix::NixPath as _;
+use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::waitpid;
+use nix::unistd::{ForkResult, fork, pause, write};
+
+/// Folder with the source in a [`Protection::Locked`] mount. The kubelet uses this name in volumes of ConfigMaps.
+const DATA: &str = "..data";
+/// include/uapi/linux/mount.h.
+const OPEN_TREE_CLONE: libc::c_int = 1;
+const MOVE_MOUNT_F_EMPTY_PATH: libc::c_int = 4;
+const NONE: Option<&str> = None;
+
+/// How a mount is kept read-only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protection {
+    /// By the flag of the mount, which is enough if the runtime mounts it read-only as well.
+    Flag,
+    /// Also against a runtime that clears that flag, as runc does from version 1.2 (github.com/opencontainers/runc/issues/4824).
+    /// The top is then a read-only file system of symbolic links into a mount of the source, whose flag is locked.
+    Locked,
+}
+
+/// Mounts `source` read-only at `target`, with an empty folder in place of its entry `masked`.
+///
+/// Returns why the flag is not locked, if the kernel refuses the user namespace for that. Only a bind mount of a path
+/// inside the target can then be made writable.
+pub fn mount_read_only(
+    source: &Path,
+    target: &Path,
+    masked: &str,
+    protection: Protection,
+) -> io::Result<Option<io::Error>> {
+    let build = || -> io::Result<_> {
+        // The namespace belongs to this thread alone, and ends with it.
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
+        let unlocked = match protection {
+            Protection::Flag => bind(source, target, masked).map(|()| None)?,
+            Protection::Locked => bind_behind_links(source, target, masked).map(|()| lock_flags().err())?,
+        };
+        Ok((clone_tree(target)?, unlocked))
+    };
+    let built = std::thread::scope(|scope| {
+        std::thread::Builder::new().spawn_scoped(scope, build).map(|it| it.join())
+    });
+    let (tree, unlocked) = built?.map_err(|_| io::Error::other("the thread that mounts panicked"))??;
+    let status = target.with_nix_path(|target| {
+        let (tree, flags) = (tree.as_raw_fd(), MOVE_MOUNT_F_EMPTY_PATH);
+        // SAFETY: both paths end with NUL and outlive the call, which only reads them.
+        unsafe {
+            libc::syscall(libc::SYS_move_mount, tree, c"".as_ptr(), libc::AT_FDCWD, target.as_ptr(), flags)
+        }
+    })?;
+    Errno::result(status)?;
+    Ok(unlocked)
+}
+
+/// Detaches all mounts at a path. Does nothing if there is none.
+pub fn unmount(at: &Path) -> io::Result<()> {
+    loop {
+        match umount2(at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+            Ok(()) => {}
+            Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+}
+
+fn bind(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
+    mount(Some(source), target, NONE, MsFlags::MS_BIND, NONE)?;
+    if source.join(masked).is_dir() {
+        mount(Some("tmpfs"), &target.join(masked), Some("tmpfs"), MsFlags::MS_RDONLY, Some("mode=0555"))?;
+    }
+    Ok(mount(NONE, target, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?)
+}
+
+fn bind_behind_links(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
+    mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=0755"))?;
+    fs::create_dir(target.join(DATA))?;
+    for entry in fs::read_dir(source)? {
+        let name = entry?.file_name();
+        if name != masked && name != DATA {
+            symlink(Path::new(DATA).join(&name), target.join(&name))?;
+        }
+    }
+    bind(source, &target.join(DATA), masked)?;
+    // The super block stays read-only. The flag of this mount is cleared: if it were locked, runc would refuse the container.
+    mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?;
+    Ok(mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, NONE)?)
+}
+
+/// Moves this thread into a copy of its mount namespace that belongs to a new user namespace. The kernel locks the flags of
+/// all mounts in such a copy, and of their clones (mount_namespaces(7), "Restrictions on mount namespaces").
+fn lock_flags() -> io::Result<()> {
+    let (mut reader, writer) = io::pipe()?;
+    // A process with several threads cannot create a user namespace.
+    // SAFETY: the child only calls unshare(2), write(2) and pause(2), and allocates nothing.
+    let ForkResult::Parent { child } = unsafe { fork() }? else {
+        let errno = unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)
+            .err()
+            .map_or(0, |errno| errno as i32);
+        write(&writer, &errno.to_ne_bytes()).ok();
+        loop {
+            pause();
+        }
+    };
+    drop(writer);
+    let mut errno = [0; size_of::<i32>()];
+    let namespace = reader.read_exact(&mut errno).and_then(|()| match i32::from_ne_bytes(errno) {
+        0 => File::open(format!("/proc/{child}/ns/mnt")),
+        errno => Err(io::Error::from_raw_os_error(errno)),
+    });
+    kill(child, Signal::SIGKILL)?;
+    while waitpid(child, None) == Err(Errno::EINTR) {}
+    Ok(setns(namespace?, CloneFlags::CLONE_NEWNS)?)
+}
+
+/// A detached copy of the mounts at and below a path.
+fn clone_tree(path: &Path) -> io::Result<OwnedFd> {
+    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_RECURSIVE;
+    let status = path.with_nix_path(|path| {
+        // SAFETY: the path ends with NUL and outlives the call, which only reads it.
+        unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags) }
+    })?;
+    let fd = i32::try_from(Errno::result(status)?).map_err(io::Error::other)?;
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What runc 1.2 does with a volume that the pod does not call read-only.
+    fn mount_writable(from: &Path, at: &Path) -> nix::Result<()> {
+        mount(Some(from), at, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+        mount(NONE, at, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT, NONE)
+    }
+
+    #[test]
+    fn only_a_locked_mount_stays_read_only_in_a_writable_container() {
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let [source, target, container] =
+            ["source", "target", "container"].map(|name| scratch.path().join(name));
+        for folder in [&source.join("state/inner"), &source.join("folder"), &target, &container] {
+            fs::create_dir_all(folder).unwrap();
+        }
+        for protection in [Protection::Flag, Protection::Locked] {
+            fs::write(source.join("file"), "model").unwrap();
+            assert!(mount_read_only(&source, &target, "state", protection).unwrap().is_none());
+            assert_eq!(fs::read_to_string(target.join("file")).unwrap(), "model");
+            assert!(fs::write(target.join("file"), "changed").is_err());
+            assert!(!target.join("state/inner").exists() && !target.join("..data/state/inner").exists());
+            assert!(source.join("state/inner").exists());
+            mount_writable(&target, &container).unwrap();
+            for name in ["file", "new"] {
+                assert_eq!(
+                    fs::write(container.join(name), "changed").is_ok(),
+                    protection == Protection::Flag
+                );
+            }
+            fs::remove_file(source.join("new")).ok();
+            unmount(&container).unwrap();
+            // A `subPath`.
+            assert_eq!(
+                mount_writable(&target.join("folder"), &container).is_ok(),
+                protection == Protection::Flag
+            );
+            [&container, &target].into_iter().try_for_each(|at| unmount(at)).unwrap();
+            assert_eq!(fs::read_dir(&target).unwrap().count(), 0);
+        }
+    }
+}
