@@ -45,6 +45,7 @@ mod startup;
 mod status_server;
 mod target_filter;
 mod verify;
+pub(crate) mod volume;
 mod warmup;
 
 pub use blob_locks::download_behind_locks;

@@ -1,6 +1,7 @@
 //! Command-line interface of the agent. It parses the arguments, sets up logging, runs the agent and turns the outcome
 //! into an exit status. It is thin on purpose: every decision is made in `config` or `agent`.
 
+mod csi;
 mod doctor;
 mod download;
 mod exit;
@@ -94,6 +95,8 @@ enum CliCommand {
     Supervise(supervise::Supervise),
     /// Hold the readers of a node while containers with agents are replaced; for use as a service of its own
     Keeper(keeper::Keeper),
+    /// Provide models as volumes on a node of Kubernetes; the Helm chart runs these commands
+    Csi(csi::Csi),
     /// Write the manual pages and the shell completions, for packages
     Manual(manual::Manual),
     /// The process that `run --sudo` starts
@@ -153,6 +156,7 @@ pub fn run() -> Exit {
         Some(CliCommand::Warm(warm)) => return warm.run(),
         Some(CliCommand::Supervise(supervise)) => return supervise.run(),
         Some(CliCommand::Keeper(keeper)) => return keeper.run(),
+        Some(CliCommand::Csi(csi)) => return csi.run(),
         Some(CliCommand::Manual(manual)) => return manual.run(),
         None => {}
     }

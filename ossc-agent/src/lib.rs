@@ -1,4 +1,4 @@
-//! ossc-agent as a library: the load, `ossc-agent doctor` and the command line.
+//! ossc-agent as a library: the load, the doctor, the CSI driver and the command line.
 //! The lower parts are crates of their own, in `ossc-agent/crates` (docs/developers/architecture.md).
 
 // These macros panic if the output cannot be written (`cli::message`).
@@ -7,3 +7,4 @@
 pub mod agent;
 pub mod cli;
 pub mod doctor;
+mod driver;

@@ -17,6 +17,9 @@ pub enum Error {
     /// A hub is too slow for a program that waits.
     #[error("the hub has not listed {url} within {seconds} s")]
     ListingTimeout { url: String, seconds: u64 },
+    /// The source of a volume has other objects than those that its pods were given.
+    #[error("{url} has changed since its load began; a new pod gets the new version")]
+    VersionChanged { url: String },
     /// The model directory cannot be used.
     #[error(transparent)]
     Store(#[from] ossc_modeldir::Error),

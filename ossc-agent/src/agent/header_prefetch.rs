@@ -38,8 +38,13 @@ impl HeaderPrefetch {
         let prefetch = Self { sender, receiver, rests: Plan::new() };
         let default: Plan =
             ossc_order::default_plan(store.files().iter().map(|file| (file.id(), file.layout().size())));
-        let named =
-            store.files().iter().map(|file| (file.id(), file.object().name.as_str(), file.layout().size()));
+        // The files of a volume have one folder above them all.
+        let top = store.files().first().and_then(|file| file.object().name.split_inclusive('/').next());
+        let top = top.filter(|top| store.files().iter().all(|file| file.object().name.starts_with(top)));
+        let named = store.files().iter().map(|file| {
+            let name = file.object().name.as_str();
+            (file.id(), top.and_then(|top| name.strip_prefix(top)).unwrap_or(name), file.layout().size())
+        });
         let weights = ossc_order::weights_before_copies(named);
         for (file, range) in ossc_order::initial_plan(&default, &learned).into_iter().chain(weights) {
             fetcher.plan(file, range);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 pub(super) use self::checksums::add_checksums;
 use super::hub_files::HubFiles;
 use super::role::Role;
-use super::{Error, hub_cache, model_dirs, service};
+use super::{Error, hub_cache, model_dirs, service, volume};
 use ossc_base::{ByteSize, Object, error_chain, millis};
 use ossc_config::{Config, HubCache, is_commit};
 use ossc_sys::file::FileSystem;
@@ -226,7 +226,8 @@ pub(super) async fn list(
 
 async fn list_for_load(config: &Config, client: &ossc_origin::Client) -> Result<Listing, Error> {
     let started = Instant::now();
-    let mut listing = list(config, client, initial_connections(config)).await?;
+    let listed = list(config, client, initial_connections(config)).await;
+    let mut listing = volume::keep_version(config, listed)?;
     listing.log(config, started);
     add_checksums(client, &config.store.model_dir, &mut listing.objects).await?;
     Ok(listing)

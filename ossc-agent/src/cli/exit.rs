@@ -114,7 +114,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
             | ossc_origin::Error::NoRoots,
         ) => 2,
         Error::ListingTimeout { .. } => 6,
-        Error::Oss(_) => 3,
+        Error::Oss(_) | Error::VersionChanged { .. } => 3,
         Error::Store(_)
         | Error::Manifest(_)
         | Error::Incomplete { .. }

@@ -42,7 +42,7 @@ pub use error::Error;
 pub use flags::{Flags, PrefetchFlags};
 pub use hub::{Hub, HubCache, is_commit};
 pub use hub_command::Weights;
-pub use resolve::{model_dir, resolve, state_dir};
+pub use resolve::{model_dir, resolve, resolve_json, state_dir};
 pub use source::{secret_variables, secret_variables_of};
 
 /// Configuration file that is read without `--config`, if it exists.
@@ -81,6 +81,8 @@ pub struct Config {
     pub eviction: EvictionLimits,
     /// Start from the files on disk without requests to the store.
     pub offline: bool,
+    /// What the CSI driver has decided for this load; None = no driver started it.
+    pub volume: Option<Volume>,
     /// Keep files that were edited after they were loaded, if the bucket still has the same version; else they are renamed.
     pub keep_edited: bool,
     /// Keep the model on a tmpfs, which the agent mounts at the model directory if there is none.
@@ -114,6 +116,22 @@ pub struct Config {
     pub is_gate_disabled: bool,
     /// Warnings about settings that have no effect, each a sentence for the log.
     pub warnings: Vec<String>,
+}
+
+/// The copy of a model behind volumes of the CSI driver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Volume {
+    /// Hash of the objects. The agent loads no other version.
+    pub version: String,
+    /// Folder of the model directory that has the files, so that volumes do not show `.ossc`; None = the directory itself.
+    pub folder: Option<String>,
+}
+
+impl Volume {
+    /// Variable by which the driver passes [`Self::version`] to its agents.
+    pub const VERSION_VARIABLE: &str = "OSSC_VOLUME_VERSION";
+    /// The same for [`Self::folder`].
+    pub const FOLDER_VARIABLE: &str = "OSSC_VOLUME_FOLDER";
 }
 
 /// Secret environment variables, with their values.

@@ -13,7 +13,8 @@ use super::limits::{MAX_TIMEOUT_SECONDS, bounded_count, duration, seconds};
 use super::merge::{Merged, given_urls, merge, take};
 use super::{
     Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, Log, LogFormat, LogLevel,
-    SecretVariables, Targets, Weights, config_file, hub, paths, source, source_url, status_page, unused_keys,
+    SecretVariables, Targets, Volume, Weights, config_file, hub, paths, source, source_url, status_page,
+    unused_keys,
 };
 use ossc_base::text::{self, normalize_key};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -42,6 +43,12 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
         file if flags.is_run => with(file?),
         file => with(file?).map_err(|error| explain_missing(error, env)),
     }
+}
+
+/// The configuration that an agent gets from this configuration file and environment, without flags. `name` is for messages.
+pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config, Error> {
+    let flags = Flags::default();
+    check(&flags, &merge(&flags, env, file, name)?, env)
 }
 
 /// The same error. If a setting is missing because of sudo, it says so.
@@ -100,6 +107,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             .map(NonZeroU64::get),
         },
         offline: settings.offline,
+        volume: env.get(Volume::VERSION_VARIABLE).map(|version| Volume {
+            version: version.to_owned(),
+            folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned),
+        }),
         keep_edited: settings.keep_edited,
         in_memory: settings.in_memory,
         copy_dir: settings.copy_dir.clone(),

@@ -113,7 +113,8 @@ fn accept(listener: &OwnedFd, arguments: &[OsString], keepers: &mut Vec<Pid>) ->
 }
 
 /// Whether a service accepts connections.
-pub(super) fn is_running() -> bool {
+#[must_use]
+pub fn is_running() -> bool {
     connect().is_ok()
 }
 

@@ -35,6 +35,11 @@ impl Authority {
         }
     }
 
+    /// `SCHEME://HOST[:PORT]` in lower case (RFC 6454, 6.2).
+    pub(super) fn origin(&self) -> String {
+        format!("http{}://{}", if self.tls { "s" } else { "" }, self.host_header().to_ascii_lowercase())
+    }
+
     /// `host:port`, as in a CONNECT request.
     pub(super) fn host_and_port(&self) -> String {
         format!("{}:{}", self.bracketed(), self.port)

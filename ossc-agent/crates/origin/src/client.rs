@@ -72,11 +72,15 @@ impl Client {
 
     /// The contents of a listed object, with the retries of a listing. The caller limits its size.
     pub async fn read(&self, object: &Object) -> Result<Vec<u8>, Error> {
+        self.read_start(object, object.size).await
+    }
+
+    async fn read_start(&self, object: &Object, length: u64) -> Result<Vec<u8>, Error> {
         let (mut connection, mut retry) = (self.connection(None), RetryState::default());
         let mut bytes = Vec::new();
-        while (bytes.len() as u64) < object.size {
+        while (bytes.len() as u64) < length {
             let rest = async {
-                let mut body = connection.get(object, ByteRange::new(0, object.size)).await?;
+                let mut body = connection.get(object, ByteRange::new(0, length)).await?;
                 while let Some(piece) = body.next(READ_BYTES).await? {
                     bytes.extend_from_slice(piece);
                 }
@@ -88,6 +92,17 @@ impl Client {
             tokio::time::sleep(wait).await;
         }
         Ok(bytes)
+    }
+
+    /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that permission.
+    pub async fn check_readable(&self, object: &Object) -> Result<(), Error> {
+        self.read_start(object, object.size.min(1)).await.map(drop)
+    }
+
+    /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket.
+    #[must_use]
+    pub fn servers(&self) -> Vec<String> {
+        self.sources.iter().map(|located| located.source.session().endpoint.server.origin()).collect()
     }
 
     /// The commit that a load from Hugging Face is pinned to; None for other stores. Sends no request after a listing.

@@ -9,6 +9,7 @@
 //! with its own current-thread runtime.
 
 mod address;
+mod api_client;
 mod audit;
 mod authority;
 mod body;
@@ -57,6 +58,7 @@ mod user_agent;
 #[cfg(test)]
 mod tests;
 
+pub use self::api_client::{ApiClient, origin_of};
 pub use self::audit::{AuditLog, PeerRequest};
 pub use self::body::Body;
 pub use self::client::{Client, DISTANT_FROM};

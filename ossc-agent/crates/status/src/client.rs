@@ -80,6 +80,11 @@ impl Client {
         self.send(Method::GET, "/status.json", "").await
     }
 
+    /// The metrics, in the text format of OpenMetrics.
+    pub async fn metrics(&self) -> Result<Bytes, Error> {
+        self.send(Method::GET, "/metrics", "").await
+    }
+
     /// The status.
     pub async fn status(&self) -> Result<Snapshot, Error> {
         let mut status: Value = self.parse(&self.json().await?)?;

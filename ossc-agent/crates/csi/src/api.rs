@@ -1,0 +1,145 @@
+//! Client of the Kubernetes API server, for the labels and annotations of nodes.
+//!
+//! It uses the service account of its pod (kubernetes.io/docs/tasks/run-application/access-api-from-pod).
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{env, fs};
+
+use hyper::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use ossc_base::error_chain;
+use ossc_origin::ApiClient;
+
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// Forms of a response. The first two have no `spec` and `status`, which are most of a node's bytes.
+const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
+const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+const WHOLE: &str = "application/json";
+
+/// A failed request.
+#[derive(Debug, thiserror::Error)]
+#[error("request to the Kubernetes API server for {target} failed: {reason}")]
+pub struct ApiError {
+    target: String,
+    reason: String,
+    status: Option<u16>,
+}
+
+/// The metadata of an object.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Metadata {
+    /// Its name.
+    pub name: String,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Its annotations.
+    pub annotations: BTreeMap<String, String>,
+    deletion_timestamp: Option<String>,
+}
+
+/// A node, or the metadata of any object.
+#[derive(Debug, Deserialize)]
+pub struct Node {
+    /// Its metadata.
+    pub metadata: Metadata,
+    #[serde(default)]
+    status: Value,
+}
+
+impl Node {
+    /// Whether its kubelet reports to the API server.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        let mut conditions = self.status["conditions"].as_array().into_iter().flatten();
+        conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    }
+}
+
+#[derive(Deserialize)]
+struct List {
+    /// Null if there is none.
+    items: Option<Vec<Node>>,
+}
+
+/// The API server of this pod's cluster.
+#[derive(Debug)]
+pub struct Api(ApiClient);
+
+impl Api {
+    /// Sends nothing. Fails outside of a pod.
+    pub fn in_cluster() -> Result<Self, ApiError> {
+        let failed = |reason| ApiError { target: "the pod".to_owned(), reason, status: None };
+        let variable = |name| {
+            env::var(name).map_err(|_| failed(format!("{name} is not set; run this command in a pod")))
+        };
+        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let client = ApiClient::new(&address, &Path::new(SERVICE_ACCOUNT).join("ca.crt"));
+        client.map(Self).map_err(|error| failed(error_chain(&error).to_string()))
+    }
+
+    /// The metadata of a node, from the server's cache.
+    pub async fn node(&self, name: &str) -> Result<Metadata, ApiError> {
+        let target = format!("/api/v1/nodes/{name}?resourceVersion=0");
+        Ok(self.send::<Node>(Method::GET, &target, METADATA, None).await?.metadata)
+    }
+
+    /// Changes the metadata of a node by a merge patch (RFC 7386), and returns the result.
+    pub async fn patch_node(&self, name: &str, metadata: Value) -> Result<Metadata, ApiError> {
+        let (target, patch) = (format!("/api/v1/nodes/{name}"), serde_json::json!({"metadata": metadata}));
+        Ok(self.send::<Node>(Method::PATCH, &target, METADATA, Some(patch)).await?.metadata)
+    }
+
+    /// The metadata of the nodes that have this label, with every change that the server has confirmed before.
+    pub async fn nodes_with(&self, label: &str) -> Result<Vec<Node>, ApiError> {
+        let target = format!("/api/v1/nodes?labelSelector={}", label.replace('/', "%2F"));
+        Ok(self.send::<List>(Method::GET, &target, METADATA_LIST, None).await?.items.unwrap_or_default())
+    }
+
+    /// All nodes, with their status.
+    pub async fn nodes(&self) -> Result<Vec<Node>, ApiError> {
+        Ok(self.send::<List>(Method::GET, "/api/v1/nodes", WHOLE, None).await?.items.unwrap_or_default())
+    }
+
+    /// Whether a DaemonSet is being deleted or gone, or this pod's permission to read it is.
+    pub async fn is_daemon_set_deleted(&self, namespace: &str, name: &str) -> bool {
+        let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}");
+        match self.send::<Node>(Method::GET, &target, METADATA, None).await {
+            Ok(object) => object.metadata.deletion_timestamp.is_some(),
+            Err(error) => matches!(error.status, Some(401 | 403 | 404)),
+        }
+    }
+
+    async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        target: &str,
+        form: &str,
+        patch: Option<Value>,
+    ) -> Result<T, ApiError> {
+        let failed = |status, reason: String| ApiError { target: target.to_owned(), reason, status };
+        // The kubelet replaces the token before it expires.
+        let token = fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("token"));
+        let token = token.map_err(|error| failed(None, format!("cannot read the pod's token: {error}")))?;
+        let authorization = format!("Bearer {}", token.trim());
+        let headers = [
+            ("authorization", &*authorization),
+            ("accept", form),
+            ("content-type", "application/merge-patch+json"),
+        ];
+        let body = patch.map(|patch| patch.to_string().into_bytes()).unwrap_or_default();
+        let response = self.0.send(method, target, &headers, body).await;
+        let (status, body) = response.map_err(|error| failed(None, error_chain(&error).to_string()))?;
+        if status != 200 {
+            let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+            let message = document["message"].as_str().unwrap_or_default();
+            return Err(failed(Some(status), format!("status {status}: {message}")));
+        }
+        serde_json::from_slice(&body).map_err(|error| failed(None, format!("invalid response: {error}")))
+    }
+}

@@ -1,0 +1,99 @@
+//! Server of unary gRPC calls on a Unix socket.
+//!
+//! `http2` has the frames. The format of calls is that of doc/PROTOCOL-HTTP2.md in github.com/grpc/grpc.
+
+pub(crate) mod http2;
+
+use std::io;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::task::JoinSet;
+
+use self::http2::{Connection, Request};
+
+/// Bytes before each message: a flag for compression, and the length.
+const PREFIX_BYTES: usize = 5;
+/// Longest message of an error, in characters. Percent-encoded, it still fits into one frame.
+const MAX_MESSAGE_CHARS: usize = 1200;
+/// Characters that `grpc-message` encodes, besides those outside of ASCII.
+const ENCODED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b'%');
+
+/// Status codes of gRPC (doc/statuscodes.md). The kubelet repeats a call after each of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Code {
+    /// The request is wrong.
+    InvalidArgument = 3,
+    /// The administrator's settings do not allow the request.
+    PermissionDenied = 7,
+    /// The store or the node does not allow the request at present.
+    FailedPrecondition = 9,
+    /// The server has no such method.
+    Unimplemented = 12,
+}
+
+/// A failed call. The kubelet shows the message in an event of the pod.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Status {
+    /// Kind of the failure.
+    pub code: Code,
+    /// What failed, why, and what to do.
+    pub message: String,
+}
+
+impl Code {
+    /// A failure of this kind.
+    pub fn with(self, message: impl ToString) -> Status {
+        Status { code: self, message: message.to_string() }
+    }
+}
+
+/// Answers the calls of one connection until the client closes it, which cancels those that are running. `call` gets the path
+/// of the method and the encoded message.
+pub(crate) async fn serve_connection<F>(
+    mut socket: UnixStream,
+    call: impl Fn(String, Vec<u8>) -> F,
+) -> io::Result<()>
+where
+    F: Future<Output = Result<Vec<u8>, Status>> + 'static,
+{
+    let (mut connection, mut calls, mut buffer) = (Connection::new(), JoinSet::new(), vec![0; 16 << 10]);
+    loop {
+        socket.write_all(&connection.take_output()).await?;
+        tokio::select! {
+            length = socket.read(&mut buffer) => {
+                let Some(bytes @ [_, ..]) = buffer.get(..length?) else { return Ok(()) };
+                for Request { stream, path, body } in connection.receive(bytes).map_err(io::Error::other)? {
+                    let Some([0, _, _, _, _, message @ ..]) = body.get(..) else {
+                        respond(&mut connection, stream, Err(Code::InvalidArgument.with("expected an uncompressed message")));
+                        continue;
+                    };
+                    let result = call(path, message.to_vec());
+                    calls.spawn_local(async move { (stream, result.await) });
+                }
+            }
+            Some(ended) = calls.join_next() => {
+                let (stream, result) = ended?;
+                respond(&mut connection, stream, result);
+            }
+        }
+    }
+}
+
+fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Status>) {
+    connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+    let (code, message) = match result {
+        Ok(message) => {
+            let mut body = Vec::with_capacity(PREFIX_BYTES + message.len());
+            body.push(0);
+            body.extend(u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes());
+            body.extend(message);
+            connection.send_data(stream, &body);
+            (0, String::new())
+        }
+        Err(status) => (status.code as u8, status.message.chars().take(MAX_MESSAGE_CHARS).collect()),
+    };
+    let message = percent_encoding::utf8_percent_encode(&message, ENCODED).to_string();
+    connection.send_headers(stream, &[("grpc-status", &code.to_string()), ("grpc-message", &message)], true);
+}

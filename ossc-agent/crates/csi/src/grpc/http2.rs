@@ -1,0 +1,234 @@
+//! The server's side of an HTTP/2 connection (RFC 9113), without I/O.
+//!
+//! It has only what small unary calls need: each response fits into one frame and into the client's initial window. hyper cannot
+//! serve the kubelet, which sends the path of the socket as `:authority` when it registers a plugin.
+
+use std::collections::HashMap;
+
+use loona_hpack::{Decoder, Encoder};
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const HEADER_BYTES: usize = 9;
+/// Defaults of SETTINGS_MAX_FRAME_SIZE and SETTINGS_HEADER_TABLE_SIZE (6.5.2).
+const MAX_FRAME_BYTES: usize = 16_384;
+const TABLE_BYTES: usize = 4096;
+/// Largest request. It contains a secret, which has at most 1 MiB in Kubernetes.
+const MAX_BODY_BYTES: usize = 2 << 20;
+const MAX_HEADER_BLOCK_BYTES: usize = 64 << 10;
+/// Most incomplete requests. The kubelet opens a connection for each call.
+const MAX_STREAMS: usize = 16;
+
+/// Types of frames (6).
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const WINDOW_UPDATE: u8 = 8;
+const CONTINUATION: u8 = 9;
+/// Their flags.
+const ACK: u8 = 0x1;
+const END_STREAM: u8 = 0x1;
+const END_HEADERS: u8 = 0x4;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+/// Length of the fields that [`PRIORITY`] announces.
+const PRIORITY_BYTES: usize = 5;
+
+/// A complete request.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Request {
+    pub(crate) stream: u32,
+    pub(crate) path: String,
+    pub(crate) body: Vec<u8>,
+}
+
+/// State of one connection.
+pub(crate) struct Connection {
+    has_preface: bool,
+    /// Received bytes of an incomplete frame.
+    input: Vec<u8>,
+    output: Vec<u8>,
+    /// Fragments of an incomplete header block.
+    block: Vec<u8>,
+    incomplete: HashMap<u32, Request>,
+    decoder: Decoder<'static>,
+    encoder: Encoder<'static>,
+}
+
+impl Connection {
+    pub(crate) fn new() -> Self {
+        let (input, output, block, incomplete) = Default::default();
+        let (mut decoder, encoder) = (Decoder::new(), Encoder::new());
+        decoder.set_max_allowed_table_size(TABLE_BYTES);
+        let mut connection = Self { has_preface: false, input, output, block, incomplete, decoder, encoder };
+        connection.send(SETTINGS, 0, 0, &[]);
+        connection
+    }
+
+    /// Takes bytes of the client, and returns the requests that they complete. After an error the connection must be closed.
+    pub(crate) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Request>, &'static str> {
+        let mut input = std::mem::take(&mut self.input);
+        input.extend(bytes);
+        let (mut rest, mut requests) = (&input[..], Vec::new());
+        if !self.has_preface && rest.len() >= PREFACE.len() {
+            rest = rest.strip_prefix(PREFACE).ok_or("the client does not speak HTTP/2")?;
+            self.has_preface = true;
+        }
+        while let Some((header, after)) =
+            rest.split_first_chunk::<HEADER_BYTES>().filter(|_| self.has_preface)
+        {
+            let [high, middle, low, kind, flags, stream @ ..] = *header;
+            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+            if length > MAX_FRAME_BYTES {
+                return Err("a frame is too long");
+            }
+            let Some((payload, after)) = after.split_at_checked(length) else { break };
+            requests.extend(self.on_frame(
+                kind,
+                flags,
+                u32::from_be_bytes(stream) & (u32::MAX >> 1),
+                payload,
+            )?);
+            rest = after;
+        }
+        self.input = rest.to_vec();
+        Ok(requests)
+    }
+
+    fn on_frame(
+        &mut self,
+        kind: u8,
+        flags: u8,
+        stream: u32,
+        payload: &[u8],
+    ) -> Result<Option<Request>, &'static str> {
+        match kind {
+            SETTINGS if flags & ACK == 0 => self.send(SETTINGS, ACK, 0, &[]),
+            PING if flags & ACK == 0 => self.send(PING, ACK, 0, payload),
+            RST_STREAM => drop(self.incomplete.remove(&stream)),
+            HEADERS => {
+                let skipped = if flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES };
+                let fragment = unpadded(flags, payload)?.get(skipped..).ok_or("a frame is too short")?;
+                self.on_fragment(flags, stream, fragment)?;
+            }
+            CONTINUATION => self.on_fragment(flags, stream, payload)?,
+            DATA => return self.on_data(flags, stream, payload),
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    fn on_fragment(&mut self, flags: u8, stream: u32, fragment: &[u8]) -> Result<(), &'static str> {
+        self.block.extend(fragment);
+        if self.block.len() > MAX_HEADER_BLOCK_BYTES || self.incomplete.len() >= MAX_STREAMS {
+            return Err("too many headers or requests");
+        }
+        if flags & END_HEADERS != 0 {
+            let mut path = String::new();
+            let decoded = self.decoder.decode_with_cb(&std::mem::take(&mut self.block), |name, value| {
+                if *name == *b":path" {
+                    path = String::from_utf8_lossy(&value).into_owned();
+                }
+            });
+            decoded.map_err(|_| "a header block is invalid")?;
+            self.incomplete.insert(stream, Request { stream, path, body: Vec::new() });
+        }
+        Ok(())
+    }
+
+    fn on_data(&mut self, flags: u8, stream: u32, payload: &[u8]) -> Result<Option<Request>, &'static str> {
+        let request = self.incomplete.get_mut(&stream).ok_or("data of an unknown stream")?;
+        request.body.extend(unpadded(flags, payload)?);
+        if request.body.len() > MAX_BODY_BYTES {
+            return Err("a request is too long");
+        }
+        let is_last = flags & END_STREAM != 0;
+        if let Ok(increment @ 1..) = u32::try_from(payload.len()) {
+            // The windows of the connection and of the stream (6.9).
+            for window in [Some(0), Some(stream).filter(|_| !is_last)].into_iter().flatten() {
+                self.send(WINDOW_UPDATE, 0, window, &increment.to_be_bytes());
+            }
+        }
+        Ok(if is_last { self.incomplete.remove(&stream) } else { None })
+    }
+
+    pub(crate) fn send_headers(&mut self, stream: u32, headers: &[(&str, &str)], is_last: bool) {
+        let block =
+            self.encoder.encode(headers.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
+        self.send(HEADERS, END_HEADERS | if is_last { END_STREAM } else { 0 }, stream, &block);
+    }
+
+    pub(crate) fn send_data(&mut self, stream: u32, data: &[u8]) {
+        self.send(DATA, 0, stream, data);
+    }
+
+    /// The bytes that are due to the client.
+    pub(crate) fn take_output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.output)
+    }
+
+    fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        self.output.extend(frame(kind, flags, stream, payload));
+    }
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let [.., high, middle, low] = payload.len().to_be_bytes();
+    [&[high, middle, low, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+}
+
+fn unpadded(flags: u8, payload: &[u8]) -> Result<&[u8], &'static str> {
+    if flags & PADDED == 0 {
+        return Ok(payload);
+    }
+    let content = payload
+        .split_first()
+        .and_then(|(padding, rest)| rest.get(..rest.len().checked_sub((*padding).into())?));
+    content.ok_or("a frame is shorter than its padding")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first request of RFC 7541, C.4, whose `:path` is `/`, with Huffman coding.
+    const BLOCK: &[u8] = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
+
+    #[test]
+    fn a_request_may_be_split_and_padded_anywhere() {
+        let bytes = [
+            PREFACE.to_vec(),
+            frame(SETTINGS, 0, 0, &[]),
+            frame(HEADERS, PADDED | PRIORITY, 1, &[&[2, 0, 0, 0, 0, 9], &BLOCK[..6], &[0, 0]].concat()),
+            frame(CONTINUATION, END_HEADERS, 1, &BLOCK[6..]),
+            frame(DATA, PADDED, 1, b"\x01ab\0"),
+            frame(PING, 0, 0, b"12345678"),
+            frame(DATA, END_STREAM, 1, b"c"),
+        ];
+        let answers = [
+            frame(SETTINGS, 0, 0, &[]),
+            frame(SETTINGS, ACK, 0, &[]),
+            frame(WINDOW_UPDATE, 0, 0, &[0, 0, 0, 4]),
+            frame(WINDOW_UPDATE, 0, 1, &[0, 0, 0, 4]),
+            frame(PING, ACK, 0, b"12345678"),
+            frame(WINDOW_UPDATE, 0, 0, &[0, 0, 0, 1]),
+        ];
+        for piece in 1..=bytes.concat().len() {
+            let mut connection = Connection::new();
+            let requests: Vec<_> =
+                bytes.concat().chunks(piece).flat_map(|bytes| connection.receive(bytes).unwrap()).collect();
+            assert_eq!(requests, [Request { stream: 1, path: "/".to_owned(), body: b"abc".to_vec() }]);
+            assert_eq!(connection.take_output(), answers.concat());
+        }
+    }
+
+    #[test]
+    fn an_endless_request_is_refused() {
+        let mut connection = Connection::new();
+        connection.receive(&[PREFACE, &frame(HEADERS, END_HEADERS, 1, BLOCK)].concat()).unwrap();
+        let data = frame(DATA, 0, 1, &[0; MAX_FRAME_BYTES]);
+        let accepted = (0..1000).take_while(|_| connection.receive(&data).is_ok()).count();
+        assert_eq!(accepted, MAX_BODY_BYTES / MAX_FRAME_BYTES);
+    }
+}

@@ -1,0 +1,16 @@
+//! The protocols that a CSI node driver speaks with Kubernetes.
+//!
+//! [`serve`] answers the kubelet, [`Api`] reads and labels nodes, and [`metrics`] answers Prometheus. The agent's module
+//! `driver` decides what a volume gets. All of this runs on one thread, in a `LocalSet`.
+
+mod api;
+#[cfg(any(test, fuzzing))]
+#[path = "../../../../tests/fuzz/targets/csi.rs"]
+pub mod fuzzing;
+mod grpc;
+pub mod metrics;
+mod node_service;
+
+pub use api::{Api, ApiError, Metadata, Node};
+pub use grpc::{Code, Status};
+pub use node_service::{NodeService, Plugin, PublishRequest, serve};

@@ -1,0 +1,104 @@
+//! Serves the metrics of all agents of a node at one port.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::CONTENT_TYPE;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// Limits of the connections, each of which has one request. Prometheus waits 10 s for a scrape.
+const MAX_CONNECTIONS: usize = 32;
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Answers `/metrics`. `collect` returns the name of each agent with its metrics.
+pub async fn serve(
+    listener: TcpListener,
+    collect: impl AsyncFn() -> Vec<(String, String)> + Clone + 'static,
+) -> Infallible {
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= MAX_CONNECTIONS {
+            connections.join_next().await;
+        }
+        let Ok((socket, _)) = listener.accept().await else {
+            tokio::time::sleep(TIMEOUT / 100).await;
+            continue;
+        };
+        let collect = collect.clone();
+        connections.spawn_local(async move {
+            let service = service_fn(|request: Request<_>| {
+                let (collect, is_known) = (collect.clone(), request.uri().path() == "/metrics");
+                async move {
+                    if is_known {
+                        let text = merge(&collect().await);
+                        return Response::builder()
+                            .header(CONTENT_TYPE, OPEN_METRICS)
+                            .body(Full::new(Bytes::from(text)));
+                    }
+                    Response::builder()
+                        .status(StatusCode::NOT_FOUND)
+                        .body(Full::from("Not found. This server has /metrics.\n"))
+                }
+            });
+            let connection =
+                http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service);
+            // A failed scrape shows in Prometheus.
+            tokio::time::timeout(TIMEOUT, connection).await.ok();
+        });
+    }
+}
+
+/// One text with the samples of all agents, whose names become the label `instance`. OpenMetrics wants each family once.
+fn merge(agents: &[(String, String)]) -> String {
+    let mut families = BTreeMap::<&str, (Vec<&str>, String)>::new();
+    for (name, text) in agents {
+        let label =
+            format!("instance=\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+        let mut family = "";
+        for line in text.lines().filter(|line| *line != "# EOF") {
+            let description = line.strip_prefix("# ").and_then(|line| line.split(' ').nth(1));
+            family = description.unwrap_or(family);
+            let (descriptions, samples) = families.entry(family).or_default();
+            if description.is_some() {
+                descriptions.extend(Some(line).filter(|line| !descriptions.contains(line)));
+            } else if let Some((metric, rest)) = line.find(['{', ' ']).map(|end| line.split_at(end)) {
+                let rest = match rest.strip_prefix('{') {
+                    Some(rest) if rest.starts_with('}') => rest.to_owned(),
+                    Some(rest) => format!(",{rest}"),
+                    None => format!("}}{rest}"),
+                };
+                // Writing to a String cannot fail.
+                writeln!(samples, "{metric}{{{label}{rest}").unwrap_or_default();
+            }
+        }
+    }
+    let texts =
+        families.into_values().map(|(descriptions, samples)| descriptions.join("\n") + "\n" + &samples);
+    texts.chain(["# EOF\n".to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_family_stands_once_with_the_samples_of_all_agents() {
+        let one = "# HELP a A.\n# TYPE a counter\na_total 1\n# TYPE b gauge\nb{x=\"y z\"} 2\n# EOF\n";
+        let other = "# HELP a A.\n# TYPE a counter\na_total{} 3\n# EOF\n";
+        let agents = [("n/one", one), ("n/\"", other)].map(|(name, text)| (name.to_owned(), text.to_owned()));
+        let merged = "# HELP a A.\n# TYPE a counter\na_total{instance=\"n/one\"} 1\na_total{instance=\"n/\\\"\"} 3\n\
+                      # TYPE b gauge\nb{instance=\"n/one\",x=\"y z\"} 2\n# EOF\n";
+        assert_eq!(merge(&agents), merged);
+        assert_eq!(merge(&[]), "# EOF\n");
+    }
+}

@@ -1,0 +1,164 @@
+//! The methods of CSI and of plugin registration that a kubelet calls.
+//!
+//! Names and field numbers are those of csi.proto (github.com/container-storage-interface/spec, version 1) and of
+//! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both, so the driver needs no
+//! registrar beside it.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use prost::Message;
+use tokio::net::UnixListener;
+
+use super::grpc::{self, Code, Status};
+
+/// Pause after a connection that could not be accepted, for example because there are no free descriptors.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// What the driver tells the kubelet about itself.
+#[derive(Debug, Clone)]
+pub struct Plugin {
+    /// Name of the driver, as in `csi: {driver: ...}`.
+    pub name: String,
+    /// Name of its node.
+    pub node: String,
+    /// Its socket in the kubelet's folder `plugins_registry`, at the same path as on the node.
+    pub socket: PathBuf,
+}
+
+/// Mounts and unmounts volumes. The kubelet repeats both calls, so they must be idempotent; it may also cancel them.
+pub trait NodeService: 'static {
+    /// Mounts a volume at its target path, which does not exist yet.
+    fn publish(self: Rc<Self>, request: PublishRequest) -> impl Future<Output = Result<(), Status>>;
+
+    /// Unmounts a volume and removes its target path.
+    fn unpublish(&self, target: &Path) -> Result<(), Status>;
+}
+
+/// `NodePublishVolumeRequest`.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
+pub struct PublishRequest {
+    /// Where to mount the volume.
+    #[prost(string, tag = "4")]
+    pub target_path: String,
+    /// The kubelet mounts the volume read-only into all containers.
+    #[prost(bool, tag = "6")]
+    pub readonly: bool,
+    /// Contents of the `nodePublishSecretRef`.
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub secrets: BTreeMap<String, String>,
+    /// The `volumeAttributes`, and facts about the pod from the kubelet, whose keys begin with `csi.storage.k8s.io/`.
+    #[prost(btree_map = "string, string", tag = "8")]
+    pub volume_context: BTreeMap<String, String>,
+}
+
+#[derive(Message)]
+struct UnpublishRequest {
+    #[prost(string, tag = "2")]
+    target_path: String,
+}
+
+/// `GetPluginInfoResponse`.
+#[derive(Message)]
+struct DriverInfo {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    vendor_version: String,
+}
+
+/// `NodeGetInfoResponse`.
+#[derive(Message)]
+struct NodeInfo {
+    #[prost(string, tag = "1")]
+    node_id: String,
+}
+
+#[derive(Message)]
+struct PluginInfo {
+    #[prost(string, tag = "1")]
+    kind: String,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, tag = "3")]
+    endpoint: String,
+    #[prost(string, repeated, tag = "4")]
+    supported_versions: Vec<String>,
+}
+
+#[derive(Message)]
+struct RegistrationStatus {
+    #[prost(bool, tag = "1")]
+    plugin_registered: bool,
+    #[prost(string, tag = "2")]
+    error: String,
+}
+
+/// Answers the kubelet at the plugin's socket.
+pub async fn serve(listener: UnixListener, plugin: Plugin, service: Rc<impl NodeService>) -> Infallible {
+    loop {
+        let Ok((socket, _)) = listener.accept().await else {
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        };
+        let (plugin, service) = (plugin.clone(), Rc::clone(&service));
+        tokio::task::spawn_local(async move {
+            let call = |method, message| call(plugin.clone(), Rc::clone(&service), method, message);
+            if let Err(error) = grpc::serve_connection(socket, call).await {
+                tracing::debug!(event = "kubelet_connection_failed", %error, "connection of the kubelet failed");
+            }
+        });
+    }
+}
+
+async fn call(
+    Plugin { name, node, socket }: Plugin,
+    service: Rc<impl NodeService>,
+    method: String,
+    message: Vec<u8>,
+) -> Result<Vec<u8>, Status> {
+    match &*method {
+        "/pluginregistration.Registration/GetInfo" => {
+            let (kind, supported_versions) = ("CSIPlugin".to_owned(), vec!["1.0.0".to_owned()]);
+            let endpoint = socket.to_string_lossy().into_owned();
+            return Ok(PluginInfo { kind, name, endpoint, supported_versions }.encode_to_vec());
+        }
+        "/pluginregistration.Registration/NotifyRegistrationStatus" => match decode(&message)? {
+            RegistrationStatus { plugin_registered: true, .. } => {
+                tracing::info!(event = "driver_registered", driver = name, "registered with the kubelet");
+            }
+            RegistrationStatus { error, .. } => {
+                tracing::error!(
+                    event = "driver_refused",
+                    driver = name,
+                    error,
+                    "the kubelet refuses the driver"
+                );
+            }
+        },
+        "/csi.v1.Identity/GetPluginInfo" => {
+            return Ok(
+                DriverInfo { name, vendor_version: env!("CARGO_PKG_VERSION").to_owned() }.encode_to_vec()
+            );
+        }
+        "/csi.v1.Node/NodeGetInfo" => return Ok(NodeInfo { node_id: node }.encode_to_vec()),
+        // An empty response means: ready, and no optional capability.
+        "/csi.v1.Identity/Probe"
+        | "/csi.v1.Identity/GetPluginCapabilities"
+        | "/csi.v1.Node/NodeGetCapabilities" => {}
+        "/csi.v1.Node/NodePublishVolume" => service.publish(decode(&message)?).await?,
+        "/csi.v1.Node/NodeUnpublishVolume" => {
+            service.unpublish(Path::new(&decode::<UnpublishRequest>(&message)?.target_path))?;
+        }
+        _ => return Err(Code::Unimplemented.with(format_args!("the driver has no method {method}"))),
+    }
+    Ok(Vec::new())
+}
+
+fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
+    M::decode(message).map_err(|error| Code::InvalidArgument.with(error))
+}

@@ -1,0 +1,58 @@
+//! Small HTTPS requests to an API that is no store.
+//!
+//! The CSI driver calls the API server of Kubernetes with it. No proxy is used, and no request is repeated.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use hyper::Method;
+
+use super::authority::Authority;
+use super::dial::Dialer;
+use super::error::Error;
+use super::http::{self, Limits, Request};
+use super::request_observer::{Observers, Operation, RequestInfo, RequestObserver};
+use super::{tls, uri};
+
+/// The metadata of 5,000 nodes, the most in a cluster of Kubernetes, fit into this size.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), max_body_bytes: 64 << 20 };
+
+/// Client of one server, which keeps its connection between requests.
+#[derive(Debug)]
+pub struct ApiClient {
+    dialer: Dialer,
+    server: Authority,
+}
+
+impl ApiClient {
+    /// The client of the server at `HOST:PORT`, whose certificate is signed by an authority in `ca_file`. Sends nothing.
+    pub fn new(address: &str, ca_file: &Path) -> Result<Self, Error> {
+        let server = Authority::parse(address).map_err(|reason| Error::setting("server", address, reason))?;
+        let observer = RequestObserver::new(Observers::default(), &[]);
+        Ok(Self {
+            dialer: Dialer::new(Some(tls::client_config(Some(ca_file))?), Vec::new(), observer),
+            server,
+        })
+    }
+
+    /// Sends a request for this encoded path and query. Returns the status and the body of the response.
+    pub async fn send(
+        &self,
+        method: Method,
+        target: &str,
+        headers: &[(&str, &str)],
+        body: Vec<u8>,
+    ) -> io::Result<(u16, Vec<u8>)> {
+        let info = RequestInfo::control(Operation::Probe, target, 1);
+        let request = Request { method, authority: &self.server, target, headers, body: body.into(), info };
+        let response = http::exchange(&self.dialer, request, LIMITS).await?;
+        Ok((response.status, response.body.to_vec()))
+    }
+}
+
+/// The server of an endpoint in the form of [`Client::servers`](crate::Client::servers); None if the text is no address.
+#[must_use]
+pub fn origin_of(endpoint: &str) -> Option<String> {
+    Authority::parse(uri::split_address(endpoint.trim()).0).ok().map(|server| server.origin())
+}

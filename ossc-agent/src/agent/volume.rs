@@ -1,0 +1,56 @@
+//! Keeps the load of a CSI volume at the version that its pods were given.
+//!
+//! The driver lists a source with [`list`], and passes the [`version`] to the agent that it starts. That agent loads these objects or
+//! none, also after a restart, whatever the source has by then.
+
+use super::Error;
+use super::listing::{self, Listing};
+use ossc_base::{Object, error_chain};
+use ossc_config::Config;
+use ossc_origin::Client;
+
+/// The objects that an agent with these settings would load.
+pub(crate) async fn list(config: &Config, client: &Client) -> Result<Vec<Object>, Error> {
+    Ok(listing::list(config, client, 0..=0).await?.objects)
+}
+
+/// Hash of the keys, sizes and ETags of the files. The driver stores it, so it must not change.
+pub(crate) fn version(objects: &[Object]) -> String {
+    let files = objects.iter().filter(|object| !object.name.ends_with('/'));
+    let mut files: Vec<_> = files.map(|file| (&file.key, file.size, file.etag.as_str())).collect();
+    files.sort_unstable();
+    let mut hasher = blake3::Hasher::new();
+    for (key, size, etag) in files {
+        hasher.update(format!("{} {key} {size} {} {etag}", key.len(), etag.len()).as_bytes());
+    }
+    hasher.finalize().to_hex().to_string()
+}
+
+/// The listing with the names of the volume's folder. If it has failed or is of another version, the objects that an earlier agent has
+/// recorded. Loads without a volume keep their result.
+pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> Result<Listing, Error> {
+    let Some(volume) = &config.volume else { return listed };
+    let error = match listed {
+        Ok(mut listing) if version(&listing.objects) == volume.version => {
+            if let Some(folder) = &volume.folder {
+                listing
+                    .objects
+                    .iter_mut()
+                    .for_each(|object| object.name = format!("{folder}/{}", object.name));
+            }
+            return Ok(listing);
+        }
+        Ok(_) => Error::VersionChanged { url: config.urls() },
+        Err(error) => error,
+    };
+    let recorded = ossc_modeldir::recorded_objects(&config.store.model_dir).ok();
+    let Some(objects) = recorded.filter(|objects| version(objects) == volume.version) else {
+        return Err(error);
+    };
+    tracing::warn!(
+        event = "recorded_version_kept",
+        reason = error_chain(&error),
+        "continuing with the version that the pods have"
+    );
+    Ok(Listing { objects, excluded: Vec::new(), is_recorded: false, hub: None })
+}

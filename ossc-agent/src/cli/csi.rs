@@ -1,0 +1,72 @@
+//! `ossc-agent csi`: the commands of the pods that the Helm chart starts.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use super::exit::{self, Exit};
+use super::logging;
+use super::message::{print_error, print_result};
+use crate::driver::{self, Settings, uninstall};
+use ossc_base::error_chain;
+use ossc_config::{Log, LogFormat, LogLevel};
+
+/// Arguments of the command.
+#[derive(Debug, clap::Args)]
+pub(super) struct Csi {
+    /// Settings of the driver, as the chart writes them
+    #[arg(long, value_name = "FILE", default_value = "/etc/ossc/driver/driver.json", global = true)]
+    settings: PathBuf,
+
+    #[command(subcommand)]
+    task: Task,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Task {
+    /// Run the CSI node driver
+    Node,
+    /// Show all models of this node
+    Status,
+    /// Delete all models of the driver from this node, when the driver has ended
+    CleanUp,
+    /// Wait until no pod uses a volume of the driver; fail after 30 s
+    AwaitUnused,
+    /// Wait at most 90 s until all nodes have run clean-up, and name the others
+    AwaitCleanUp,
+}
+
+impl Csi {
+    pub(super) fn run(self) -> Exit {
+        let settings = match Settings::read(&self.settings) {
+            Ok(settings) => settings,
+            Err(error) => return fail(&error, Exit::USAGE),
+        };
+        let is_json = settings.config.get("logFormat").is_some_and(|format| format == "json");
+        let format = if is_json { LogFormat::Json } else { LogFormat::Human };
+        if let Err(error) = logging::start(&Log { level: LogLevel::Info, format, path: None }) {
+            return exit::report(&error, false);
+        }
+        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime,
+            Err(source) => return exit::of_system("start the event loop", source, true),
+        };
+        let result = tokio::task::LocalSet::new().block_on(&runtime, async {
+            match self.task {
+                Task::Node => driver::run(settings).await,
+                // The reader may have closed the pipe.
+                Task::Status => driver::status(&settings)
+                    .await
+                    .map(|text| drop(std::io::stdout().write_all(text.as_bytes()))),
+                Task::CleanUp => uninstall::clean_up(&settings).await,
+                Task::AwaitUnused => uninstall::await_unused(&settings).await,
+                Task::AwaitCleanUp => uninstall::await_clean_up(&settings).await.map(print_result),
+            }
+        });
+        result.map_or_else(|error| fail(&error, Exit::INTERNAL), |()| Exit::SUCCESS)
+    }
+}
+
+fn fail(error: &driver::Error, exit: Exit) -> Exit {
+    print_error(error_chain(error));
+    exit
+}

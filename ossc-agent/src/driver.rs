@@ -1,0 +1,152 @@
+//! The CSI node driver, which gives pods the models that they name.
+//!
+//! For each volume, `attributes` decides which source and keys it may use, and `source` lists the model and checks the keys. `cache`
+//! chooses the node's copy of that version, or makes room for a new one. An ordinary agent fills each copy (`agent_process`), and
+//! `publish` mounts it. `preload` does the same ahead of any pod for the models of the chart, and `node_status` reports all of it on
+//! the node's object. The driver keeps no list of volumes: the mount table has them (`usage`).
+
+mod agent_process;
+mod attributes;
+mod budget;
+mod cache;
+mod error;
+mod model_copy;
+mod node_status;
+mod preload;
+mod publish;
+mod settings;
+mod source;
+pub(crate) mod uninstall;
+mod usage;
+
+pub(crate) use self::error::Error;
+pub(crate) use self::settings::Settings;
+
+use std::convert::Infallible;
+use std::fs::{self, DirBuilder, File};
+use std::future::pending;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, UnixListener};
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::cache::Cache;
+use self::model_copy::ModelCopy;
+use self::node_status::NodeStatus;
+use self::preload::Preloader;
+use self::publish::Publisher;
+use ossc_base::error_chain;
+use ossc_csi::Plugin;
+
+/// Interval at which the driver looks at its copies and reports them.
+const TICK: Duration = Duration::from_secs(2);
+/// The port that the chart names `metrics`.
+const METRICS_PORT: u16 = 9464;
+
+/// Runs the driver until SIGTERM or SIGINT. Its agents then leave their readers to the keeper service.
+pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
+    // The settings of the agents have keys.
+    ossc_sys::privileges::set_nondumpable()
+        .map_err(Error::io("keep keys out of core files of", "the driver"))?;
+    let settings = Rc::new(settings);
+    let node = Rc::new(NodeStatus::new(&settings)?);
+    let _lock = lock(&settings)?;
+    let listen = |kind| signal(kind).map_err(Error::io("receive signals for", "the driver"));
+    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let cache = Rc::new(Cache::open(Rc::clone(&settings), Rc::clone(&node))?);
+    let preloader = Rc::new(Preloader::new(Rc::clone(&settings), Rc::clone(&cache)));
+    let publisher = Publisher::new(Rc::clone(&settings), Rc::clone(&cache), Rc::clone(&preloader));
+
+    let socket = settings.socket();
+    // The kubelet registers a driver when its socket is created.
+    fs::remove_file(&socket).ok();
+    let listener = UnixListener::bind(&socket).map_err(Error::io("listen at", &socket))?;
+    let plugin = Plugin { name: settings.name.clone(), node: node.name().to_owned(), socket: socket.clone() };
+    let result = tokio::select! {
+        never = ossc_csi::serve(listener, plugin, Rc::new(publisher)) => match never {},
+        never = maintain(&cache, &preloader, &node) => match never {},
+        error = serve_metrics(&settings, &node, Rc::clone(&cache)) => Err(error),
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    };
+    fs::remove_file(&socket).ok();
+    cache.shut_down(node.is_uninstalled()).await;
+    result
+}
+
+/// Waits until no other driver of this name runs on the node. In an upgrade, the new pod starts before the old one ends.
+fn lock(settings: &Settings) -> Result<File, Error> {
+    for folder in [settings.run_dir(), settings.state_dir()] {
+        // Pods with a host path walk through the folders above.
+        let above = folder.parent().map_or(Ok(()), |above| ossc_sys::file::create_public_dirs(above, |_| ()));
+        let created = above.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(&folder));
+        created.map_err(Error::io("create", &folder))?;
+    }
+    let folder = File::open(settings.run_dir()).map_err(Error::io("open", settings.run_dir()))?;
+    if folder.try_lock().is_err() {
+        tracing::info!(event = "driver_awaited", "waiting for the earlier driver of this node to end");
+        folder.lock().map_err(Error::io("lock", settings.run_dir()))?;
+    }
+    Ok(folder)
+}
+
+/// Starts and stops agents, evicts copies, and reports the result.
+async fn maintain(cache: &Cache, preloader: &Rc<Preloader>, node: &NodeStatus) -> Infallible {
+    loop {
+        // The agents of a restarted driver come first, because readers wait for them.
+        let copies = cache.maintain().await;
+        node.labels().await.iter().for_each(|labels| preloader.update(labels));
+        match copies {
+            Ok(copies) => node.report(&copies, &preloader.failures()).await,
+            Err(error) => {
+                tracing::warn!(
+                    event = "copies_not_maintained",
+                    error = error_chain(&error),
+                    "cannot maintain the copies"
+                );
+            }
+        }
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+async fn serve_metrics(settings: &Settings, node: &NodeStatus, cache: Rc<Cache>) -> Error {
+    if !settings.metrics {
+        return pending().await;
+    }
+    let listener = match TcpListener::bind((node.address(), METRICS_PORT)).await {
+        Ok(listener) => listener,
+        Err(source) => return Error::io("listen at", "the port of the metrics")(source),
+    };
+    let node = node.name().to_owned();
+    let collect = async move || {
+        let mut agents = Vec::new();
+        for copy in cache.copies() {
+            if let Ok(text) = ossc_status::Client::new(&copy.record().dir).metrics().await {
+                agents.push((format!("{node}/{}", copy.name()), String::from_utf8_lossy(&text).into_owned()));
+            }
+        }
+        agents
+    };
+    match ossc_csi::metrics::serve(listener, collect).await {}
+}
+
+/// The status of each copy of this node, as text.
+pub(crate) async fn status(settings: &Settings) -> Result<String, Error> {
+    let mut texts = Vec::new();
+    for copy in ModelCopy::open_all(settings)? {
+        let record = copy.record();
+        texts.push(match ossc_status::Client::new(&record.dir).status().await {
+            Ok(snapshot) => ossc_status::text(&snapshot, false),
+            Err(_) => format!(
+                "{} -> {}\n{} %, without an agent\n",
+                record.url,
+                record.dir.display(),
+                record.percent
+            ),
+        });
+    }
+    Ok(if texts.is_empty() { "This node has no model.\n".to_owned() } else { texts.join("\n") })
+}

@@ -1,0 +1,200 @@
+//! Runs the agent of a copy as a child process, and starts it again if it fails.
+//!
+//! The child is `ossc-agent supervise`, so readers are held as in a container with one agent.
+
+use std::cell::{Cell, RefCell};
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Map, Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::Command;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::Error;
+use super::model_copy::{ModelCopy, write_json};
+use super::node_status::NodeStatus;
+use super::source::Source;
+use ossc_base::error_chain;
+use ossc_config::Volume;
+use ossc_status::snapshot::Snapshot;
+use ossc_sys::procfs;
+
+/// Pauses before the next start, which double.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// The agent of a copy.
+pub(super) struct AgentProcess {
+    launch: Rc<Launch>,
+    stop: watch::Sender<bool>,
+    task: RefCell<Option<JoinHandle<()>>>,
+    started: Instant,
+}
+
+/// What each start needs, and the result of the last one.
+struct Launch {
+    copy: Rc<ModelCopy>,
+    source: Source,
+    node: Rc<NodeStatus>,
+    psk_file: Option<PathBuf>,
+    supervisor: Cell<Option<u32>>,
+    /// Why no child runs.
+    failure: RefCell<Option<String>>,
+}
+
+impl AgentProcess {
+    pub(super) fn start(
+        copy: Rc<ModelCopy>,
+        source: Source,
+        node: Rc<NodeStatus>,
+        psk_file: Option<PathBuf>,
+    ) -> Self {
+        let launch =
+            Rc::new(Launch { copy, source, node, psk_file, supervisor: None.into(), failure: None.into() });
+        let (stop, stopped) = watch::channel(false);
+        let task = tokio::task::spawn_local(Rc::clone(&launch).keep_running(stopped));
+        Self { launch, stop, task: Some(task).into(), started: Instant::now() }
+    }
+
+    pub(super) fn source(&self) -> &Source {
+        &self.launch.source
+    }
+
+    pub(super) fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// The status of the load, or None until its files are visible.
+    pub(super) async fn status(&self) -> Result<Option<Snapshot>, Error> {
+        let record = self.launch.copy.record();
+        if let Some(reason) = self.launch.failure.borrow().clone() {
+            return Err(Error::Load { url: record.url, reason });
+        }
+        // An agent of another pod may still serve the directory, with another version.
+        let is_child = |status: &Snapshot| {
+            procfs::parent_pid(status.agent.pid)
+                .is_ok_and(|parent| Some(parent) == self.launch.supervisor.get())
+        };
+        Ok(ossc_status::Client::new(&record.dir).status().await.ok().filter(is_child))
+    }
+
+    /// Whether it cannot start, or cannot fetch some files.
+    pub(super) async fn is_failing(&self) -> bool {
+        !self.status().await.is_ok_and(|status| status.is_none_or(|status| status.refused.is_empty()))
+    }
+
+    /// Asks the agent to end. Its readers wait for the next one.
+    pub(super) fn request_stop(&self) {
+        self.stop.send_replace(true);
+    }
+
+    /// Ends the agent, and waits for that.
+    pub(super) async fn stop(&self) {
+        self.request_stop();
+        if let Some(task) = self.task.take() {
+            task.await.ok();
+        }
+    }
+}
+
+impl Launch {
+    async fn keep_running(self: Rc<Self>, mut stopped: watch::Receiver<bool>) {
+        let mut pause = FIRST_PAUSE;
+        while !*stopped.borrow() {
+            self.failure.replace(None);
+            let failure = self.run(&mut stopped).await.unwrap_or_else(|error| error_chain(&error));
+            self.failure.replace(Some(failure));
+            if tokio::time::timeout(pause, stopped.wait_for(|is_stopped| *is_stopped)).await.is_ok() {
+                break;
+            }
+            pause = LONGEST_PAUSE.min(pause * 2);
+        }
+        self.node.withdraw(&self.copy.id);
+    }
+
+    /// Runs one child to its end, and passes on its log. Returns its last error.
+    async fn run(&self, stopped: &mut watch::Receiver<bool>) -> Result<String, Error> {
+        let (record, file) = (self.copy.record(), self.copy.config_file());
+        write_json(&file, &self.config().await)?;
+        let mut command = Command::new(std::env::current_exe().map_err(Error::io("find", "this program"))?);
+        command.args(["supervise", "--config"]).arg(file).stdin(Stdio::null()).stderr(Stdio::piped());
+        command
+            .env_clear()
+            .envs(self.source.environment())
+            .env(Volume::VERSION_VARIABLE, &record.content.version);
+        command.envs(record.subfolder().map(|folder| (Volume::FOLDER_VARIABLE, folder)));
+        let mut child = command.spawn().map_err(Error::io("start the agent of", &record.dir))?;
+        self.supervisor.set(child.id());
+        let log = child
+            .stderr
+            .take()
+            .ok_or_else(|| Error::io("read", "the agent's log")(std::io::ErrorKind::NotFound.into()))?;
+        let (mut lines, mut last_error, mut is_stopping) = (BufReader::new(log).split(b'\n'), None, false);
+        loop {
+            tokio::select! {
+                line = lines.next_segment() => {
+                    let Ok(Some(line)) = line else { break };
+                    let line = String::from_utf8_lossy(&line);
+                    last_error = error_in(&line).or(last_error);
+                    self.log(&line);
+                }
+                _ = stopped.wait_for(|is_stopped| *is_stopped), if !is_stopping => {
+                    is_stopping = true;
+                    // The process is not reaped yet, so the id is still its own.
+                    child.id().map(|pid| kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM));
+                }
+            }
+        }
+        let status = child.wait().await.map_err(Error::io("wait for the agent of", &record.dir))?;
+        Ok(last_error.unwrap_or_else(|| format!("the agent has ended with {status}")))
+    }
+
+    /// The configuration file. The chart's own settings for peers override those of the driver.
+    async fn config(&self) -> Map<String, Value> {
+        let (record, mut config) = (self.copy.record(), self.source.config.clone());
+        // A copy keeps its version.
+        config.remove("onChange");
+        config.extend([
+            ("modelDir".to_owned(), json!(record.dir)),
+            ("inMemory".to_owned(), json!(record.in_memory)),
+        ]);
+        config.extend(record.disk_dir.as_ref().map(|directory| ("copyDir".to_owned(), json!(directory))));
+        if let Some((url, endpoint)) = &record.content.commit {
+            config.extend([("from".to_owned(), json!(url)), ("endpoint".to_owned(), json!(endpoint))]);
+        }
+        if let Some(psk_file) = &self.psk_file {
+            let mut peers = self.node.announce(&self.copy.id, &record).await;
+            peers.insert("pskFile".to_owned(), json!(psk_file));
+            peers.extend(config.get("peers").and_then(Value::as_object).cloned().unwrap_or_default());
+            config.insert("peers".to_owned(), peers.into());
+        }
+        config
+    }
+
+    /// Writes a line of the agent's log to the driver's, with the name of the copy.
+    fn log(&self, line: &str) {
+        let name = self.copy.name();
+        let line = match line.strip_prefix('{') {
+            Some(fields) => format!("{{\"model\":{},{fields}\n", json!(name)),
+            None => format!("{line} model={name}\n"),
+        };
+        // A lost line must not end a load.
+        std::io::stderr().write_all(line.as_bytes()).ok();
+    }
+}
+
+/// The message of a line that reports an error, in either format of the log or before the log has started.
+fn error_in(line: &str) -> Option<String> {
+    if let Ok(fields) = serde_json::from_str::<Value>(line) {
+        return fields["message"].as_str().filter(|_| fields["level"] == "ERROR").map(str::to_owned);
+    }
+    let after_time = line.split_once(' ').and_then(|(_, rest)| rest.strip_prefix("ERROR "));
+    after_time.or(line.strip_prefix("ossc-agent: ")).map(str::to_owned)
+}

@@ -1,0 +1,265 @@
+//! Reads the attributes and the secret of a volume, and applies the administrator's limits.
+//!
+//! Anyone who can create a pod writes these. So a volume gets no keys but those of its own secret, no files of the driver, and no
+//! server but the public ones of the stores, unless the settings allow more.
+
+use super::Error;
+use super::settings::{Settings, Variables};
+use super::source::{Connected, Source};
+use ossc_base::text::{escape_control, parse_bool};
+use ossc_csi::PublishRequest;
+use ossc_origin::origin_of;
+
+/// The kubelet adds keys with this prefix, and overwrites those that the pod has given.
+const OF_KUBELET: &str = "csi.storage.k8s.io/";
+/// Attributes, and the variables of the agent that they become.
+const ATTRIBUTES: [(&str, &str); 5] = [
+    ("from", "OSSC_FROM"),
+    ("endpoint", "OSSC_ENDPOINT"),
+    ("region", "OSSC_REGION"),
+    ("include", "OSSC_INCLUDE"),
+    ("exclude", "OSSC_EXCLUDE"),
+];
+/// Variables that a secret may have: keys, and the place of their store. Other programs may use further ones.
+const KEYS: &str = "OSS_ACCESS_KEY_ID OSS_ACCESS_KEY_SECRET OSS_SESSION_TOKEN ALIBABA_CLOUD_ACCESS_KEY_ID \
+    ALIBABA_CLOUD_ACCESS_KEY_SECRET ALIBABA_CLOUD_SECURITY_TOKEN AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN HF_TOKEN \
+    HUGGING_FACE_HUB_TOKEN MODELSCOPE_API_TOKEN";
+const PLACES: &str = "OSS_ENDPOINT OSS_REGION AWS_ENDPOINT_URL AWS_ENDPOINT_URL_S3 AWS_REGION AWS_DEFAULT_REGION HF_ENDPOINT MODELSCOPE_ENDPOINT";
+/// Keys of the chart's `config` that choose the files of its own models, and those that choose its own credentials.
+const OF_MODELS: [&str; 3] = ["include", "exclude", "offline"];
+const OF_IDENTITY: [&str; 4] = ["credentials", "credentialsFile", "profile", "ecsRole"];
+const PUBLIC_SERVERS: [&str; 4] = [
+    "https://huggingface.co",
+    "https://www.modelscope.cn",
+    "https://www.modelscope.ai",
+    "https://storage.googleapis.com",
+];
+
+/// What a volume asks for.
+pub(super) enum Volume {
+    /// A model of the chart, by its name. Only a PersistentVolume, which an administrator creates, can name one.
+    Claim(String),
+    Inline(Inline),
+}
+
+/// A volume that names its source.
+pub(super) struct Inline {
+    pub(super) source: Source,
+    pub(super) in_memory: bool,
+    /// The mount waits for the whole model.
+    pub(super) awaits_complete: bool,
+}
+
+impl Volume {
+    pub(super) fn parse(request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
+        let of_kubelet =
+            |name: &str| request.volume_context.get(&format!("{OF_KUBELET}{name}")).map(String::as_str);
+        let is_persistent = of_kubelet("ephemeral") == Some("false");
+        let may_use_identity = settings
+            .identity_namespaces
+            .iter()
+            .any(|namespace| Some(namespace.as_str()) == of_kubelet("pod.namespace"));
+        let source = source(&request.secrets, may_use_identity, settings)?;
+        let mut inline = Inline { source, in_memory: false, awaits_complete: false };
+        for (name, value) in request.volume_context.iter().filter(|(name, _)| !name.starts_with(OF_KUBELET)) {
+            let invalid = |wanted| {
+                Error::Volume(format!(
+                    "volume attribute {}: '{}': {wanted}",
+                    escape_control(name),
+                    escape_control(value)
+                ))
+            };
+            match (name.as_str(), value.trim()) {
+                ("model", model) if is_persistent => return Ok(Self::Claim(model.to_owned())),
+                ("inMemory", value) => {
+                    inline.in_memory = parse_bool(value).ok_or_else(|| invalid("write true or false"))?
+                }
+                ("ready", value @ ("visible" | "complete")) => inline.awaits_complete = value == "complete",
+                ("ready", _) => return Err(invalid("write visible or complete")),
+                (name, value) => {
+                    let unknown = || {
+                        invalid(
+                            "unknown; there are from, endpoint, region, include, exclude, inMemory and ready",
+                        )
+                    };
+                    let (_, variable) =
+                        ATTRIBUTES.iter().find(|(known, _)| *known == name).ok_or_else(unknown)?;
+                    inline.source.env.insert((*variable).to_owned(), value.to_owned());
+                }
+            }
+        }
+        let Some(from) = inline.source.env.remove("OSSC_FROM").filter(|from| !from.is_empty()) else {
+            return Err(Error::Volume(
+                "the volume has no source: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
+            ));
+        };
+        // The chart applies its default endpoint to its own models by the same rule.
+        let is_of_oss = origin_of(&settings.endpoint).is_some_and(|server| server.contains("://oss-"));
+        if !settings.endpoint.is_empty()
+            && (from.starts_with("oss://") || from.starts_with("s3://") && !is_of_oss)
+        {
+            inline.source.config.insert("endpoint".to_owned(), settings.endpoint.as_str().into());
+        }
+        inline.source.config.insert("from".to_owned(), from.into());
+        Ok(Self::Inline(inline))
+    }
+}
+
+/// The settings and keys of a volume, without its attributes.
+fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Result<Source, Error> {
+    let has_identity = may_use_identity && secret.is_empty();
+    let (mut config, mut env) = (settings.config.clone(), settings.env.clone());
+    config.retain(|key, _| {
+        !OF_MODELS.contains(&key.as_str()) && (has_identity || !OF_IDENTITY.contains(&key.as_str()))
+    });
+    env.extend(
+        settings.credentials().into_iter().filter(|(name, _)| has_identity || name == "OSSC_ORIGIN_PROXY"),
+    );
+    let is_in = |names: &str, name: &str| names.split_whitespace().any(|known| known == name);
+    if !secret.is_empty() && !secret.keys().any(|name| is_in(KEYS, name)) {
+        return Err(Error::Volume(
+            "the volume's secret has no key for a store: name its entries OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, \
+             AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, HF_TOKEN or MODELSCOPE_API_TOKEN"
+                .to_owned(),
+        ));
+    }
+    if !has_identity {
+        env.retain(|name, _| !is_in(KEYS, name));
+        config.insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
+    }
+    env.extend(secret.clone().into_iter().filter(|(name, _)| is_in(KEYS, name) || is_in(PLACES, name)));
+    Ok(Source { config, env, has_identity })
+}
+
+impl Inline {
+    /// Checks the settings, and that the pod may name these servers. Sends nothing.
+    pub(super) fn connect(&self, settings: &Settings) -> Result<Connected, Error> {
+        let connected = self.source.connect()?;
+        let defaults = settings.env.clone().into_iter().chain(settings.credentials());
+        let defaults = defaults.filter(|(name, _)| name.contains("_ENDPOINT")).map(|(_, endpoint)| endpoint);
+        let allowed = defaults.chain(settings.endpoints.clone()).chain([settings.endpoint.clone()]);
+        let allowed: Vec<_> = allowed.filter_map(|endpoint| origin_of(&endpoint)).collect();
+        match connected
+            .client
+            .servers()
+            .into_iter()
+            .find(|server| !is_public(server) && !allowed.contains(server))
+        {
+            Some(server) => Err(Error::Forbidden(format!(
+                "pods may not read from {server}: an administrator can add it to volumes.endpoints in the values of the chart"
+            ))),
+            None => Ok(connected),
+        }
+    }
+}
+
+/// Whether a store's provider runs this server. Other names in the providers' domains belong to their customers.
+fn is_public(server: &str) -> bool {
+    let host = server.split_once("://").map_or(server, |(_, host)| host);
+    match host.strip_suffix(".cn").unwrap_or(host).split('.').collect::<Vec<_>>()[..] {
+        [service, "aliyuncs", "com"] => service.starts_with("oss-") && !host.ends_with(".cn"),
+        [service, "amazonaws", "com"]
+        | [service, _, "amazonaws", "com"]
+        | [service, "dualstack", _, "amazonaws", "com"] => {
+            ["s3", "s3-fips", "s3-accelerate"].contains(&service)
+        }
+        _ => PUBLIC_SERVERS.contains(&server),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ossc_base::error_chain;
+    use ossc_origin::CredentialSource;
+
+    use super::*;
+
+    const KEY: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "pod"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+
+    fn variables(pairs: &[(&str, &str)]) -> Variables {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    /// The source of a volume of a pod in this namespace, on a node whose administrator has keys.
+    fn open(
+        namespace: &str,
+        attributes: &[(&str, &str)],
+        secret: &[(&str, &str)],
+    ) -> Result<(Source, Connected), String> {
+        let credentials = tempfile::tempdir().unwrap();
+        for (name, _) in KEY {
+            std::fs::write(credentials.path().join(name), "administrator").unwrap();
+        }
+        let settings = Settings {
+            endpoint: "http://default:9000".to_owned(),
+            endpoints: vec!["http://Allowed:80/".to_owned()],
+            identity_namespaces: vec!["trusted".to_owned()],
+            credentials_dir: credentials.path().to_owned(),
+            ..Settings::default()
+        };
+        let facts =
+            [("csi.storage.k8s.io/ephemeral", "true"), ("csi.storage.k8s.io/pod.namespace", namespace)];
+        let volume_context = variables(&[attributes, &facts].concat());
+        let request =
+            PublishRequest { volume_context, secrets: variables(secret), ..PublishRequest::default() };
+        let open = || match Volume::parse(&request, &settings)? {
+            Volume::Inline(inline) => Ok::<_, Error>((inline.source.clone(), inline.connect(&settings)?)),
+            Volume::Claim(name) => panic!("a pod got the model {name}"),
+        };
+        open().map_err(|error| error_chain(&error))
+    }
+
+    #[test]
+    fn only_listed_namespaces_get_the_administrators_keys() {
+        let key_of = |namespace, secret| {
+            let (source, connected) = open(namespace, &[("from", "s3://bucket/m/")], secret).unwrap();
+            let is_anonymous = matches!(connected.config.sources[0].credentials, CredentialSource::Anonymous);
+            (source.environment().remove("AWS_ACCESS_KEY_ID"), is_anonymous)
+        };
+        assert_eq!(key_of("other", &[]), (None, true));
+        assert_eq!(key_of("trusted", &[]), (Some("administrator".to_owned()), false));
+        assert_eq!(key_of("trusted", &KEY), (Some("pod".to_owned()), false));
+        let secret = [KEY[0], KEY[1], ("AWS_CONFIG_FILE", "/etc/ossc"), ("LD_PRELOAD", "x")];
+        assert_eq!(open("other", &[("from", "s3://bucket/m/")], &secret).unwrap().0.env, variables(&KEY));
+    }
+
+    #[test]
+    fn mistakes_and_other_servers_are_refused_with_their_cause() {
+        let from = ("from", "s3://bucket/m/");
+        open("other", &[from, ("endpoint", "http://allowed")], &KEY).map(drop).unwrap();
+        let other_endpoint = [KEY[0], KEY[1], ("AWS_ENDPOINT_URL", "http://inner:81")];
+        for (attributes, secret, cause) in [
+            (&[from, ("endpoint", "http://inner")][..], &KEY[..], "may not read from http://inner"),
+            (&[from], &other_endpoint, "may not read from http://inner:81"),
+            (&[("model", "qwen3")], &[], "attribute model"),
+            (&[from, ("inmemory", "true")], &[], "unknown; there are"),
+            (&[from, ("ready", "soon")], &[], "write visible or complete"),
+            (&[], &[], "has no source"),
+            (&[from], &[("password", "x")], "has no key for a store"),
+        ] {
+            let error = open("trusted", attributes, secret).map(drop).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn customers_servers_in_a_providers_domain_are_not_public() {
+        for host in [
+            "s3.amazonaws.com",
+            "s3.cn-north-1.amazonaws.com.cn",
+            "oss-cn-beijing-internal.aliyuncs.com",
+            "huggingface.co",
+        ] {
+            assert!(is_public(&format!("https://{host}")), "{host}");
+        }
+        for server in [
+            "https://s3.elb.us-east-1.amazonaws.com",
+            "https://ec2-1.compute-1.amazonaws.com",
+            "https://s3.amazonaws.com:8443",
+            "https://oss-x.fc.aliyuncs.com",
+            "http://huggingface.co",
+        ] {
+            assert!(!is_public(server), "{server}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Errors of the driver. Those of a volume become an event of its pod.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::agent;
+use ossc_base::{ByteSize, error_chain};
+use ossc_csi::{Code, Status};
+
+/// Why the driver or one of its volumes failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("cannot {action} {}", path.display())]
+    Io { action: &'static str, path: PathBuf, source: io::Error },
+    #[error("{} is invalid; correct the values of the chart", .0.display())]
+    Settings(PathBuf, #[source] serde_json::Error),
+    #[error("{0} is not set or invalid; the chart sets it for the driver's pod")]
+    Variable(&'static str),
+    #[error(transparent)]
+    Api(#[from] ossc_csi::ApiError),
+    /// A mistake in the pod's volume or secret.
+    #[error("{0}")]
+    Volume(String),
+    /// The settings of the driver do not allow what the pod asks for.
+    #[error("{0}")]
+    Forbidden(String),
+    #[error(transparent)]
+    Source(#[from] agent::Error),
+    #[error(
+        "{url} needs {needed} of {place}, but the driver can make room for only {room}: delete pods that use other models, \
+         free space, or raise volumes.{place}Budget in the values of the chart"
+    )]
+    NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str },
+    /// The last error in the log of an agent, or the state of its load.
+    #[error("{url}: {reason}")]
+    Load { url: String, reason: String },
+    #[error("pods still use volumes of the driver, and cannot end without it: delete them first. {0}")]
+    InUse(String),
+}
+
+impl Error {
+    /// `action` and `path` complete the sentence "cannot ...".
+    pub(super) fn io(action: &'static str, path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { action, path: path.as_ref().to_owned(), source }
+    }
+
+    /// Whether the store cannot be reached, rather than refusing a request.
+    pub(super) fn is_outage(&self) -> bool {
+        matches!(self, Self::Source(agent::Error::Oss(error)) if error.is_retryable())
+    }
+}
+
+impl From<ossc_origin::Error> for Error {
+    fn from(error: ossc_origin::Error) -> Self {
+        Self::Source(error.into())
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        let code = match error {
+            Error::Volume(_) | Error::Source(agent::Error::Config(_)) => Code::InvalidArgument,
+            Error::Forbidden(_) => Code::PermissionDenied,
+            _ => Code::FailedPrecondition,
+        };
+        code.with(error_chain(&error))
+    }
+}

@@ -1,0 +1,228 @@
+//! One version of a model on this node: its record, its directory and its links.
+//!
+//! A copy is the model directory `FOLDER/.copies/ID`, with the files in its folder `files`. A directory `FOLDER/NAME` that an
+//! earlier chart has filled is a copy as well, with the files at its top.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use super::Error;
+use super::settings::{RUN_DIR, Settings};
+use super::source::{Content, Source};
+use ossc_modeldir::{STATE_DIR, model_link};
+use ossc_sys::file::create_public_dirs;
+
+pub(super) const COPIES: &str = ".copies";
+pub(super) const FILES: &str = "files";
+
+/// The stored description of a copy, `STATE_DIR/csi/DRIVER/ID.json`. Its modification time is that of the last use.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Record {
+    /// The source, for people.
+    pub(super) url: String,
+    pub(super) content: Content,
+    pub(super) folder: PathBuf,
+    /// The model directory.
+    pub(super) dir: PathBuf,
+    pub(super) in_memory: bool,
+    /// Of a model in memory: the directory of its copy on the disk.
+    pub(super) disk_dir: Option<PathBuf>,
+    /// The models of the chart of which this is the current version.
+    pub(super) models: BTreeSet<String>,
+    /// It is or was one of those, so containers may mount it by a host path.
+    pub(super) is_of_chart: bool,
+    /// Share of the bytes that were ready when its agent was last asked.
+    pub(super) percent: u64,
+}
+
+impl Record {
+    /// The folder of the model directory that has the files.
+    pub(super) fn subfolder(&self) -> Option<&'static str> {
+        self.dir.starts_with(self.folder.join(COPIES)).then_some(FILES)
+    }
+
+    /// The directory that pods get.
+    pub(super) fn files(&self) -> PathBuf {
+        self.subfolder().map_or_else(|| self.dir.clone(), |folder| self.dir.join(folder))
+    }
+
+    /// Whether an agent has laid out the files. A reboot empties a copy in memory.
+    pub(super) fn is_laid_out(&self) -> bool {
+        self.dir.join(STATE_DIR).exists()
+    }
+}
+
+/// A copy, and the files that describe it.
+pub(super) struct ModelCopy {
+    pub(super) id: String,
+    record: RefCell<Record>,
+    record_file: PathBuf,
+    /// In memory, so that the next driver continues the load at once, and no key is on a disk.
+    source_file: PathBuf,
+}
+
+impl ModelCopy {
+    /// All recorded copies. A damaged record is logged and left out.
+    pub(super) fn open_all(settings: &Settings) -> Result<Vec<Self>, Error> {
+        let mut copies = Vec::new();
+        for entry in
+            fs::read_dir(settings.state_dir()).map_err(Error::io("list", settings.state_dir()))?.flatten()
+        {
+            let (name, path) = (entry.file_name(), entry.path());
+            let Some(id) = name.to_str().and_then(|name| name.strip_suffix(".json")) else { continue };
+            match fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Record>(&text)?)) {
+                Ok(record) => {
+                    let percent = if record.is_laid_out() { record.percent } else { 0 };
+                    copies.push(Self::new(settings, id, Record { percent, ..record }));
+                }
+                Err(error) => tracing::warn!(
+                    event = "copy_record_damaged",
+                    path = %path.display(),
+                    %error,
+                    "cannot read the record of a copy; remove it, and the directory of its name in .copies"
+                ),
+            }
+        }
+        Ok(copies)
+    }
+
+    /// Records a new copy.
+    pub(super) fn create(settings: &Settings, id: &str, record: Record) -> Result<Self, Error> {
+        let copy = Self::new(settings, id, record);
+        write_json(&copy.record_file, &copy.record())?;
+        Ok(copy)
+    }
+
+    fn new(settings: &Settings, id: &str, record: Record) -> Self {
+        let name = format!("{id}.json");
+        let (record_file, source_file) = (settings.state_dir().join(&name), settings.run_dir().join(&name));
+        Self { id: id.to_owned(), record: record.into(), record_file, source_file }
+    }
+
+    pub(super) fn record(&self) -> Record {
+        self.record.borrow().clone()
+    }
+
+    /// Its name in the chart, or else its id.
+    pub(super) fn name(&self) -> String {
+        self.record().models.pop_first().unwrap_or_else(|| self.id.clone())
+    }
+
+    pub(super) fn update(&self, change: impl FnOnce(&mut Record)) -> Result<(), Error> {
+        let (mut record, last_use) = (self.record(), self.last_use());
+        change(&mut record);
+        if record != *self.record.borrow() {
+            write_json(&self.record_file, &record)?;
+            self.set_last_use(last_use);
+            self.record.replace(record);
+        }
+        Ok(())
+    }
+
+    pub(super) fn last_use(&self) -> SystemTime {
+        fs::metadata(&self.record_file).and_then(|file| file.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
+    }
+
+    pub(super) fn idle_time(&self) -> Duration {
+        self.last_use().elapsed().unwrap_or_default()
+    }
+
+    /// A failure only changes the order of evictions.
+    pub(super) fn set_last_use(&self, time: SystemTime) {
+        File::open(&self.record_file).and_then(|file| file.set_modified(time)).ok();
+    }
+
+    /// The source of its last agent since the node has started.
+    pub(super) fn source(&self) -> Option<Source> {
+        serde_json::from_slice(&fs::read(&self.source_file).ok()?).ok()
+    }
+
+    pub(super) fn set_source(&self, source: &Source) -> Result<(), Error> {
+        write_json(&self.source_file, source)
+    }
+
+    /// The configuration file of its agent.
+    pub(super) fn config_file(&self) -> PathBuf {
+        self.source_file.with_extension("config")
+    }
+
+    /// Lets this path in its folder, and the same below /run/ossc, lead to the files. The second link leads through that of the
+    /// agent, so it works only while they are visible. A directory with files stays as it is.
+    pub(super) fn link(&self, path: &Path) -> Result<(), Error> {
+        let record = self.record();
+        let files = record.files();
+        let (Some(_), Ok(target)) = (record.subfolder(), files.strip_prefix(&record.folder)) else {
+            return Ok(());
+        };
+        for link in [path.to_owned(), in_run_dir(path)] {
+            // A container runtime creates an empty directory in place of a missing host path.
+            fs::remove_dir(&link).ok();
+            if fs::symlink_metadata(&link).is_ok_and(|found| !found.is_symlink()) {
+                break;
+            }
+            let new = link.with_file_name(format!(".{}", self.id));
+            fs::remove_file(&new).ok();
+            let parent = link.parent().map_or(Ok(()), |parent| create_public_dirs(parent, |_| ()));
+            parent
+                .and_then(|()| symlink(target, &new))
+                .and_then(|()| fs::rename(&new, &link))
+                .map_err(Error::io("link", &link))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the copy, whose agent has ended.
+    pub(super) async fn remove(&self) -> Result<(), Error> {
+        let record = self.record();
+        for directory in [Some(record.dir.clone()), record.disk_dir.clone()].into_iter().flatten() {
+            remove_model_dir(directory).await?;
+        }
+        let folders = [record.folder.clone(), in_run_dir(&record.folder)];
+        let entries = folders.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+        let own = Path::new(COPIES).join(&self.id);
+        let links = entries.filter(|link| fs::read_link(link).is_ok_and(|target| target.starts_with(&own)));
+        for path in links.chain([self.config_file(), self.source_file.clone(), self.record_file.clone()]) {
+            ignore_missing(fs::remove_file(&path)).map_err(Error::io("remove", &path))?;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes a model directory with its tmpfs, its kernel lock and its link.
+pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
+    let failed = Error::io("remove", directory.clone());
+    let remove = move || {
+        ossc_sys::kernel_lock::find(&directory)
+            .unwrap_or_default()
+            .iter()
+            .try_for_each(|lock| lock.remove())?;
+        model_link::remove_named(&directory);
+        ossc_sys::bind_mount::unmount(&directory)?;
+        ignore_missing(fs::remove_dir_all(&directory))
+    };
+    tokio::task::spawn_blocking(remove).await.map_err(io::Error::from).flatten().map_err(failed)
+}
+
+/// The place of the link to a model directory.
+pub(super) fn in_run_dir(path: &Path) -> PathBuf {
+    Path::new(RUN_DIR).join(path.strip_prefix("/").unwrap_or(path))
+}
+
+pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Replaces a file atomically. ext4 and btrfs store its data before the rename; a sync could wait for a whole load.
+pub(super) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
+    let new = path.with_extension("new");
+    let write = || File::create(&new)?.write_all(&serde_json::to_vec_pretty(value)?);
+    write().and_then(|()| fs::rename(&new, path)).map_err(Error::io("write", path))
+}

@@ -1,0 +1,188 @@
+//! Loads the models of the chart ahead of their pods.
+//!
+//! A driver lists each model once, so that all claims get the version that was loaded ahead. It lists again when the keys change, or
+//! while the load fails.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::Error;
+use super::cache::{Cache, Lease, Wanted};
+use super::model_copy::Record;
+use super::node_status::Labels;
+use super::settings::{Model, Settings};
+use super::source::{Connected, Content, Source};
+use ossc_base::error_chain;
+
+/// Interval at which a model is looked after, and a failed listing is repeated.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+struct State {
+    /// The version that claims get, and the source that has listed it.
+    chosen: Option<(Source, Content)>,
+    failure: Option<String>,
+    is_busy: bool,
+    checked: Option<Instant>,
+}
+
+/// The models of the chart on this node.
+pub(super) struct Preloader {
+    settings: Rc<Settings>,
+    cache: Rc<Cache>,
+    /// By the names of the models.
+    states: RefCell<BTreeMap<String, State>>,
+}
+
+impl Preloader {
+    /// Adopts the directories that agents of an earlier chart have filled. They stay where they are, because pods may have them.
+    pub(super) fn new(settings: Rc<Settings>, cache: Rc<Cache>) -> Self {
+        for model in &settings.models {
+            if let Err(error) = adopt(model, &settings, &cache) {
+                tracing::warn!(
+                    event = "directory_not_adopted",
+                    model = model.name,
+                    error = error_chain(&error),
+                    "cannot use the model's directory"
+                );
+            }
+        }
+        Self { settings, cache, states: RefCell::default() }
+    }
+
+    /// Starts the loads of the models for a node with these labels.
+    pub(super) fn update(self: &Rc<Self>, labels: &Labels) {
+        let models: Vec<_> = self.settings.models.iter().filter(|model| model.is_for(labels)).collect();
+        self.cache.set_wanted_models(models.iter().map(|model| model.name.clone()).collect());
+        self.states.borrow_mut().retain(|name, _| models.iter().any(|model| model.name == *name));
+        for model in models {
+            let is_due = |state: &mut State| {
+                state.checked.is_none_or(|time| time.elapsed() >= INTERVAL)
+                    && !std::mem::replace(&mut state.is_busy, true)
+            };
+            if self.with_state(model, is_due) {
+                tokio::task::spawn_local(Rc::clone(self).look_after(model.clone()));
+            }
+        }
+    }
+
+    /// URL and error of each model that has no copy.
+    pub(super) fn failures(&self) -> Vec<(String, String)> {
+        let states = self.states.borrow();
+        let failure = |model: &Model| {
+            Some((model.config.get("from")?.as_str()?.to_owned(), states.get(&model.name)?.failure.clone()?))
+        };
+        self.settings.models.iter().filter_map(failure).collect()
+    }
+
+    /// The copy for a claim.
+    pub(super) async fn acquire(&self, name: &str) -> Result<Lease, Error> {
+        let unknown = || {
+            Error::Volume(format!("the chart lists no model {name}; add it to `models`, or delete its claim"))
+        };
+        let model = self.settings.models.iter().find(|model| model.name == name).ok_or_else(unknown)?;
+        let source = Source::of_model(model, &self.settings);
+        let connected = source.connect()?;
+        let acquire = async |content: &Content| {
+            let (url, content, source) = (connected.config.urls(), content.clone(), source.clone());
+            self.cache
+                .acquire(Wanted {
+                    url,
+                    content,
+                    source,
+                    in_memory: model.in_memory,
+                    model: Some(model.clone()),
+                })
+                .await
+        };
+        let chosen =
+            self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| *earlier == source);
+        let present = self.present(model, &connected);
+        let listed = match (chosen, &present) {
+            (Some((_, content)), _) => Ok(content),
+            (None, Some(content)) if connected.config.offline => Ok(content.clone()),
+            (None, _) => connected.list(false).await,
+        };
+        let newest = match listed {
+            Ok(content) => acquire(&content).await,
+            Err(error) => Err(error),
+        };
+        let lease = match (newest, present) {
+            (Err(error), Some(content)) if error.is_outage() || matches!(error, Error::NoRoom { .. }) => {
+                tracing::warn!(
+                    event = "present_version_used",
+                    model = name,
+                    error = error_chain(&error),
+                    "using the version that the node has; restart the driver to load a newer one"
+                );
+                acquire(&content).await?
+            }
+            (newest, _) => newest?,
+        };
+        self.with_state(model, |state| {
+            (state.chosen, state.failure) = (Some((source.clone(), lease.record().content)), None)
+        });
+        Ok(lease)
+    }
+
+    /// The version of the model that the node has, if that is of the same source.
+    fn present(&self, model: &Model, connected: &Connected) -> Option<Content> {
+        let Content { origin, selection, .. } = connected.content(&[]);
+        let records = self.cache.copies().into_iter().map(|copy| copy.record());
+        let mut contents =
+            records.filter(|record| record.models.contains(&model.name)).map(|record| record.content);
+        contents
+            .find(|content| content.origin == origin && content.selection == selection && content.bytes > 0)
+    }
+
+    async fn look_after(self: Rc<Self>, model: Model) {
+        let source = Source::of_model(&model, &self.settings);
+        let is_current = self
+            .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));
+        if !is_current || self.cache.is_failing(&model.name).await {
+            self.with_state(&model, |state| state.chosen = None);
+            let failure = self.acquire(&model.name).await.err().map(|error| error_chain(&error));
+            let earlier =
+                self.with_state(&model, |state| std::mem::replace(&mut state.failure, failure.clone()));
+            if let (None, Some(error)) = (earlier, failure) {
+                tracing::error!(
+                    event = "preload_failed",
+                    model = model.name,
+                    error,
+                    "cannot load the model; trying again"
+                );
+            }
+        }
+        self.with_state(&model, |state| (state.is_busy, state.checked) = (false, Some(Instant::now())));
+    }
+
+    fn with_state<T>(&self, model: &Model, access: impl FnOnce(&mut State) -> T) -> T {
+        access(self.states.borrow_mut().entry(model.name.clone()).or_default())
+    }
+}
+
+fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error> {
+    let is_directory = |path: &std::path::Path| path.symlink_metadata().is_ok_and(|found| found.is_dir());
+    let dir = model.path();
+    let disk_dir =
+        Some(model.folder.join(&model.name)).filter(|directory| model.copy && is_directory(directory));
+    if !is_directory(&dir) && disk_dir.is_none() {
+        return Ok(());
+    }
+    let source = Source::of_model(model, settings);
+    let connected = source.connect()?;
+    let recorded = [Some(&dir), disk_dir.as_ref()]
+        .into_iter()
+        .flatten()
+        .flat_map(|dir| ossc_modeldir::recorded_objects(dir));
+    let content =
+        connected.content(&recorded.into_iter().find(|objects| !objects.is_empty()).unwrap_or_default());
+    let (url, folder, models) = (connected.config.urls(), model.folder.clone(), [model.name.clone()].into());
+    let in_memory = model.in_memory;
+    cache.adopt(
+        Record { url, content, folder, dir, in_memory, disk_dir, models, is_of_chart: true, percent: 0 },
+        &source,
+    )
+}

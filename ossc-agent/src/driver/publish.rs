@@ -1,0 +1,181 @@
+//! Mounts and unmounts the volumes of pods, when the kubelet asks for that.
+//!
+//! The kubelet doubles its pause after each failed call, up to 2 minutes. So only the first failure of a volume returns at once, to
+//! become an event of the pod. Later calls stay open while the driver tries again, and the pod starts as soon as it can.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Error;
+use super::attributes::{Inline, Volume};
+use super::cache::{Cache, Lease, Wanted, refusal};
+use super::model_copy::ignore_missing;
+use super::preload::Preloader;
+use super::settings::Settings;
+use super::source::Source;
+use super::usage::Usage;
+use ossc_base::error_chain;
+use ossc_csi::{NodeService, PublishRequest, Status};
+use ossc_modeldir::STATE_DIR;
+use ossc_sys::bind_mount::{self, Protection};
+
+/// Longest call. The kubelet gives up after 2 minutes (`csiTimeout` in pkg/volume/csi/csi_plugin.go).
+const CALL_TIMEOUT: Duration = Duration::from_secs(100);
+/// How long a volume with a secret is tried again. A corrected secret only comes with the next call.
+const SECRET_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Intervals of the questions to an agent, until its files are visible and afterwards.
+const START_POLL: Duration = Duration::from_millis(20);
+const PROGRESS_POLL: Duration = Duration::from_millis(500);
+
+/// The driver's service for the kubelet.
+pub(super) struct Publisher {
+    settings: Rc<Settings>,
+    cache: Rc<Cache>,
+    preloader: Rc<Preloader>,
+    /// The volumes that this process has been asked for, by their target paths. Those that name a source have the last one.
+    volumes: RefCell<HashMap<PathBuf, Option<Source>>>,
+}
+
+impl NodeService for Publisher {
+    async fn publish(self: Rc<Self>, request: PublishRequest) -> Result<(), Status> {
+        let (target, began) = (Path::new(&request.target_path), Instant::now());
+        let volume = Volume::parse(&request, &self.settings);
+        if Usage::of_volumes()?.is_mount_point(target) {
+            // The kubelet repeats the call about once a minute, with the secret of that moment (`requiresRepublish`).
+            if let Ok(Volume::Inline(inline)) = volume {
+                self.renew_keys(target, inline);
+            }
+            return Ok(());
+        }
+        let volume = volume?;
+        let is_repeated = self.remember(target, &volume).is_some();
+        let retry_until = began + if request.secrets.is_empty() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
+        let mut last_error = None;
+        let error = loop {
+            let state = RefCell::new("the store has not listed the model yet".to_owned());
+            match timeout_at(began + CALL_TIMEOUT, self.prepare(&volume, &state)).await {
+                Ok(Ok(lease)) => return Ok(mount(&lease, target, request.readonly)?),
+                Ok(Err(error @ (Error::Volume(_) | Error::Forbidden(_)))) => break error,
+                Ok(Err(error)) if !is_repeated || Instant::now() + 2 * RETRY_INTERVAL >= retry_until => {
+                    break error;
+                }
+                Ok(Err(error)) => last_error = Some(error),
+                Err(_) => {
+                    break last_error
+                        .unwrap_or(Error::Load { url: "the volume waits".to_owned(), reason: state.take() });
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+        tracing::warn!(event = "volume_failed", path = %target.display(), error = error_chain(&error), "cannot mount a volume");
+        Err(error.into())
+    }
+
+    fn unpublish(&self, target: &Path) -> Result<(), Status> {
+        self.volumes.borrow_mut().remove(target);
+        bind_mount::unmount(target).map_err(Error::io("unmount", target))?;
+        Ok(ignore_missing(fs::remove_dir(target)).map_err(Error::io("remove", target))?)
+    }
+}
+
+impl Publisher {
+    pub(super) fn new(settings: Rc<Settings>, cache: Rc<Cache>, preloader: Rc<Preloader>) -> Self {
+        Self { settings, cache, preloader, volumes: RefCell::default() }
+    }
+
+    /// Returns what was known of the volume.
+    fn remember(&self, target: &Path, volume: &Volume) -> Option<Option<Source>> {
+        let mut volumes = self.volumes.borrow_mut();
+        // The kubelet removes the folder of a volume that was never mounted without a call.
+        volumes.retain(|target, _| target.parent().is_some_and(Path::exists));
+        volumes.insert(
+            target.to_owned(),
+            if let Volume::Inline(inline) = volume { Some(inline.source.clone()) } else { None },
+        )
+    }
+
+    /// The copy for a volume, when it is ready. `state` says meanwhile what is missing.
+    async fn prepare(&self, volume: &Volume, state: &RefCell<String>) -> Result<Lease, Error> {
+        let (lease, awaits_complete) = match volume {
+            Volume::Claim(model) => (self.preloader.acquire(model).await?, false),
+            Volume::Inline(inline) => {
+                (self.cache.acquire(self.admit(inline).await?).await?, inline.awaits_complete)
+            }
+        };
+        state.replace("the agent has not shown the files yet; see the log of the driver".to_owned());
+        loop {
+            let Some(status) = lease.status().await? else {
+                sleep(START_POLL).await;
+                continue;
+            };
+            let record = lease.record();
+            if !awaits_complete || status.state == ossc_status::snapshot::LoadState::Complete {
+                return Ok(lease);
+            }
+            if let Some(reason) = refusal(&status) {
+                return Err(Error::Load { url: record.url, reason });
+            }
+            state.replace(format!("{} is {}% complete", record.url, record.percent));
+            sleep(PROGRESS_POLL).await;
+        }
+    }
+
+    /// The current version of a volume's model, if its keys can read it.
+    async fn admit(&self, inline: &Inline) -> Result<Wanted, Error> {
+        let connected = inline.connect(&self.settings)?;
+        let (url, content) = (connected.config.urls(), connected.list(true).await?);
+        Ok(Wanted { url, content, source: inline.source.clone(), in_memory: inline.in_memory, model: None })
+    }
+
+    /// Passes the keys of a mounted volume on to its load, if they have changed and work.
+    fn renew_keys(self: &Rc<Self>, target: &Path, inline: Inline) {
+        let earlier = self.volumes.borrow_mut().insert(target.to_owned(), Some(inline.source.clone()));
+        let is_loading = self.cache.copies().iter().any(|copy| copy.record().percent < 100);
+        if is_loading && earlier.flatten().is_none_or(|earlier| earlier != inline.source) {
+            let publisher = Rc::clone(self);
+            tokio::task::spawn_local(async move {
+                let renewed = async { publisher.cache.renew_keys(publisher.admit(&inline).await?).await };
+                if let Err(error) = renewed.await {
+                    tracing::warn!(
+                        event = "keys_not_renewed",
+                        error = error_chain(&error),
+                        "the load keeps its earlier keys"
+                    );
+                }
+            });
+        }
+    }
+}
+
+/// `is_read_only`: the kubelet mounts the volume read-only into the containers.
+fn mount(lease: &Lease, target: &Path, is_read_only: bool) -> Result<(), Error> {
+    // A call from before a restart of the kubelet may have been faster.
+    if Usage::of_volumes()?.is_mount_point(target) {
+        return Ok(());
+    }
+    let (record, protection) =
+        (lease.record(), if is_read_only { Protection::Flag } else { Protection::Locked });
+    fs::create_dir_all(target).map_err(Error::io("create", target))?;
+    let unlocked =
+        bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection).inspect_err(|_| {
+            // The kubelet cannot remove a volume whose folder is not empty.
+            fs::remove_dir(target).ok();
+        });
+    if let Some(error) = unlocked.map_err(Error::io("mount the model at", target))? {
+        bind_mount::unmount(target)
+            .and_then(|()| fs::remove_dir(target))
+            .map_err(Error::io("unmount", target))?;
+        return Err(Error::Volume(format!(
+            "add `readOnly: true` to the volume: the node refuses the user namespace that protects the model without it ({error})"
+        )));
+    }
+    tracing::info!(event = "volume_mounted", from = record.url, path = %target.display(), "volume mounted");
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! Settings of the driver, which the chart writes, and the paths of its state.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use super::Error;
+use super::budget::Budget;
+
+/// Folder that a reboot empties, with the links to visible models.
+pub(super) const RUN_DIR: &str = "/run/ossc";
+/// The state directory of agents.
+pub(super) const STATE_DIR: &str = "/var/lib/ossc";
+
+/// Variables of an environment.
+pub(super) type Variables = BTreeMap<String, String>;
+
+/// The file `driver.json`. packaging/helm/ossc/values.yaml describes the values that it is made of.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Settings {
+    /// Name of the driver.
+    pub(super) name: String,
+    /// Namespace and name of its DaemonSet.
+    pub(super) daemon_set: (String, String),
+    pub(super) kubelet_dir: PathBuf,
+    /// Folder, default endpoint of buckets, and configuration of the agents, for the volumes that pods name.
+    pub(super) folder: PathBuf,
+    pub(super) endpoint: String,
+    pub(crate) config: Map<String, Value>,
+    pub(super) disk_budget: Budget,
+    pub(super) memory_budget: Budget,
+    /// Further endpoints that pods may name.
+    pub(super) endpoints: Vec<String>,
+    /// Namespaces whose pods use the driver's identity if they have no secret.
+    pub(super) identity_namespaces: Vec<String>,
+    /// Variables of all agents.
+    pub(super) env: Variables,
+    /// Folder with a file for each variable of the chart's credentials.
+    pub(super) credentials_dir: PathBuf,
+    /// File with the key of the peers; None = nodes share no blocks.
+    pub(super) psk_file: Option<PathBuf>,
+    pub(super) metrics: bool,
+    pub(super) models: Vec<Model>,
+}
+
+/// A model that the chart lists.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Model {
+    pub(super) name: String,
+    pub(super) node_selector: BTreeMap<String, String>,
+    pub(super) folder: PathBuf,
+    pub(super) in_memory: bool,
+    /// A model in memory has a copy on the disk.
+    pub(super) copy: bool,
+    /// Configuration of its agent, with `from`.
+    pub(super) config: Map<String, Value>,
+}
+
+impl Settings {
+    pub(crate) fn read(path: &Path) -> Result<Self, Error> {
+        let text = fs::read(path).map_err(Error::io("read", path))?;
+        serde_json::from_slice(&text).map_err(|source| Error::Settings(path.to_owned(), source))
+    }
+
+    /// The chart's credentials at this moment. The kubelet replaces the files when their secret changes.
+    pub(super) fn credentials(&self) -> Variables {
+        let read = |entry: fs::DirEntry| {
+            Some((entry.file_name().into_string().ok()?, fs::read_to_string(entry.path()).ok()?))
+        };
+        fs::read_dir(&self.credentials_dir).into_iter().flatten().flatten().filter_map(read).collect()
+    }
+
+    /// Folder with the record of each copy.
+    pub(super) fn state_dir(&self) -> PathBuf {
+        Path::new(STATE_DIR).join("csi").join(&self.name)
+    }
+
+    /// Folder in memory with the source and the keys of each copy.
+    pub(super) fn run_dir(&self) -> PathBuf {
+        Path::new(RUN_DIR).join(".csi").join(&self.name)
+    }
+
+    pub(super) fn socket(&self) -> PathBuf {
+        self.kubelet_dir.join("plugins_registry").join(format!("{}.sock", self.name))
+    }
+}
+
+impl Model {
+    /// The path by which the chart's notes and claims with a host path name the files.
+    pub(super) fn path(&self) -> PathBuf {
+        self.folder.join(format!("{}{}", self.name, if self.in_memory { ".memory" } else { "" }))
+    }
+
+    /// Whether a node with these labels loads it.
+    pub(super) fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.node_selector.iter().all(|(name, value)| labels.get(name) == Some(value))
+    }
+}

@@ -1,0 +1,124 @@
+//! Settings and keys with which a model is read, and the check of those keys.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use tokio::task::JoinSet;
+
+use super::Error;
+use super::budget::sum;
+use super::settings::{Model, Settings, Variables};
+use crate::agent::{self, volume};
+use ossc_base::{Json, Object};
+use ossc_config::{Config, Environment};
+use ossc_origin::{Client, Observers};
+
+/// Most concurrent requests of the check.
+const MAX_PARALLEL: usize = 32;
+/// Variables of the driver's pod that all agents get, because they describe the network and grant nothing.
+const NETWORK_VARIABLES: [&str; 6] =
+    ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
+
+/// Configuration file and environment of an agent, without its directories and peers.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Source {
+    pub(super) config: Map<String, Value>,
+    pub(super) env: Variables,
+    /// The agent also gets the driver's own environment, with the role of its service account.
+    pub(super) has_identity: bool,
+}
+
+/// What a source has, whoever reads it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Content {
+    /// Servers, buckets and prefixes.
+    pub(super) origin: String,
+    /// Revision and patterns. Versions of one model have the same.
+    pub(super) selection: String,
+    /// See [`volume::version`].
+    pub(super) version: String,
+    pub(super) bytes: u64,
+    /// URL and endpoint of the commit, if the source has commits.
+    pub(super) commit: Option<(String, String)>,
+}
+
+/// A source whose settings are checked.
+pub(super) struct Connected {
+    pub(super) config: Config,
+    pub(super) client: Client,
+}
+
+impl Source {
+    /// A model of the chart, with the chart's credentials.
+    pub(super) fn of_model(model: &Model, settings: &Settings) -> Self {
+        let env = settings.env.clone().into_iter().chain(settings.credentials()).collect();
+        Self { config: model.config.clone(), env, has_identity: true }
+    }
+
+    /// The whole environment of its agent.
+    pub(super) fn environment(&self) -> Variables {
+        let own = std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        let is_passed =
+            |name: &str| self.has_identity || NETWORK_VARIABLES.contains(&&*name.to_ascii_uppercase());
+        own.filter(|(name, _)| is_passed(name)).chain(self.env.clone()).collect()
+    }
+
+    /// Checks the settings as the agent will. Sends nothing.
+    pub(super) fn connect(&self) -> Result<Connected, Error> {
+        let mut file = self.config.clone();
+        // Without a directory, a model of a hub would be compared with the cache of the hub's clients.
+        file.insert("modelDir".to_owned(), "/volume".into());
+        let name = Path::new("the chart's config");
+        let file = Json::parse(&Value::Object(file).to_string())
+            .map_err(|source| Error::Settings(name.into(), source))?;
+        let variables = self.environment();
+        let env: Environment =
+            variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let config = ossc_config::resolve_json(file, name, &env).map_err(agent::Error::from)?;
+        Ok(Connected { client: Client::for_sources(&config.sources, Observers::default())?, config })
+    }
+}
+
+impl Connected {
+    /// The content, with these objects.
+    pub(super) fn content(&self, objects: &[Object]) -> Content {
+        let sources = || self.config.sources.iter();
+        let origins = sources().zip(self.client.servers());
+        let origins = origins.map(|(source, server)| (server, source.bucket_id(), &source.prefix));
+        let selections = sources().map(|source| (&source.revision, &source.include, &source.exclude));
+        Content {
+            origin: serde_json::json!(origins.collect::<Vec<_>>()).to_string(),
+            selection: serde_json::json!(selections.collect::<Vec<_>>()).to_string(),
+            version: volume::version(objects),
+            bytes: sum(&objects.iter().map(|object| object.size).collect::<Vec<_>>()),
+            commit: None,
+        }
+    }
+
+    /// Lists the source, and reads a byte of its largest file. `is_tenant`: of every file of a bucket, because the node and its
+    /// peers give the pod all of them without asking the store. A hub grants a repository as a whole, and limits requests.
+    pub(super) async fn list(&self, is_tenant: bool) -> Result<Content, Error> {
+        let mut objects = volume::list(&self.config, &self.client).await?;
+        let mut content = self.content(&objects);
+        if let ([source], Some(commit)) = (&self.config.sources[..], self.client.commit().await?) {
+            let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };
+            content.commit = Some((pinned.url(), pinned.endpoint));
+        }
+        objects.sort_by_key(|object| std::cmp::Reverse(object.size));
+        let is_hub = matches!(&self.config.sources[..], [source] if source.is_hub());
+        objects.truncate(if is_tenant && !is_hub { objects.len() } else { 1 });
+        let (mut objects, mut requests) = (objects.into_iter(), JoinSet::new());
+        loop {
+            for object in objects.by_ref().take(MAX_PARALLEL - requests.len()) {
+                let client = self.client.clone();
+                requests.spawn_local(async move { client.check_readable(&object).await });
+            }
+            let Some(result) = requests.join_next().await else { return Ok(content) };
+            result.map_err(|error| Error::io("check the keys for", self.config.url())(error.into()))??;
+        }
+    }
+}

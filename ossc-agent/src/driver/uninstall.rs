@@ -1,0 +1,120 @@
+//! The steps of `helm uninstall` with `cleanUp`, which the chart's hooks run.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::Error;
+use super::model_copy::{COPIES, ModelCopy, ignore_missing, in_run_dir, remove_model_dir};
+use super::node_status::{Keys, Labels, node_name, reports_pods};
+use super::settings::{RUN_DIR, STATE_DIR, Settings};
+use ossc_csi::{Api, Node};
+
+/// Pods have 30 s to end by default (`terminationGracePeriodSeconds`).
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node that is down counts as ready for up to 50 s (`--node-monitor-grace-period`). Helm waits 5 minutes for a hook.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The drivers report an unmounted or a new volume within this time.
+const REPORT_DELAY: Duration = Duration::from_secs(8);
+
+/// Fails if pods on running nodes still use volumes after a while. The kubelet could not remove them without the driver.
+pub(crate) async fn await_unused(settings: &Settings) -> Result<(), Error> {
+    let is_in_use = |node: &Node, models: &str| node.is_ready() && reports_pods(models);
+    let nodes = await_none(settings, UNUSED_TIMEOUT + REPORT_DELAY, is_in_use).await?;
+    let texts = nodes.iter().filter(|(node, models)| is_in_use(node, models));
+    let texts: Vec<_> = texts.map(|(node, models)| format!("{}: {models}", node.metadata.name)).collect();
+    if texts.is_empty() { Ok(()) } else { Err(Error::InUse(texts.join("; "))) }
+}
+
+/// Waits until the running nodes have removed their annotation, and returns a sentence about the result.
+pub(crate) async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
+    let nodes = await_none(settings, CLEAN_UP_TIMEOUT, |node, _| node.is_ready()).await?;
+    let names: Vec<_> = nodes.iter().map(|(node, _)| node.metadata.name.as_str()).collect();
+    if names.is_empty() {
+        return Ok("The models are deleted from all nodes.".to_owned());
+    }
+    Ok(format!(
+        "The models could not be deleted from these nodes: {}. When they run again, install and uninstall the chart once more.",
+        names.join(", ")
+    ))
+}
+
+/// Waits until no node with the driver's annotation is pending, or for the timeout. Returns all that have the annotation, with it.
+async fn await_none(
+    settings: &Settings,
+    timeout: Duration,
+    is_pending: impl Fn(&Node, &str) -> bool,
+) -> Result<Vec<(Node, String)>, Error> {
+    let (api, keys, deadline) = (Api::in_cluster()?, Keys::of(settings), Instant::now() + timeout);
+    let annotated =
+        |node: Node| node.metadata.annotations.get(&keys.models).cloned().map(|models| (node, models));
+    loop {
+        let nodes =
+            api.nodes().await.map(|nodes| nodes.into_iter().filter_map(&annotated).collect::<Vec<_>>());
+        let is_done =
+            nodes.as_ref().is_ok_and(|nodes| !nodes.iter().any(|(node, models)| is_pending(node, models)));
+        if is_done || Instant::now() >= deadline {
+            return Ok(nodes?);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Deletes the copies, the state and the labels of the driver from this node. Then waits for SIGTERM, because the kubelet would start
+/// the container of a DaemonSet again.
+pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
+    let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
+    let lock = super::lock(settings)?;
+    // The keepers hide files and remove kernel locks when their pod ends.
+    let deadline = Instant::now() + UNUSED_TIMEOUT;
+    while ossc_keeper::is_service_running() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL / 10).await;
+    }
+    for copy in ModelCopy::open_all(settings)? {
+        copy.remove().await?;
+    }
+    for model in &settings.models {
+        for name in [model.name.clone(), format!("{}.memory", model.name)] {
+            remove_model_dir(model.folder.join(name)).await?;
+        }
+    }
+    for folder in [settings.state_dir(), settings.run_dir()] {
+        ignore_missing(fs::remove_dir_all(&folder)).map_err(Error::io("remove", &folder))?;
+    }
+    drop(lock);
+    remove_shared_files(settings);
+    let node = api.node(&name).await?;
+    api.patch_node(&name, keys.patch(&node, &Labels::new(), &Labels::new())).await?;
+    tracing::info!(event = "node_cleaned_up", "the models are deleted from this node");
+    std::future::pending().await
+}
+
+/// Removes the files and folders that no other agent of the node needs. Each removal fails if one does.
+fn remove_shared_files(settings: &Settings) {
+    let state_dir = Path::new(STATE_DIR);
+    for record in crate::agent::recorded_model_dirs(state_dir).unwrap_or_default() {
+        let is_own = |dir: &Path| folders(settings).any(|folder| dir.starts_with(folder)) && !dir.exists();
+        fs::read_link(&record).is_ok_and(|dir| is_own(&dir)).then(|| fs::remove_file(record));
+    }
+    let is_gone = |name: &str| ignore_missing(fs::remove_dir(state_dir.join(name))).is_ok();
+    if is_gone("csi") & is_gone("model-dirs") {
+        fs::remove_dir_all(state_dir.join("orders")).ok();
+    }
+    if !ossc_keeper::is_service_running() {
+        fs::remove_file(ossc_keeper::SERVICE_SOCKET).ok();
+    }
+    let copies: Vec<_> = folders(settings).map(|folder| folder.join(COPIES)).collect();
+    let links: Vec<_> = copies.iter().map(|copies| in_run_dir(copies)).chain([settings.run_dir()]).collect();
+    let links =
+        links.iter().flat_map(|link| link.ancestors().take_while(|above| *above != Path::new(RUN_DIR)));
+    for folder in copies.iter().map(|copies| copies.as_path()).chain(links) {
+        fs::remove_dir(folder).ok();
+    }
+}
+
+fn folders(settings: &Settings) -> impl Iterator<Item = &Path> {
+    settings.models.iter().map(|model| model.folder.as_path()).chain([settings.folder.as_path()])
+}

@@ -1,0 +1,108 @@
+//! Finds the pods that use a copy, from the mount tables of the node.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+
+use super::Error;
+use ossc_sys::procfs::{self, Mount, mount_id_in_table, parse_mounts};
+
+/// Mount tables at one moment.
+pub(super) struct Usage {
+    /// That of the driver, which has each volume and `subPath` below the kubelet's `pods`.
+    own: String,
+    /// Those of other mount namespaces. Only they show the containers that mount a copy by a host path.
+    others: Vec<String>,
+}
+
+impl Usage {
+    /// The volumes of the driver.
+    pub(super) fn of_volumes() -> Result<Self, Error> {
+        Ok(Self {
+            own: procfs::own_mount_table().map_err(Error::io("read", "the mount table"))?,
+            others: Vec::new(),
+        })
+    }
+
+    /// The mounts of all processes of the node.
+    pub(super) fn of_node() -> Result<Self, Error> {
+        let (mut usage, mut seen) = (Self::of_volumes()?, BTreeSet::new());
+        for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {
+            // The process may have ended.
+            let Ok(name) = fs::read_link(format!("/proc/{pid}/ns/mnt")) else { continue };
+            if !seen.contains(&name)
+                && let Ok(table) = procfs::mount_table_of(pid)
+            {
+                usage.others.push(table);
+                seen.insert(name);
+            }
+        }
+        Ok(usage)
+    }
+
+    pub(super) fn is_mount_point(&self, path: &Path) -> bool {
+        parse_mounts(&self.own).any(|mount| mount.is_at(path))
+    }
+
+    /// Number of pods that mount this directory or a part of it. Without volumes, the number of containers with a host path.
+    pub(super) fn pods(&self, directory: &Path) -> usize {
+        let id =
+            File::open(directory).and_then(|directory| mount_id_in_table(directory.as_fd())).ok().flatten();
+        id.map_or(0, |id| self.count(id, &directory.to_string_lossy().replace(' ', "\\040")))
+    }
+
+    /// `directory` is in the mount with this id, and written as in a table.
+    fn count(&self, id: u32, directory: &str) -> usize {
+        let Some(above) = parse_mounts(&self.own).find(|mount| mount.id == id) else { return 0 };
+        let Ok(below) = Path::new(directory).strip_prefix(above.mount_point) else { return 0 };
+        let root = Path::new(above.root).join(below);
+        // The tmpfs of a model in memory propagates to other namespaces, where a symbolic link may give it another path.
+        let is_itself = |mount: &Mount<'_>| {
+            below.as_os_str().is_empty() && Path::new(mount.mount_point).ends_with(tail(directory))
+        };
+        let uses = |mount: &Mount<'_>| {
+            mount.device == above.device && Path::new(mount.root).starts_with(&root) && !is_itself(mount)
+        };
+        let pods: BTreeSet<_> =
+            parse_mounts(&self.own).filter(uses).map(|mount| pod_of(mount.mount_point)).collect();
+        let containers =
+            || self.others.iter().filter(|table| parse_mounts(table).any(|mount| uses(&mount))).count();
+        if pods.is_empty() { containers() } else { pods.len() }
+    }
+}
+
+fn tail(directory: &str) -> &str {
+    directory.rsplit('/').next().unwrap_or(directory)
+}
+
+/// The part of a volume's path that all volumes of its pod share.
+fn pod_of(mount_point: &str) -> &str {
+    mount_point.rsplit_once("/volume").map_or(mount_point, |(pod, _)| pod)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_and_host_paths_count_but_not_the_folder_above() {
+        let own = "1 0 8:1 /data/models /models rw - ext4 d rw\n\
+                   2 1 0:50 / /models/m.memory rw - tmpfs ossc rw\n\
+                   3 0 8:1 /data/models/.copies/a/files /k/pods/p1/volumes/csi/m/mount ro - ext4 d rw\n\
+                   4 0 8:1 /data/models/.copies/a/files/x /k/pods/p1/volume-subpaths/m/c/0 ro - ext4 d rw\n\
+                   5 0 8:1 /data/models/.copies/a/files /k/pods/p2/volumes/csi/m/mount/..data ro - ext4 d rw\n\
+                   6 0 8:1 /data/models/.copies/bb/files /k/pods/p3/volumes/csi/m/mount ro - ext4 d rw\n";
+        let host = "7 0 8:1 / / rw - ext4 d rw\n8 7 0:50 / /data/models/m.memory rw - tmpfs ossc rw\n";
+        let container =
+            "9 0 8:1 /data/models/old /model ro - ext4 d rw\n10 0 0:50 / /other ro - tmpfs ossc rw\n";
+        let tables = |tables: &[&str]| Usage {
+            own: own.to_owned(),
+            others: tables.iter().map(|&it| it.to_owned()).collect(),
+        };
+        let (without, with) = (tables(&[host]), tables(&[host, container]));
+        assert_eq!((with.count(1, "/models/.copies/a"), with.count(1, "/models/.copies/b")), (2, 0));
+        assert_eq!((without.count(1, "/models/old"), with.count(1, "/models/old")), (0, 1));
+        assert_eq!((without.count(2, "/models/m.memory"), with.count(2, "/models/m.memory")), (0, 1));
+    }
+}
