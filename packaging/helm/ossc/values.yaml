@@ -4,13 +4,26 @@ image:
   tag: ""
 pullSecrets: [] # names of secrets
 
-# Each model gets an agent on each of its nodes, and a volume claim with its name in each of its namespaces:
+# Volumes in which a pod names its model: `csi: {driver: ossc, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}`.
+volumes:
+  driverName: "" # without one, the name of the release
+  nodeSelector: {} # labels of the nodes that get the driver, besides those of `models`; without any, all nodes
+  kubeletDir: /var/lib/kubelet
+  # Most bytes of the models on a node: a size such as 500Gi, or a share of the folder's disk and of the memory.
+  diskBudget: 80%
+  memoryBudget: 50%
+  endpoints: [] # that pods may name besides the public ones and the default one, such as http://minio.storage.svc:9000
+  identityNamespaces: [] # their pods without a secret can read all that `credentials` or the node's role can
+  env: {} # variables of all loads, such as {HF_ENDPOINT: https://hf-mirror.com} or HTTPS_PROXY
+
+# Models that their nodes load ahead of any pod. Each gets a volume claim with its name in each of its namespaces:
 #   - name: qwen3
 #     from: oss://my-bucket/qwen3/ # or s3://, gs://, hf://Qwen/Qwen3-8B, ms://
 #     namespaces: [inference]
 models: []
 
-# Settings of all models. A model can have each of them, too, and then its own value counts.
+# Settings of all `models`. A model can have each of them, too, and then its own value counts. The volumes of pods use
+# endpoint, folder and config.
 defaults:
   endpoint: "" # of buckets, such as https://oss-cn-hangzhou-internal.aliyuncs.com; S3 of AWS, gs:// and hubs need none
   namespaces: []
@@ -19,11 +32,13 @@ defaults:
   inMemory: false # keep the model in memory instead of in the folder
   copy: false # of a model in memory: keep a copy in the folder, for the next start
   config: {} # further settings, with the keys of docs/reference/configuration.md, such as {exclude: ["*.bin"]}
+  hostPathClaims: false # keeps the claims of chart 0.1.0 for tools that only render the chart, such as Argo CD
+  # Of the driver's pod, which runs all loads of its node. Without requests, it asks for little and is system-node-critical.
   priorityClassName: ""
-  requests: {cpu: "2", memory: 256Mi} # of the agent. A model in memory counts as memory of the agent
-  requestsAfterLoad: {} # such as {cpu: 50m}: the agent's requests when the model is complete (Kubernetes 1.33)
+  requests: {} # such as {cpu: "2", memory: 256Mi}
+  requestsAfterLoad: {} # replace those of `requests`
 
-# Access to the store: a RAM role (RRSA) or the ARN of an IAM role (IRSA), a secret with OSS_ACCESS_KEY_ID and
+# Access to the store for `models`: a RAM role (RRSA) or the ARN of an IAM role (IRSA), a secret with OSS_ACCESS_KEY_ID and
 # OSS_ACCESS_KEY_SECRET, with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or with HF_TOKEN, or a key or token for which the
 # chart makes such a secret. With none of them, S3 uses the role of the instance, and OSS and hubs are read without keys.
 credentials:
@@ -47,6 +62,3 @@ metrics:
 
 # Deletes the models from all nodes when the chart is uninstalled.
 cleanUp: false
-
-# Image with a shell and curl, for inMemory, requestsAfterLoad and cleanUp.
-toolsImage: curlimages/curl:8.16.0

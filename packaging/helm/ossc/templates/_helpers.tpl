@@ -40,11 +40,10 @@ endpoint among the defaults is that of buckets, and one of OSS is for OSS alone.
 {{- if not $model.nodeSelector }}{{ $_ := set $model "nodeSelector" (dict "ossc/model" "true") }}{{ end }}
 {{- $onDisk := printf "%s/%s" $model.folder $model.name }}
 {{- $_ := set $model "directory" (ternary (printf "%s.memory" $onDisk) $onDisk $model.inMemory) }}
-{{- if $model.copy }}{{ $_ := set $model "copyDir" $onDisk }}{{ end }}
 {{- toYaml $model }}
 {{- end }}
 
-{{/* The image of agents and keepers. */}}
+{{/* The image of all pods. */}}
 {{- define "ossc.image" -}}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
@@ -57,35 +56,88 @@ matchExpressions:
   {{- end }}
 {{- end }}
 
-{{/* The nodes of all models. */}}
-{{- define "ossc.affinity" }}
-{{- $nodes := list }}
+{{/* The values of `volumes`. `helm upgrade --reuse-values` of chart 0.1.0 has none, not even the defaults. */}}
+{{- define "ossc.volumes" -}}
+{{- $defaults := dict "driverName" .Release.Name "kubeletDir" "/var/lib/kubelet" "diskBudget" "80%" "memoryBudget" "50%" }}
+{{- merge (deepCopy (.Values.volumes | default dict)) $defaults | toYaml }}
+{{- end }}
+
+{{/* Places a pod on each node of the driver: those of `volumes` and of all models. */}}
+{{- define "ossc.onAllNodes" }}
+{{- $volumes := include "ossc.volumes" . | fromYaml }}
+nodeSelector: {kubernetes.io/os: linux}
+tolerations:
+  - operator: Exists
+{{- if $volumes.nodeSelector }}
+{{- $nodes := list (include "ossc.nodes" $volumes) }}
 {{- range .Values.models }}
 {{- $nodes = append $nodes (include "ossc.model" (list $ .) | fromYaml | include "ossc.nodes") | uniq }}
 {{- end }}
-nodeAffinity:
-  requiredDuringSchedulingIgnoredDuringExecution:
-    nodeSelectorTerms:
-      {{- range $nodes }}
-      - {{ nindent 8 . | trim }}
-      {{- end }}
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms:
+        {{- range $nodes }}
+        - {{ nindent 10 . | trim }}
+        {{- end }}
+{{- end }}
 {{- end }}
 
-{{/* The agent's configuration file, which has no secrets. */}}
-{{- define "ossc.config" -}}
-{{- $root := first . }}{{ $model := last . }}
-{{- $config := dict "from" ($model.from | default $model.ossPath) "modelDir" $model.directory }}
-{{- with $model.endpoint }}{{ $_ := set $config "endpoint" . }}{{ end }}
-{{- if $model.inMemory }}{{ $_ := set $config "inMemory" true }}{{ end }}
-{{- with $model.copyDir }}{{ $_ := set $config "copyDir" . }}{{ end }}
-{{- if $root.Values.peers.enabled }}
-{{- $seed := printf "%s.%s.svc:7600" (include "ossc.name" (list $root.Release.Name $model.name)) $root.Release.Namespace }}
-{{- $_ := set $config "peers" (dict "listen" "0.0.0.0:7600" "seeds" (list $seed) "cluster" $model.name "pskFile" "/etc/ossc/peers/psk") }}
+{{/* The folders with models, as a JSON list. That of a removed model stays, so that the driver can delete its files. */}}
+{{- define "ossc.folders" -}}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (include "ossc.name" (list .Release.Name "csi-node")) }}
+{{- $folders := append (dig "data" "folders" "[]" $installed | fromJsonArray) .Values.defaults.folder }}
+{{- range .Values.models }}{{ $folders = append $folders (.folder | default $.Values.defaults.folder) }}{{ end }}
+{{- uniq $folders | sortAlpha | toJson }}
 {{- end }}
-{{- $remote := $root.Values.metrics.enabled }}
-{{- $_ := set $config "http" (printf "%s:9464" (ternary "0.0.0.0" "127.0.0.1" $remote)) }}
-{{- $_ := set $config "httpRemote" $remote }}
-{{- mergeOverwrite $config $model.config | toPrettyJson }}
+
+{{/* The driver's settings, which have no secrets. */}}
+{{- define "ossc.settings" -}}
+{{- $volumes := include "ossc.volumes" . | fromYaml }}
+{{- $settings := omit $volumes "driverName" "nodeSelector" | merge (pick .Values.defaults "folder" "endpoint" "config") }}
+{{- $_ := set $settings "name" $volumes.driverName }}
+{{- $_ := set $settings "daemonSet" (list .Release.Namespace (include "ossc.name" (list .Release.Name "csi-node"))) }}
+{{- $_ := set $settings "credentialsDir" "/etc/ossc/credentials" }}
+{{- $_ := set $settings "metrics" .Values.metrics.enabled }}
+{{- if .Values.peers.enabled }}{{ $_ := set $settings "pskFile" "/etc/ossc/peers/psk" }}{{ end }}
+{{- $models := list }}
+{{- range .Values.models }}
+{{- $model := include "ossc.model" (list $ .) | fromYaml }}
+{{- $config := merge (dict "from" ($model.from | default $model.ossPath)) $model.config }}
+{{- with $model.endpoint }}{{ $_ := set $config "endpoint" . }}{{ end }}
+{{- $models = append $models (set (pick $model "name" "nodeSelector" "folder" "inMemory" "copy") "config" $config) }}
+{{- end }}
+{{- set $settings "models" $models | toPrettyJson }}
+{{- end }}
+
+{{/* The mounts by which a container manages the models of its node. */}}
+{{- define "ossc.nodeMounts" }}
+- {name: settings, mountPath: /etc/ossc/driver, readOnly: true}
+# The same paths as on the node, which also gets the tmpfs of each model in memory.
+{{- range $index, $folder := include "ossc.folders" . | fromJsonArray }}
+- {name: folder-{{ $index }}, mountPath: {{ quote $folder }}, mountPropagation: Bidirectional}
+{{- end }}
+# Links to the models, and the socket of the keeper.
+- {name: links, mountPath: /run/ossc}
+- {name: state, mountPath: /var/lib/ossc}
+# Programs that outlive an agent refuse readers of incomplete files.
+- {name: bpf, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
+{{- end }}
+
+{{/* Their volumes. The arguments are the root and the name of the ConfigMap with the settings. */}}
+{{- define "ossc.nodeVolumes" }}
+- name: settings
+  configMap: {name: {{ last . }}}
+{{- range $index, $folder := include "ossc.folders" (first .) | fromJsonArray }}
+- name: folder-{{ $index }}
+  hostPath: {path: {{ quote $folder }}, type: DirectoryOrCreate}
+{{- end }}
+- name: links
+  hostPath: {path: /run/ossc, type: DirectoryOrCreate}
+- name: state
+  hostPath: {path: /var/lib/ossc, type: DirectoryOrCreate}
+- name: bpf
+  hostPath: {path: /sys/fs/bpf, type: Directory}
 {{- end }}
 
 {{/* The default AppArmor profile makes /sys/fs/bpf read-only, and hides readers from the agent. Kubernetes before 1.30 has an

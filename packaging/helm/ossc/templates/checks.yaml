@@ -9,9 +9,10 @@
 {{- end }}
 {{- $level := lookup "v1" "Namespace" "" .Release.Namespace | dig "metadata" "labels" "pod-security.kubernetes.io/enforce" "privileged" }}
 {{- if ne $level "privileged" }}
-{{- fail (printf "namespace %s enforces the level %q, but the agents need host paths and CAP_SYS_ADMIN. Run: kubectl label --overwrite namespace %s pod-security.kubernetes.io/enforce=privileged" .Release.Namespace $level .Release.Namespace) }}
+{{- fail (printf "namespace %s enforces the level %q, but the driver is a privileged pod. Run: kubectl label --overwrite namespace %s pod-security.kubernetes.io/enforce=privileged" .Release.Namespace $level .Release.Namespace) }}
 {{- end }}
-{{- $names := list "keeper" "clean-up" }}
+{{- $hasCluster := lookup "v1" "Namespace" "" "kube-system" }}
+{{- $names := list }}
 {{- $stores := list }}
 {{- range .Values.models }}
 {{- $model := include "ossc.model" (list $ .) | fromYaml }}
@@ -19,6 +20,17 @@
 {{- fail (printf "models: the name %q is taken; give each model its own" .name) }}
 {{- end }}
 {{- $names = append $names .name }}
+{{- range $namespace := $model.namespaces }}
+{{- if and $hasCluster (ne . $.Release.Namespace) (not (lookup "v1" "Namespace" "" .)) }}
+{{- fail (printf "model %s: namespace %s does not exist. Run: kubectl create namespace %s" $model.name . .) }}
+{{- end }}
+{{- $volume := lookup "v1" "PersistentVolume" "" (include "ossc.name" (list $.Release.Name $model.name .)) }}
+{{- range list $volume (lookup "v1" "PersistentVolumeClaim" . $model.name) }}
+{{- if dig "metadata" "deletionTimestamp" false . }}
+{{- fail (printf "model %s: its earlier claim in namespace %s is still being deleted. Delete the pods that use it, and try again" $model.name $namespace) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $stores = append $stores $model.store | uniq }}
 {{- if and (hasPrefix "oss://" (.from | default .ossPath)) (not $model.endpoint) }}
 {{- fail (printf "model %s has no endpoint, such as https://oss-cn-hangzhou-internal.aliyuncs.com" .name) }}

@@ -1,44 +1,48 @@
-{{- /* After an uninstallation: a DaemonSet deletes the models from their nodes, and a Job waits for it. */}}
+{{- /* Before an uninstallation, a Job checks that no pod has a volume. Afterwards a DaemonSet deletes the models from their nodes, and a
+second Job waits for it. */}}
 {{- define "ossc.hook" }}
-  name: {{ include "ossc.name" (list .Release.Name "clean-up") }}
+  name: {{ .name }}
   annotations:
-    helm.sh/hook: post-delete
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook: {{ .hook | default "pre-delete,post-delete" }}
+    helm.sh/hook-weight: {{ .weight | default 0 | quote }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
 {{- end }}
-{{- if and .Values.cleanUp .Values.models }}
+{{- if .Values.cleanUp }}
 {{- $name := include "ossc.name" (list .Release.Name "clean-up") }}
-{{- $folders := list }}{{ $directories := list }}
-{{- range .Values.models }}
-{{- $model := include "ossc.model" (list $ .) | fromYaml }}
-{{- $folders = append $folders $model.folder | uniq }}
-{{- $directories = concat $directories (list (printf "%s/%s" $model.folder .name) (printf "%s/%s.memory" $model.folder .name)) }}
-{{- end }}
+{{- $role := include "ossc.name" (list .Release.Namespace $name) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  {{- include "ossc.hook" . }}
+  {{- include "ossc.hook" (dict "name" $name) }}
 {{- include "ossc.pullSecrets" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
+kind: ClusterRole
 metadata:
-  {{- include "ossc.hook" . }}
+  {{- include "ossc.hook" (dict "name" $role) }}
 rules:
-  - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}], verbs: [get]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
+kind: ClusterRoleBinding
 metadata:
-  {{- include "ossc.hook" . }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+  {{- include "ossc.hook" (dict "name" $role) }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "ossc.hook" (dict "name" $name) }}
+data:
+  driver.json: {{ include "ossc.settings" . | quote }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  {{- include "ossc.hook" . }}
-    helm.sh/hook-weight: "1"
+  {{- include "ossc.hook" (dict "name" $name "hook" "post-delete" "weight" 1) }}
 spec:
   selector:
     matchLabels: &labels {ossc/clean-up: {{ quote .Release.Name }}}
@@ -47,63 +51,40 @@ spec:
       labels: *labels
     spec:
       serviceAccountName: {{ $name }}
-      automountServiceAccountToken: false
-      affinity: {{- include "ossc.affinity" . | nindent 8 }}
-      tolerations:
-        - operator: Exists
-      terminationGracePeriodSeconds: 0
-      initContainers:
-        - name: delete
-          image: {{ .Values.toolsImage }}
-          command: [sh, -ec]
-          args:
-            - |
-              for directory in "$@"; do
-                # An agent has the lock until it ends.
-                [ ! -e "$directory/.ossc/lock" ] || flock "$directory/.ossc/lock" true
-                umount -l "$directory" 2>/dev/null || true
-                rm -rf "$directory"
-              done
-            - sh
-            {{- range $directories }}
-            - {{ . }}
-            {{- end }}
-          securityContext: {runAsUser: 0, privileged: true}
-          volumeMounts:
-            {{- range $index, $folder := $folders }}
-            - {name: folder-{{ $index }}, mountPath: {{ $folder }}, mountPropagation: Bidirectional}
-            {{- end }}
+      {{- include "ossc.onAllNodes" . | trim | nindent 6 }}
+      terminationGracePeriodSeconds: 1
       containers:
-        - name: done
-          image: {{ .Values.toolsImage }}
-          command: [tail, -f, /dev/null]
-      volumes:
-        {{- range $index, $folder := $folders }}
-        - name: folder-{{ $index }}
-          hostPath: {path: {{ $folder }}, type: DirectoryOrCreate}
-        {{- end }}
+        - name: delete
+          image: {{ include "ossc.image" . }}
+          command: [ossc-agent, csi, clean-up]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          securityContext: {runAsUser: 0, privileged: true}
+          volumeMounts: {{- include "ossc.nodeMounts" . | trim | nindent 12 }}
+      volumes: {{- include "ossc.nodeVolumes" (list . $name) | trim | nindent 8 }}
+{{- range $hook, $task := dict "pre-delete" "await-unused" "post-delete" "await-clean-up" }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "ossc.hook" . }}
-    helm.sh/hook-weight: "2"
+  {{- include "ossc.hook" (dict "name" (include "ossc.name" (list $.Release.Name $task)) "hook" $hook "weight" 2) }}
 spec:
+  backoffLimit: 0
+  activeDeadlineSeconds: 240
   template:
     spec:
       serviceAccountName: {{ $name }}
-      restartPolicy: OnFailure
+      restartPolicy: Never
+      nodeSelector: {kubernetes.io/os: linux}
       containers:
         - name: wait
-          image: {{ .Values.toolsImage }}
-          command: [sh, -ec]
-          args:
-            - |
-              cd /var/run/secrets/kubernetes.io/serviceaccount
-              ready() {
-                curl -sSf --cacert ca.crt -H "Authorization: Bearer $(cat token)" -o /tmp/status \
-                  https://kubernetes.default.svc/apis/apps/v1/namespaces/{{ .Release.Namespace }}/daemonsets/{{ $name }} &&
-                  grep -q '"observedGeneration":' /tmp/status && ! grep -q '"numberUnavailable":' /tmp/status
-              }
-              until ready; do sleep 2; done
+          image: {{ include "ossc.image" $ }}
+          command: [ossc-agent, csi, {{ $task }}]
+          volumeMounts:
+            - {name: settings, mountPath: /etc/ossc/driver, readOnly: true}
+      volumes:
+        - name: settings
+          configMap: {name: {{ $name }}}
+{{- end }}
 {{- end }}

@@ -1,6 +1,5 @@
-{{- if .Values.models }}
 {{- $name := include "ossc.name" (list .Release.Name "keeper") }}
-# Holds the readers of a node while the pod of an agent is replaced. Agents find it by its socket in /run/ossc.
+# Holds the readers of a node while the pod of its driver is replaced. Agents find it by its socket in /run/ossc.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -9,9 +8,10 @@ metadata:
 spec:
   selector:
     matchLabels: &labels {ossc/keeper: {{ quote .Release.Name }}}
+  # The new pod takes over the agents of the old one, which ends this many seconds later: after the drivers are replaced.
+  minReadySeconds: 30
   updateStrategy:
-    # The new pod takes over the agents of the old one.
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
   template:
     metadata:
       labels: *labels
@@ -21,9 +21,7 @@ spec:
       automountServiceAccountToken: false
       # The kubelet evicts these pods last.
       priorityClassName: system-node-critical
-      affinity: {{- include "ossc.affinity" . | nindent 8 }}
-      tolerations:
-        - operator: Exists
+      {{- include "ossc.onAllNodes" . | trim | nindent 6 }}
       containers:
         - name: keeper
           image: {{ include "ossc.image" . }}
@@ -47,4 +45,3 @@ spec:
           hostPath: {path: /run/ossc, type: DirectoryOrCreate}
         - name: bpf
           hostPath: {path: /sys/fs/bpf, type: Directory}
-{{- end }}

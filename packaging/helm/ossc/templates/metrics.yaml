@@ -11,11 +11,8 @@ spec:
     matchLabels: {{- include "ossc.labels" . | nindent 6 }}
   podMetricsEndpoints:
     - port: metrics
-      relabelings:
-        # One name for each agent in alerts and dashboard: NODE/MODEL.
-        - sourceLabels: [__meta_kubernetes_pod_node_name, __meta_kubernetes_pod_label_ossc_model]
-          separator: /
-          targetLabel: instance
+      # The driver gives each agent its own `instance`, for alerts and dashboard: NODE/MODEL.
+      honorLabels: true
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

@@ -1,22 +1,4 @@
-{{- if .Values.peers.enabled }}
-{{- range .Values.models }}
----
-# The name by which the agents of a model find each other. It has the addresses of all of them, ready or not.
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ include "ossc.name" (list $.Release.Name .name) }}
-  labels: {{- include "ossc.labels" $ | nindent 4 }}
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    {{- include "ossc.labels" $ | nindent 4 }}
-    ossc/model: {{ quote .name }}
-  ports:
-    - {name: peers, port: 7600}
-{{- end }}
-{{- if not .Values.peers.existingSecret }}
+{{- if and .Values.peers.enabled (not .Values.peers.existingSecret) }}
 {{- $name := include "ossc.name" (list .Release.Name "peers") }}
 ---
 apiVersion: v1
@@ -27,7 +9,6 @@ metadata:
 data:
   # An upgrade keeps the key.
   psk: {{ lookup "v1" "Secret" .Release.Namespace $name | dig "data" "psk" (randAlphaNum 64 | b64enc) }}
-{{- end }}
 {{- end }}
 ---
 # Blocks are sent unencrypted, and the metrics have names of files and programs.
@@ -41,10 +22,10 @@ spec:
     matchLabels: {{- include "ossc.labels" $ | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
+    # Each agent has a port of its own.
     - from:
         - podSelector:
             matchLabels: {{- include "ossc.labels" $ | nindent 14 }}
-      ports: [{port: peers}]
     {{- if .Values.metrics.enabled }}
     - from:
         - namespaceSelector:
