@@ -1,39 +1,20 @@
-# A pod that reads the model while the agent of its node loads it. It reads through the link in /run/ossc, which exists
-# while the agent shows the model. So the init container also waits for the agent after a reset of the node, when nothing
-# else keeps incomplete files from readers. After that, the kernel holds each read until its bytes are there.
+# A pod that reads its model while the driver of its node loads it (docs/guides/kubernetes.md). Each read waits for its
+# bytes. The pod has no privileges, so its namespace may enforce `restricted`.
 apiVersion: v1
 kind: Pod
 metadata:
-  name: inference
+  name: qwen3
 spec:
-  nodeSelector:
-    ossc/model: "true"
-  initContainers:
-    - name: model
-      image: busybox
-      command: ["sh", "-c", "until [ -e /run/ossc/var/lib/ossc-models/model/config.json ]; do sleep 1; done"]
-      volumeMounts: &model
-        # At the same path as on the node, to which the link leads.
-        - name: models
-          mountPath: /var/lib/ossc-models
-          readOnly: true
-          # Makes a tmpfs visible that is mounted there later.
-          mountPropagation: HostToContainer
-        - name: links
-          mountPath: /run/ossc/var/lib/ossc-models
-          readOnly: true
+  securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
   containers:
     - name: vllm
-      image: vllm/vllm-openai
-      args: ["--model", "/run/ossc/var/lib/ossc-models/model"]
-      volumeMounts: *model
+      image: vllm/vllm-openai:v0.32.0
+      args: [/model, --served-model-name, Qwen/Qwen3-8B]
+      env: [{name: HOME, value: /tmp}]
+      securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+      volumeMounts: [{name: model, mountPath: /model}]
+      # An hour for the download.
+      startupProbe: {httpGet: {path: /health, port: 8000}, periodSeconds: 10, failureThreshold: 360}
   volumes:
-    - name: models
-      hostPath:
-        path: /var/lib/ossc-models
-        type: DirectoryOrCreate
-    - name: links
-      hostPath:
-        # Not the whole of /run/ossc, which also has the socket of the keeper.
-        path: /run/ossc/var/lib/ossc-models
-        type: DirectoryOrCreate
+    - name: model
+      csi: {driver: ossc, readOnly: true, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}

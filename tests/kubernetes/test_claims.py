@@ -81,26 +81,40 @@ class Claims(ClusterTest):
         self.assertTrue(api.is_ready(neighbour.pod()), "the driver has preempted a pod")
 
     def test_a_pod_that_has_waited_a_minute_starts_at_once(self) -> None:
-        model = Model()
-        self.install(models=[entry(model)])
-        refusing = self.serve(model, keys=[("other-id", "other-secret")])
-        pod = reader.start(claim(model))
+        model, private = Model(), Model()
+        installed = self.install(models=[entry(model, nodeSelector={"kubernetes.io/hostname": "node1"})])
+        refusing = self.serve(model, private, keys=[("other-id", "other-secret")])
+        pod, with_secret = reader.start(claim(model)), reader.start(reader.volume(private), "node3")
         pod.expect_refusal()
         created = time.time()
         plain = reader.start({"emptyDir": {}}, "node2").wait_for("started") - created
         # The kubelet's backoff would have reached 64 s.
         time.sleep(max(0, created + 66 - time.time()))
         refusing.stop()
-        server = self.serve(model)
+        server = self.serve(model, private)
         corrected = time.time()
         started = pod.wait_for("started")
-        visible = min(each["time"] for each in server.requests() if each["range"]) / 1000
-        self.report(
-            f"started {started - corrected:.1f} s after the store took the key, {started - visible:.1f} s after"
-        )
-        self.report(f"its first byte was sent; a pod with an emptyDir takes {plain:.1f} s")
+        # The load begins when the files are visible. Before, the driver reads single bytes to check the keys.
+        asked = [each for each in server.requests() if each["key"].startswith(model.name)]
+        visible = min(each["time"] for each in asked if each["range"] and each["sent"] > 1) / 1000
+        self.report(f"started {started - visible:.1f} s after the load began; with an emptyDir it takes {plain:.1f} s")
+        self.report(f"that is {started - corrected:.1f} s after the store accepted the key")
         self.assertLess(started - visible, plain + 3)
         pod.expect(model)
+        if not installed.previous:
+            self.report(f"a pod with its own secret: {with_secret.wait_for('started') - corrected:.1f} s")
+
+    def test_pods_wait_for_the_driver_of_a_new_node(self) -> None:
+        model = Model()
+        self.prepare()
+        self.serve(model)
+        run("kubectl", "taint", "node", "node1", "ossc/agent-not-ready:NoSchedule")
+        pod = reader.start(reader.volume(model))
+        release.Release({}).install()
+        pod.expect(model)
+        events = api.items("events", reader.NAMESPACE)
+        self.assertEqual([each["message"] for each in events if each["reason"] == "FailedMount"], [])
+        self.assertIn("FailedScheduling", [each["reason"] for each in events])
 
     def test_a_model_in_use_is_removed_and_added_again(self) -> None:
         model = Model()
@@ -124,7 +138,7 @@ class Claims(ClusterTest):
         server = self.serve(model)
         nodes.label("node2", {"pool": "gpu"})
         name = f"model.ossc/{model.name}"
-        wait_for("node2 to have the model", lambda: nodes.metadata("node2", "labels").get(name) == "complete")
+        nodes.wait_for_label("node2", name, "complete")
         self.assertNotIn(name, nodes.metadata("node1", "labels"))
         for path in (f"/var/lib/ossc-models/{model.name}", f"/run/ossc/var/lib/ossc-models/{model.name}"):
             self.assertEqual(Machine("node2").shell(f"cat {path}/config.json").encode(), model.files["config.json"])

@@ -15,7 +15,7 @@ class Keys(ClusterTest):
         self.model = Model()
         self.server = self.serve(self.model)
         reader.start(volume(self.model)).expect(self.model)
-        nodes.wait_until_complete("node1", self.model)
+        nodes.wait_for_label("node1", self.model.label, "complete")
         api.add_namespace(OTHER, "restricted")
 
     def start(self, secret: dict[str, str], **attributes: str) -> reader.Reader:

@@ -38,7 +38,8 @@ class Upgrade(ClusterTest):
         for pod, model in old:
             pod.expect(model)
         before = server.sent()
-        self.upgrade(installed)
+        # With this option, the new chart does not get its own defaults.
+        self.upgrade(installed, "--reuse-values")
         new = [(reader.start(claim(model), node), model) for model in (disk, memory) for node in USED]
         new.append((reader.start(reader.volume(disk)), disk))
         for pod, model in new:

@@ -135,12 +135,12 @@ class Volumes(ClusterTest):
         first = reader.start(volume(model), "node2")
         progress = f"{model.url} "
         wait_for("the progress", lambda: progress in nodes.metadata("node2", "annotations").get("ossc/models", ""))
-        wait_for("the label", lambda: nodes.metadata("node2", "labels").get(model.label) == "loading")
+        nodes.wait_for_label("node2", model.label, "loading")
         self.assertRegex(nodes.metadata("node2", "annotations")["ossc/models"], rf"{progress}\d\d?%")
         slow.stop()
         self.serve(model)
         first.expect(model)
-        nodes.wait_until_complete("node2", model)
+        nodes.wait_for_label("node2", model.label, "complete")
         self.assertIn(f"{progress}100%", nodes.metadata("node2", "annotations")["ossc/models"])
         self.assertNotIn(model.label, nodes.metadata("node1", "labels"))
         term = {"weight": 100, "preference": {"matchExpressions": [{"key": model.label, "operator": "Exists"}]}}

@@ -1,5 +1,4 @@
-# A server that reads the claim `qwen3` of the Helm chart while the agent of its node loads the model. The pod starts when
-# the files are visible, and each read waits for its bytes. It has no privileges, so its namespace may enforce `restricted`.
+# Servers that start while their model loads. With `ready: complete` among the attributes, they start after the load.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -12,21 +11,14 @@ spec:
       labels: {app: qwen3}
     spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
-      initContainers:
-        # Optional: waits until the model is complete, because it reads every byte.
-        - name: complete
-          image: busybox
-          command: [sh, -c, "ls /model/* && find /model -name .ossc -prune -o -type f -exec cat {} + >/dev/null"]
-          securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          volumeMounts: &model [{name: model, mountPath: /model, readOnly: true, mountPropagation: HostToContainer}]
       containers:
         - name: vllm
           image: vllm/vllm-openai
           args: [--model, /model, --served-model-name, qwen3]
           env: [{name: HOME, value: /tmp}]
           resources: {limits: {nvidia.com/gpu: 1}}
-          securityContext: *restricted
-          volumeMounts: *model
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          volumeMounts: [{name: model, mountPath: /model}]
       volumes:
         - name: model
-          persistentVolumeClaim: {claimName: qwen3, readOnly: true}
+          csi: {driver: ossc, readOnly: true, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}

@@ -15,10 +15,10 @@ spec:
             - name: main
               image: nvcr.io/nvidia/ai-dynamo/vllm-runtime:1.6.1
               securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-              volumeMounts: &mounts [{name: model, mountPath: /model, readOnly: true, mountPropagation: HostToContainer}]
+              volumeMounts: &mounts [{name: model, mountPath: /model}]
           volumes: &volumes
             - name: model
-              persistentVolumeClaim: {claimName: qwen3, readOnly: true}
+              csi: {driver: ossc, readOnly: true, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}
     - name: worker
       type: worker
       podTemplate:

@@ -1,5 +1,5 @@
 # KAITO (kaito.sh/v1beta1). A preset downloads its model by itself, so the workspace has a pod template.
-# The model is on nodes that exist. Install KAITO's chart with `nodeProvisioner: byo`: otherwise KAITO creates nodes, and
+# This one runs on nodes that exist. Install KAITO's chart with `nodeProvisioner: byo`: otherwise KAITO creates nodes, and
 # refuses a workspace without `instanceType`.
 apiVersion: kaito.sh/v1beta1
 kind: Workspace
@@ -19,7 +19,7 @@ inference:
           env: [{name: HOME, value: /tmp}]
           resources: {limits: {nvidia.com/gpu: 1}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          volumeMounts: [{name: model, mountPath: /model, readOnly: true, mountPropagation: HostToContainer}]
+          volumeMounts: [{name: model, mountPath: /model}]
       volumes:
         - name: model
-          persistentVolumeClaim: {claimName: qwen3, readOnly: true}
+          csi: {driver: ossc, readOnly: true, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}

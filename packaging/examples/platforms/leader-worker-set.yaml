@@ -23,7 +23,7 @@ spec:
             env: [{name: HOME, value: /tmp}]
             resources: {limits: {nvidia.com/gpu: 8}}
             securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-            volumeMounts: [{name: model, mountPath: /model, readOnly: true, mountPropagation: HostToContainer}]
+            volumeMounts: [{name: model, mountPath: /model}]
         volumes:
           - name: model
-            persistentVolumeClaim: {claimName: qwen3, readOnly: true}
+            csi: {driver: ossc, readOnly: true, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}

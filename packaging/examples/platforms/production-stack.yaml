@@ -16,5 +16,5 @@ servingEngineSpec:
       requestGPU: 1
       extraVolumes:
         - name: model
-          persistentVolumeClaim: {claimName: qwen3, readOnly: true}
-      extraVolumeMounts: [{name: model, mountPath: /model, readOnly: true, mountPropagation: HostToContainer}]
+          csi: {driver: ossc, readOnly: true, volumeAttributes: {from: hf://Qwen/Qwen3-8B}}
+      extraVolumeMounts: [{name: model, mountPath: /model}]

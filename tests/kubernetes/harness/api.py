@@ -10,7 +10,12 @@ from .layout import API_CERTIFICATE, CONTROL, NODES, kubeconfig
 from .process import TIMEOUT, wait_for
 
 Object = dict[str, Any]
-GROUPS = {"daemonsets": "apis/apps/v1", "jobs": "apis/batch/v1", "csinodes": "apis/storage.k8s.io/v1"}
+GROUPS = {
+    "customresourcedefinitions": "apis/apiextensions.k8s.io/v1",
+    "daemonsets": "apis/apps/v1",
+    "jobs": "apis/batch/v1",
+    "csinodes": "apis/storage.k8s.io/v1",
+}
 
 
 @cache

@@ -46,7 +46,7 @@ class ClusterTest(unittest.TestCase):
         if cluster.is_running() and SHARED.exists() and SHARED.read_text() == version:
             cluster.enter()
         else:
-            self.install(volumes=volumes)
+            self.install(volumes=volumes, metrics={"enabled": True})
             SHARED.write_text(version)
         self.addCleanup(self.delete_readers)
 

@@ -6,7 +6,7 @@ import hashlib
 import os
 from pathlib import Path
 
-from .layout import STATE
+from .layout import NODES, STATE
 from .process import run, wait_for
 
 MOUNT = Path("/sys/fs/cgroup")
@@ -33,6 +33,8 @@ def enter(node: str) -> None:
             for setting in [*root.glob("cpuset.cpus"), *root.glob("cpuset.mems")]:
                 (group / setting.name).write_text(setting.read_text())
         (root / GROUP / node / "cgroup.procs").write_text("0")
+    # Each node has the weight of one other session of the developer (sched(7)).
+    (MOUNT / "cpu" / GROUP / "cpu.shares").write_text(str(1024 * len(NODES)))
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWCGROUP):
         raise OSError(ctypes.get_errno(), "cannot create a cgroup namespace")
     run("mount", "-t", "sysfs", "sysfs", "/sys")

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from .api import Object
 from .layout import BUSYBOX, IMAGES, NODES, STATE
 from .machine import Machine
 from .process import run
@@ -55,7 +56,7 @@ def load(archive: Path) -> None:
     assert not any(statuses), f"cannot import {archive}"
 
 
-def build(names: list[str], source: Path, fill: Callable[[Path], None], settings: dict[str, list[str]]) -> None:
+def build(names: list[str], source: Path, fill: Callable[[Path], None], settings: Object) -> None:
     """Loads an image, which is built once for each version of the file `source`."""
     archive = IMAGES / hashlib.sha256(f"{names} {source} {source.stat().st_mtime_ns}".encode()).hexdigest()
     if not archive.exists():
@@ -63,7 +64,7 @@ def build(names: list[str], source: Path, fill: Callable[[Path], None], settings
     load(archive)
 
 
-def pack(archive: Path, names: list[str], fill: Callable[[Path], None], settings: dict[str, list[str]]) -> None:
+def pack(archive: Path, names: list[str], fill: Callable[[Path], None], settings: Object) -> None:
     with TemporaryDirectory(dir=STATE) as name:
         folder = Path(name)
         fill(folder / "root")

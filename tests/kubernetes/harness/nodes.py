@@ -3,7 +3,6 @@
 from . import api
 from .machine import Machine
 from .process import wait_for
-from .store import Model
 
 # Mounts, files, and the pinned programs of the kernel lock. The kubelet's pod folders are its own to delete.
 REMAINS = """
@@ -21,8 +20,8 @@ def label(node: str, labels: dict[str, str | None]) -> None:
     api.patch(f"nodes/{node}", "", {"metadata": {"labels": labels}})
 
 
-def wait_until_complete(node: str, model: Model) -> None:
-    wait_for(f"{node} to have {model.name}", lambda: metadata(node, "labels").get(model.label) == "complete")
+def wait_for_label(node: str, key: str, value: str) -> None:
+    wait_for(f"{node} to have {key}={value}", lambda: metadata(node, "labels").get(key) == value)
 
 
 def remains(node: str) -> list[str]:

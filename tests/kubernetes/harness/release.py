@@ -78,6 +78,17 @@ def wait_for_drivers(nodes: tuple[str, ...] = NODES) -> None:
     wait_for("the drivers to register", lambda: all(api.get(f"csinodes/{node}")["spec"]["drivers"] for node in nodes))
 
 
+def add_kinds_of_prometheus() -> None:
+    """Lets the cluster accept the objects of the Prometheus operator, with any content."""
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    for kind in ("PodMonitor", "PrometheusRule"):
+        plural, group = f"{kind.lower()}s", "monitoring.coreos.com"
+        version = {"name": "v1", "served": True, "storage": True, "schema": schema}
+        spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": [version]}
+        api.create("customresourcedefinitions", "", {"metadata": {"name": f"{plural}.{group}"}, "spec": spec})
+    run("kubectl", "wait", "--for=condition=Established", "customresourcedefinitions", "--all", "--timeout=200s")
+
+
 class Release:
     """The values of the release. All its endpoints are servers of the tests."""
 
@@ -107,6 +118,8 @@ class Release:
     def install(self) -> None:
         self.load_images()
         api.add_namespace(NAMESPACE, "privileged")
+        if "metrics" in self.values:
+            add_kinds_of_prometheus()
         self.helm("install")
 
     def wait(self) -> None:

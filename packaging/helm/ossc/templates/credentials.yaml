@@ -20,10 +20,14 @@ metadata:
 stringData:
   {{- $stores := list }}
   {{- range $.Values.models }}{{ $stores = append $stores (include "ossc.store" (.from | default .ossPath)) }}{{ end }}
-  {{- $isS3 := has "AWS" $stores }}
-  {{- if .accessKeyId }}
-  {{ ternary "AWS" "OSS" $isS3 }}_ACCESS_KEY_ID: {{ .accessKeyId | quote }}
-  {{ ternary "AWS_SECRET_ACCESS_KEY" "OSS_ACCESS_KEY_SECRET" $isS3 }}: {{ .accessKeySecret | quote }}
+  {{- /* Without a model in a bucket, the key is for the volumes of `identityNamespaces`, whose store is not known. */}}
+  {{- if and .accessKeyId (not (has "OSS" $stores)) }}
+  AWS_ACCESS_KEY_ID: {{ .accessKeyId | quote }}
+  AWS_SECRET_ACCESS_KEY: {{ .accessKeySecret | quote }}
+  {{- end }}
+  {{- if and .accessKeyId (not (has "AWS" $stores)) }}
+  OSS_ACCESS_KEY_ID: {{ .accessKeyId | quote }}
+  OSS_ACCESS_KEY_SECRET: {{ .accessKeySecret | quote }}
   {{- end }}
   {{- if .token }}
   {{ ternary "MODELSCOPE_API_TOKEN" "HF_TOKEN" (has "MODELSCOPE" $stores) }}: {{ .token | quote }}

@@ -1,9 +1,12 @@
 """Checks the objects that the Helm chart makes of several sets of values, and its messages about mistakes. Also checks the
-examples for platforms, which read the chart's claim."""
+kustomize base and the examples. The tests in tests/kubernetes run the chart in a cluster."""
 
 import json
 import re
+import sys
+from functools import cache
 
+import base
 import kubernetes_validate
 import yaml
 from chart import CHART, NAMESPACE, ROOT, for_version, render
@@ -15,8 +18,8 @@ BEFORE_APPARMOR_PROFILES = ["1.25", "1.29"]
 CHARTS = {version: for_version(version) for version in VERSIONS}
 # Kinds of the Prometheus operator, for which Kubernetes has no schema.
 FOREIGN = {"PodMonitor", "PrometheusRule"}
-# Secrets of the user, and the ConfigMap that each namespace has.
-EXISTING = {"oss", "ossc-credentials", "peers", "kube-root-ca.crt"}
+# Secrets of the user, or optional ones.
+EXISTING = {"oss", "ossc-credentials", "peers"}
 DOCUMENTED = (ROOT / "docs/reference/configuration.md").read_text()
 SECRET = "a-secret-of-the-test"
 
@@ -40,6 +43,7 @@ def from_hub(name, **more):
 
 KEY = {"accessKeyId": "id", "accessKeySecret": SECRET}
 SETS = {
+    "no model": values(),
     "one model": values(model("qwen3"), credentials={"ramRole": "ossc-model-reader"}),
     "ten models": values(*(model(f"m{n}-" + "x" * 50, namespaces=["a", "b"]) for n in range(10)), credentials=KEY),
     # The second name would be a number without quotes.
@@ -53,6 +57,9 @@ SETS = {
     "everything": values(
         model("qwen3", inMemory=True, copy=True, nodeSelector={"pool": "large"}, folder="/mnt/nvme"),
         model("r1", config={"exclude": ["*.bin"], "peers": {"gbps": 100}}, priorityClassName="high"),
+        model("old", hostPathClaims=True),
+        volumes={"driverName": "models", "nodeSelector": {"gpu": "true"}, "diskBudget": "500Gi"},
+        toolsImage="accepted/and-unused",
         defaults={"requestsAfterLoad": {"cpu": "50m"}},
         credentials=KEY,
         peers={"existingSecret": "peers"},
@@ -75,6 +82,8 @@ MISTAKES = [
     (values(model("qwen3", config={"peers": {"gpbs": 100}})), "gpbs"),
     (values(model("qwen3", config={"modelDir": "/m"})), "config.modelDir has no effect"),
     (values(model("qwen3", config={"originProxy": "http://u:p@h:1"})), "originProxy has a password"),
+    (values(volumes={"diskbudget": "1G"}), "'diskbudget' not allowed"),
+    (values(volumes={"diskBudget": "much"}), "/volumes/diskBudget"),
     (values(model("qwen3"), credentials={"accessKeyId": "id"}), "belong together"),
     (values(model("qwen3"), from_s3("r1"), credentials=KEY), "the models are in two"),
     (values(from_hub("qwen3") | {"from": "hg://a/b"}), "/models/0/from"),
@@ -96,12 +105,12 @@ def find(value, key):
 
 
 def check_token():
-    """The agent of a hub's model gets the token from a secret."""
+    """The driver gets the token of a hub from a secret."""
     for url, name in [("hf://Qwen/qwen3", "HF_TOKEN"), ("https://modelscope.cn/models/a/b", "MODELSCOPE_API_TOKEN")]:
         objects = render(values(from_hub("qwen3") | {"from": url}, credentials={"token": SECRET}))
         [secret] = [each for each in objects if each["kind"] == "Secret" and name in each.get("stringData", {})]
         assert secret["stringData"] == {name: SECRET}
-        assert {"name": secret["metadata"]["name"]} in find(objects, "secretRef")
+        assert secret["metadata"]["name"] in find(objects, "secretName")
 
 
 def check(values, version):
@@ -112,8 +121,8 @@ def check(values, version):
         assert key not in objects, f"two objects are named {key}"
         objects[key] = each
         check_object(*key, each, version)
-    known = {values["image"]["repository"] + ":" + CHART.metadata["appVersion"], CHART.values["toolsImage"]}
-    assert set(find(list(objects.values()), "image")) <= known
+    image = values["image"]["repository"] + ":" + CHART.metadata["appVersion"]
+    assert set(find(list(objects.values()), "image")) == {image}
     names = {name for kind, _, name in objects if kind in ("Secret", "ConfigMap")} | EXISTING
     for each in objects.values():
         for template in find(each, "template"):
@@ -123,13 +132,19 @@ def check(values, version):
     return len(objects)
 
 
+@cache
+def validate(text, version):
+    """Many objects are the same for all values, and each validation reads a large schema."""
+    kubernetes_validate.validate(json.loads(text), version, strict=True)
+
+
 def check_object(kind, namespace, name, each, version):
     assert re.fullmatch("[a-z0-9]([a-z0-9-]{,61}[a-z0-9])?", name), name
     if kind not in FOREIGN:
-        kubernetes_validate.validate(each, version, strict=True)
+        validate(json.dumps(each), version)
     # Namespaces of models may enforce `restricted`: they get nothing but claims.
     assert namespace == NAMESPACE or kind == "PersistentVolumeClaim", (kind, namespace, name)
-    if "/sys/fs/bpf" in find(each, "mountPath"):
+    if "/sys/fs/bpf" in find(each, "mountPath") and not any(find(each, "privileged")):
         # Otherwise it is read-only on nodes with AppArmor.
         template = each["spec"]["template"]
         container = template["spec"]["containers"][0]
@@ -145,26 +160,37 @@ def check_references(pod, names):
     """Each volume of a pod is mounted, and each secret or ConfigMap exists."""
     volumes = {volume["name"] for volume in pod.get("volumes", [])}
     assert volumes == {mount["name"] for mounts in find(pod, "volumeMounts") for mount in mounts}, volumes
-    used = {each["name"] for key in ("secretRef", "configMap") for each in find(pod, key)}
+    used = {each["name"] for each in find(pod, "configMap")}
     assert used | set(find(pod, "secretName")) <= names, used - names
 
 
 def check_model(model, objects):
-    """A model has an agent with the necessary rights and known settings, and claims for the agent's files."""
-    selected = {key: each["spec"]["selector"]["matchLabels"] for key, each in objects.items() if key[0] == "DaemonSet"}
-    agents = [key for key, labels in selected.items() if labels.get("ossc/model") == model["name"]]
-    assert len(agents) == 1, agents
-    pod = objects[agents[0]]["spec"]["template"]["spec"]
-    assert pod["hostPID"] and "SYS_PTRACE" in pod["containers"][0]["securityContext"]["capabilities"]["add"]
-    config = json.loads(objects["ConfigMap", NAMESPACE, agents[0][2]]["data"]["config.json"])
+    """The driver has known settings for the model, and its folder. The claims lead to the driver."""
+    settings = json.loads(objects["ConfigMap", NAMESPACE, "ossc-csi-node"]["data"]["driver.json"])
+    [config] = [each["config"] for each in settings["models"] if each["name"] == model["name"]]
     keys = {*config, *config.get("peers", {})} - {"peers"}
     assert all(re.search(rf"`(peers\.|prefetch\.)?{key}`", DOCUMENTED) for key in keys), keys
     assert ("endpoint" in config) == config["from"].startswith("oss://"), config
+    folder = model.get("folder", CHART.values["defaults"]["folder"])
+    assert folder in find(objects["DaemonSet", NAMESPACE, "ossc-csi-node"], "mountPath")
+    assert ("CSIDriver", NAMESPACE, settings["name"]) in objects
     for namespace in model["namespaces"]:
         claim = objects["PersistentVolumeClaim", namespace, model["name"]]
         volume = objects["PersistentVolume", NAMESPACE, claim["spec"]["volumeName"]]["spec"]
-        assert volume["hostPath"]["path"] == "/run/ossc" + config["modelDir"]
         assert volume["claimRef"] == {"namespace": namespace, "name": model["name"]}
+        if model.get("hostPathClaims"):
+            assert volume["hostPath"]["path"] == f"/run/ossc{folder}/{model['name']}"
+        else:
+            assert volume["csi"]["driver"] == settings["name"]
+            assert volume["csi"]["volumeAttributes"] == {"model": model["name"]}
+
+
+def check_keeper():
+    """No change of models or keys replaces the keepers, which hold the readers while the drivers are replaced."""
+    sets = [SETS[title] for title in ("no model", "one model", "S3", "in memory")]
+    sets.append(values(model("qwen3", nodeSelector={"pool": "large"})))
+    keepers = [each for values in sets for each in render(values) if each["metadata"]["name"] == "ossc-keeper"]
+    assert keepers == [keepers[0]] * len(sets)
 
 
 def pods(value):
@@ -176,9 +202,9 @@ def pods(value):
 
 
 def check_example(path):
-    """The example reads the claim `qwen3`, and a namespace that enforces `restricted` accepts its pods."""
+    """The example has a volume of the driver or the claim `qwen3`, and a namespace that enforces `restricted` accepts its pods."""
     text = path.read_text()
-    assert "pvc://qwen3/" in text or "claimName: qwen3, readOnly: true" in text, path
+    assert "pvc://qwen3/" in text or "csi: {driver: ossc, readOnly: true," in text, path
     for document in yaml.safe_load_all(text):
         if document.get("apiVersion") == "apps/v1":
             kubernetes_validate.validate(document, VERSIONS[-1], strict=True)
@@ -188,17 +214,17 @@ def check_example(path):
             # https://kubernetes.io/docs/concepts/security/pod-security-standards/#restricted
             assert spec["securityContext"]["runAsNonRoot"], path
             assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}, path
-            assert all("persistentVolumeClaim" in volume for volume in spec["volumes"]), path
-            mounts = [each for mounts in find(spec, "volumeMounts") for each in mounts]
-            assert mounts and all(each["mountPropagation"] == "HostToContainer" for each in mounts), path
+            assert all("csi" in volume for volume in spec["volumes"]), path
+            check_references(spec, set())
             for container in spec["containers"] + spec.get("initContainers", []):
                 rights = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
                 assert container["securityContext"] == rights, (path, container["name"])
 
 
 check_token()
+check_keeper()
 guide = (ROOT / "docs/guides/kubernetes.md").read_text()
-guide = {"defaults": {}} | yaml.safe_load(re.search(r"```yaml\n(.*?)```", guide, re.S)[1])
+guide = {"defaults": {}} | yaml.safe_load(re.search(r"```yaml\n# values.yaml\n(.*?)```", guide, re.DOTALL)[1])
 print("the guide", check(guide, VERSIONS[-1]), "objects")
 for title, each in SETS.items():
     for version in VERSIONS:
@@ -210,9 +236,10 @@ for each, message in MISTAKES:
         assert message in str(error), (message, error)
     else:
         raise AssertionError(f"accepted, although: {message}")
-workspace = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.M)[1]
+workspace = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
 assert CHART.version == CHART.metadata["appVersion"] == workspace, "Chart.yaml has another version than Cargo.toml"
-examples = list((ROOT / "packaging/examples/platforms").iterdir())
+assert base.FILE.read_text() == base.base(), f"{base.FILE} is out of date; run: {sys.executable} -B {base.PROGRAM}"
+examples = list((ROOT / "packaging/examples").rglob("*.yaml"))
 assert examples
 for example in examples:
     check_example(example)

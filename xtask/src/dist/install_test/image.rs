@@ -1,5 +1,5 @@
 //! Test of the container image with podman. The image is built from packaging/container, and runs with the capabilities
-//! of packaging/kubernetes. As on a Kubernetes node, the reader runs outside of the container. The agent is killed
+//! of `docker run` in the manual. The reader runs outside of the container. The agent is killed
 //! during the load. `download` runs as any user, without capabilities. Podman's storage is removed at the end.
 
 use std::fs;
@@ -106,7 +106,7 @@ pub(super) fn test_image(context: &Path, server: &Server, objects: &Path, names:
     }
     outcome?;
     report_step(
-        "tested the container image with the capabilities of the DaemonSet: the killed agent was restarted, and the \
+        "tested the container image with the capabilities of the manual: the killed agent was restarted, and the \
          reader got the right bytes",
     );
     Ok(())
@@ -135,12 +135,14 @@ fn test_download(
     Ok(())
 }
 
-/// Capabilities of the DaemonSet.
+/// Capabilities of `docker run` in the manual.
 fn capabilities() -> Result<String> {
-    let path = cmd::root().join("packaging/kubernetes/daemon-set.yaml");
+    let path = cmd::root().join("docs/guides/systemd-and-docker.md");
     let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let list = text.lines().find_map(|line| line.trim().strip_prefix("add: [")?.strip_suffix(']'));
-    Ok(list.context("the DaemonSet adds no capabilities")?.replace(' ', ""))
+    let options = text.split("--cap-add ").skip(1);
+    let names: Vec<&str> = options.filter_map(|rest| rest.split_whitespace().next()).collect();
+    ensure!(!names.is_empty(), "{} adds no capabilities", path.display());
+    Ok(names.join(","))
 }
 
 /// Finds the agent, which is a child of the container's first process.

@@ -1,0 +1,251 @@
+# Generated from packaging/helm/ossc by tests/e2e/tests/helm/base.py. Do not edit.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: ossc
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+automountServiceAccountToken: false
+imagePullSecrets: []
+---
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: "ossc"
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+spec:
+  attachRequired: false
+  volumeLifecycleModes: [Ephemeral, Persistent]
+  # The pod's namespace decides whether it may use the driver's identity.
+  podInfoOnMount: true
+  # Passes a changed secret to a running load.
+  requiresRepublish: true
+  fsGroupPolicy: None
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: ossc-csi-node
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+data:
+  folders: "[\"/var/lib/ossc-models\"]"
+  driver.json: |
+    {
+      "config": {},
+      "credentialsDir": "/etc/ossc/credentials",
+      "daemonSet": [
+        "ossc",
+        "ossc-csi-node"
+      ],
+      "diskBudget": "80%",
+      "endpoint": "",
+      "endpoints": [],
+      "env": {},
+      "folder": "/var/lib/ossc-models",
+      "identityNamespaces": [],
+      "kubeletDir": "/var/lib/kubelet",
+      "memoryBudget": "50%",
+      "metrics": false,
+      "models": [],
+      "name": "ossc",
+      "pskFile": "/etc/ossc/peers/psk"
+    }
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: ossc-csi-node
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: ossc
+      app.kubernetes.io/instance: "ossc"
+      app.kubernetes.io/component: driver
+  # The new pod waits until the old one has ended, so readers do not wait for its image. One that crashes replaces nothing.
+  minReadySeconds: 2
+  updateStrategy:
+    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: ossc
+        app.kubernetes.io/instance: "ossc"
+        app.kubernetes.io/component: driver
+      annotations:
+        # Starts new drivers when the settings or the keys change.
+        ossc/config: "0fe6e7e2df06df32832405474f238b3bcc64dc6f3b09d1991ec36b47f4cb7fbd"
+    spec:
+      serviceAccountName: ossc
+      automountServiceAccountToken: true
+      enableServiceLinks: false
+      priorityClassName: "system-node-critical"
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+        - operator: Exists
+      # Single reads wait only if the agents see the processes of the node.
+      hostPID: true
+      containers:
+        - name: driver
+          image: ossc:0.2.0
+          command: [ossc-agent, csi, node]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+          ports:
+            - {name: metrics, containerPort: 9464}
+          resources:
+            # No limit, because the page cache of the models is charged to this pod.
+            requests:
+              cpu: 50m
+              memory: 64Mi
+          # Kubernetes propagates mounts to the node only from a privileged container.
+          securityContext: {runAsUser: 0, privileged: true, readOnlyRootFilesystem: true}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: settings, mountPath: /etc/ossc/driver, readOnly: true}
+            # The same paths as on the node, which also gets the tmpfs of each model in memory.
+            - {name: folder-0, mountPath: "/var/lib/ossc-models", mountPropagation: Bidirectional}
+            # Links to the models, and the socket of the keeper.
+            - {name: links, mountPath: /run/ossc}
+            - {name: state, mountPath: /var/lib/ossc}
+            # Programs that outlive an agent refuse readers of incomplete files.
+            - {name: bpf, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
+            - {name: pods, mountPath: "/var/lib/kubelet/pods", mountPropagation: Bidirectional}
+            - {name: plugins, mountPath: "/var/lib/kubelet/plugins_registry"}
+            - {name: tracing, mountPath: /sys/kernel/tracing, readOnly: true}
+            - {name: credentials, mountPath: /etc/ossc/credentials, readOnly: true}
+            - {name: peers, mountPath: /etc/ossc/peers, readOnly: true}
+      volumes:
+        - name: settings
+          configMap: {name: ossc-csi-node}
+        - name: folder-0
+          hostPath: {path: "/var/lib/ossc-models", type: DirectoryOrCreate}
+        - name: links
+          hostPath: {path: /run/ossc, type: DirectoryOrCreate}
+        - name: state
+          hostPath: {path: /var/lib/ossc, type: DirectoryOrCreate}
+        - name: bpf
+          hostPath: {path: /sys/fs/bpf, type: Directory}
+        - name: pods
+          hostPath: {path: "/var/lib/kubelet/pods", type: Directory}
+        - name: plugins
+          hostPath: {path: "/var/lib/kubelet/plugins_registry", type: Directory}
+        - name: tracing
+          hostPath: {path: /sys/kernel/tracing, type: Directory}
+        - name: credentials
+          secret:
+            secretName: ossc-credentials
+            defaultMode: 0400
+            optional: true
+        - name: peers
+          secret:
+            secretName: ossc-peers
+            defaultMode: 0400
+---
+# A driver reports its models on its node, and finds peers on the others.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: ossc-ossc-csi-node
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, patch]}
+  # Tells an uninstallation from an upgrade.
+  - {apiGroups: [apps], resources: [daemonsets], resourceNames: [ossc-csi-node], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: ossc-ossc-csi-node
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ossc-ossc-csi-node}
+subjects:
+  - {kind: ServiceAccount, name: ossc, namespace: ossc}
+---
+# Holds the readers of a node while the pod of its driver is replaced. Agents find it by its socket in /run/ossc.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: ossc-keeper
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+spec:
+  selector:
+    matchLabels: &labels {ossc/keeper: "ossc"}
+  # The new pod takes over the agents of the old one, which ends this many seconds later: after the drivers are replaced.
+  minReadySeconds: 30
+  updateStrategy:
+    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
+  template:
+    metadata:
+      labels: *labels
+      annotations:
+        {}
+    spec:
+      serviceAccountName: ossc
+      automountServiceAccountToken: false
+      # The kubelet evicts these pods last.
+      priorityClassName: system-node-critical
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations:
+        - operator: Exists
+      containers:
+        - name: keeper
+          image: ossc:0.2.0
+          command: [ossc-agent, keeper]
+          resources:
+            requests: {cpu: 10m, memory: 16Mi}
+          securityContext:
+            runAsUser: 0
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              # docs/reference/privileges.md has the purpose of each.
+              add: [SYS_ADMIN, BPF, DAC_OVERRIDE, FOWNER, LEASE, SYS_RESOURCE]
+            seccompProfile: {type: RuntimeDefault}
+            appArmorProfile: {type: Unconfined}
+          volumeMounts:
+            - {name: links, mountPath: /run/ossc}
+            - {name: bpf, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
+      volumes:
+        - name: links
+          hostPath: {path: /run/ossc, type: DirectoryOrCreate}
+        - name: bpf
+          hostPath: {path: /sys/fs/bpf, type: Directory}
+---
+# Blocks are sent unencrypted, and the metrics have names of files and programs.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: ossc
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: ossc
+      app.kubernetes.io/instance: "ossc"
+  policyTypes: [Ingress]
+  ingress:
+    # Each agent has a port of its own.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: ossc
+              app.kubernetes.io/instance: "ossc"
