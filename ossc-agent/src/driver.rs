@@ -57,7 +57,8 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let cache = Rc::new(Cache::open(Rc::clone(&settings), Rc::clone(&node))?);
     let preloader = Rc::new(Preloader::new(Rc::clone(&settings), Rc::clone(&cache)));
-    let publisher = Publisher::new(Rc::clone(&settings), Rc::clone(&cache), Rc::clone(&preloader));
+    let publisher =
+        Publisher::new(Rc::clone(&settings), Rc::clone(&cache), Rc::clone(&preloader), Rc::clone(&node));
 
     let socket = settings.socket();
     // The kubelet registers a driver when its socket is created.

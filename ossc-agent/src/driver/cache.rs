@@ -42,6 +42,8 @@ struct Entry {
     copy: Rc<ModelCopy>,
     agent: RefCell<Option<Rc<AgentProcess>>>,
     leases: Cell<usize>,
+    /// Pods that mounted it at the last [`Cache::count_users`], and whether a lease existed then, which may have become a mount.
+    users: Cell<(usize, bool)>,
 }
 
 /// Keeps a copy in use.
@@ -127,6 +129,7 @@ impl Cache {
     }
 
     async fn choose(&self, wanted: &Wanted) -> Result<Lease, Error> {
+        self.count_users()?;
         if let Some(entry) = self.find(wanted, |record| record.content.version == wanted.content.version) {
             let lease = Lease::new(&entry);
             if entry.agent().is_none() && !entry.copy.record().is_laid_out() {
@@ -134,14 +137,13 @@ impl Cache {
             }
             return Ok(lease);
         }
-        let usage = Usage::of_node()?;
         let is_replaceable = |entry: &Rc<Entry>| {
             let record = entry.copy.record();
             let is_own = wanted.model.as_ref().is_some_and(|model| record.models.iter().eq([&model.name]));
             let is_older = record.content.origin == wanted.content.origin
                 && record.content.selection == wanted.content.selection;
             self.is_in_place(wanted, &record)
-                && entry.is_idle(&usage)
+                && entry.is_idle()
                 && (is_own || is_older && !self.is_wanted(entry))
         };
         let older =
@@ -212,23 +214,22 @@ impl Cache {
     /// Starts the agents of copies that pods use, stops those that have lingered, and evicts. Returns the state of each copy.
     pub(super) async fn maintain(&self) -> Result<Vec<CopyStatus>, Error> {
         let changes = self.changes.lock().await;
-        let may_have_host_path = self.entries().iter().any(|entry| entry.copy.record().is_of_chart);
-        let usage = if may_have_host_path { Usage::of_node()? } else { Usage::of_volumes()? };
+        self.count_users()?;
         for entry in self.entries() {
-            if !entry.is_idle(&usage) || self.is_wanted(&entry) {
+            if !entry.is_idle() || self.is_wanted(&entry) {
                 entry.copy.set_last_use(SystemTime::now());
             }
             if entry.copy.idle_time() >= LINGER {
                 entry.stop_agent().await;
             } else if entry.agent().is_none()
                 // The preloader may give an idle copy another version.
-                && !(entry.is_idle(&usage) && entry.copy.record().is_of_chart)
+                && !(entry.is_idle() && entry.copy.record().is_of_chart)
                 && let Some(source) = entry.copy.source()
             {
                 self.start_agent(&entry, source);
             }
         }
-        self.trim(&usage).await?;
+        self.trim().await?;
         drop(changes);
         let mut copies = Vec::new();
         for entry in self.entries() {
@@ -237,8 +238,7 @@ impl Cache {
                 Err(Error::Load { reason, .. }) => Some(reason),
                 Err(error) => Some(error_chain(&error)),
             };
-            let record = entry.copy.record();
-            copies.push(CopyStatus { pods: usage.pods(&record.dir), record, failure });
+            copies.push(CopyStatus { pods: entry.users.get().0, record: entry.copy.record(), failure });
         }
         Ok(copies)
     }
@@ -261,6 +261,22 @@ impl Cache {
                 "cannot free the models in memory"
             );
         }
+    }
+
+    /// Looks at the mounts of the node. A copy that is idle now stays so while the caller holds the lock.
+    fn count_users(&self) -> Result<(), Error> {
+        let volumes = Usage::of_volumes()?;
+        let mut node = None;
+        for entry in self.entries() {
+            let record = entry.copy.record();
+            let mut pods = volumes.pods(&record.dir)?;
+            if pods == 0 && record.is_of_chart {
+                let usage = node.take().map_or_else(Usage::of_node, Ok)?;
+                pods = node.insert(usage).pods(&record.dir)?;
+            }
+            entry.users.set((pods, entry.leases.get() > 0));
+        }
+        Ok(())
     }
 
     fn entries(&self) -> Vec<Rc<Entry>> {
@@ -299,7 +315,7 @@ impl Cache {
 
 impl Entry {
     fn new(copy: ModelCopy) -> Rc<Self> {
-        Rc::new(Self { copy: Rc::new(copy), agent: None.into(), leases: 0.into() })
+        Rc::new(Self { copy: Rc::new(copy), agent: None.into(), leases: 0.into(), users: Cell::default() })
     }
 
     fn agent(&self) -> Option<Rc<AgentProcess>> {
@@ -307,8 +323,8 @@ impl Entry {
     }
 
     /// Whether no pod has it or waits for it.
-    fn is_idle(&self, usage: &Usage) -> bool {
-        self.leases.get() == 0 && usage.pods(&self.copy.record().dir) == 0
+    fn is_idle(&self) -> bool {
+        self.leases.get() == 0 && self.users.get() == (0, false)
     }
 
     async fn stop_agent(&self) {

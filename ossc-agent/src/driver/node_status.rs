@@ -41,6 +41,8 @@ pub(super) struct Keys {
     pub(super) models: String,
     /// Annotation with pairs of a cluster of peers and an address, as JSON.
     peers: String,
+    /// Taint with which a new node keeps pods away until the driver is registered. The kubelet would back off for minutes.
+    taint: String,
 }
 
 impl Keys {
@@ -50,6 +52,7 @@ impl Keys {
             label_prefix: format!("model.{name}/"),
             models: format!("{name}/models"),
             peers: format!("{name}/peers"),
+            taint: format!("{name}/agent-not-ready"),
         }
     }
 
@@ -150,6 +153,13 @@ impl NodeStatus {
             *known = Some((node, Instant::now()));
         }
         known.as_ref().map(|(node, _)| node.labels.clone())
+    }
+
+    /// Removes the startup taint, with as many tries as that takes.
+    pub(super) async fn admit_pods(&self) {
+        while self.check(self.api.remove_taint(&self.name, &self.keys.taint).await).is_none() {
+            tokio::time::sleep(super::TICK).await;
+        }
     }
 
     pub(super) async fn is_uninstalled(&self) -> bool {

@@ -16,6 +16,7 @@ use super::Error;
 use super::attributes::{Inline, Volume};
 use super::cache::{Cache, Lease, Wanted, refusal};
 use super::model_copy::ignore_missing;
+use super::node_status::NodeStatus;
 use super::preload::Preloader;
 use super::settings::Settings;
 use super::source::Source;
@@ -39,11 +40,17 @@ pub(super) struct Publisher {
     settings: Rc<Settings>,
     cache: Rc<Cache>,
     preloader: Rc<Preloader>,
+    node: Rc<NodeStatus>,
     /// The volumes that this process has been asked for, by their target paths. Those that name a source have the last one.
     volumes: RefCell<HashMap<PathBuf, Option<Source>>>,
 }
 
 impl NodeService for Publisher {
+    fn on_registered(&self) {
+        let node = Rc::clone(&self.node);
+        tokio::task::spawn_local(async move { node.admit_pods().await });
+    }
+
     async fn publish(self: Rc<Self>, request: PublishRequest) -> Result<(), Status> {
         let (target, began) = (Path::new(&request.target_path), Instant::now());
         let volume = Volume::parse(&request, &self.settings);
@@ -86,8 +93,13 @@ impl NodeService for Publisher {
 }
 
 impl Publisher {
-    pub(super) fn new(settings: Rc<Settings>, cache: Rc<Cache>, preloader: Rc<Preloader>) -> Self {
-        Self { settings, cache, preloader, volumes: RefCell::default() }
+    pub(super) fn new(
+        settings: Rc<Settings>,
+        cache: Rc<Cache>,
+        preloader: Rc<Preloader>,
+        node: Rc<NodeStatus>,
+    ) -> Self {
+        Self { settings, cache, preloader, node, volumes: RefCell::default() }
     }
 
     /// Returns what was known of the volume.
@@ -163,19 +175,16 @@ fn mount(lease: &Lease, target: &Path, is_read_only: bool) -> Result<(), Error> 
     let (record, protection) =
         (lease.record(), if is_read_only { Protection::Flag } else { Protection::Locked });
     fs::create_dir_all(target).map_err(Error::io("create", target))?;
-    let unlocked =
-        bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection).inspect_err(|_| {
-            // The kubelet cannot remove a volume whose folder is not empty.
-            fs::remove_dir(target).ok();
-        });
-    if let Some(error) = unlocked.map_err(Error::io("mount the model at", target))? {
-        bind_mount::unmount(target)
-            .and_then(|()| fs::remove_dir(target))
-            .map_err(Error::io("unmount", target))?;
-        return Err(Error::Volume(format!(
-            "add `readOnly: true` to the volume: the node refuses the user namespace that protects the model without it ({error})"
-        )));
-    }
+    bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection).map_err(|error| {
+        // After a failed call, the kubelet does not ask to remove it.
+        fs::remove_dir(target).ok();
+        if protection == Protection::Flag || error.kind() != std::io::ErrorKind::Unsupported {
+            return Error::io("mount the model at", target)(error);
+        }
+        Error::Volume(format!(
+            "add `readOnly: true` to the volume: without it the model is protected by a user namespace, which this node refuses ({error})"
+        ))
+    })?;
     tracing::info!(event = "volume_mounted", from = record.url, path = %target.display(), "volume mounted");
     Ok(())
 }

@@ -46,10 +46,12 @@ impl Usage {
     }
 
     /// Number of pods that mount this directory or a part of it. Without volumes, the number of containers with a host path.
-    pub(super) fn pods(&self, directory: &Path) -> usize {
-        let id =
-            File::open(directory).and_then(|directory| mount_id_in_table(directory.as_fd())).ok().flatten();
-        id.map_or(0, |id| self.count(id, &directory.to_string_lossy().replace(' ', "\\040")))
+    pub(super) fn pods(&self, directory: &Path) -> Result<usize, Error> {
+        let id = match File::open(directory).and_then(|directory| mount_id_in_table(directory.as_fd())) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            id => id.map_err(Error::io("find the pods of", directory))?,
+        };
+        Ok(id.map_or(0, |id| self.count(id, &directory.to_string_lossy().replace(' ', "\\040"))))
     }
 
     /// `directory` is in the mount with this id, and written as in a table.

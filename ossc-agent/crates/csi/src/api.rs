@@ -95,6 +95,21 @@ impl Api {
         Ok(self.send::<Node>(Method::PATCH, &target, METADATA, Some(patch)).await?.metadata)
     }
 
+    /// Removes the taints with this key from a node. Fails if the node changes meanwhile.
+    pub async fn remove_taint(&self, name: &str, key: &str) -> Result<(), ApiError> {
+        let target = format!("/api/v1/nodes/{name}");
+        let node: Value = self.send(Method::GET, &target, WHOLE, None).await?;
+        let taints = node["spec"]["taints"].as_array().into_iter().flatten();
+        let (removed, kept): (Vec<_>, Vec<_>) = taints.partition(|taint| taint["key"] == key);
+        if !removed.is_empty() {
+            let version = &node["metadata"]["resourceVersion"];
+            let patch =
+                serde_json::json!({"metadata": {"resourceVersion": version}, "spec": {"taints": kept}});
+            self.send::<Node>(Method::PATCH, &target, METADATA, Some(patch)).await?;
+        }
+        Ok(())
+    }
+
     /// The metadata of the nodes that have this label, with every change that the server has confirmed before.
     pub async fn nodes_with(&self, label: &str) -> Result<Vec<Node>, ApiError> {
         let target = format!("/api/v1/nodes?labelSelector={}", label.replace('/', "%2F"));

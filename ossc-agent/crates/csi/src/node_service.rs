@@ -31,6 +31,9 @@ pub struct Plugin {
 
 /// Mounts and unmounts volumes. The kubelet repeats both calls, so they must be idempotent; it may also cancel them.
 pub trait NodeService: 'static {
+    /// Called when the kubelet has accepted the driver.
+    fn on_registered(&self);
+
     /// Mounts a volume at its target path, which does not exist yet.
     fn publish(self: Rc<Self>, request: PublishRequest) -> impl Future<Output = Result<(), Status>>;
 
@@ -130,6 +133,7 @@ async fn call(
         "/pluginregistration.Registration/NotifyRegistrationStatus" => match decode(&message)? {
             RegistrationStatus { plugin_registered: true, .. } => {
                 tracing::info!(event = "driver_registered", driver = name, "registered with the kubelet");
+                service.on_registered();
             }
             RegistrationStatus { error, .. } => {
                 tracing::error!(

@@ -36,28 +36,23 @@ pub enum Protection {
 
 /// Mounts `source` read-only at `target`, with an empty folder in place of its entry `masked`.
 ///
-/// Returns why the flag is not locked, if the kernel refuses the user namespace for that. Only a bind mount of a path
-/// inside the target can then be made writable.
-pub fn mount_read_only(
-    source: &Path,
-    target: &Path,
-    masked: &str,
-    protection: Protection,
-) -> io::Result<Option<io::Error>> {
+/// # Errors
+/// `Unsupported` if the kernel refuses the user namespace that [`Protection::Locked`] needs.
+pub fn mount_read_only(source: &Path, target: &Path, masked: &str, protection: Protection) -> io::Result<()> {
     let build = || -> io::Result<_> {
         // The namespace belongs to this thread alone, and ends with it.
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
-        let unlocked = match protection {
-            Protection::Flag => bind(source, target, masked).map(|()| None)?,
-            Protection::Locked => bind_behind_links(source, target, masked).map(|()| lock_flags().err())?,
-        };
-        Ok((clone_tree(target)?, unlocked))
+        match protection {
+            Protection::Flag => bind(source, target, masked)?,
+            Protection::Locked => bind_behind_links(source, target, masked).and_then(|()| lock_flags())?,
+        }
+        clone_tree(target)
     };
     let built = std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, build).map(|it| it.join())
     });
-    let (tree, unlocked) = built?.map_err(|_| io::Error::other("the thread that mounts panicked"))??;
+    let tree = built?.map_err(|_| io::Error::other("the thread that mounts panicked"))??;
     let status = target.with_nix_path(|target| {
         let (tree, flags) = (tree.as_raw_fd(), MOVE_MOUNT_F_EMPTY_PATH);
         // SAFETY: both paths end with NUL and outlive the call, which only reads them.
@@ -65,8 +60,7 @@ pub fn mount_read_only(
             libc::syscall(libc::SYS_move_mount, tree, c"".as_ptr(), libc::AT_FDCWD, target.as_ptr(), flags)
         }
     })?;
-    Errno::result(status)?;
-    Ok(unlocked)
+    Ok(Errno::result(status).map(drop)?)
 }
 
 /// Detaches all mounts at a path. Does nothing if there is none.
@@ -122,7 +116,7 @@ fn lock_flags() -> io::Result<()> {
     let mut errno = [0; size_of::<i32>()];
     let namespace = reader.read_exact(&mut errno).and_then(|()| match i32::from_ne_bytes(errno) {
         0 => File::open(format!("/proc/{child}/ns/mnt")),
-        errno => Err(io::Error::from_raw_os_error(errno)),
+        errno => Err(io::Error::new(io::ErrorKind::Unsupported, Errno::from_raw(errno))),
     });
     kill(child, Signal::SIGKILL)?;
     while waitpid(child, None) == Err(Errno::EINTR) {}
@@ -163,7 +157,7 @@ mod tests {
         }
         for protection in [Protection::Flag, Protection::Locked] {
             fs::write(source.join("file"), "model").unwrap();
-            assert!(mount_read_only(&source, &target, "state", protection).unwrap().is_none());
+            mount_read_only(&source, &target, "state", protection).unwrap();
             assert_eq!(fs::read_to_string(target.join("file")).unwrap(), "model");
             assert!(fs::write(target.join("file"), "changed").is_err());
             assert!(!target.join("state/inner").exists() && !target.join("..data/state/inner").exists());

@@ -8,7 +8,6 @@ use super::{Cache, Entry, LINGER, Wanted};
 use crate::driver::Error;
 use crate::driver::budget::{Space, sum};
 use crate::driver::model_copy::Record;
-use crate::driver::usage::Usage;
 use ossc_base::ByteSize;
 
 /// The disk of a folder, or the memory.
@@ -45,8 +44,7 @@ impl Cache {
     /// towards a budget, but only a lack of space refuses them.
     pub(super) async fn make_room(&self, wanted: &Wanted, replaced: Option<&Entry>) -> Result<(), Error> {
         let place = if wanted.in_memory { Place::Memory } else { Place::Disk(self.folder_of(wanted)) };
-        let Occupancy { mut space, mut kept, unused: (entries, sizes) } =
-            self.occupancy(&place, &Usage::of_node()?)?;
+        let Occupancy { mut space, mut kept, unused: (entries, sizes) } = self.occupancy(&place)?;
         if let Some(record) = replaced.map(|entry| entry.copy.record()) {
             kept = kept.saturating_sub(record.content.bytes);
             space.available =
@@ -66,12 +64,12 @@ impl Cache {
     }
 
     /// Evicts copies while their place lacks its reserve or exceeds its budget, and those in memory that the chart has dropped.
-    pub(super) async fn trim(&self, usage: &Usage) -> Result<(), Error> {
+    pub(super) async fn trim(&self) -> Result<(), Error> {
         let place_of =
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
         for place in self.entries().iter().map(|entry| place_of(entry.copy.record())).collect::<BTreeSet<_>>()
         {
-            let Occupancy { space, kept, unused: (entries, sizes) } = self.occupancy(&place, usage)?;
+            let Occupancy { space, kept, unused: (entries, sizes) } = self.occupancy(&place)?;
             // The pod that replaces the last one of a copy may be just starting.
             let needed = entries
                 .iter()
@@ -81,16 +79,17 @@ impl Cache {
         }
         let is_dropped = |entry: &&Rc<Entry>| {
             let record = entry.copy.record();
-            record.in_memory && record.is_of_chart && entry.is_idle(usage) && !self.is_wanted(entry)
+            record.in_memory && record.is_of_chart && entry.is_idle() && !self.is_wanted(entry)
         };
         self.evict(self.entries().iter().filter(is_dropped)).await
     }
 
     /// Empties the copies in memory that no pod has. Their copies on a disk stay.
     pub(super) async fn free_memory(&self) -> Result<(), Error> {
-        let usage = Usage::of_node()?;
-        for record in self.entries().iter().map(|entry| entry.copy.record()) {
-            if record.in_memory && usage.pods(&record.dir) == 0 {
+        self.count_users()?;
+        for entry in self.entries() {
+            let record = entry.copy.record();
+            if record.in_memory && entry.users.get().0 == 0 {
                 ossc_modeldir::model_link::remove_named(&record.dir);
                 ossc_sys::bind_mount::unmount(&record.dir).map_err(Error::io("unmount", &record.dir))?;
             }
@@ -98,7 +97,7 @@ impl Cache {
         Ok(())
     }
 
-    fn occupancy(&self, place: &Place, usage: &Usage) -> Result<Occupancy, Error> {
+    fn occupancy(&self, place: &Place) -> Result<Occupancy, Error> {
         let space = match place {
             Place::Disk(folder) => Space::of_disk(folder, self.settings.disk_budget)?,
             Place::Memory => Space::of_memory(self.settings.memory_budget)?,
@@ -108,7 +107,7 @@ impl Cache {
             .into_iter()
             .filter_map(|entry| place.bytes_of(&entry.copy.record()).map(|bytes| (entry, bytes)));
         let (mut unused, used): (Vec<_>, Vec<_>) =
-            here.partition(|(entry, _)| entry.is_idle(usage) && !self.is_wanted(entry));
+            here.partition(|(entry, _)| entry.is_idle() && !self.is_wanted(entry));
         unused.sort_by_cached_key(|(entry, _)| entry.copy.last_use());
         let kept = sum(&used.iter().map(|(_, bytes)| *bytes).collect::<Vec<_>>());
         Ok(Occupancy { space, kept, unused: unused.into_iter().unzip() })
