@@ -111,9 +111,13 @@ impl ModelCopy {
         self.record.borrow().clone()
     }
 
-    /// Its name in the chart, or else its id.
+    /// Its name in the chart, or else the end of its URL and the beginning of its id.
     pub(super) fn name(&self) -> String {
-        self.record().models.pop_first().unwrap_or_else(|| self.id.clone())
+        let Record { mut models, url, .. } = self.record();
+        let last = url.rsplit('/').find(|part| !part.is_empty()).unwrap_or_default();
+        models
+            .pop_first()
+            .unwrap_or_else(|| format!("{}-{:.6}", ossc_base::text::escape_control(last), self.id))
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut Record)) -> Result<(), Error> {

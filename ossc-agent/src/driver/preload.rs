@@ -16,16 +16,25 @@ use super::settings::{Model, Settings};
 use super::source::{Connected, Content, Source};
 use ossc_base::error_chain;
 
-/// Interval at which a model is looked after, and a failed listing is repeated.
-const INTERVAL: Duration = Duration::from_secs(5);
+/// Pauses after a failure, which double while the source stays the same. A hub limits the requests of all nodes together.
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// The last failure of a model.
+#[derive(Clone)]
+struct Failure {
+    source: Source,
+    reason: String,
+    time: Instant,
+    pause: Duration,
+}
 
 #[derive(Default)]
 struct State {
     /// The version that claims get, and the source that has listed it.
     chosen: Option<(Source, Content)>,
-    failure: Option<String>,
+    failure: Option<Failure>,
     is_busy: bool,
-    checked: Option<Instant>,
 }
 
 /// The models of the chart on this node.
@@ -58,11 +67,7 @@ impl Preloader {
         self.cache.set_wanted_models(models.iter().map(|model| model.name.clone()).collect());
         self.states.borrow_mut().retain(|name, _| models.iter().any(|model| model.name == *name));
         for model in models {
-            let is_due = |state: &mut State| {
-                state.checked.is_none_or(|time| time.elapsed() >= INTERVAL)
-                    && !std::mem::replace(&mut state.is_busy, true)
-            };
-            if self.with_state(model, is_due) {
+            if !self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true)) {
                 tokio::task::spawn_local(Rc::clone(self).look_after(model.clone()));
             }
         }
@@ -72,7 +77,10 @@ impl Preloader {
     pub(super) fn failures(&self) -> Vec<(String, String)> {
         let states = self.states.borrow();
         let failure = |model: &Model| {
-            Some((model.config.get("from")?.as_str()?.to_owned(), states.get(&model.name)?.failure.clone()?))
+            Some((
+                model.config.get("from")?.as_str()?.to_owned(),
+                states.get(&model.name)?.failure.as_ref()?.reason.clone(),
+            ))
         };
         self.settings.models.iter().filter_map(failure).collect()
     }
@@ -84,6 +92,31 @@ impl Preloader {
         };
         let model = self.settings.models.iter().find(|model| model.name == name).ok_or_else(unknown)?;
         let source = Source::of_model(model, &self.settings);
+        let earlier =
+            self.with_state(model, |state| state.failure.clone()).filter(|failure| failure.source == source);
+        if let Some(failure) = earlier.as_ref().filter(|failure| failure.time.elapsed() < failure.pause) {
+            return Err(Error::Load { url: format!("model {name}"), reason: failure.reason.clone() });
+        }
+        let result = self.choose(model, &source).await;
+        let failure = result.as_ref().err().map(|error| {
+            let reason = error_chain(error);
+            if earlier.is_none() {
+                tracing::error!(
+                    event = "preload_failed",
+                    model = name,
+                    error = reason,
+                    "cannot load the model; trying again"
+                );
+            }
+            let pause = earlier.map_or(FIRST_PAUSE, |earlier| LONGEST_PAUSE.min(earlier.pause * 2));
+            Failure { source, reason, time: Instant::now(), pause }
+        });
+        self.with_state(model, |state| state.failure = failure);
+        result
+    }
+
+    /// The copy of the chosen version, or else of the newest. If that cannot be had, the one that the node has.
+    async fn choose(&self, model: &Model, source: &Source) -> Result<Lease, Error> {
         let connected = source.connect()?;
         let acquire = async |content: &Content| {
             let (url, content, source) = (connected.config.urls(), content.clone(), source.clone());
@@ -98,7 +131,7 @@ impl Preloader {
                 .await
         };
         let chosen =
-            self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| *earlier == source);
+            self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| earlier == source);
         let present = self.present(model, &connected);
         let listed = match (chosen, &present) {
             (Some((_, content)), _) => Ok(content),
@@ -113,7 +146,7 @@ impl Preloader {
             (Err(error), Some(content)) if error.is_outage() || matches!(error, Error::NoRoom { .. }) => {
                 tracing::warn!(
                     event = "present_version_used",
-                    model = name,
+                    model = model.name,
                     error = error_chain(&error),
                     "using the version that the node has; restart the driver to load a newer one"
                 );
@@ -121,9 +154,7 @@ impl Preloader {
             }
             (newest, _) => newest?,
         };
-        self.with_state(model, |state| {
-            (state.chosen, state.failure) = (Some((source.clone(), lease.record().content)), None)
-        });
+        self.with_state(model, |state| state.chosen = Some((source.clone(), lease.record().content)));
         Ok(lease)
     }
 
@@ -143,19 +174,12 @@ impl Preloader {
             .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));
         if !is_current || self.cache.is_failing(&model.name).await {
             self.with_state(&model, |state| state.chosen = None);
-            let failure = self.acquire(&model.name).await.err().map(|error| error_chain(&error));
-            let earlier =
-                self.with_state(&model, |state| std::mem::replace(&mut state.failure, failure.clone()));
-            if let (None, Some(error)) = (earlier, failure) {
-                tracing::error!(
-                    event = "preload_failed",
-                    model = model.name,
-                    error,
-                    "cannot load the model; trying again"
-                );
+            if self.acquire(&model.name).await.is_ok() {
+                // An agent that fails again does not cause a listing at once.
+                tokio::time::sleep(if is_current { LONGEST_PAUSE } else { Duration::ZERO }).await;
             }
         }
-        self.with_state(&model, |state| (state.is_busy, state.checked) = (false, Some(Instant::now())));
+        self.with_state(&model, |state| state.is_busy = false);
     }
 
     fn with_state<T>(&self, model: &Model, access: impl FnOnce(&mut State) -> T) -> T {

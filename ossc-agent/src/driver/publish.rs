@@ -29,8 +29,10 @@ use ossc_sys::bind_mount::{self, Protection};
 /// Longest call. The kubelet gives up after 2 minutes (`csiTimeout` in pkg/volume/csi/csi_plugin.go).
 const CALL_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long a volume with a secret is tried again. A corrected secret only comes with the next call.
-const SECRET_TIMEOUT: Duration = Duration::from_secs(8);
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const SECRET_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two tries, each of which lists the source. A claim only asks the preloader, which has its own pauses.
+const RETRY_INTERVAL: Duration = Duration::from_secs(4);
+const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Intervals of the questions to an agent, until its files are visible and afterwards.
 const START_POLL: Duration = Duration::from_millis(20);
 const PROGRESS_POLL: Duration = Duration::from_millis(500);
@@ -64,13 +66,14 @@ impl NodeService for Publisher {
         let volume = volume?;
         let is_repeated = self.remember(target, &volume).is_some();
         let retry_until = began + if request.secrets.is_empty() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
+        let pause = if let Volume::Claim(_) = volume { CLAIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
         let mut last_error = None;
         let error = loop {
             let state = RefCell::new("the store has not listed the model yet".to_owned());
             match timeout_at(began + CALL_TIMEOUT, self.prepare(&volume, &state)).await {
                 Ok(Ok(lease)) => return Ok(mount(&lease, target, request.readonly)?),
                 Ok(Err(error @ (Error::Volume(_) | Error::Forbidden(_)))) => break error,
-                Ok(Err(error)) if !is_repeated || Instant::now() + 2 * RETRY_INTERVAL >= retry_until => {
+                Ok(Err(error)) if !is_repeated || Instant::now() + pause >= retry_until => {
                     break error;
                 }
                 Ok(Err(error)) => last_error = Some(error),
@@ -79,7 +82,7 @@ impl NodeService for Publisher {
                         .unwrap_or(Error::Load { url: "the volume waits".to_owned(), reason: state.take() });
                 }
             }
-            sleep(RETRY_INTERVAL).await;
+            sleep(pause).await;
         };
         tracing::warn!(event = "volume_failed", path = %target.display(), error = error_chain(&error), "cannot mount a volume");
         Err(error.into())
