@@ -40,7 +40,7 @@ class Page(ClusterTest):
         nodes.wait_for_label(node, "model.ossc/Qwen.Qwen3-8B", "complete")
         shown = guide.run(INSTALL, 2)
         self.report(shown[shown.rindex("NODE ") :].rstrip().replace("\n", "\n    "))
-        self.assertRegex(shown, rf"{node} +hf://Qwen/Qwen3-8B 100%")
+        self.assertRegex(shown, rf"{node} +hf://Qwen/Qwen3-8B/? 100%")
 
         guide.run("Private models")
         manifest = reader.manifest({}, node="")

@@ -93,12 +93,13 @@ const STORE_DEPENDENCIES: [Dependency; 3] = [
 const STORE_PACKAGES: [&str; 5] =
     ["minio-server=2025.01.20.14.49.07", "garage=2.2.0", "seaweedfs=4.18", "rclone=1.73.3", "awscli=2.36.47"];
 
-const KUBERNETES_DEPENDENCIES: [Dependency; 8] = [
+const KUBERNETES_DEPENDENCIES: [Dependency; 9] = [
     needs("containerd", "containerd", "the container runtime of the nodes"),
     needs("runc", "runc", "starts their containers"),
     needs("/usr/lib/cni/ptp", "containernetworking-plugins", "connects their pods"),
     needs("busybox", "busybox-static", "reads models in pods"),
     needs("ip", "iproute2", "connects the nodes"),
+    needs("mkfs.ext4", "e2fsprogs", "formats their disks"),
     needs("openssl", "openssl", "creates keys of the cluster"),
     needs("strip", "binutils", "removes debug information from programs in images"),
     needs("curl", "curl", "the chart of the previous release needs it in an image"),

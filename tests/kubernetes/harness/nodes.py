@@ -6,7 +6,7 @@ from .process import wait_for
 
 # Mounts, files, and the pinned programs of the kernel lock. The kubelet's pod folders are its own to delete.
 REMAINS = """
-grep -E 'ossc|kubernetes.io~csi' /proc/mounts | grep -Ev ' /var/(lib|log) | /run/containerd/' | cut -d' ' -f2
+cut -d' ' -f2 /proc/mounts | grep -E '^/var/lib/ossc.*/|^/run/ossc|kubernetes.io~csi'
 find /var/lib/ossc* /run/ossc /var/lib/kubelet/plugins /var/lib/kubelet/plugins_registry ! -type d 2>/dev/null
 find /sys/fs/bpf -path '*ossc*' ! -type d
 """

@@ -8,9 +8,9 @@ import random
 import secrets
 import shutil
 import subprocess
+import time
+import zlib
 from collections.abc import Sequence
-from pathlib import Path
-from tempfile import mkdtemp
 
 from .api import Object
 from .layout import CONTROL, LOGS, STATE
@@ -62,17 +62,18 @@ class Store:
         repository: str = "",
         options: Sequence[str] = (),
     ) -> None:
-        self.folder = Path(mkdtemp(dir=STATE))
-        self.log = LOGS / f"store-{self.folder.name}.log"
+        self.folder = STATE / f"store-{port}"
+        self.log = LOGS / f"store-{port}-{time.strftime('%H%M%S')}-{secrets.token_hex(2)}.log"
+        shutil.rmtree(self.folder, ignore_errors=True)
         objects = self.folder / "objects"
-        objects.mkdir()
+        objects.mkdir(parents=True)
         for model in models:
             folder = objects if repository else objects / model.name
             folder.mkdir(exist_ok=True)
             for name, content in model.files.items():
                 (folder / name).write_bytes(content)
-                # Each store of this model has the same version of it.
-                os.utime(folder / name, (1e9, 1e9))
+                # The server derives the ETag from path, size and time. The next store must have the same one.
+                os.utime(folder / name, (0, 1e9 + zlib.crc32(content) % 1e8))
         self.process = subprocess.Popen(
             [
                 *["setpriv", "--pdeathsig=KILL", os.environ["OSSC_SERVER"], f"--listen={CONTROL}:{port}"],
@@ -88,7 +89,6 @@ class Store:
     def stop(self) -> None:
         self.process.kill()
         self.process.wait()
-        shutil.rmtree(self.folder, ignore_errors=True)
 
     def requests(self) -> list[Object]:
         """The requests that have ended."""
