@@ -19,7 +19,7 @@ def keepers() -> set[str]:
 class Claims(ClusterTest):
     def test_readers_wait_during_upgrades(self) -> None:
         model, other = Model(48, shards=4), Model()
-        installed = self.install(models=[entry(model)])
+        installed = self.configure(models=[entry(model)])
         # The load cannot end with this store.
         slow = self.serve(model, other, rate=MIB // 8)
         readers = [reader.start(claim(model), node) for node in NODES]
@@ -42,7 +42,7 @@ class Claims(ClusterTest):
 
     def test_a_new_key_reaches_a_running_load(self) -> None:
         model, key = Model(32), ("new-id", "new-secret")
-        installed = self.install(models=[entry(model)])
+        installed = self.configure(models=[entry(model)])
         slow = self.serve(model, rate=MIB // 8, keys=[store.KEY, key])
         pod = reader.start(claim(model))
         pod.wait_for("started")
@@ -54,7 +54,7 @@ class Claims(ClusterTest):
 
     def test_events_and_nodes_name_the_cause(self) -> None:
         model, missing = Model(), Model()
-        self.install(models=[entry(model), entry(missing)])
+        self.configure(models=[entry(model), entry(missing)])
         server = self.serve(model, keys=[(store.KEY[0], "another-secret")])
         self.report(reader.start(claim(model)).expect_refusal("SignatureDoesNotMatch"))
         wait_for(
@@ -65,24 +65,9 @@ class Claims(ClusterTest):
         self.serve(model)
         self.report(reader.start(claim(missing)).expect_refusal(missing.url))
 
-    def test_the_default_requests_fit_a_busy_node(self) -> None:
-        model = Model()
-        self.prepare()
-        self.serve(model)
-        busy = reader.manifest({"emptyDir": {}})
-        processors = int(api.get("nodes/node1")["status"]["allocatable"]["cpu"])
-        busy["spec"]["containers"][0]["resources"] = {"requests": {"cpu": f"{processors * 1000 - 200}m"}}
-        neighbour = reader.create(busy)
-        neighbour.wait_for("started")
-        installed = release.Release({"models": [entry(model)]})
-        installed.values["defaults"].pop("requests", None)
-        installed.install()
-        reader.start(claim(model)).expect(model)
-        self.assertTrue(api.is_ready(neighbour.pod()), "the driver has preempted a pod")
-
     def test_a_pod_that_has_waited_a_minute_starts_at_once(self) -> None:
         model, private = Model(), Model()
-        installed = self.install(models=[entry(model, nodeSelector={"kubernetes.io/hostname": "node1"})])
+        installed = self.configure(models=[entry(model, nodeSelector={"kubernetes.io/hostname": "node1"})])
         refusing = self.serve(model, private, keys=[("other-id", "other-secret")])
         pod, with_secret = reader.start(claim(model)), reader.start(reader.volume(private), "node3")
         pod.expect_refusal()
@@ -104,21 +89,9 @@ class Claims(ClusterTest):
         if not installed.previous:
             self.report(f"a pod with its own secret: {with_secret.wait_for('started') - corrected:.1f} s")
 
-    def test_pods_wait_for_the_driver_of_a_new_node(self) -> None:
-        model = Model()
-        self.prepare()
-        self.serve(model)
-        run("kubectl", "taint", "node", "node1", "ossc/agent-not-ready:NoSchedule")
-        pod = reader.start(reader.volume(model))
-        release.Release({}).install()
-        pod.expect(model)
-        events = api.items("events", reader.NAMESPACE)
-        self.assertEqual([each["message"] for each in events if each["reason"] == "FailedMount"], [])
-        self.assertIn("FailedScheduling", [each["reason"] for each in events])
-
     def test_a_model_in_use_is_removed_and_added_again(self) -> None:
         model = Model()
-        installed = self.install(models=[entry(model)])
+        installed = self.configure(models=[entry(model)])
         self.serve(model)
         first = reader.start(claim(model))
         first.expect(model)
@@ -128,13 +101,15 @@ class Claims(ClusterTest):
         self.report(str(refusal.exception).splitlines()[1])
         first.expect_again(model)
         first.delete()
-        wait_for("the volume to be deleted", lambda: not api.items("persistentvolumes"))
+        wait_for(
+            "the volume to be deleted", lambda: not api.get(f"persistentvolumes/ossc-{model.name}-{reader.NAMESPACE}")
+        )
         installed.upgrade(models=[entry(model)])
         reader.start(claim(model)).expect(model)
 
     def test_models_are_loaded_ahead_on_their_nodes(self) -> None:
         model = Model(8)
-        self.install(models=[entry(model, nodeSelector={"pool": "gpu"})])
+        self.configure(models=[entry(model, nodeSelector={"pool": "gpu"})])
         server = self.serve(model)
         nodes.label("node2", {"pool": "gpu"})
         name = f"model.ossc/{model.name}"

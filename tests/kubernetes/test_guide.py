@@ -7,7 +7,7 @@ from harness import api, cluster, images, nodes, reader, release, store
 from harness.case import ClusterTest
 from harness.guide import Guide
 from harness.layout import NODES, ROOT
-from harness.process import run, wait_for
+from harness.process import run
 from harness.reader import READ, Reader
 from harness.store import Model
 
@@ -63,7 +63,7 @@ class Page(ClusterTest):
         self.guide.run(WITHOUT_HELM)
         run("kubectl", "-n", "ossc", "set", "env", "daemonset/ossc-csi-node", *(f"{k}={v}" for k, v in STORES.items()))
         release.wait_until_rolled_out()
-        wait_for("the old drivers to end", lambda: len(release.pods(release.DRIVERS)) == len(NODES))
+        release.wait_for_drivers()
         api.add_namespace(reader.NAMESPACE, "restricted")
         run("kubectl", "apply", "-n", reader.NAMESPACE, "-f", ROOT / "packaging/examples/inference-pod.yaml")
         Reader("qwen3").expect(self.public)

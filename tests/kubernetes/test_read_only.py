@@ -18,7 +18,7 @@ true
 class ReadOnly(ClusterTest):
     def test_root_cannot_write_without_read_only(self) -> None:
         model = Model()
-        installed = self.install()
+        installed = self.configure()
         api.add_namespace("lax", "baseline")
         api.set_secret("keys", "lax", store.variables(store.KEY))
         self.serve(model)

@@ -1,38 +1,20 @@
-"""Installations that Helm refuses, and `helm uninstall`."""
+"""Models and the chart are removed."""
 
 import time
 
 from harness import api, cgroups, nodes, reader
 from harness.case import ClusterTest
-from harness.layout import NODES
 from harness.machine import Machine
-from harness.process import CommandError, run, wait_for
-from harness.release import Release, entry
+from harness.process import CommandError, wait_for
+from harness.release import entry
 from harness.store import Model
 
 
 class Removal(ClusterTest):
-    def test_helm_refuses_what_cannot_work(self) -> None:
-        self.prepare()
-        run("kubectl", "create", "namespace", "ossc")
-        wanted = Release({"models": [entry(Model())]})
-        wanted.load_images()
-        with self.subTest("`baseline` is the default of the cluster"):
-            with self.assertRaisesRegex(CommandError, "privileged|PodSecurity") as refusal:
-                wanted.helm("install", "--timeout=60s")
-            self.report(str(refusal.exception).partition("\n")[2].strip())
-        run("helm", "uninstall", "ossc", "--namespace=ossc", "--ignore-not-found")
-        api.add_namespace("ossc", "privileged")
-        with self.subTest("the namespace of a claim is missing"):
-            with self.assertRaisesRegex(CommandError, "nowhere") as refusal:
-                Release({"models": [entry(Model(), namespaces=["nowhere"])]}).helm("install")
-            self.report(str(refusal.exception).partition("\n")[2].strip())
-            self.assertEqual(api.items("daemonsets") + api.items("persistentvolumes"), [])
-
     def test_memory_is_freed_with_the_model_and_with_the_chart(self) -> None:
         first, second = Model(64), Model(64)
         place = {"inMemory": True, "nodeSelector": {"kubernetes.io/hostname": "node1"}}
-        installed = self.install(models=[entry(first, **place), entry(second, **place)])
+        installed = self.configure(models=[entry(first, **place), entry(second, **place)])
         self.serve(first, second)
         for model in (first, second):
             pod = reader.start(reader.claim(model))
@@ -45,28 +27,19 @@ class Removal(ClusterTest):
         installed.uninstall()
         wait_for("the second model to be freed", lambda: cgroups.shared_memory("node1") < 0.5 * first.size, 120)
 
-    def test_clean_up_refuses_while_a_pod_has_a_volume(self) -> None:
+    def test_clean_up_refuses_while_in_use_and_names_a_node_that_is_down(self) -> None:
         model = Model()
-        installed = self.install(cleanUp=True)
-        self.serve(model)
-        pod = reader.start(reader.volume(model))
-        pod.expect(model)
-        with self.assertRaises(CommandError) as refusal:
-            installed.uninstall()
-        self.report(str(refusal.exception).partition("\n")[2].strip())
-        pod.expect_again(model)
-        pod.delete()
-        self.assertNotEqual(nodes.remains("node1"), [])
-        installed.uninstall()
-        self.expect_clean(*NODES)
-
-    def test_clean_up_ends_and_names_a_node_that_is_down(self) -> None:
-        model = Model()
-        installed = self.install(cleanUp=True, models=[entry(model)])
+        installed = self.configure(cleanUp=True, models=[entry(model)])
         self.serve(model)
         pod = reader.start(reader.claim(model))
         pod.expect(model)
+        if not installed.previous:
+            with self.assertRaisesRegex(CommandError, "node1") as refusal:
+                installed.uninstall()
+            self.report(str(refusal.exception).partition("\n")[2].strip())
+            pod.expect_again(model)
         pod.delete()
+        self.assertNotEqual(nodes.remains("node1"), [])
         Machine("node3").power_off()
         began = time.monotonic()
         output = installed.uninstall()

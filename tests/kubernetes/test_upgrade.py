@@ -26,7 +26,6 @@ class Upgrade(ClusterTest):
         installed.values["image"]["tag"] = "new"
         installed.helm("upgrade", *options)
         installed.wait()
-        wait_for("the old agents to end", lambda: not release.pods("ossc/model"))
 
     def test_after_a_load_nothing_is_fetched_again(self) -> None:
         disk, memory = Model(16), Model(16)

@@ -9,14 +9,11 @@ import unittest
 from typing import Any
 
 from . import api, cluster, nodes, reader, release, store
-from .api import Object
 from .layout import LOGS, NODES, ROOT, STATE
 from .process import wait_for
-from .release import Release
+from .release import SHARED, Release
 from .store import Model, Store
 
-# Exists while the cluster has a release that further tests can use, and describes it.
-SHARED = STATE / "shared-release"
 FAILURES = ROOT / "target/kubernetes"
 
 
@@ -38,20 +35,29 @@ class ClusterTest(unittest.TestCase):
             installed.wait()
         return installed
 
-    def use_shared_release(self) -> None:
-        """A release without models, which the test must not change."""
-        volumes: Object = {"endpoints": [store.endpoint(store.SECOND_PORT)], "identityNamespaces": ["trusted"]}
+    def configure(self, **values: object) -> Release:
+        """As `install`, but upgrades the release of an earlier test if there is one. Its models are still on the nodes."""
         files = [release.agent(release.tests_previous()), *(ROOT / "packaging/helm").rglob("*")]
         version = json.dumps([(str(file), file.stat().st_mtime_ns) for file in files])
-        if cluster.is_running() and SHARED.exists() and SHARED.read_text() == version:
-            cluster.enter()
-        else:
-            self.install(volumes=volumes, metrics={"enabled": True})
-            SHARED.write_text(version)
         self.addCleanup(self.delete_readers)
+        if not (cluster.is_running() and SHARED.exists() and SHARED.read_text() == version):
+            installed = self.install(**values)
+            SHARED.write_text(version)
+            return installed
+        cluster.enter()
+        installed = Release(values)
+        if installed.values != release.installed_values():
+            installed.upgrade()
+            if not installed.previous:
+                installed.wait()
+        return installed
+
+    def use_shared_release(self) -> None:
+        """A release without models."""
+        volumes = {"endpoints": [store.endpoint(store.SECOND_PORT)], "identityNamespaces": ["trusted"]}
+        self.configure(volumes=volumes, metrics={"enabled": True})
 
     def delete_readers(self) -> None:
-        self.save_state()
         for pod in api.items("pods", labelSelector="app=reader"):
             api.delete(f"pods/{pod['metadata']['name']}", pod["metadata"]["namespace"])
 

@@ -18,6 +18,8 @@ REPOSITORY = "registry.test/ossc"
 TAGS = ("first", "second")
 PREVIOUS = "d038c667"
 DRIVERS, KEEPERS = "app.kubernetes.io/name=ossc,!ossc/keeper", "ossc/keeper=ossc"
+# Exists while the cluster has a release that further tests can use, and names its chart and agent.
+SHARED = STATE / "shared-release"
 # linux/capability.h
 CAP_SYS_RESOURCE = 24
 
@@ -74,8 +76,9 @@ def wait_until_rolled_out() -> None:
     wait_for("the DaemonSets to roll out", lambda: all(map(is_current, api.items("daemonsets", NAMESPACE))))
 
 
-def wait_for_drivers(nodes: tuple[str, ...] = NODES) -> None:
-    wait_for("the drivers to register", lambda: all(api.get(f"csinodes/{node}")["spec"]["drivers"] for node in nodes))
+def wait_for_drivers() -> None:
+    wait_for("the old drivers to end", lambda: len(pods(DRIVERS)) == len(NODES))
+    wait_for("the drivers to register", lambda: all(api.get(f"csinodes/{node}")["spec"]["drivers"] for node in NODES))
 
 
 def add_kinds_of_prometheus() -> None:
@@ -87,6 +90,10 @@ def add_kinds_of_prometheus() -> None:
         spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": [version]}
         api.create("customresourcedefinitions", "", {"metadata": {"name": f"{plural}.{group}"}, "spec": spec})
     run("kubectl", "wait", "--for=condition=Established", "customresourcedefinitions", "--all", "--timeout=200s")
+
+
+def installed_values() -> Object:
+    return json.loads(run("helm", "get", "values", "ossc", "-n", NAMESPACE, "--output=json"))
 
 
 class Release:
@@ -112,17 +119,18 @@ class Release:
 
     def helm(self, action: str, *options: str) -> str:
         values = {key: value for key, value in self.values.items() if key != "volumes" or not self.previous}
+        if "metrics" in values and not api.items("customresourcedefinitions"):
+            add_kinds_of_prometheus()
         chart = tree(self.previous) / "packaging/helm/ossc"
         return run("helm", action, "ossc", chart, "-n", NAMESPACE, "--values=-", *options, stdin=json.dumps(values))
 
     def install(self) -> None:
         self.load_images()
         api.add_namespace(NAMESPACE, "privileged")
-        if "metrics" in self.values:
-            add_kinds_of_prometheus()
         self.helm("install")
 
     def wait(self) -> None:
+        """Waits until each node is served by the newest driver."""
         wait_until_rolled_out()
         if not self.previous:
             wait_for_drivers()
@@ -136,4 +144,6 @@ class Release:
         self.upgrade(image={"tag": TAGS[self.values["image"]["tag"] == TAGS[0]]})
 
     def uninstall(self) -> str:
-        return run("helm", "uninstall", "ossc", "-n", NAMESPACE, "--timeout=200s")
+        """Returns all output. Helm writes the logs of hooks to standard error."""
+        SHARED.unlink(missing_ok=True)
+        return run("sh", "-c", f"helm uninstall ossc --namespace={NAMESPACE} --timeout=200s 2>&1")
