@@ -1,11 +1,12 @@
 //! Tests with servers that do not answer a request for a range with that range.
 
 use anyhow::ensure;
-use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, REQUEST_STALLED, TIMEOUT, exit};
+use e2e::events::named;
 use e2e::origin::{from_store, shards};
 use e2e::scratch::Scratch;
 use e2e::test_node::TestNode;
-use oss_server::{Config, Dialect, Fault, Operation, Rule};
+use oss_server::{Config, Dialect, Entry, Fault, Operation, Rule};
 
 use crate::{MIB, reader_command};
 
@@ -18,7 +19,7 @@ fn a_server_without_ranges_sends_each_file_over_one_connection() -> anyhow::Resu
         from_store(dialect, || {
             let site = TestNode::on_disk(Scratch::directory()?, Config::default(), shards(2, 70 * MIB))?;
             site.origin().server().faults().add(Rule::new(Fault::FullBody).operation(Operation::Get));
-            let agent = site.agent().option("--block-size", "1M").spawn()?;
+            let agent = site.agent().option("--block-size", "1M").option("--log-level", "debug").spawn()?;
             agent.wait_for(FILES_VISIBLE)?;
             reader_command("pread", &site.scratch_dir())
                 .ops(4)
@@ -28,10 +29,11 @@ fn a_server_without_ranges_sends_each_file_over_one_connection() -> anyhow::Resu
             let ended = agent.terminate()?;
             ended.expect_status(exit::OK)?;
             ended.expect_event("ranges_ignored", &[])?;
-            // The server also sends a whole file for each request that ends with the file, of which readers cause some. That is
-            // far from one for each block.
-            let whole = site.origin().server().log().count(|entry| entry.sent >= 70 * MIB);
-            ensure!((2..35).contains(&whole), "{whole} files were sent for 140 blocks");
+            let (log, is_whole) = (site.origin().server().log(), |entry: &Entry| entry.sent >= 70 * MIB);
+            ensure!(log.wait(TIMEOUT, |entries| entries.iter().filter(|entry| is_whole(entry)).count() >= 2));
+            // A request may stall when the server has sent all of it.
+            let (whole, stalls) = (log.count(is_whole), named(&ended.log, REQUEST_STALLED).count());
+            ensure!(whole <= 2 + stalls, "{whole} files were sent, with {stalls} stalls");
             site.verify_files()
         })?;
     }

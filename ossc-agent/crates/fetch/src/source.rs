@@ -37,6 +37,9 @@ pub(super) trait Source {
     /// Sets the priority of the next GETs, and the number of the try, from 1. Only for logs.
     fn set_purpose(&mut self, _priority: Priority, _attempt: u32) {}
 
+    /// Lets the next GET, which ends with the object, take all of it if the server sends no ranges.
+    fn accept_whole_object(&mut self) {}
+
     /// Sends a ranged GET once. Returns when the head of the response has arrived and matches the request.
     async fn get<'a>(&'a mut self, object: &Object, range: ByteRange)
     -> Result<Self::Body<'a>, RequestError>;
@@ -97,6 +100,10 @@ impl Source for ossc_origin::Connection {
 
     fn set_purpose(&mut self, priority: Priority, attempt: u32) {
         Self::set_audit_context(self, priority, attempt);
+    }
+
+    fn accept_whole_object(&mut self) {
+        Self::accept_whole_object(self);
     }
 
     async fn get<'a>(

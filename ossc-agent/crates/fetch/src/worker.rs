@@ -219,10 +219,13 @@ impl<S: Source + 'static> Worker<S> {
             self.request_sizer = RequestSizer::default();
         }
         let mut retry = Retry::new(shared.retry_policy);
-        let (mut tries, mut moves, mut had_no_ranges) = (0, 0, false);
+        let (mut tries, mut moves, mut had_no_ranges, mut is_stream) = (0, 0, false, false);
         loop {
             tries += 1;
             self.source.set_purpose(priority, tries);
+            if is_stream {
+                self.source.accept_whole_object();
+            }
             let (started, from, blocks) =
                 (Instant::now(), transfer.position(), transfer.remaining().blocks.len());
             let result = transfer.fetch(&mut self.source, self.nic, self.is_new_connection).await;
@@ -294,7 +297,7 @@ impl<S: Source + 'static> Worker<S> {
                     object = file.object().key,
                     "the server ignores the header Range; fetching the file in order, over one connection"
                 );
-                transfer = Transfer::new(&shared, file, rest);
+                (transfer, is_stream) = (Transfer::new(&shared, file, rest), true);
                 transfer.choose_chunk_size(self.request_sizer.is_fast());
                 continue;
             }

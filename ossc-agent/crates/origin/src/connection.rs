@@ -49,6 +49,8 @@ pub struct Connection {
     server: Option<Authority>,
     /// Request head for the last object, up to the `Range` header.
     signed_head: Option<SignedHead>,
+    /// See [`Self::accept_whole_object`].
+    accepts_whole: bool,
     /// Priority and attempt number of the next request, for the audit log.
     audit_context: (Option<Priority>, u32),
 }
@@ -73,12 +75,29 @@ struct Get<'a> {
     recovery: AuthRecovery,
     redirects: u32,
     has_renewed_route: bool,
+    accepts_whole: bool,
 }
 
 impl Connection {
     pub(crate) fn new(sources: Sources, nic: Option<Nic>) -> Self {
         let source = SourceId::default();
-        Self { sources, source, nic, idle: None, server: None, signed_head: None, audit_context: (None, 1) }
+        let (idle, server, signed_head) = (None, None, None);
+        Self {
+            sources,
+            source,
+            nic,
+            idle,
+            server,
+            signed_head,
+            accepts_whole: false,
+            audit_context: (None, 1),
+        }
+    }
+
+    /// Lets the next request, if its range ends with the object, take the whole object from a server that ignores `Range`. It
+    /// then drops the bytes before the range, and does not fail with [`Error::NoRanges`].
+    pub fn accept_whole_object(&mut self) {
+        self.accepts_whole = true;
     }
 
     /// Sets the priority and the attempt number, from 1, of the next request, for the audit log.
@@ -90,6 +109,7 @@ impl Connection {
     /// ETag. One attempt, apart from the faults that it corrects (see the head of this file). If the future is dropped, the
     /// connection is closed, and the next call opens a new one.
     pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>, Error> {
+        let accepts_whole = std::mem::take(&mut self.accepts_whole);
         let located = Arc::clone(source_of(&self.sources, object)?);
         if std::mem::replace(&mut self.source, object.source) != object.source {
             self.signed_head = None;
@@ -114,6 +134,7 @@ impl Connection {
             recovery,
             redirects: 0,
             has_renewed_route: false,
+            accepts_whole,
         };
         let response = loop {
             let error = match self.attempt(&mut get).await {
@@ -319,7 +340,7 @@ impl Connection {
 
 impl Get<'_> {
     /// Checks a successful response. If the server has sent the whole object, it drops the bytes before the range, and the
-    /// connection if more follow. That is done only for a small object, or for all of the rest of it.
+    /// connection if more follow. That is done only for a small object, or if the caller accepts it.
     async fn select_range(&self, response: &mut Response, route: Option<&Route>) -> Result<(), Error> {
         let &Self { object, range, target, .. } = self;
         let Response { head, stream, .. } = response;
@@ -331,7 +352,7 @@ impl Get<'_> {
         if length == range.len() {
             return Ok(());
         }
-        if range.end() < object.size && object.size > MAX_REPEATED_BYTES {
+        if !(self.accepts_whole && range.end() == object.size) && object.size > MAX_REPEATED_BYTES {
             return Err(Error::NoRanges { target: target.to_owned() });
         }
         head.keep_alive &= range.end() == object.size;

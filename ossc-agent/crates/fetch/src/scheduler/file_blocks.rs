@@ -212,8 +212,12 @@ impl FileBlocks {
         Some(self.pending)
     }
 
-    /// Marks blocks as missing again that were handed out and not fetched.
+    /// Marks blocks as missing again that were handed out and not fetched. While a stream runs, only its own request
+    /// can give blocks back, which is all of them.
     pub(super) fn give_back(&mut self, blocks: Range<u32>) {
+        if self.has_stream && self.in_flight().any(|block| !blocks.contains(&block.0)) {
+            return;
+        }
         for block in blocks.map(BlockIndex) {
             if self.is_in_flight(block) {
                 self.set_missing(block);
@@ -275,7 +279,7 @@ impl FileBlocks {
         let is_next_piece =
             self.is_behind_header(&blocks) && self.pending(self.read_up_to..blocks.start) == 0;
         let is_single = self.bytes(&blocks) <= SINGLE_RANGE && (!is_next_piece || range.len() <= SHORT_READ);
-        is_single && !self.is_paused() && self.failing_since(blocks).is_none()
+        is_single && !self.is_paused() && !self.has_stream && self.failing_since(blocks).is_none()
     }
 
     /// Whether a reader of these blocks has read all blocks before them, which are more than a header.

@@ -107,12 +107,17 @@ async fn a_server_without_ranges_gives_the_rest_of_an_object() {
         let objects = client.list().await.unwrap();
         read(&client, &objects[0], 0, 1).await.unwrap();
         server.faults().add(Rule::new(Fault::FullBody).operation(Operation::Get));
-        assert!(matches!(read(&client, &objects[1], 8, 1000).await, Err(Error::NoRanges { .. })), "{kind:?}");
-        assert_eq!(
-            read(&client, &objects[1], LARGE - 257, LARGE).await.unwrap()[..2],
-            [254, 255],
-            "{kind:?}"
-        );
+        let (mut connection, rest) = (client.connection(None), ByteRange::new(LARGE - 257, LARGE));
+        connection.accept_whole_object();
+        let mut body = connection.get(&objects[1], rest).await.unwrap();
+        assert_eq!(body.next(1).await.unwrap().unwrap(), [254], "{kind:?}");
+        drop(body);
+        for range in [rest, ByteRange::new(8, 1000)] {
+            assert!(
+                matches!(connection.get(&objects[1], range).await, Err(Error::NoRanges { .. })),
+                "{kind:?}"
+            );
+        }
         assert_eq!(read(&client, &objects[0], 5, 8).await.unwrap(), b"a+b", "{kind:?}");
     }
 }
