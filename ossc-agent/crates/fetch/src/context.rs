@@ -15,6 +15,7 @@ use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
 use super::queue::Queue;
 use super::rate_limit::{ClusterRateLimiter, RateLimiter};
+use super::request_size;
 use super::retry::RetryPolicy;
 use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
@@ -140,6 +141,15 @@ impl FetchContext {
             block > BlockSize::MIN_AUTOMATIC && block.bytes() as f64 > speed * MAX_BLOCK_TIME.as_secs_f64();
         let part_bytes = MIN_PART_BYTES.max((speed * latency.as_secs_f64()) as u64);
         ((is_distant || is_slow) && !self.has_unchecked_sources).then_some(part_bytes)
+    }
+
+    /// Size of the parts of the last blocks of the load. `None` if whole blocks do. With several NICs they stay whole,
+    /// because parts do not move to a faster one.
+    pub(super) fn last_part_bytes(&self, file: &File) -> Option<u64> {
+        if self.has_unchecked_sources || self.nics.has_several() {
+            return None;
+        }
+        self.connections.with(|path| request_size::last_part_bytes(path, file.layout().block_size()))
     }
 
     /// Lets the readers of a file continue whose bytes have arrived before the rest of their blocks.

@@ -71,8 +71,8 @@ const CONNECTIONS_PER_THREAD: u32 = 8;
 /// Their default maximum for all threads.
 const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
 /// Default maximum of connections to the object store: the 1000 that AWS's own client takes for 400 Gbit/s (`aws-c-s3`,
-/// `s3_client.c`), and the spare ones.
-const MAX_CONNECTIONS: u32 = 1024;
+/// `s3_client.c`), a quarter more that use the link while others wait for a response, and the spare ones.
+const MAX_CONNECTIONS: u32 = 1280;
 
 /// Default number of tries per request, about 25 s with the backoff between them.
 const TRIES: u32 = 8;

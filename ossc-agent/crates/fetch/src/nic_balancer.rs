@@ -82,6 +82,11 @@ impl NicBalancer {
         Self { nics: Lock::new(vec![nic; count]), rx, epoch: now }
     }
 
+    /// Whether more than one NIC is configured.
+    pub(super) fn has_several(&self) -> bool {
+        self.rx.len() > 1
+    }
+
     /// Counts received bytes of a body, or a response head with 0 bytes.
     pub(super) fn on_bytes(&self, nic: usize, bytes: u64, now: Instant) {
         let Some(counter) = self.rx.get(nic).filter(|_| self.rx.len() > 1) else { return };

@@ -3,8 +3,11 @@
 //!
 //! A missing block is split. The slices that readers wait for go first, over several connections if they are many, and the
 //! rest follows. Slices that are already a part of a longer request are requested a second time (hedging), within a budget.
+//!
+//! The last blocks of a load are also split if they take long, so that all connections work until the end.
 
-use ossc_base::{BlockIndex, ByteRange, FileId, Layout};
+use super::scheduler::BlockScheduler;
+use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout};
 
 /// Most bytes that may be hedged in a row. One read takes at most a quarter of what is left, so that short ones find some.
 const HEDGE_BURST: u64 = 16 << 20;
@@ -37,6 +40,8 @@ struct SplitBlock {
     rest: u128,
     /// Most bytes of a part that a reader waits for.
     part_bytes: u64,
+    /// It is one of the last blocks of the load, and `part_bytes` applies to all its parts.
+    is_last: bool,
     /// Parts in flight.
     running: u32,
 }
@@ -47,6 +52,8 @@ pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
     /// Bytes of the budget for hedging that are used.
     hedged: u64,
+    /// The parts of a block have not completed it. No last block is split from then on, because parts have no retries.
+    has_failed: bool,
 }
 
 impl Parts {
@@ -60,24 +67,12 @@ impl Parts {
         is_claimed: bool,
     ) {
         let at = self.position(file, block).unwrap_or_else(|| {
-            let (is_claimed, asked, awaited, rest, running) = (false, 0, 0, 0, 0);
-            self.blocks.push(SplitBlock {
-                file,
-                block,
-                layout,
-                is_claimed,
-                asked,
-                awaited,
-                rest,
-                part_bytes,
-                running,
-            });
+            self.blocks.push(SplitBlock::new((file, block, layout), part_bytes));
             self.blocks.len() - 1
         });
         let Some(split) = self.blocks.get_mut(at) else { return };
         if is_claimed {
-            (split.is_claimed, split.rest) =
-                (true, layout.slices_of(block, layout.range_of(block)) & !split.asked);
+            split.claim();
         }
         let mut slices = layout.slices_of(block, range) & !split.asked;
         let twice = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
@@ -95,6 +90,26 @@ impl Parts {
         }
     }
 
+    /// Splits an extent that was handed out into parts of `part_bytes`, if it is one of the last blocks. Returns the first part.
+    pub(super) fn split_last(
+        &mut self,
+        scheduler: &BlockScheduler,
+        extent: &Extent,
+        part_bytes: u64,
+    ) -> Option<Part> {
+        let (file, block) = (extent.file, BlockIndex(extent.blocks.start));
+        let is_last = extent.blocks.len() == 1 && scheduler.is_last_round();
+        if !is_last || self.has_failed || self.position(file, block).is_some() {
+            return None;
+        }
+        let mut split = SplitBlock::new((file, block, scheduler.layout(file)?), part_bytes);
+        split.is_last = true;
+        split.claim();
+        let part = split.take(false, part_bytes);
+        self.blocks.push(split);
+        Some(part)
+    }
+
     /// Whether a reader waits for a part that is not handed out.
     pub(super) fn has_awaited(&self) -> bool {
         self.blocks.iter().any(|split| split.awaited != 0)
@@ -110,7 +125,9 @@ impl Parts {
     pub(super) fn next(&mut self, request_bytes: u64) -> Option<Part> {
         self.next_awaited().or_else(|| {
             let split = self.blocks.iter_mut().find(|split| split.rest != 0)?;
-            Some(split.take(false, request_bytes.max(2 * split.part_bytes)))
+            let bytes =
+                if split.is_last { split.part_bytes } else { request_bytes.max(2 * split.part_bytes) };
+            Some(split.take(false, bytes))
         })
     }
 
@@ -123,7 +140,9 @@ impl Parts {
         if !is_complete {
             (split.awaited, split.rest) = (0, 0);
         }
-        split.is_idle() && self.blocks.remove(at).is_claimed
+        let is_missing = split.is_idle() && self.blocks.remove(at).is_claimed;
+        self.has_failed |= is_missing;
+        is_missing
     }
 
     /// Forgets a block of `bytes` bytes that is ready.
@@ -143,6 +162,17 @@ impl Parts {
 }
 
 impl SplitBlock {
+    fn new((file, block, layout): (FileId, BlockIndex, Layout), part_bytes: u64) -> Self {
+        let (is_claimed, is_last, asked, awaited, rest, running) = (false, false, 0, 0, 0, 0);
+        Self { file, block, layout, is_claimed, asked, awaited, rest, part_bytes, is_last, running }
+    }
+
+    /// Takes on all slices of the block.
+    fn claim(&mut self) {
+        self.is_claimed = true;
+        self.rest = self.layout.slices_of(self.block, self.layout.range_of(self.block)) & !self.asked;
+    }
+
     fn is_idle(&self) -> bool {
         self.running == 0 && self.awaited == 0 && self.rest == 0
     }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use ossc_base::{BlockSize, Layout};
 use ossc_flow::ConnectionController;
 
 /// Highest speed that sizes are made for, in bytes per second: 32 MiB in 100 ms. At this size the number of requests per
@@ -20,6 +21,18 @@ const MAX_FIRST_SPEED: f64 = (80 << 20) as f64;
 const MIN_FIRST_BLOCKS: f64 = 1.75;
 /// Latency from which the gaps between requests matter.
 const MIN_LATENCY: Duration = Duration::from_millis(5);
+/// Shortest duration of a part of the last blocks, and its duration in latencies. Chosen in the simulation.
+const LAST_PART_TIME: (Duration, u32) = (Duration::from_millis(500), 6);
+
+/// Size of the parts of the last blocks of a load. `None` if a block takes less than two parts. Otherwise the load would end
+/// with some connections that need seconds for their blocks, while the others are idle.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> Option<u64> {
+    let time = LAST_PART_TIME.0.max(path.latency().saturating_mul(LAST_PART_TIME.1));
+    let parts = block.bytes() / ((path.speed()? * time.as_secs_f64()) as u64).max(Layout::SLICE_BYTES);
+    (parts >= 2 && block > BlockSize::MIN_AUTOMATIC)
+        .then(|| block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
+}
 
 /// Conditions under which a request is a straggler and continues through another NIC. A limit that all NICs share slows
 /// all of them down, so that no request is a straggler.

@@ -201,6 +201,11 @@ impl<S: Source + 'static> Worker<S> {
     async fn fetch(&mut self, extent: Extent, priority: Priority) {
         let shared = Arc::clone(&self.shared);
         let Some(file) = shared.store.file(extent.file) else { return };
+        let last_part =
+            shared.last_part_bytes(file).and_then(|bytes| shared.queue.split_last(&extent, bytes));
+        if let Some(part) = last_part {
+            return self.fetch_part(part).await;
+        }
         let mut transfer = Transfer::new(&shared, file, extent);
         // Peers may wait for these blocks as long as the lease is held.
         let _lease = match fetch_from_peers(&shared, &mut transfer, priority, &mut self.phase).await {

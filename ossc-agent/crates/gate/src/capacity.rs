@@ -9,8 +9,8 @@ use ossc_sys::process;
 /// Descriptors reserved for the rest of the agent: connections of all workers, logs, status sockets, state files, and
 /// one batch of events beyond the limit (`Group::read`).
 const RESERVED_DESCRIPTORS: usize = 1024 + MAX_BATCH_EVENTS;
-/// From this many free descriptors on, that many more are reserved: connections take an eighth of them, up to 1024.
-const MORE_RESERVED: (usize, usize) = (4096, 512);
+/// From this many free descriptors on, that many more are reserved: connections take an eighth of them, up to 1280.
+const MORE_RESERVED: (usize, usize) = (4096, 768);
 /// With fewer than this, a few dozen reader threads would wait for each other.
 const MIN_READERS: usize = 64;
 

@@ -61,6 +61,13 @@ impl Queue {
         }
     }
 
+    /// Exchanges one of the last blocks for its first part, and lets idle connections take the others.
+    pub(crate) fn split_last(&self, extent: &Extent, part_bytes: u64) -> Option<Part> {
+        let part = self.state.with(|state| state.parts.split_last(&state.scheduler, extent, part_bytes))?;
+        self.signal.notify_one();
+        Some(part)
+    }
+
     /// Waits for a part that a reader waits for. For spare connections. Cancel safe.
     pub(crate) async fn next_awaited_part(&self, is_open: bool) -> Part {
         let _idle = is_open.then(|| Idle::new(self));

@@ -23,6 +23,11 @@ impl BlockScheduler {
         is_single && !self.is_backing_off(file, now, Priority::Planned)
     }
 
+    /// Whether fewer blocks are missing than there are connections.
+    pub(crate) fn is_last_round(&self) -> bool {
+        self.missing < u64::from(self.connections.get())
+    }
+
     /// Hands out one block. False if it is not missing.
     pub(crate) fn claim_block(&mut self, file: FileId, block: BlockIndex) -> bool {
         self.change(file, |file| file.claim(block.0..block.0 + 1, 1)).flatten().is_some()

@@ -1,7 +1,7 @@
 //! Fake origin whose replies are scripted by the test. The contents of its objects are computed from their offsets.
 //! Requests are recorded, and can be held until the test releases them. Nothing here depends on time.
 
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, LazyLock, Mutex};
 use std::time::SystemTime;
 
 use crc_fast::{CrcAlgorithm, Digest};
@@ -11,12 +11,21 @@ use crate::file_sink::FileSink;
 use crate::source::{Body, RequestError, RetryAction, Source};
 use ossc_base::{ByteRange, ETag, Object};
 
+/// Length of the pattern that objects repeat. It is a prime, so that no two slices of an object are equal.
+const PERIOD: usize = 65_521;
+/// Copying it is far faster than computing each byte in a debug build.
+static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut rng = fastrand::Rng::with_seed(1);
+    (0..PERIOD).map(|_| rng.u8(1..)).collect()
+});
+
 /// The bytes of an object at `offset`.
 pub(super) fn content(key: &str, offset: u64, buf: &mut [u8]) {
     let seed = key.bytes().fold(7u64, |seed, byte| seed.wrapping_mul(31).wrapping_add(u64::from(byte)));
-    for (at, byte) in (offset..).zip(buf) {
-        *byte = (at.wrapping_mul(seed | 1).wrapping_add(at >> 11) >> 3).to_le_bytes()[0];
-    }
+    let start = usize::try_from((seed % PERIOD as u64 + offset) % PERIOD as u64).unwrap();
+    let (first, rest) = buf.split_at_mut(buf.len().min(PERIOD - start));
+    first.copy_from_slice(&PATTERN[start..][..first.len()]);
+    rest.chunks_mut(PERIOD).for_each(|chunk| chunk.copy_from_slice(&PATTERN[..chunk.len()]));
 }
 
 /// An object as a listing would show it.

@@ -117,6 +117,37 @@ fn hedging_has_a_budget_that_ready_blocks_refill() {
 }
 
 #[test]
+fn the_last_blocks_are_split_until_a_part_fails() {
+    let mut scheduler = crate::scheduler::BlockScheduler::new(NonZeroU32::new(3).unwrap());
+    scheduler.add_file(ossc_base::Layout::new(4 * LARGE, BlockSize::new(LARGE).unwrap()).unwrap(), |_| false);
+    scheduler.start_background();
+    let mut parts = crate::parts::Parts::default();
+    let mut next = |parts: &mut crate::parts::Parts| {
+        let (extent, _) = scheduler.next(0, 0, std::time::Instant::now()).unwrap();
+        parts.split_last(&scheduler, &extent, LARGE / 2)
+    };
+    assert_eq!(next(&mut parts), None, "each connection finds a block");
+    let halves = [next(&mut parts).unwrap(), parts.next(u64::MAX).unwrap()];
+    let ranges = [ByteRange::new(LARGE, LARGE / 2 * 3), ByteRange::new(LARGE / 2 * 3, 2 * LARGE)];
+    assert_eq!(halves.each_ref().map(|half| half.range), ranges);
+    assert!(!parts.end(&halves[0], false) && parts.end(&halves[1], true));
+    assert_eq!(next(&mut parts), None);
+}
+
+#[test]
+fn only_its_own_request_ends_the_stream_of_a_server_without_ranges() {
+    let mut scheduler = crate::scheduler::BlockScheduler::new(NonZeroU32::MIN);
+    scheduler.add_file(ossc_base::Layout::new(4 * BLOCK, BlockSize::MIN_AUTOMATIC).unwrap(), |_| false);
+    let file = FileId(0);
+    assert_eq!(scheduler.claim_stream(file), Some(0..4));
+    scheduler.give_back(&ossc_base::Extent { file, blocks: 2..4 });
+    assert!(!scheduler.has_missing() && scheduler.claim_stream(file).is_none());
+    scheduler.block_ready(file, BlockIndex(0));
+    scheduler.give_back(&ossc_base::Extent { file, blocks: 1..4 });
+    assert_eq!(scheduler.claim_stream(file), Some(1..4));
+}
+
+#[test]
 fn the_oldest_stream_gets_all_connections_while_its_reader_keeps_up() {
     let mut scheduler = crate::scheduler::BlockScheduler::new(NonZeroU32::new(4).unwrap());
     let now = std::time::Instant::now();

@@ -8,7 +8,8 @@ use std::collections::BinaryHeap;
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
-use crate::request_size::RequestSizer;
+use crate::parts::Parts;
+use crate::request_size::{RequestSizer, last_part_bytes};
 use crate::scheduler::BlockScheduler;
 use crate::{MAX_CONNECTIONS, connections};
 use ossc_base::{BlockSize, Layout};
@@ -60,8 +61,8 @@ struct Load {
     path: Path,
     controller: ConnectionController,
     scheduler: BlockScheduler,
-    /// Bytes of a block.
-    block: u64,
+    parts: Parts,
+    block: BlockSize,
     connections: Vec<Connection>,
     rng: fastrand::Rng,
     epoch: Instant,
@@ -83,7 +84,8 @@ impl Load {
             path,
             controller: connections::controller(MAX_CONNECTIONS, 2),
             scheduler,
-            block: block_size.bytes(),
+            parts: Parts::default(),
+            block: block_size,
             connections: (0..MAX_CONNECTIONS).map(|_| Connection::default()).collect(),
             rng: fastrand::Rng::with_seed(1),
             epoch: Instant::now(),
@@ -103,12 +105,20 @@ impl Load {
         if connection.has_request || number >= self.controller.limit() as usize {
             return;
         }
-        let bytes = connection.sizer.next_request_bytes(&self.controller, self.block, self.rng.f64());
-        let Some((extent, _)) = self.scheduler.next(bytes, number % 2, now) else { return };
-        let layout = self.scheduler.layout(extent.file).unwrap();
-        connection.bytes = layout.range_of_blocks(extent.blocks).len();
+        let bytes = connection.sizer.next_request_bytes(&self.controller, self.block.bytes(), self.rng.f64());
+        let mut part = self.parts.next(bytes);
+        if part.is_none() {
+            let Some((extent, _)) = self.scheduler.next(bytes, number % 2, now) else { return };
+            part = last_part_bytes(&self.controller, self.block)
+                .and_then(|bytes| self.parts.split_last(&self.scheduler, &extent, bytes));
+            connection.bytes =
+                self.scheduler.layout(extent.file).unwrap().range_of_blocks(extent.blocks).len();
+        }
+        match part {
+            Some(part) => connection.bytes = part.range.len(),
+            None => self.controller.on_request(connection.bytes, self.scheduler.missing_bytes()),
+        }
         (connection.has_request, connection.since) = (true, self.now);
-        self.controller.on_request(connection.bytes, self.scheduler.missing_bytes());
         self.busy += u32::from(connection.is_open);
         let latencies = if connection.is_open { 0.9 } else { 2.9 } + self.rng.f64() * 0.2;
         self.responses.push(self.now + latencies * self.path.latency, number);
@@ -173,13 +183,12 @@ fn slowdown(latency_ms: u32, connection_mb: u32, link_gbit: u32, bytes: u64) -> 
     Load::new(path, bytes).run() / (bytes as f64 / link)
 }
 
-#[test]
-fn a_load_of_50_s_takes_little_longer_than_its_link() {
+/// Checks loads of 50 s over all paths of a grid whose link 1000 connections can fill.
+fn check_grid(latencies_ms: &[u32], connections_mb: &[u32], links_gbit: &[u32]) {
     let mut late = Vec::new();
-    for latency_ms in [1, 30, 100, 200] {
-        for connection_mb in [5, 20, 60, 100] {
-            // Wherever 1000 connections can fill the link.
-            for link_gbit in [1, 10, 100, 400].into_iter().filter(|gbit| gbit * 125 <= connection_mb * 1000) {
+    for &latency_ms in latencies_ms {
+        for &connection_mb in connections_mb {
+            for &link_gbit in links_gbit.iter().filter(|gbit| **gbit * 125 <= connection_mb * 1000) {
                 let bytes = u64::from(link_gbit) * 125_000_000 * 50;
                 let slowdown = slowdown(latency_ms, connection_mb, link_gbit, bytes);
                 let line =
@@ -190,6 +199,19 @@ fn a_load_of_50_s_takes_little_longer_than_its_link() {
         }
     }
     assert!(late.is_empty(), "{late:#?}");
+}
+
+#[test]
+fn a_load_of_50_s_takes_little_longer_than_its_link() {
+    check_grid(&[1, 30, 100, 200], &[5, 20, 60, 100], &[1, 10, 100, 400]);
+    // A block takes 3 s, and the second link needs exactly 1000 connections.
+    check_grid(&[200], &[5], &[25, 40]);
+}
+
+#[test]
+fn so_it_does_on_each_path_of_a_fine_grid() {
+    let links_gbit = [1, 3, 10, 25, 32, 40, 50, 80, 100, 160, 200, 400];
+    check_grid(&[1, 3, 10, 30, 60, 100, 150, 200], &[5, 7, 10, 20, 35, 50, 75, 100], &links_gbit);
 }
 
 #[test]
