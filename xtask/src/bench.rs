@@ -4,7 +4,8 @@
 //! docs/bench/README.md and `quotes` the figures of the READMEs.
 //!
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
-//! (`--loads`), with several NICs (`nics`), in memory (`places`), and how fast a complete model is read (`warm`).
+//! (`--loads`), with several NICs (`nics`), in memory (`places`), how long a short read waits (`reads`), and how
+//! fast a complete model is read (`warm`).
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -22,15 +23,16 @@ mod engines;
 mod links;
 mod machine;
 mod memory;
+mod mount;
 mod nics;
 mod page;
 mod places;
 mod quotes;
 mod reader;
+mod reads;
 mod results;
 mod slow_disk;
 mod table;
-mod tmpfs;
 mod warm;
 
 use std::fs;
@@ -61,16 +63,16 @@ const BUFFER_KIB: u32 = 256;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Measure only the columns whose names begin so, such as near, distant or distant-cdn; the others keep their figures
-    #[arg(value_name = "COLUMN", conflicts_with_all = ["loads", "nics", "places", "warm"])]
+    #[arg(value_name = "COLUMN", conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
     columns: Vec<String>,
     /// Run only these tools, and only print the report
-    #[arg(long, value_delimiter = ',', conflicts_with_all = ["loads", "nics", "places", "warm"])]
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
     tool: Vec<contenders::Tool>,
     /// Measure nothing; write the page and the figures of the READMEs again from docs/bench/results.json
     #[arg(long, exclusive = true)]
     rewrite: bool,
     /// Load small models once, and only print the report
-    #[arg(long, conflicts_with_all = ["nics", "places", "warm"])]
+    #[arg(long, conflicts_with_all = ["nics", "places", "warm", "reads"])]
     quick: bool,
     /// Instead, compare loads with a program that only receives and writes, and with these other builds of the agent
     #[arg(long, value_name = "AGENT", num_args = 0..)]
@@ -85,6 +87,9 @@ pub(crate) struct Args {
     /// without it; installs the emulator; writes docs/bench/warm.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places"])]
     warm: bool,
+    /// Instead, time reads of 4 KiB while an object of 100 GB loads from a distant store; writes docs/bench/reads.md
+    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm"])]
+    reads: bool,
     /// Number of connections of each contender of --loads and --places
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
@@ -137,6 +142,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (Some("docs/bench/nics.md"), nics::report(rounds, &machine, scratch.path()))
     } else if args.places {
         (Some("docs/bench/places.md"), places::report(rounds, args.connections, &machine, scratch.path()))
+    } else if args.reads {
+        (Some("docs/bench/reads.md"), reads::report(rounds, &machine, scratch.path()))
     } else if args.warm {
         setup::slow_disk()?;
         (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))

@@ -44,7 +44,7 @@ pub(super) struct NetworkPath {
 const NEAR: NetworkPath = NetworkPath { tls: false, latency_ms: 0, connection_rate: 0, link_rate: 0 };
 
 /// A path with this latency, and these rates in MB/s.
-const fn distant(latency_ms: u32, connection: u64, link: u64) -> NetworkPath {
+pub(super) const fn distant(latency_ms: u32, connection: u64, link: u64) -> NetworkPath {
     NetworkPath { tls: false, latency_ms, connection_rate: connection * MEGABYTE, link_rate: link * MEGABYTE }
 }
 

@@ -13,10 +13,10 @@ use super::columns::{COLUMNS, Column, Goal, describe_files};
 use super::contenders::{Run, Timing, Tool};
 use super::engines::Engine;
 use super::memory::MemoryReserve;
+use super::mount::Mount;
 use super::quotes::{self, MIN_ROUNDS};
 use super::reader::{self, Reader};
 use super::results::{Cell, Measured, Results};
-use super::tmpfs::Tmpfs;
 use super::{Args, PREFIX, Workload, compile, machine, page, places};
 use crate::server::{Dialect, Server, Settings};
 use crate::{cmd, setup};
@@ -34,7 +34,7 @@ struct Comparison<'a> {
     packages: PathBuf,
     /// Directories on the disk and in memory.
     disk: &'a Path,
-    memory: Tmpfs,
+    memory: Mount,
 }
 
 /// The model of a column.
@@ -67,7 +67,7 @@ pub(super) fn select(names: &[String]) -> Result<Vec<&'static Column>> {
 pub(super) fn report(args: &Args, columns: &[&Column], load: &str, scratch: &Path) -> Result<String> {
     let packages = setup::contenders()?;
     compile("like_ossutil.go")?;
-    let memory = Tmpfs::mount(scratch.join("memory"), places::OPTIONS)?;
+    let memory = Mount::tmpfs(scratch.join("memory"), places::OPTIONS)?;
     let comparison = Comparison { args, reader: Reader::compile()?, packages, disk: scratch, memory };
     let machine = machine::hardware(scratch)?;
     let mut measured = Results::default();

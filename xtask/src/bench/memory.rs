@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use nix::sys::sysinfo::sysinfo;
 use nix::unistd::gettid;
 
-use super::tmpfs::Tmpfs;
+use super::mount::Mount;
 use crate::cmd;
 
 /// Bytes that are freed at once.
@@ -39,7 +39,7 @@ impl MemoryReserve {
     /// Allocates the memory for a run that loads this many bytes, and starts to free it.
     pub(super) fn fill(bytes: u64) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let mount = Tmpfs::mount(directory.path().to_owned(), RESERVE_OPTIONS)?;
+        let mount = Mount::tmpfs(directory.path().to_owned(), RESERVE_OPTIONS)?;
         let file = tempfile::tempfile_in(mount.path())?;
         // The file system stays until the file is closed, which also happens if this program is killed.
         drop(mount);

@@ -7,8 +7,8 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::baseline::{Baseline, Mode};
+use super::mount::Mount;
 use super::table::{self, Row, Sample};
-use super::tmpfs::Tmpfs;
 use super::{Workload, agent, reset_page_cache};
 use crate::server::{Server, Settings};
 
@@ -32,7 +32,7 @@ const CONTENDERS: [(&str, Option<Mode>, usize); 5] = [
 /// Runs the measurement and returns the report.
 pub(super) fn report(rounds: usize, connections: u32, machine: &str, scratch: &Path) -> Result<String> {
     let baseline = Baseline::compile()?;
-    let memory = Tmpfs::mount(scratch.join("memory"), OPTIONS)?;
+    let memory = Mount::tmpfs(scratch.join("memory"), OPTIONS)?;
     let disk = scratch.join("disk");
     fs::create_dir_all(&disk)?;
     let places = [("disk", disk.as_path()), ("memory", memory.path())];

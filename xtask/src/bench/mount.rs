@@ -1,4 +1,4 @@
-//! A tmpfs that the bench mounts and unmounts.
+//! A file system that the bench mounts and unmounts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,14 +8,21 @@ use anyhow::Result;
 
 use crate::cmd;
 
-/// A mounted tmpfs. Dropping it unmounts it.
-pub(super) struct Tmpfs(PathBuf);
+/// A mounted file system. Dropping it unmounts it.
+pub(super) struct Mount(PathBuf);
 
-impl Tmpfs {
-    /// Mounts it with these options (tmpfs(5)).
-    pub(super) fn mount(at: PathBuf, options: &str) -> Result<Self> {
+impl Mount {
+    /// Mounts a tmpfs with these options (tmpfs(5)).
+    pub(super) fn tmpfs(at: PathBuf, options: &str) -> Result<Self> {
         fs::create_dir_all(&at)?;
         cmd::run_quietly(Command::new("mount").args(["-t", "tmpfs", "-o", options, "bench"]).arg(&at))?;
+        Ok(Self(at))
+    }
+
+    /// Mounts the file system in an image, through a loop device.
+    pub(super) fn image(at: PathBuf, image: &Path) -> Result<Self> {
+        fs::create_dir_all(&at)?;
+        cmd::run_quietly(Command::new("mount").args(["-o", "loop"]).arg(image).arg(&at))?;
         Ok(Self(at))
     }
 
@@ -25,7 +32,7 @@ impl Tmpfs {
     }
 }
 
-impl Drop for Tmpfs {
+impl Drop for Mount {
     fn drop(&mut self) {
         if let Err(error) = cmd::run_quietly(Command::new("umount").arg("--lazy").arg(&self.0)) {
             eprintln!("xtask: {} is still mounted: {error:#}", self.0.display());
