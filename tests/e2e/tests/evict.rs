@@ -338,7 +338,9 @@ fn evict_and_kill(site: &TestNode, call: &str, nth: usize) -> anyhow::Result<boo
     let mut readers = Vec::new();
     let mut start_readers = || -> anyhow::Result<()> {
         for kind in ["pread", "mmap-private"] {
-            readers.push(reader_command(kind, &site.scratch_dir()).range(0, SHARD).spawn(&site.targets())?);
+            // The readers go on through the kill and the takeover.
+            let reading = reader_command(kind, &site.scratch_dir()).range(0, SHARD).ops(100);
+            readers.push(reading.spawn(&site.targets())?);
         }
         Ok(())
     };

@@ -6,12 +6,15 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use e2e::content::Target;
 
 /// Longest read. Some reads cross the end of a block.
 const MAX_READ: u64 = 64 << 10;
+/// Pause after each read. Without it, the readers of the rows that wait for a timeout would take all processors.
+const PAUSE: Duration = Duration::from_millis(1);
 
 /// Results of the reader.
 #[derive(Debug, Default)]
@@ -77,6 +80,7 @@ fn read_all(files: &[(Target, u64)], seed: u64, end: &AtomicBool, reads_first: &
             Err(error) if error.raw_os_error().is_some() => seen.errnos += 1,
             Err(error) => seen.wrong = seen.wrong.or(Some(format!("{}: {error}", target.path().display()))),
         }
+        std::thread::sleep(PAUSE);
     }
     seen
 }

@@ -34,9 +34,9 @@ struct Arguments {
     /// Seed for files, offsets and lengths; the same seed reads the same ranges
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Number of reads per thread
-    #[arg(long, default_value_t = 100)]
-    ops: u64,
+    /// Number of reads per thread [default: 100; of a range above 1 MiB, two for each file]
+    #[arg(long)]
+    ops: Option<u64>,
     /// Number of threads
     #[arg(long, default_value_t = 1)]
     threads: u64,
@@ -154,7 +154,9 @@ fn run_thread(arguments: &Arguments, thread: u64, totals: &Totals) -> Option<u8>
     let seed = arguments.seed.wrapping_add(thread.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let mut rng = fastrand::Rng::with_seed(seed);
     let scratch = arguments.scratch.clone().unwrap_or_else(std::env::temp_dir);
-    for op in 0..arguments.ops {
+    // The first read of a range waits for its bytes. Each further one only copies and compares them again.
+    let is_long = arguments.range.is_some_and(RangeSpec::is_long);
+    for op in 0..arguments.ops.unwrap_or(if is_long { 2 * arguments.files.len() as u64 } else { 100 }) {
         if totals.stop.load(Ordering::Relaxed) {
             return None;
         }

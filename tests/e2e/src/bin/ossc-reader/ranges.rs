@@ -34,6 +34,12 @@ impl FromStr for RangeSpec {
 }
 
 impl RangeSpec {
+    /// Whether it is longer than any random range.
+    pub(crate) fn is_long(self) -> bool {
+        let (Self::OffsetLength(_, length) | Self::Tail(length)) = self;
+        length > MAX_READ
+    }
+
     /// The range in a file of `size` bytes.
     pub(crate) fn resolve(self, size: u64) -> Range<u64> {
         match self {
