@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::exit::{self, Exit};
 use super::logging;
@@ -16,6 +17,10 @@ pub(super) struct Keeper {
     /// Socket of the service; agents connect to /run/ossc/keeper.sock
     #[arg(long, value_name = "PATH", default_value = ossc_keeper::SERVICE_SOCKET)]
     socket: PathBuf,
+
+    /// After SIGTERM, wait this long for the next service while a load needs a keeper; keep it below the container's grace period
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    linger: u16,
 
     /// Lowest level that is logged
     #[arg(long, value_name = "LEVEL", default_value = "info")]
@@ -59,7 +64,7 @@ impl Keeper {
         } else {
             let own = std::env::args_os().skip(2);
             let arguments: Vec<OsString> = own.chain([ACCEPTED.into()]).collect();
-            ossc_keeper::run_service(&self.socket, &arguments)
+            ossc_keeper::run_service(&self.socket, Duration::from_secs(self.linger.into()), &arguments)
         };
         match result {
             Ok(()) => Exit::SUCCESS,

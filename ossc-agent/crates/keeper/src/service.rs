@@ -10,10 +10,10 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
@@ -37,12 +37,15 @@ pub const SERVICE_SOCKET: &str = "/run/ossc/keeper.sock";
 const NAME: &str = "ossc-keepers";
 /// Delay after a connection that could not be served, for example because there are no free descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which a service that is ending looks for the next one, in milliseconds.
+const SUCCESSOR_POLL_MS: u16 = 100;
 /// How long an agent waits for the first answer before it starts a keeper of its own.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a keeper with `arguments` for each agent that connects to `socket`, until SIGTERM or SIGINT. The keepers continue
-/// without this process. If its container ends, they hand over to the next service, or fail their readers.
-pub fn run_service(socket: &Path, arguments: &[OsString]) -> io::Result<()> {
+/// without this process. If its container ends, they hand over to the next service, or fail their readers. While there are
+/// keepers, the service waits up to `linger` after the signal for that next one.
+pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> io::Result<()> {
     let set: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
     set.thread_block()?;
     let signals = SignalFd::new(&set)?;
@@ -53,9 +56,16 @@ pub fn run_service(socket: &Path, arguments: &[OsString]) -> io::Result<()> {
     systemd::ready("waiting for agents");
     // By their process ids, because a keeper gets its name only after its start.
     let mut keepers = Vec::new();
+    // The listener keeps the inode, so its number is not used again.
+    let inode = || fs::metadata(socket).map(|socket| socket.ino()).ok();
+    let (own, mut signalled) = (inode(), None::<Instant>);
     loop {
+        let has_successor = || inode().is_some_and(|inode| Some(inode) != own);
+        if signalled.is_some_and(|time| time.elapsed() >= linger || keepers.is_empty() || has_successor()) {
+            break;
+        }
         let mut fds = [listener.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        match poll(&mut fds, PollTimeout::NONE) {
+        match poll(&mut fds, PollTimeout::from(signalled.map(|_| SUCCESSOR_POLL_MS))) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -66,7 +76,7 @@ pub fn run_service(socket: &Path, arguments: &[OsString]) -> io::Result<()> {
         }
         if is_signalled && let Some(signal) = signals.read_signal()? {
             if signal.ssi_signo != Signal::SIGCHLD as u32 {
-                break;
+                signalled.get_or_insert_with(Instant::now);
             }
             let ended = reap(None)?;
             keepers.retain(|keeper| !ended.contains(keeper));
