@@ -7,9 +7,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::Duration;
 
@@ -40,8 +40,20 @@ fn byte_at(offset: u64) -> u8 {
     ((offset ^ (offset >> 12).wrapping_mul(31)) & 0xff) as u8 | 1
 }
 
+/// The bytes repeat after this many. A debug build copies them far faster than it computes them.
+const PERIOD: u64 = 1 << 20;
+static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| (0..PERIOD).map(byte_at).collect());
+
 pub(super) fn bytes_of(range: ByteRange) -> Vec<u8> {
-    (range.start()..range.end()).map(byte_at).collect()
+    let (mut bytes, mut at) = (Vec::new(), range.start());
+    while at < range.end() {
+        let (start, length) = (at % PERIOD, (PERIOD - at % PERIOD).min(range.end() - at));
+        bytes.extend_from_slice(
+            &PATTERN[usize::try_from(start).unwrap()..][..usize::try_from(length).unwrap()],
+        );
+        at += length;
+    }
+    bytes
 }
 
 pub(super) fn whole_file() -> ByteRange {
