@@ -151,6 +151,8 @@ const CONTENDER_WHEELS: [&str; 6] = [
 const DEMO_PACKAGES: &str = "xtask/demo/requirements.txt";
 /// List of the Python packages for the tests only.
 const TEST_PACKAGES: &str = "tests/requirements.txt";
+/// List of the Python packages for `stores` only.
+const STORE_PYTHON_PACKAGES: &str = "xtask/stores/requirements.txt";
 /// Python script that checks whether an environment has exactly these package versions.
 const HAS_PACKAGES: &str = "import sys; from importlib.metadata import version
 sys.exit(any(version(name) != wanted for name, wanted in (pin.split('==') for pin in sys.argv[1:])))";
@@ -253,6 +255,7 @@ pub(crate) fn contenders() -> Result<PathBuf> {
 /// Installs the S3 servers of other projects, for `stores`.
 pub(crate) fn stores() -> Result<()> {
     tests()?;
+    python(&[STORE_PYTHON_PACKAGES])?;
     programs(&STORE_DEPENDENCIES)
 }
 

@@ -51,9 +51,9 @@ pub(crate) fn test(args: &Args) -> Result<()> {
     let (count, profile, agent) = match args {
         _ if is_named => (3, "all", "debug"),
         Args { quick: true, .. } => (4, "quick", "debug"),
-        Args { all: true, .. } => (8, "all", "release"),
-        Args { ci: true, .. } => (5, "default", "release"),
-        Args { .. } => (6, "default", "release"),
+        Args { all: true, .. } => (6, "all", "release"),
+        Args { ci: true, .. } => (3, "default", "release"),
+        Args { .. } => (4, "default", "release"),
     };
     let (mut steps, mut runner) = (Steps::new(count), Runner { profile, agent, reports: String::new() });
     let outcome = match args {
@@ -67,15 +67,20 @@ pub(crate) fn test(args: &Args) -> Result<()> {
 }
 
 fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
-    let install =
-        || setup::setup().and_then(|()| if args.ci || args.all { setup::machines() } else { Ok(()) });
-    steps.run("set-up and release build", || setup::alongside(install, build::build))?;
-    // The second build has something to do only if this machine's compiler gives other eBPF programs.
-    steps.run("eBPF programs", || ebpf::check().and_then(|()| build::build()))?;
+    let prepare = || {
+        setup::setup()?;
+        if args.ci || args.all {
+            setup::machines()?;
+        }
+        ebpf::check().and_then(|()| build::tests())
+    };
+    // Neither downloads nor the last crates of a build use all processors. The second release build has something to do only
+    // if this machine's compiler gives other eBPF programs.
+    steps
+        .run("set-up and builds", || setup::alongside(prepare, build::build).and_then(|()| build::build()))?;
     if !args.ci {
         steps.run("lint", lint::lint)?;
     }
-    steps.run("debug build", build::tests)?;
     let unit = if args.ci {
         // An emulated machine uses only one processor.
         steps.run("unit tests, lint and emulated kernel", || {
