@@ -10,6 +10,7 @@ spec:
     - name: vllm
       image: vllm/vllm-openai:v0.32.0
       args: [/model, --served-model-name, Qwen/Qwen3-8B]
+      resources: {limits: {nvidia.com/gpu: 1}}
       env: [{name: HOME, value: /tmp}]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts: [{name: model, mountPath: /model}]

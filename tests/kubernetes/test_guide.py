@@ -26,6 +26,9 @@ class Page(ClusterTest):
         image = self.guide.yaml("# Kubernetes")["spec"]["containers"][0]["image"]
         script = ["sh", "-c", f"trap exit TERM; ({READ}\nexec sleep inf) 2>&1 & wait"]
         images.build([image], Path("/bin/busybox"), images.add_busybox, {"Entrypoint": script, "User": "1000"})
+        gpus = {"nvidia.com/gpu": "1"}
+        for node in NODES:
+            api.patch(f"nodes/{node}/status", "", {"status": {"capacity": gpus, "allocatable": gpus}})
         self.guide.run(INSTALL, 0)
 
     def test_with_helm(self) -> None:
