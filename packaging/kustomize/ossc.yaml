@@ -199,6 +199,7 @@ spec:
     spec:
       serviceAccountName: ossc
       automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 40
       # The kubelet evicts these pods last.
       priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
@@ -207,7 +208,8 @@ spec:
       containers:
         - name: keeper
           image: ossc:0.2.0
-          command: [ossc-agent, keeper]
+          # A deleted pod holds the readers until its successor runs, also if the driver's pod is deleted with it.
+          command: [ossc-agent, keeper, --linger=25]
           resources:
             requests: {cpu: 10m, memory: 16Mi}
           securityContext:

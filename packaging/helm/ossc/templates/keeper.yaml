@@ -19,13 +19,15 @@ spec:
     spec:
       serviceAccountName: {{ .Release.Name }}
       automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 40
       # The kubelet evicts these pods last.
       priorityClassName: system-node-critical
       {{- include "ossc.onAllNodes" . | trim | nindent 6 }}
       containers:
         - name: keeper
           image: {{ include "ossc.image" . }}
-          command: [ossc-agent, keeper]
+          # A deleted pod holds the readers until its successor runs, also if the driver's pod is deleted with it.
+          command: [ossc-agent, keeper, --linger=25]
           resources:
             requests: {cpu: 10m, memory: 16Mi}
           securityContext:
