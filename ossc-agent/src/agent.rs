@@ -37,7 +37,6 @@ mod pipeline;
 mod protection;
 mod reexec;
 mod remaining_programs;
-mod role;
 mod rotation;
 mod service;
 mod shared_order;
@@ -47,6 +46,7 @@ mod target_filter;
 mod verify;
 pub(crate) mod volume;
 mod warmup;
+mod way;
 
 pub use blob_locks::download_behind_locks;
 pub use download::{Download, DownloadOptions, download};
@@ -55,9 +55,9 @@ pub use hub_cache::leave_abandoned_cache;
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use other_load::{download_or_join, is_loaded_by_other_user};
 pub use pipeline::unverified_note;
-pub use role::{READY_LINE, RUN_TARGET, Role, Way};
 pub use service::ListenFds;
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
+pub use way::{READY_LINE, RUN_TARGET, Way};
 
 use std::fs::File;
 use std::path::Path;

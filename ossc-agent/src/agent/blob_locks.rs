@@ -16,7 +16,7 @@ use nix::fcntl::OFlag;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use super::download::{DownloadObserver, DownloadOptions, download_with};
-use super::role::Way;
+use super::way::Way;
 use super::{Download, Error, hub_cache, pipeline};
 use ossc_base::{ByteSize, Object};
 use ossc_config::{Config, HubCache};

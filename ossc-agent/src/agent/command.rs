@@ -15,9 +15,9 @@ use nix::unistd::Pid;
 
 use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
-use super::role::{READY_LINE, Role, Way};
+use super::way::{READY_LINE, Way};
 use super::{Error, Outcome};
-use ossc_config::Config;
+use ossc_config::{Config, Role};
 use ossc_sys::command::{ChildProcess, exit_status};
 use ossc_sys::signals::CaughtSignal;
 use ossc_sys::systemd;
@@ -45,7 +45,7 @@ impl<'a> LoadCommand<'a> {
             StartKind::Reexec => (false, None),
             StartKind::ReexecWithCommand(pid) => (true, Some(pid)),
         };
-        let launcher = match Role::of_process() {
+        let launcher = match config.role {
             Role::Elevated(launcher) => Some(launcher),
             _ => None,
         };

@@ -15,6 +15,7 @@ mod paths;
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,7 +31,6 @@ pub(super) use self::paths::{blob_of, loaded_commit};
 use super::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
-use ossc_modeldir::FileRecord;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 
@@ -43,7 +43,7 @@ pub(super) fn create_folders(cache: &HubCache) -> Result<(), Error> {
 /// writers use the descriptor.
 pub(super) fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
     let open = || {
-        let folder = Folder::create(&cache.folder)?;
+        let folder = Folder::create(cache)?;
         if cache.hub == Hub::HuggingFace {
             // `hf cache ls` and `hf cache rm` skip a model without it.
             folder.child(SNAPSHOTS.as_ref())?;
@@ -88,13 +88,18 @@ pub(super) fn id_of(cache: &HubCache) -> String {
 
 /// The cache that a model directory is in, with the revision of its last load.
 pub(super) fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
-    let folder = model_dir.parent().filter(|_| model_dir.ends_with(HubCache::MODEL_DIR))?;
+    of_folder(model_dir.parent()?, model_dir)
+}
+
+/// The same for a process that reaches the folder of the model by another path than the agent, whose model directory is `name`.
+fn of_folder(folder: &Path, name: &Path) -> Option<HubCache> {
+    let named = name.parent().filter(|_| name.ends_with(HubCache::MODEL_DIR))?;
     let revision = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|it| is_plain(it));
-    let is_hugging_face = folder.file_name()?.to_str()?.starts_with("models--");
+    let is_hugging_face = named.file_name()?.to_str()?.starts_with("models--");
     let revision =
         revision.or_else(|| (is_hugging_face && folder.join(SNAPSHOTS).is_dir()).then(String::new))?;
     let hub = if is_hugging_face { Hub::HuggingFace } else { Hub::ModelScope };
-    Some(HubCache { hub, folder: folder.to_owned(), revision })
+    Some(HubCache { folder: folder.to_owned(), ..HubCache::new(hub, named.to_owned(), revision) })
 }
 
 /// Whether a revision cannot lead out of the folder of the snapshots.
@@ -115,9 +120,7 @@ pub(super) fn cached_commit(cache: &HubCache) -> Option<String> {
             // Any other text could lead out of the folder of the snapshots.
             named.filter(|commit| is_commit(commit))?
         }
-        _ if cache.is_flat()
-            && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) =>
-        {
+        _ if cache.is_flat && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) => {
             return None;
         }
         _ => cache.revision.clone(),
@@ -130,7 +133,7 @@ pub(super) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Re
     let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
     let new: HashMap<PathBuf, PathBuf> = objects.iter().filter_map(entries).collect();
     let withdraw = || {
-        let folder = Folder::enter(&cache.folder)?;
+        let folder = Folder::enter(cache)?;
         folder.remove(LOADED.as_ref())?;
         // `hf cache rm` removes a model by its snapshots, also one without a complete file.
         folder.child(&paths::snapshot(cache, commit))?;
@@ -145,7 +148,7 @@ pub(super) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Re
 /// Lets the clients find visible files of the model directory through symbolic links, unless they are handed over.
 pub(super) fn link_staged(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
     let link = |object: &Object| {
-        let (folder, destination) = (Folder::enter(&cache.folder)?, paths::destination(cache, object)?);
+        let (folder, destination) = (Folder::enter(cache)?, paths::destination(cache, object)?);
         // A blob is the same file, whoever has made it. A snapshot of ModelScope may have an earlier version.
         if cache.hub == Hub::ModelScope || !folder.path().join(&destination).exists() {
             folder.link(&destination, &paths::staged(object), true)?;
@@ -163,7 +166,7 @@ pub(super) fn link_snapshot<'a>(
     objects: impl IntoIterator<Item = &'a Object>,
 ) -> Result<(), Error> {
     let link = || {
-        let folder = Folder::enter(&cache.folder)?;
+        let folder = Folder::enter(cache)?;
         for object in objects {
             let (name, blob) =
                 (paths::snapshot(cache, commit).join(&object.name), paths::destination(cache, object)?);
@@ -183,15 +186,16 @@ pub(super) fn add_to_index(
     cache: &HubCache,
     entries: impl Iterator<Item = (String, String)>,
 ) -> Result<(), Error> {
-    Folder::enter(&cache.folder).and_then(|folder| index::add(&folder, entries)).map_err(failed(cache))
+    Folder::enter(cache).and_then(|folder| index::add(&folder, entries)).map_err(failed(cache))
 }
 
-/// Lets the revision name this commit, whose files are linked.
-pub(super) fn set_commit(cache: &HubCache, commit: &str) -> Result<(), Error> {
+/// Lets the revision name this commit, whose files are linked. With `keeps_reference`, only if it names no other snapshot.
+pub(super) fn set_commit(cache: &HubCache, commit: &str, keeps_reference: bool) -> Result<(), Error> {
     let set = || {
-        let folder = Folder::create(&cache.folder)?;
+        let folder = Folder::create(cache)?;
         folder.child(&paths::snapshot(cache, commit))?;
-        if cache.hub == Hub::HuggingFace && !is_commit(&cache.revision) {
+        let is_kept = keeps_reference && cached_commit(cache).is_some();
+        if cache.hub == Hub::HuggingFace && !is_commit(&cache.revision) && !is_kept {
             folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())?;
         }
         if cache.model_dir().is_dir() { folder.write(LOADED.as_ref(), commit.as_bytes()) } else { Ok(()) }
@@ -199,21 +203,23 @@ pub(super) fn set_commit(cache: &HubCache, commit: &str) -> Result<(), Error> {
     set().map_err(failed(cache))
 }
 
-/// Leaves a cache to its user after a keeper has hidden files in its model directory, because no agent took them over.
-pub fn leave_abandoned_cache(model_dir: &Path) {
-    let Some(cache) = of_model_dir(model_dir) else { return };
-    let is_abandoned = |record: &FileRecord| {
-        let link = paths::destination(&cache, record.object()).map(|name| cache.folder.join(name));
-        link.is_ok_and(|link| link.is_symlink() && !link.exists())
-    };
-    if ossc_modeldir::file_records(model_dir).is_ok_and(|records| records.iter().any(is_abandoned)) {
+/// Leaves a cache to its user, if an agent that has died had its model directory there. `path` leads to that directory in this
+/// process, and `name` did in the agent. The keeper service has other mounts, and reaches the cache only from the directory.
+pub fn leave_abandoned_cache(path: &Path, name: &Path) {
+    let Ok(folder) = Folder::open(&path.join("..")) else { return };
+    let Some(cache) = of_folder(&folder.path(), name) else { return };
+    let inode = |path: &Path| path.metadata().map(|about| (about.dev(), about.ino())).ok();
+    // The kernel may release the lock of a killed agent after it has closed the connection to the keeper.
+    if inode(path) == inode(&cache.model_dir())
+        && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
+    {
         leave(&cache, None);
     }
 }
 
 /// Removes the links to files that are gone, because clients take them for a damaged cache.
 pub(super) fn tidy(cache: &HubCache) -> Result<(), Error> {
-    Folder::enter(&cache.folder).and_then(|folder| remove_broken_links(&folder)).map_err(failed(cache))
+    Folder::enter(cache).and_then(|folder| remove_broken_links(&folder)).map_err(failed(cache))
 }
 
 #[cfg(test)]

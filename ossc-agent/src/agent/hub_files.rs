@@ -26,6 +26,9 @@ pub(crate) struct HubFiles {
     linked: Vec<Object>,
     /// The commit that changed each file last, if the client keeps an index of these.
     last_commits: Index,
+    /// The revision goes on naming an earlier commit until a client asks the hub. The program of `run` may end before that, and
+    /// an offline start then needs the files of the earlier commit.
+    keeps_reference: bool,
 }
 
 impl HubFiles {
@@ -42,8 +45,8 @@ impl HubFiles {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
-        let last_commits = if cache.is_flat() { client.last_commits() } else { Index::new() };
-        let mut hub = Self { last_commits, ..Self::new(cache, commit) };
+        let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
+        let mut hub = Self { last_commits, keeps_reference: config.is_run, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.weights.is_some() && !listing.objects.is_empty() {
             let shared = hub_cache::shared_blobs(cache);
@@ -58,8 +61,8 @@ impl HubFiles {
 
     /// A commit of which nothing is known yet.
     pub(super) fn new(cache: &HubCache, commit: String) -> Self {
-        let (downloaded, duplicates, linked, last_commits) = Default::default();
-        Self { cache: cache.clone(), commit, downloaded, duplicates, linked, last_commits }
+        let (downloaded, duplicates, linked, last_commits, keeps_reference) = Default::default();
+        Self { cache: cache.clone(), commit, downloaded, duplicates, linked, last_commits, keeps_reference }
     }
 
     /// Moves the objects whose files the cache has to the excluded ones.
@@ -89,7 +92,7 @@ impl HubFiles {
         }
     }
 
-    /// Adds `.gitattributes` and other files of tools, unless patterns select the files. Without them, the client takes the
+    /// Adds `.gitattributes` and other files of tools, unless patterns leave them out. Without them, the client takes the
     /// snapshot for incomplete when it is offline.
     pub(super) fn add_tool_files(
         &mut self,
@@ -97,11 +100,10 @@ impl HubFiles {
         objects: &mut Vec<Object>,
         excluded: &mut Vec<Object>,
     ) {
-        if config.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty()) {
-            return;
-        }
+        let Some(source) = config.sources.first().filter(|source| source.include.is_empty()) else { return };
         let is_added = |object: &mut Object| {
             ossc_origin::is_default_excluded(&object.name)
+                && !ossc_origin::is_excluded(&object.name, &source.exclude)
                 && ossc_base::validate_object_name(&object.name).is_ok()
                 && !object.name.starts_with(ossc_modeldir::STATE_DIR)
         };
@@ -113,6 +115,29 @@ impl HubFiles {
         }
         objects.extend(added);
         self.leave_out_duplicates(config, objects, excluded);
+    }
+
+    /// Changes the selection for `verify` to what the cache should have: also the files that it has or that a load has begun, but
+    /// none that the last load has left out. Returns the names of these.
+    pub(super) fn select_loaded(
+        &mut self,
+        objects: &mut Vec<Object>,
+        excluded: &mut Vec<Object>,
+    ) -> Vec<String> {
+        let (cache, commit) = (self.cache.clone(), self.commit.clone());
+        let contents = Contents::read(&cache, &commit);
+        let known: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
+        let mut others = excluded.extract_if(.., |object| !known.contains(&object.name)).collect();
+        self.leave_out_downloaded(&mut others, excluded);
+        // A load records its commit when each of its files has a ready file.
+        if hub_cache::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
+            others.append(objects);
+        }
+        objects.extend(others.extract_if(.., |object| contents.is_expected(object)));
+        let mut names: Vec<_> = others.iter().map(|object| object.name.clone()).collect();
+        names.sort();
+        excluded.append(&mut others);
+        names
     }
 
     /// See [`hub_cache::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
@@ -170,7 +195,7 @@ impl HubFiles {
     pub(super) fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
         let object = file.object();
         if hub_cache::hand_over(&self.cache, file)? {
-            hub_cache::unstage(&self.cache, object)?;
+            hub_cache::unstage(&self.cache, file)?;
         } else {
             hub_cache::link_staged(&self.cache, std::slice::from_ref(object))?;
         }
@@ -209,7 +234,7 @@ impl HubFiles {
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let update = || {
             hub_cache::add_to_index(cache, all().filter_map(entry))?;
-            hub_cache::set_commit(cache, commit)?;
+            hub_cache::set_commit(cache, commit, self.keeps_reference)?;
             hub_cache::tidy(cache)
         };
         match update() {

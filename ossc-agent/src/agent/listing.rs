@@ -12,10 +12,9 @@ use std::time::{Duration, Instant};
 
 pub(super) use self::checksums::add_checksums;
 use super::hub_files::HubFiles;
-use super::role::Role;
 use super::{Error, hub_cache, model_dirs, service, volume};
 use ossc_base::{ByteSize, Object, error_chain, millis};
-use ossc_config::{Config, HubCache, is_commit};
+use ossc_config::{Config, HubCache, Role, is_commit};
 use ossc_sys::file::FileSystem;
 use ossc_sys::systemd;
 
@@ -207,7 +206,7 @@ pub(super) async fn list(
         Ok::<_, Error>((HubFiles::select(config, client, &mut listing).await?, listing))
     };
     let delays_program =
-        config.is_run && config.hub_cache.is_some() && !matches!(Role::of_process(), Role::Downloader(_));
+        config.is_run && config.hub_cache.is_some() && !matches!(config.role, Role::Downloader(_));
     let timeout = if delays_program { RUN_TIMEOUT } else { Duration::MAX };
     let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
     let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;

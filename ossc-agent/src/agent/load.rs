@@ -4,6 +4,7 @@
 mod completion;
 mod end;
 mod events;
+mod hub;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -96,6 +97,8 @@ struct Load<'a> {
     persist: Interval,
     /// When the last file became complete.
     complete_at: Option<Instant>,
+    /// When files that the cache of a hub has lose their names in the model directory.
+    unstage_at: Option<Instant>,
     /// When to restart the agent, because an object changed in the object store.
     restart_at: Option<Instant>,
     /// When to try again to start a keeper.
@@ -192,6 +195,7 @@ impl<'a> Load<'a> {
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,
+            unstage_at: None,
             restart_at: None,
             next_keeper_at: None,
             has_setup_capabilities: true,
@@ -205,6 +209,9 @@ impl<'a> Load<'a> {
             headers,
             view,
         };
+        if load.is_complete() {
+            load.schedule_unstage();
+        }
         load.check_completion();
         (load, server)
     }
@@ -266,6 +273,7 @@ impl<'a> Load<'a> {
             Some(event) = self.parts.events.recv() => self.on_fetch(event),
             ready = self.headers.next() => self.headers.on_ready(&self.parts.store, &self.parts.fetcher, ready),
             () = keeper_ended(self.parts.protection.as_ref(), self.next_keeper_at) => self.replace_keeper(),
+            () = wait_until(self.unstage_at) => self.unstage(),
             () = wait_until(restart_at) => return self.on_restart_due(),
             Some(()) = self.cancelled.recv() => {
                 tracing::info!(event = "load_cancelled", "load cancelled by an operator");
@@ -278,7 +286,7 @@ impl<'a> Load<'a> {
             }
             done = self.evictor.job_result() => {
                 let kept = self.evictor.on_job_result(done, self.parts.protection.as_ref(), &self.parts.fetcher);
-                kept.iter().for_each(|file| self.hand_to_cache(file));
+                self.hand_to_cache(kept.as_slice());
                 self.evict_next();
             }
             _ = self.tick.tick() => self.on_tick(),

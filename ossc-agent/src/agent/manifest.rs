@@ -114,6 +114,7 @@ pub fn check(manifest: &Path, public_key: &Path, model_dir: &Path) -> Result<Rep
         deep: true,
         files,
         others: Vec::new(),
+        left_out: Vec::new(),
     })
 }
 

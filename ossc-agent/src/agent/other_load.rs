@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::unistd::geteuid;
 
 use super::download::{DownloadObserver, DownloadOptions, StopSignals, download_with};
-use super::role::Way;
+use super::way::Way;
 use super::{Error, Outcome, pipeline};
 use ossc_base::{ByteSize, Object};
 use ossc_config::Config;
@@ -46,19 +46,17 @@ pub fn download_or_join(mut config: Config, advice: &str) -> Result<Outcome, Err
 
 async fn provide(config: &mut Config, advice: &str) -> Result<(), Error> {
     let (url, model_dir) = (config.url(), config.store.model_dir.clone());
-    let present =
-        || Way::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
     let options = DownloadOptions { names_folder: false, sync: config.sync_at_exit };
     let mut listed = Listed { advice: Some(advice), objects: Vec::new() };
     loop {
         if is_served(config).await? {
-            present();
+            Way::announce_other_load(&url);
             return Ok(());
         }
         match download_with(config, options, &mut listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
-                present();
+                Way::announce_other_load(&url);
                 return Ok(());
             }
             Err(Error::Store(DirError::Busy { .. })) => {}

@@ -77,6 +77,8 @@ pub struct Report {
     pub files: Vec<FileReport>,
     /// Names of files in the directory that do not belong to the model and that no agent made, the first hundred.
     pub others: Vec<String>,
+    /// Names of the files of a hub's repository that the cache lacks because its loads have left them out.
+    pub left_out: Vec<String>,
 }
 
 pub(super) const ADVICE_LOAD: &str = "run ossc-agent to load it";
@@ -93,7 +95,11 @@ const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no l
 /// Compares the model directory with the bucket. Called by `cli` with a checked config; `deep` is the flag `--deep`. Calls
 /// `on_read` before it reads a whole file.
 pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<Report, Error> {
-    let (runtime, client, Listing { objects, excluded, hub, .. }) = list_objects(config)?;
+    let (runtime, client, Listing { mut objects, mut excluded, mut hub, .. }) = list_objects(config)?;
+    let has_patterns =
+        config.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty());
+    let left_out =
+        hub.as_mut().filter(|_| !has_patterns).map(|hub| hub.select_loaded(&mut objects, &mut excluded));
     let model_dir = &config.store.model_dir;
     let mut inspection = match &hub {
         // A client alone has filled the cache.
@@ -131,6 +137,7 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
         deep,
         files,
         others: inspection.foreign_files,
+        left_out: left_out.unwrap_or_default(),
     })
 }
 

@@ -55,11 +55,9 @@ impl Keeper {
         }
         let result = if self.accepted || self.model_dir.is_some() {
             ossc_keeper::run(&ossc_keeper::Config {
-                model_dir: self.model_dir.clone(),
+                model_dir: self.model_dir,
                 awaits_service: self.await_service,
-            })
-            .map(|()| {
-                self.model_dir.iter().for_each(|model_dir| crate::agent::leave_abandoned_cache(model_dir))
+                clean_up: crate::agent::leave_abandoned_cache,
             })
         } else {
             let own = std::env::args_os().skip(2);

@@ -17,9 +17,9 @@ use clap::Args;
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
-use crate::agent::{self, Error, Outcome, RUN_TARGET, Role, Way};
+use crate::agent::{self, Error, Outcome, RUN_TARGET, Way};
 use ossc_base::{ByteSize, error_chain};
-use ossc_config::{AccessFlags, Config, Environment, Flags, Hub};
+use ossc_config::{AccessFlags, Config, Environment, Flags, Hub, Role};
 use ossc_status::Terminal;
 use ossc_sys::{privileges, start_state};
 
@@ -82,7 +82,7 @@ impl Run {
             environment,
         };
         Terminal::set_shared(true);
-        let role = Role::of_process();
+        let role = config.role;
         if let Role::Downloader(program) = role {
             return download_beside(config, program);
         }
@@ -150,7 +150,7 @@ impl Launch {
         if config.offline {
             Way::Present.announce("offline; starting the program on the files that are there");
         } else if self.is_optional && agent::is_loaded_by_other_user(&config.store.model_dir) {
-            announce_other_load(&config.url());
+            Way::announce_other_load(&config.url());
         } else if has_locks {
             if let Err(source) = start_downloader() {
                 return self.fail(&ossc_sys::Error::context("start the download")(source).into());
@@ -189,10 +189,6 @@ fn with_idle_timeout(mut config: Config) -> Config {
     config
 }
 
-fn announce_other_load(url: &str) {
-    Way::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
-}
-
 /// This program with the same arguments, as the downloader for this process.
 fn start_downloader() -> std::io::Result<()> {
     let (name, value) = Role::Downloader(std::process::id()).variable();
@@ -212,7 +208,7 @@ fn download_beside(config: Config, program: u32) -> Exit {
             tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
         }
         Ok(_) => {}
-        Err(Error::Store(ossc_modeldir::Error::Busy { .. })) => announce_other_load(&url),
+        Err(Error::Store(ossc_modeldir::Error::Busy { .. })) => Way::announce_other_load(&url),
         Err(error) => {
             Way::Alone
                 .announce(format_args!("the program downloads the model itself: {}", error_chain(&error)));

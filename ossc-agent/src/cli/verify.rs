@@ -105,6 +105,12 @@ fn as_table(report: &Report) -> String {
             "{name:?} is not part of the model, and ossc-agent did not create it: programs may take it for one"
         ));
     }
+    if let Some(first) = report.left_out.first() {
+        line(format_args!(
+            "files that the load has left out: {}, such as {first:?}; to expect them, name them with --include",
+            report.left_out.len()
+        ));
+    }
     let bad = report.files.iter().filter(|file| file.status != Status::Ok).count();
     let is_unverified =
         |file: &&FileReport| file.status == Status::Ok && file.size > 0 && !file.checksum_agrees;

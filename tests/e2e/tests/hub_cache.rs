@@ -2,6 +2,8 @@
 //!
 //! The cache belongs to an ordinary user, who runs huggingface_hub and `ossc-agent download`. The agent runs as root.
 
+mod running;
+
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -14,7 +16,6 @@ use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, from_store};
 use e2e::process::Process;
 use e2e::scratch::{run, unshare_mount_namespace};
-use e2e::status_client::run_subcommand;
 use e2e::test_node::TestNode;
 use e2e::user;
 use nix::sys::signal::Signal;
@@ -176,14 +177,23 @@ scan().delete_revisions(*[revision.commit_hash for revision in repo.revisions]).
 #[test]
 fn the_keeper_of_a_killed_agent_leaves_the_cache_to_its_user() -> anyhow::Result<()> {
     let site = site()?;
-    let _refused = site.origin().server().faults().add(refusal(WEIGHTS));
-    let mut running = agent(&site).option("--takeover-deadline", "1").spawn()?;
-    running.wait_for(FILES_VISIBLE)?;
-    running.process().signal(Signal::SIGKILL)?;
-    // The log ends with the keeper.
-    running.wait()?;
-    eventually(|| shell(r#"du "$0"; test -z "$(find "$0" -xtype l -o -type d -user 0)""#, &folder(&site)))?;
-    shell(r#"rm -r "$0""#, &folder(&site)).map(drop)
+    for moment in [ALL_COMPLETE, FILES_VISIBLE] {
+        let _refused =
+            (moment == FILES_VISIBLE).then(|| site.origin().server().faults().add(refusal(WEIGHTS)));
+        let mut running = agent(&site).option("--takeover-deadline", "1").spawn()?;
+        running.wait_for(moment)?;
+        running.process().signal(Signal::SIGKILL)?;
+        // The log ends with the keeper.
+        running.wait()?;
+        remove_as_user(&folder(&site))?;
+    }
+    Ok(())
+}
+
+/// Waits until the user can list the folder of a model and has no broken link in it, and removes it.
+pub(crate) fn remove_as_user(folder: &Path) -> anyhow::Result<()> {
+    eventually(|| shell(r#"du "$0"; test -z "$(find "$0" -xtype l -o -type d -user 0)""#, folder))?;
+    shell(r#"rm -r "$0""#, folder).map(drop)
 }
 
 #[test]
@@ -272,23 +282,6 @@ fn a_complete_model_needs_no_write() -> anyhow::Result<()> {
     }
     ensure!(fs::read_dir(layers.join("upper"))?.count() == 0, "the overlay was written to");
     Ok(())
-}
-
-#[test]
-fn a_later_agent_evicts_the_files_of_the_cache() -> anyhow::Result<()> {
-    let site = site()?;
-    by_download(&site)?;
-    let (snapshot, model_dir) = (snapshot(&site)?, folder(&site).join("ossc"));
-    let blob = snapshot.join(fs::read_link(snapshot.join(WEIGHTS))?);
-    let running = agent(&site).spawn()?;
-    running.wait_for(ALL_COMPLETE)?;
-    // The agent itself reads the files for a moment.
-    eventually(|| expect(&run_subcommand(&model_dir, &["evict", WEIGHTS])?, exit::OK))?;
-    ensure!(blob.is_symlink(), "a blob has holes");
-    verify(&site, &snapshot)?;
-    running.wait_for(FILE_COMPLETE)?;
-    running.terminate()?.expect_status(exit::OK)?;
-    check_blobs(&site, 3)
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests of `ossc-agent keeper`, which holds readers while the container of an agent is replaced. Each container has its
 //! own mounts and processes, and sees the model under another path than the keeper.
 
+mod hub;
 mod stops;
 
 use std::os::fd::AsRawFd;

@@ -1,7 +1,9 @@
 //! Tests of `ossc-agent run`: each way, and what the program gets in it.
 
 mod differential;
+mod llama;
 mod machine;
+mod offline;
 mod sudo;
 
 use std::fs;

@@ -1,5 +1,5 @@
 //! Fuzz targets for the store's parsers. They take bytes that other programs may have written: ready files with their
-//! journals, and names of objects. A panic means that an impossible record or name was accepted.
+//! journals, names of objects, and ModelScope's index. A panic means that an impossible record or name was accepted.
 
 use std::collections::HashSet;
 use std::path::{Component, Path};
@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use crc_fast::{CrcAlgorithm, checksum};
 
 use super::journal::{ENTRY_BYTES, JournalKey};
+use super::modelscope_index;
 use super::object_path::{self, STATE_DIR};
 use super::ready_file::ReadyRecord;
 use ossc_base::{BlockIndex, ETag, Object, natural_order};
@@ -15,7 +16,8 @@ use ossc_base::{BlockIndex, ETag, Object, natural_order};
 type Target = fn(&[u8]);
 
 /// The targets of this crate.
-pub const TARGETS: &[(&str, Target)] = &[("names", object_names), ("ready", ready_file)];
+pub const TARGETS: &[(&str, Target)] =
+    &[("modelscope_index", index), ("names", object_names), ("ready", ready_file)];
 
 /// Bytes of the path of a model directory.
 const MODEL_PATH_LEN: usize = 20;
@@ -55,6 +57,13 @@ fn ready_file(bytes: &[u8]) {
     assert!(before.iter().all(|block| after.contains(block)), "a journal removed a block");
     assert!(after.iter().all(|block| block.0 < record.layout.block_count()));
     assert!(record.ready_bytes() <= record.object.size);
+}
+
+/// A decoded index stays the same when it is encoded and decoded again.
+fn index(bytes: &[u8]) {
+    if let Some(index) = modelscope_index::decode(bytes) {
+        assert_eq!(modelscope_index::decode(&modelscope_index::encode(&index)), Some(index));
+    }
 }
 
 /// Checks a listing of object names, one on each line.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::{Config, Environment};
+use super::{Config, Environment, Role};
 use ossc_origin::{MODELSCOPE, Variables as _};
 
 /// A hub.
@@ -27,6 +27,10 @@ pub struct HubCache {
     pub folder: PathBuf,
     /// Branch, tag or commit.
     pub revision: String,
+    /// Whether the folder has the files of one revision, without snapshots: `models/ORG/NAME` of ModelScope before 1.38.
+    pub is_flat: bool,
+    /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
+    pub has_user_umask: bool,
 }
 
 impl HubCache {
@@ -39,13 +43,13 @@ impl HubCache {
         self.folder.join(Self::MODEL_DIR)
     }
 
-    /// Whether the folder has the files of one revision, without snapshots: `models/ORG/NAME` of ModelScope before 1.38.
+    /// The cache whose model has this folder.
     #[must_use]
-    pub fn is_flat(&self) -> bool {
-        let has_both_names =
-            self.folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
-        let is_in_models = self.folder.parent().is_some_and(|parent| parent.ends_with("models"));
-        self.hub == Hub::ModelScope && !(has_both_names && is_in_models)
+    pub fn new(hub: Hub, folder: PathBuf, revision: String) -> Self {
+        let has_both_names = folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
+        let is_in_models = folder.parent().is_some_and(|parent| parent.ends_with("models"));
+        let is_flat = hub == Hub::ModelScope && !(has_both_names && is_in_models);
+        Self { hub, folder, revision, is_flat, has_user_umask: false }
     }
 }
 
@@ -88,7 +92,8 @@ impl Config {
         let Some(folder) = (clients.folder)(&source.bucket, env, home.as_deref()) else { return };
         let hub = if *source.kind == MODELSCOPE { Hub::ModelScope } else { Hub::HuggingFace };
         let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
-        let cache = HubCache { hub, folder, revision };
+        let has_user_umask = matches!(self.role, Role::Elevated(_));
+        let cache = HubCache { has_user_umask, ..HubCache::new(hub, folder, revision) };
         self.store.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= clients.offline_variables.iter().any(|name| env.get_bool(name) == Some(true));

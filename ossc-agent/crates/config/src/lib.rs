@@ -22,6 +22,7 @@ mod merge;
 mod paths;
 mod peers;
 mod resolve;
+mod role;
 mod source;
 mod source_url;
 mod status_page;
@@ -43,6 +44,7 @@ pub use flags::{Flags, PrefetchFlags};
 pub use hub::{Hub, HubCache, is_commit};
 pub use hub_command::Weights;
 pub use resolve::{model_dir, resolve, resolve_json, state_dir};
+pub use role::Role;
 pub use source::{secret_variables, secret_variables_of};
 
 /// Configuration file that is read without `--config`, if it exists.
@@ -101,6 +103,8 @@ pub struct Config {
     pub command: Vec<OsString>,
     /// Whether that program is the one of `ossc-agent run`.
     pub is_run: bool,
+    /// The job of this process for `ossc-agent run`.
+    pub role: Role,
     /// Log settings.
     pub log: Log,
     /// Address of the status page; None = status only at the socket in the state directory of the model.

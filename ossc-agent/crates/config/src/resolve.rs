@@ -121,6 +121,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         is_run: flags.is_run,
+        role: crate::Role::of(env),
         log: log(settings),
         status_address: status_page::address(settings)?,
         status_hosts: status_page::hosts(settings)?,

@@ -13,7 +13,7 @@ mod successor;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -57,6 +57,9 @@ pub struct Config {
     pub model_dir: Option<PathBuf>,
     /// The agent has found no keeper service. This keeper resigns when one starts.
     pub awaits_service: bool,
+    /// Does the last work of an agent that has died without a successor, when its incomplete files are hidden. Gets a path of the
+    /// model directory for this process, and the path that the agent saw. An agent that starts meanwhile waits.
+    pub clean_up: fn(&Path, &Path),
 }
 
 /// Serves the agent at the other end of standard input, and its successors. Returns when no file needs a keeper.
@@ -104,6 +107,7 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
                 files: IncompleteFiles::default(),
                 deadline,
                 handover_expected: false,
+                is_abandoned: false,
                 phase: Phase::Guarding(agent, AgentState::Connected),
                 terminate,
                 shutdown: None,
@@ -113,7 +117,7 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
                 waiting_agent: None,
                 successor: None,
             };
-            keeper.run();
+            keeper.run(config.clean_up);
             Ok(())
         }
         // The agent ended before it sent any descriptors.
@@ -164,6 +168,8 @@ struct KeeperProcess {
     deadline: Duration,
     /// The agent has announced that another one will start within the deadline.
     handover_expected: bool,
+    /// The last agent has ended without a goodbye.
+    is_abandoned: bool,
     phase: Phase,
     /// Receives SIGTERM.
     terminate: Option<SignalFd>,
@@ -191,7 +197,7 @@ struct ReadySources {
 }
 
 impl KeeperProcess {
-    fn run(mut self) {
+    fn run(mut self, clean_up: fn(&Path, &Path)) {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
             let found = self.wait();
             // One source at a time, in this order: the agent may have ended before its successor connected, and its
@@ -213,6 +219,11 @@ impl KeeperProcess {
         // No process can reach an incomplete file any more.
         if let Err(error) = kernel_lock::remove_guarded_by(self.model_dir.path(), self.group.as_fd()) {
             tracing::warn!(event = "kernel_lock_left", %error, "cannot remove the kernel lock");
+        }
+        // A mark that the agent has left would hold this process, too.
+        drop(self.group);
+        if self.is_abandoned {
+            clean_up(self.model_dir.path(), self.model_dir.name());
         }
     }
 
@@ -322,6 +333,7 @@ impl KeeperProcess {
             self.phase = Phase::Replaced;
             return;
         }
+        self.is_abandoned = true;
         if self.files.is_empty() {
             self.phase = Phase::Done;
             return;

@@ -85,6 +85,8 @@ pub struct File {
     comparison: PendingComparison,
     /// Whether the file has its visible name. Changes with `disk` locked, and becomes false before the file is renamed.
     visible: AtomicBool,
+    /// See [`File::set_moved`].
+    is_moved: AtomicBool,
     record: RecordState,
     journal: Journal,
     parallel_writer: ParallelWriter,
@@ -136,6 +138,7 @@ impl File {
             complete: AtomicBool::new(false),
             comparison: PendingComparison::default(),
             visible: AtomicBool::new(visible),
+            is_moved: AtomicBool::new(false),
             record: RecordState::outdated(),
             journal: Journal::default(),
             parallel_writer: ParallelWriter::default(),
@@ -172,14 +175,15 @@ impl File {
         &self.path
     }
 
-    /// How another program has changed the file since it became visible. Examines the path only, and never waits for a
-    /// lock.
+    /// How another program has changed the file since it became visible. Never waits for a lock.
     #[must_use]
     pub fn external_change(&self) -> Option<ExternalChange> {
         if !self.visible.load(Ordering::Acquire) {
             return None;
         }
-        match fs::symlink_metadata(&self.path) {
+        let found = fs::symlink_metadata(&self.path);
+        match if self.is_moved.load(Ordering::Acquire) { self.handle.metadata() } else { found } {
+            Ok(meta) if meta.nlink() == 0 => Some(ExternalChange::Deleted),
             Ok(meta) if (meta.dev(), meta.ino()) != (self.stat.dev, self.stat.ino) => {
                 Some(ExternalChange::Replaced)
             }
@@ -187,6 +191,11 @@ impl File {
             Ok(_) => None,
             Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(ExternalChange::Deleted),
         }
+    }
+
+    /// Says whether the file has its place outside of the model directory, so that its visible name may be missing (`staging`).
+    pub fn set_moved(&self, is_moved: bool) {
+        self.is_moved.store(is_moved, Ordering::Release);
     }
 
     /// Identity of the inode, which stays the same from layout to completion.

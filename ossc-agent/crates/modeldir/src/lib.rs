@@ -31,6 +31,7 @@ mod inspect;
 mod journal;
 mod model_dir;
 pub mod model_link;
+pub mod modelscope_index;
 mod object_path;
 mod open;
 mod own_files;

@@ -72,7 +72,7 @@ pub use self::dial::Stream;
 pub use self::endpoint::AddressingStyle;
 pub use self::error::{CredentialsError, Error, ServiceError};
 pub use self::list::listed::Listing;
-pub use self::list::patterns::is_default_excluded;
+pub use self::list::patterns::{is_default_excluded, is_excluded};
 pub use self::location::Location;
 pub use self::piece_buffer::PieceBuffer;
 pub use self::probe::EndpointProbe;

@@ -55,6 +55,18 @@ impl<'a> Contents<'a> {
         records.map(|record| (record, record.condition_of(&file))).find(|(_, it)| *it != Condition::Unknown)
     }
 
+    /// Whether a load has begun the file of an object, or the snapshot has a link for it.
+    pub(in crate::agent) fn is_expected(&self, object: &Object) -> bool {
+        let mut records = self.records.get(object.etag.as_str()).into_iter().flatten();
+        records.any(|record| record.object().name == object.name)
+            || self
+                .cache
+                .folder
+                .join(paths::snapshot(self.cache, self.commit))
+                .join(&object.name)
+                .is_symlink()
+    }
+
     /// Whether the file of an object needs no load. `last_commit` has changed the object last.
     pub(in crate::agent) fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };

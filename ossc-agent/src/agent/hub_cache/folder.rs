@@ -16,7 +16,7 @@ use nix::sys::stat::Mode;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, linkat};
 
-use crate::agent::Role;
+use ossc_config::HubCache;
 use ossc_sys::privileges::{self, Capability};
 use ossc_sys::{file, small_file, user_path};
 
@@ -34,20 +34,30 @@ const MAX_TEXT_BYTES: u64 = 4096;
 const MAX_DEPTH: usize = 64;
 
 /// A folder of the cache. It is found through its descriptor, wherever its name leads meanwhile.
-pub(super) struct Folder(File);
+pub(super) struct Folder {
+    file: File,
+    /// See [`HubCache::has_user_umask`].
+    has_user_umask: bool,
+}
 
 impl Folder {
     /// Opens a folder that exists, for reading.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path).map(Self)
+        let file = File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path)?;
+        Ok(Self { file, has_user_umask: false })
+    }
+
+    /// Opens the folder of a model, for changes.
+    pub(super) fn enter(cache: &HubCache) -> io::Result<Self> {
+        Self::enter_at(cache, &cache.folder)
     }
 
     /// Opens a folder that exists, for changes. Refuses it if `path` leads to it by a link, and the user who may have made the
     /// link cannot write there. So no user has the agent write where only root may.
-    pub(super) fn enter(path: &Path) -> io::Result<Self> {
-        let folder = Self::open(path)?;
-        match user_path::redirecting_user(path, &folder.0)? {
-            Some(user) if !may_write(user, &folder.0.metadata()?) => Err(io::Error::other(format!(
+    fn enter_at(cache: &HubCache, path: &Path) -> io::Result<Self> {
+        let folder = Self { has_user_umask: cache.has_user_umask, ..Self::open(path)? };
+        match user_path::redirecting_user(path, &folder.file)? {
+            Some(user) if !may_write(user, &folder.file.metadata()?) => Err(io::Error::other(format!(
                 "the path leads to {}, where its user ({user}) may not write; give the user that folder, or name another \
                  cache",
                 fs::read_link(folder.path())?.display()
@@ -56,43 +66,44 @@ impl Folder {
         }
     }
 
-    /// Enters a folder, and creates it if it does not exist.
-    pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let path = std::path::absolute(path)?;
+    /// Enters the folder of a model, and creates it if it does not exist.
+    pub(super) fn create(cache: &HubCache) -> io::Result<Self> {
+        let path = std::path::absolute(&cache.folder)?;
         let existing = nearest_folder(&path);
-        Self::enter(existing)?.child(path.strip_prefix(existing).unwrap_or(&path))
+        Self::enter_at(cache, existing)?.child(path.strip_prefix(existing).unwrap_or(&path))
     }
 
     /// Its path as long as it is open.
     pub(super) fn path(&self) -> PathBuf {
-        path_of(&self.0)
+        path_of(&self.file)
     }
 
     pub(super) fn is_on_overlay(&self) -> bool {
-        fstatfs(&self.0).is_ok_and(|found| found.filesystem_type() == OVERLAYFS_SUPER_MAGIC)
+        fstatfs(&self.file).is_ok_and(|found| found.filesystem_type() == OVERLAYFS_SUPER_MAGIC)
     }
 
     /// Opens a folder below this one that exists.
     pub(super) fn find(&self, below: &Path) -> io::Result<Self> {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-        file::open_beneath(self.0.as_fd(), &Path::new(".").join(below), flags, Mode::empty()).map(Self)
+        let file = file::open_beneath(self.file.as_fd(), &Path::new(".").join(below), flags, Mode::empty())?;
+        Ok(Self { file, ..*self })
     }
 
     /// Opens a folder in this one, also if a file system is mounted there.
     pub(super) fn open_mount(&self, name: &str) -> io::Result<File> {
         let how = OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC);
         let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-        Ok(File::from(openat2(&self.0, name, how)?))
+        Ok(File::from(openat2(&self.file, name, how)?))
     }
 
     /// An `O_PATH` descriptor of an entry below this folder, which may be a link.
     pub(super) fn entry(&self, below: &Path) -> io::Result<File> {
-        file::open_beneath(self.0.as_fd(), below, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty())
+        file::open_beneath(self.file.as_fd(), below, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty())
     }
 
     /// Opens a folder below this one, and creates what is missing of its path.
     pub(super) fn child(&self, below: &Path) -> io::Result<Self> {
-        let mut folder = Self(self.0.try_clone()?);
+        let mut folder = Self { file: self.file.try_clone()?, ..*self };
         for part in below.components().filter(|part| matches!(part, Component::Normal(_))) {
             let created = fs::create_dir(folder.path().join(part));
             let child = match (folder.find(part.as_ref()), &created) {
@@ -102,7 +113,7 @@ impl Folder {
                 (child, _) => child?,
             };
             if created.is_ok() && is_privileged() {
-                folder.give(&child.0, folder.added_bits(FOLDER_MODE, 0o070)?)?;
+                folder.give(&child.file, folder.added_bits(FOLDER_MODE, 0o070)?)?;
             }
             folder = child;
         }
@@ -116,21 +127,20 @@ impl Folder {
         Ok((folder, at))
     }
 
-    /// The bits that root adds to the mode of a new entry, because its umask is not that of the user. The agent of `run --sudo` has
-    /// that umask.
+    /// The bits that root adds to the mode of a new entry, if its umask is not that of the user.
     fn added_bits(&self, mode: u32, team: u32) -> io::Result<u32> {
-        Ok(if matches!(Role::of_process(), Role::Elevated(_)) { 0 } else { mode | self.team_bits(team)? })
+        Ok(if self.has_user_umask { 0 } else { mode | self.team_bits(team)? })
     }
 
     /// `bits` if the members of this folder's group share what is in it, else 0.
     pub(super) fn team_bits(&self, bits: u32) -> io::Result<u32> {
-        Ok(if self.0.metadata()?.mode() & (STICKY | GROUP_WRITE) == GROUP_WRITE { bits } else { 0 })
+        Ok(if self.file.metadata()?.mode() & (STICKY | GROUP_WRITE) == GROUP_WRITE { bits } else { 0 })
     }
 
     /// User and group of a new entry; `None` is that of this process. Root works for the caller of sudo if this user may write
     /// here, else for the owner of the folder.
     fn owner_of_new(&self) -> io::Result<(Option<Uid>, Option<Gid>)> {
-        let here = self.0.metadata()?;
+        let here = self.file.metadata()?;
         let group = Gid::from_raw(here.gid());
         let inherited = (here.mode() & SETGID != 0).then_some(group);
         if !is_privileged() {
@@ -186,7 +196,7 @@ impl Folder {
     /// The contents of a regular file below this folder, up to `limit` bytes.
     pub(super) fn read_bytes(&self, name: &Path, limit: u64) -> Option<Vec<u8>> {
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK;
-        let file = file::open_beneath(self.0.as_fd(), name, flags, Mode::empty()).ok()?;
+        let file = file::open_beneath(self.file.as_fd(), name, flags, Mode::empty()).ok()?;
         file.metadata().ok().filter(fs::Metadata::is_file)?;
         Some(small_file::read_open(&file, limit).ok()?.to_vec())
     }
@@ -253,7 +263,7 @@ impl Folder {
 
     /// Waits until the disk has the entries of this folder.
     pub(super) fn sync(&self) -> io::Result<()> {
-        self.0.sync_all()
+        self.file.sync_all()
     }
 
     /// Calls `visit` with each entry below this folder, whose own name is `above`: with its folder, its name and its type. The

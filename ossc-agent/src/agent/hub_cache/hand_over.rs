@@ -1,8 +1,8 @@
 //! Moves files between the model directory and their places in the cache.
 //!
-//! A file that is complete gets its place as a hard link, so readers, peers and the page cache keep its inode. Its name in the model
-//! directory lasts as long as the agent runs, because a reader may have resolved a link to it. The next agent links it there again:
-//! so it is served to peers, observed and evicted like the file of any load.
+//! A file that is complete gets its place as a hard link, so readers, peers and the page cache keep its inode. Then it loses its name
+//! in the model directory. The next agent links it there again for its start: so it is served to peers, observed and evicted like
+//! the file of any load.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -35,16 +35,23 @@ pub(in crate::agent) fn hand_over(cache: &HubCache, file: &ossc_modeldir::File) 
     file.flush_record()?;
     let place = || {
         let opened = File::from(file.fd().try_clone_to_owned()?);
-        place(&Folder::enter(&cache.folder)?, cache, file.object(), &opened)
+        place(&Folder::enter(cache)?, cache, file.object(), &opened)
     };
     place().map(|()| true).map_err(failed(cache))
 }
 
-/// Removes the name in the model directory of a file that was handed over.
-pub(in crate::agent) fn unstage(cache: &HubCache, object: &Object) -> Result<(), Error> {
-    Folder::enter(&cache.folder)
-        .and_then(|folder| folder.remove(&paths::staged(object)))
-        .map_err(failed(cache))
+/// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it.
+pub(in crate::agent) fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+    let unstage = || {
+        let (folder, object) = (Folder::enter(cache)?, file.object());
+        let (destination, staged) = (paths::destination(cache, object)?, paths::staged(object));
+        if is_mounted(cache) || paths::target_of(&folder.path().join(destination)).as_ref() == Some(&staged) {
+            return Ok(());
+        }
+        file.set_moved(true);
+        folder.remove(&staged)
+    };
+    unstage().map_err(failed(cache))
 }
 
 /// Makes `file` the destination of an object. A blob that a client has made stays.
@@ -78,7 +85,7 @@ fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
 /// for the file. Fails if the eviction would destroy what the user has made of it.
 pub(in crate::agent) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
     let take_back = || {
-        let (folder, object) = (Folder::enter(&cache.folder)?, file.object());
+        let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, opened) =
             (paths::destination(cache, object)?, File::from(file.fd().try_clone_to_owned()?));
         let (about, is_placed) = (opened.metadata()?, is_at(&folder, &destination, &opened));
@@ -87,12 +94,18 @@ pub(in crate::agent) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) 
         if about.len() != object.size || seconds(about.modified()?) != seconds(object.modified) {
             return Err(io::Error::other("the file was edited since it was loaded"));
         }
-        if !is_placed {
+        let is_staged = is_at(&folder, &paths::staged(object), &opened);
+        if is_staged && !is_placed {
             return Ok(());
         }
-        if about.nlink() != 2 || !is_at(&folder, &paths::staged(object), &opened) {
+        if !is_placed || about.nlink() != 1 + u64::from(is_staged) {
             return Err(io::Error::other("another program has changed the hard links of the file"));
         }
+        if !is_staged {
+            folder.hard_link(&paths::staged(object), &opened, true)?;
+            folder.parent_of(&paths::staged(object))?.0.sync()?;
+        }
+        file.set_moved(false);
         folder.link(&destination, &paths::staged(object), true)?;
         folder.parent_of(&destination)?.0.sync()
     };
@@ -108,7 +121,7 @@ pub(in crate::agent) fn remove_replaced(
     let replaced = linked.iter().filter_map(|object| store.find(&object.name));
     let mut replaced = replaced.filter(|file| file.lacks_bytes());
     replaced
-        .try_for_each(|file| Folder::enter(&cache.folder)?.remove(&paths::destination(cache, file.object())?))
+        .try_for_each(|file| Folder::enter(cache)?.remove(&paths::destination(cache, file.object())?))
         .map_err(failed(cache))
 }
 
@@ -132,7 +145,7 @@ pub(in crate::agent) fn prepare(
     listed: Listed<'_>,
     wanted: impl Fn(Condition) -> bool,
 ) -> Result<Option<HashSet<String>>, Error> {
-    let Some(folder) = Folder::enter(&cache.folder).ok().filter(|_| !is_mounted(cache)) else {
+    let Some(folder) = Folder::enter(cache).ok().filter(|_| !is_mounted(cache)) else {
         return Ok(None);
     };
     fn versions<'a>(lists: impl IntoIterator<Item = &'a [Object]>) -> HashMap<&'a str, &'a Object> {
@@ -238,7 +251,7 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
 /// user can remove the rest. Without the `store` of a load, does nothing while an agent has the model directory.
 pub(in crate::agent) fn leave(cache: &HubCache, store: Option<&Store>) {
     let leave = || -> Result<(), Error> {
-        let Ok(folder) = Folder::enter(&cache.folder) else { return Ok(()) };
+        let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
         let model_dir = Path::new(HubCache::MODEL_DIR);
         // Also if a tmpfs is mounted there, which the agent unmounts.
         if folder.find(&model_dir.join(STATE_DIR)).is_err() {

@@ -39,7 +39,7 @@ pub(in crate::agent) fn blob_of(cache: &HubCache, object: &Object) -> io::Result
 
 /// The folder in which engines read the files of a commit.
 pub(super) fn snapshot(cache: &HubCache, commit: &str) -> PathBuf {
-    if cache.is_flat() { PathBuf::new() } else { Path::new(SNAPSHOTS).join(commit) }
+    if cache.is_flat { PathBuf::new() } else { Path::new(SNAPSHOTS).join(commit) }
 }
 
 /// The entry that is the file itself once it is complete. ModelScope's client has no blobs, but d038c667 made some in its cache.

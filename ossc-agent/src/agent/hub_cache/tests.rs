@@ -29,7 +29,7 @@ fn object(name: &str, version: char) -> Object {
 fn loaded(names: &[&str]) -> (tempfile::TempDir, HubCache) {
     let scratch = tempfile::tempdir().unwrap();
     let folder = scratch.path().join("hub/models--a--b");
-    let cache = HubCache { hub: Hub::HuggingFace, folder, revision: "refs/pr/1".to_owned() };
+    let cache = HubCache::new(Hub::HuggingFace, folder, "refs/pr/1".to_owned());
     create_folders(&cache).unwrap();
     for name in names {
         let path = cache.model_dir().join(name);
@@ -43,7 +43,7 @@ fn loaded(names: &[&str]) -> (tempfile::TempDir, HubCache) {
 fn show(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
     link_staged(cache, objects)?;
     link_snapshot(cache, commit, objects)?;
-    set_commit(cache, commit).and_then(|()| tidy(cache))
+    set_commit(cache, commit, false).and_then(|()| tidy(cache))
 }
 
 fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> bool {
@@ -153,7 +153,7 @@ fn a_link_of_a_user_leads_only_where_the_user_may_write() {
         lchown(path, Some(65534), Some(65534)).unwrap();
     }
     let folder = home.join("hub/models--a--b");
-    let cache = HubCache { hub: Hub::HuggingFace, folder, revision: "main".to_owned() };
+    let cache = HubCache::new(Hub::HuggingFace, folder, "main".to_owned());
     let error = error_chain(&create_folders(&cache).unwrap_err()).to_string();
     assert!(error.contains("may not write") && fs::read_dir(&other).unwrap().count() == 0, "{error}");
     lchown(&other, Some(65534), None).unwrap();
@@ -186,7 +186,7 @@ fn a_model_directory_that_becomes_a_link_is_still_the_one_that_is_filled() {
 #[test]
 fn files_that_modelscope_lists_with_one_commit_stay_apart() {
     let (_scratch, cache) = loaded(&["a", "b"]);
-    let cache = HubCache { hub: Hub::ModelScope, revision: "master".to_owned(), ..cache };
+    let cache = HubCache::new(Hub::ModelScope, cache.folder, "master".to_owned());
     fs::write(cache.model_dir().join("b"), "y").unwrap();
     let objects = ["a", "b"].map(|name| Object { etag: ETag::new(COMMIT), ..object(name, '0') });
     show(&cache, "master", &objects).unwrap();

@@ -11,7 +11,7 @@ use crate::agent::Outcome;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::{hub_cache, reexec};
-use ossc_base::{FileId, error_chain};
+use ossc_base::FileId;
 use ossc_config::OnChange;
 use ossc_fetch::Event;
 use ossc_keeper::Shutdown;
@@ -84,30 +84,14 @@ impl Load<'_> {
         self.parts.protection.iter().for_each(|protection| protection.release(&file));
         if self.parts.pending.count() == pending {
             // It was evicted, and is complete again.
-            return self.hand_to_cache(&file);
+            return self.hand_to_cache(&[file]);
         }
         self.record_file_span(&file);
         if self.is_complete() {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.
-            self.parts.store.files().iter().for_each(|file| self.hand_to_cache(file));
+            self.hand_to_cache(Arc::clone(&self.parts.store).files());
         }
         self.check_completion();
-    }
-
-    /// Gives a file its place in the cache of a hub's clients, unless it is being evicted.
-    pub(super) fn hand_to_cache(&self, file: &File) {
-        let cache = self
-            .config
-            .staging_cache()
-            .filter(|_| file.is_complete() && !self.evictor.is_evicting(file.id()));
-        if let Some(Err(error)) = cache.map(|cache| hub_cache::hand_over(cache, file)) {
-            tracing::warn!(
-                event = "file_hand_over_failed",
-                file = %file.object().name,
-                error = error_chain(&error),
-                "cannot move a complete file into the cache of the hub's clients; the end of the load tries again"
-            );
-        }
     }
 
     /// Fails the readers of files that are not the listed objects, and schedules the restart that they need.

@@ -16,8 +16,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::{Error, READY_LINE, Role};
+use crate::agent::{Error, READY_LINE};
 use crate::cli::exit::{self, Exit};
+use ossc_config::Role;
 use ossc_sys::command::{ChildProcess, shell_status};
 use ossc_sys::signals::Signals;
 use ossc_sys::systemd;

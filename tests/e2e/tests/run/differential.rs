@@ -15,6 +15,7 @@ use e2e::scratch::run;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Fault, Object, Operation, Rule, synthetic};
 
+use super::llama::{self, Row};
 use super::machine::{Machine, SHARDS, WEIGHT_BYTES};
 use super::sudo::run_as_sudoer;
 use crate::crash_storm::{SEED_VARIABLE, env_number};
@@ -27,6 +28,8 @@ enum Repository {
     Gguf,
     Checkpoints,
     IdenticalFiles,
+    /// Read by the real llama.cpp.
+    Llama(&'static Row),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +62,7 @@ impl Repository {
                 "optimizer.pt",
                 "model-00001-of-00003.safetensors",
             ])?,
+            Self::Llama(row) => row.create()?,
             Self::Gguf => Machine::with_weights(&["m-Q4_K_M.gguf", "m-Q8_0.gguf"])?,
             Self::Diffusers => Machine::with_weights(&[
                 "unet/diffusion_pytorch_model.safetensors",
@@ -83,6 +87,7 @@ impl Repository {
     fn command(self) -> [&'static str; 3] {
         match self {
             Self::Gguf => ["vllm", "serve", "org/name:Q8_0"],
+            Self::Llama(row) => ["llama-cli", "-hf", row.argument],
             // A script of the user, which the agent does not know.
             Self::Diffusers => ["vllm", "pipeline", REPOSITORY],
             _ => ["vllm", "serve", REPOSITORY],
@@ -115,7 +120,10 @@ fn prepare(machine: &Machine, case: Case) -> anyhow::Result<()> {
     };
     if case.cache == Cache::OtherCommit {
         machine.put("generation_config.json", "{}");
-        let changed = Object::synthetic(1, WEIGHT_BYTES);
+        let changed = match case.repository {
+            Repository::Llama(_) => llama::other_model(machine)?,
+            _ => Object::synthetic(1, WEIGHT_BYTES),
+        };
         machine
             .site
             .origin()
@@ -191,6 +199,20 @@ fn a_program_does_the_same_as_without_run() -> anyhow::Result<()> {
             let case =
                 Case { repository, cache, has_sudo: kill_after.is_none() && random.bool(), kill_after };
             check(case).with_context(|| format!("{case:?} of {SEED_VARIABLE}={seed}"))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn llama_cpp_does_the_same_as_without_run() -> anyhow::Result<()> {
+    llama::install()?;
+    for row in &llama::ROWS {
+        for cache in [Cache::Empty, Cache::Half, Cache::OtherCommit, Cache::ReadOnly, Cache::OfTeam] {
+            for has_sudo in [false, true] {
+                let case = Case { repository: Repository::Llama(row), cache, has_sudo, kill_after: None };
+                check(case).with_context(|| format!("{case:?}"))?;
+            }
         }
     }
     Ok(())

@@ -39,17 +39,17 @@ impl Machine {
     /// With a repository of only these weights.
     pub(super) fn with_weights(names: &[&str]) -> anyhow::Result<Self> {
         let files = names.iter().map(|name| ModelFile::synthetic(name, WEIGHT_BYTES)).collect();
-        from_store(Dialect::HuggingFace, || Self::new(files))
+        from_store(Dialect::HuggingFace, || Self::new(Config::default(), files))
     }
 
     /// With two files in a bucket.
     pub(super) fn with_bucket() -> anyhow::Result<Self> {
-        Self::new(shards(2, WEIGHT_BYTES))
+        Self::new(Config::default(), shards(2, WEIGHT_BYTES))
     }
 
-    fn new(files: Vec<ModelFile>) -> anyhow::Result<Self> {
+    pub(super) fn new(config: Config, files: Vec<ModelFile>) -> anyhow::Result<Self> {
         let disk = Scratch::mounted(FileSystem::Ext4, 256 << 20)?;
-        let machine = Self { site: TestNode::on_disk(disk, Config::default(), files)? };
+        let machine = Self { site: TestNode::on_disk(disk, config, files)? };
         for directory in [machine.home(), machine.site.model_dir()] {
             fs::create_dir_all(&directory)?;
             chown(&directory, Some(user::ID), Some(user::ID))?;

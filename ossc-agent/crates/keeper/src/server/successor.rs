@@ -78,7 +78,7 @@ impl KeeperProcess {
                     "another agent has taken over"
                 );
                 self.deadline = deadline;
-                (self.handover_expected, self.has_resigned) = (false, false);
+                (self.handover_expected, self.has_resigned, self.is_abandoned) = (false, false, false);
                 self.phase = Phase::Guarding(successor, AgentState::Connected);
             }
             Ok(Received::Closed) => tracing::warn!(

@@ -41,6 +41,12 @@ pub fn is_default_excluded(name: &str) -> bool {
         || name.match_indices(HUGGINGFACE_CACHE).any(|(at, _)| at == 0 || name[..at].ends_with('/'))
 }
 
+/// Whether one of these valid patterns of `--exclude` matches a name.
+#[must_use]
+pub fn is_excluded(name: &str, patterns: &[String]) -> bool {
+    GlobList::new("exclude", patterns.to_vec()).is_ok_and(|list| list.set.is_match(name))
+}
+
 /// Result for one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FilterResult {

@@ -1,0 +1,94 @@
+//! The format of the index in which ModelScope's client before 1.38 lists its files.
+//!
+//! The index is a Python pickle of `[{"Path": ..., "Revision": ...}]` (`modelscope/hub/utils/caching.py`). Opcodes:
+//! `pickletools.py` of Python. `agent` reads and writes the file.
+
+use std::collections::BTreeMap;
+
+/// Size of the largest index. The hub lists at most 3,000 files.
+pub const MAX_BYTES: u64 = 16 << 20;
+const PATH: &str = "Path";
+const REVISION: &str = "Revision";
+
+/// Commits by the paths of the files.
+pub type Index = BTreeMap<String, String>;
+
+/// The pickle of an index.
+#[must_use]
+pub fn encode(index: &Index) -> Vec<u8> {
+    // PROTO 2, EMPTY_LIST.
+    let mut bytes = b"\x80\x02]".to_vec();
+    for (path, commit) in index {
+        // EMPTY_DICT, MARK.
+        bytes.extend(b"}(");
+        for text in [PATH, path, REVISION, commit] {
+            // BINUNICODE.
+            bytes.push(b'X');
+            bytes.extend(u32::try_from(text.len()).unwrap_or_default().to_le_bytes());
+            bytes.extend(text.as_bytes());
+        }
+        // SETITEMS, APPEND.
+        bytes.extend(b"ua");
+    }
+    // STOP.
+    bytes.push(b'.');
+    bytes
+}
+
+/// Reads the strings of a pickle in their order, and executes nothing. `None` if it has other values than lists, dictionaries and
+/// strings.
+#[must_use]
+pub fn decode(mut bytes: &[u8]) -> Option<Index> {
+    let number = |bytes: &mut &[u8], size: usize| {
+        Some(bytes.split_off(..size)?.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
+    };
+    // The memo has `None` for lists and dictionaries.
+    let (mut strings, mut memo, mut top) = (Vec::new(), BTreeMap::new(), None);
+    loop {
+        let opcode = *bytes.split_off_first()?;
+        // Of the argument, for the opcodes that exist in a short and a long form.
+        let size = if matches!(opcode, 0x8c | b'q' | b'h') { 1 } else { 4 };
+        match opcode {
+            // SHORT_BINUNICODE, BINUNICODE.
+            0x8c | b'X' => {
+                let length = number(&mut bytes, size)?;
+                top = Some(str::from_utf8(bytes.split_off(..length)?).ok()?);
+                strings.extend(top);
+            }
+            // BINGET, LONG_BINGET.
+            b'h' | b'j' => strings.push((*memo.get(&number(&mut bytes, size)?)?)?),
+            // BINPUT, LONG_BINPUT, MEMOIZE.
+            b'q' | b'r' => _ = memo.insert(number(&mut bytes, size)?, top),
+            0x94 => _ = memo.insert(memo.len(), top),
+            // PROTO, FRAME.
+            0x80 => _ = bytes.split_off(..1)?,
+            0x95 => _ = bytes.split_off(..8)?,
+            // EMPTY_LIST, EMPTY_DICT, MARK, SETITEMS, APPEND, APPENDS.
+            b']' | b'}' | b'(' | b'u' | b'a' | b'e' => top = None,
+            b'.' => break,
+            _ => return None,
+        }
+    }
+    // A memo can repeat a long string any number of times.
+    let is_small = strings.iter().map(|text| text.len() as u64).sum::<u64>() <= MAX_BYTES;
+    let entry = |entry: &[&str]| match *entry {
+        [PATH, path, REVISION, commit] if is_small => Some((path.to_owned(), commit.to_owned())),
+        _ => None,
+    };
+    strings.chunks(4).map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_index_of_the_client_is_read_and_a_damaged_one_is_not() {
+        // From Python 3.11.
+        let pickle = b"\x80\x04\x955\x00\x00\x00\x00\x00\x00\x00]\x94(}\x94(\x8c\x04Path\x94\x8c\x01a\x94\x8c\x08Revision\x94\x8c\x02c1\x94u}\x94(h\x02\x8c\x04b/\xc3\xa9\x94h\x04h\x05ue.";
+        let index = Index::from([("a".to_owned(), "c1".to_owned()), ("b/é".to_owned(), "c1".to_owned())]);
+        assert_eq!(decode(pickle), Some(index.clone()));
+        assert_eq!(decode(&encode(&index)), Some(index));
+        assert!((0..pickle.len()).all(|at| decode(&pickle[..at]).is_none()));
+    }
+}

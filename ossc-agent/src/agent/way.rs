@@ -1,0 +1,42 @@
+//! The ways of `ossc-agent run`, and the line that names the chosen one.
+
+use std::fmt::Display;
+
+/// Target of the log lines that `run` shows at every log level.
+pub const RUN_TARGET: &str = "ossc_agent::run";
+/// The line by which the elevated agent tells the launcher that the files are visible.
+pub const READY_LINE: &str = "ossc-agent: ready\n";
+
+/// How `run` provides the files of a model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Way {
+    /// Readers wait in the kernel.
+    Gate,
+    /// The hub's client waits at its lock files.
+    Locks,
+    /// The program starts after the download.
+    DownloadFirst,
+    /// The files are there, or another process loads them.
+    Present,
+    /// The program gets no help.
+    Alone,
+}
+
+impl Way {
+    /// Logs that the program starts on the files of another load.
+    pub fn announce_other_load(url: &str) {
+        Self::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
+    }
+
+    /// Logs the line that names this way.
+    pub fn announce(self, message: impl Display) {
+        let way = match self {
+            Self::Gate => "gate",
+            Self::Locks => "locks",
+            Self::DownloadFirst => "download_first",
+            Self::Present => "present",
+            Self::Alone => "alone",
+        };
+        tracing::info!(target: RUN_TARGET, event = "way_chosen", way, "{message}");
+    }
+}

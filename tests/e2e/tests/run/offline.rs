@@ -1,0 +1,109 @@
+//! Tests of what a cache offers without the hub after `run` and `download`.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{Build, exit};
+use e2e::origin::REPOSITORY;
+use e2e::python;
+use oss_server::Object;
+use serde_json::{Value, json};
+
+use super::VLLM;
+use super::machine::{Machine, SHARDS, WEIGHT_BYTES};
+
+/// Weights in a format that the engine does not read.
+const UNREAD: &str = "pytorch_model.bin";
+/// `offline` prints for several selections whether the client finds them complete.
+const OFFLINE: &str = "
+import sys
+from huggingface_hub import snapshot_download as find
+from huggingface_hub.errors import IncompleteSnapshotError
+selections = [{}, {'ignore_patterns': '*.bin'}, {'ignore_patterns': ['*.bin', '.git*']}, {'allow_patterns': '*.json'}]
+def is_complete(**options):
+    try: return bool(find('org/name', local_files_only=True, **options))
+    except IncompleteSnapshotError: return False
+def offline(**options): print([is_complete(**options, **selection) for selection in selections])
+";
+
+fn machine() -> anyhow::Result<Machine> {
+    let machine = Machine::with_hub(&[UNREAD])?;
+    machine.put(".gitattributes", "*.bin filter=lfs");
+    Ok(machine)
+}
+
+#[test]
+fn a_run_leaves_as_much_for_an_offline_client_as_the_program_alone() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let interpreter = python::interpreter()?.into_string().ok().context("path of Python")?;
+    let read = "find('org/name', allow_patterns=['*.json', '*.safetensors']); offline()";
+    machine.install("vllm", &format!("#!{interpreter}\n{OFFLINE}{read}"))?;
+    let alone = String::from_utf8(machine.alone(&VLLM)?.stdout)?;
+    ensure!(alone.trim() == "[False, False, True, True]", "{alone}");
+    for start in [machine.run(), machine.run_as_root()] {
+        fs::remove_dir_all(machine.cache())?;
+        let ended = start.command(VLLM).run()?;
+        machine.wait_until_idle()?;
+        ensure!(ended.output.trim() == alone.trim(), "{}\n{}", ended.output, ended.log_text());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_download_leaves_as_much_as_one_of_the_client_with_the_same_selection() -> anyhow::Result<()> {
+    let machine = machine()?;
+    fs::copy(Build::UnderTest.binary()?, machine.site.scratch_dir().join("ossc-agent"))?;
+    // The client compares a snapshot with the listing that an earlier call has stored.
+    let compare = "
+import os
+options = ['--include *', '', '--exclude *.bin --exclude .git*', '--include *.json', '--exclude *.bin']
+for at, (option, selection) in enumerate(zip(options, selections + [selections[1]])):
+    assert os.system(f'set -f; unset OSSC_FROM OSSC_INCLUDE; HF_HUB_CACHE=ours{at} ossc-agent download hf://org/name {option} >&2') == 0
+    find('org/name', cache_dir=f'ours{at}', allow_patterns='config.json')
+    find('org/name', cache_dir=f'theirs{at}', **selection)
+    for cache in 'ours', 'theirs': offline(cache_dir=f'{cache}{at}')
+";
+    let interpreter = python::interpreter()?.into_string().ok().context("path of Python")?;
+    let output = machine.alone(&[&interpreter, "-c", &format!("{OFFLINE}{compare}")])?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let lines: Vec<_> = text.lines().collect();
+    ensure!(output.status.success() && lines.len() == 10, "{output:?}");
+    ensure!(lines.chunks(2).all(|pair| pair[0] == pair[1]) && !lines[0].contains("False"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_commit() -> anyhow::Result<()>
+{
+    let machine = machine()?;
+    let download = machine.run_as_root().subcommand("download").arg(machine.site.origin().path());
+    download.run()?.expect_status(exit::OK)?;
+    let reference = machine.cache().join("models--org--name/refs/main");
+    let complete = fs::read_to_string(&reference)?;
+    machine.site.origin().server().put(SHARDS[1], Object::synthetic(1, WEIGHT_BYTES));
+    let _refused = machine.site.origin().server().faults().add(crate::hub_cache::refusal(SHARDS[1]));
+    machine.install("vllm", "#!/bin/sh\nexit 2\n")?;
+    machine.run_as_root().command(VLLM).run()?.expect_status(2)?;
+    ensure!(fs::read_to_string(reference)? == complete, "the branch names a commit without weights");
+    Ok(())
+}
+
+#[test]
+fn verify_expects_the_files_that_a_run_has_loaded() -> anyhow::Result<()> {
+    let machine = Machine::with_weights(&["m-Q4_K_M.gguf", "m-Q8_0.gguf"])?;
+    machine.install("llama-server", "#!/bin/sh\n")?;
+    machine.run().command(["llama-server", "-hf", "org/name:Q8_0"]).run()?.expect_status(exit::OK)?;
+    let verify =
+        machine.run().subcommand("verify").option("--from", format!("hf://{REPOSITORY}")).arg("--json");
+    let expect = |verify: &e2e::agent::AgentCommand, expected: Value| {
+        let report: Value = serde_json::from_str(&verify.run()?.output)?;
+        let files = report["files"].as_array().context("no files")?;
+        let names: Vec<_> = files.iter().map(|file| &file["name"]).collect();
+        ensure!(json!([report["status"], names, report["left_out"]]) == expected, "{report:#}");
+        Ok(())
+    };
+    expect(&verify, json!(["ok", ["m-Q8_0.gguf"], ["m-Q4_K_M.gguf"]]))?;
+    expect(&verify.clone().option("--include", "*Q4*"), json!(["incomplete", ["m-Q4_K_M.gguf"], []]))?;
+    fs::remove_dir_all(machine.cache().join("models--org--name/blobs"))?;
+    expect(&verify, json!(["incomplete", ["m-Q8_0.gguf"], ["m-Q4_K_M.gguf"]]))
+}
