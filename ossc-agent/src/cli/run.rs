@@ -84,7 +84,7 @@ impl Run {
         Terminal::set_shared(true);
         let role = config.role;
         if let Role::Downloader(program) = role {
-            return download_beside(config, program);
+            return download_beside(with_idle_timeout(config, &launch.flags), program);
         }
         if ossc_gate::new_group().is_err() && role == Role::Launcher {
             return if self.sudo {
@@ -157,7 +157,7 @@ impl Launch {
             }
         } else {
             Terminal::set_shared(false);
-            let config = if self.is_optional { with_idle_timeout(config) } else { config };
+            let config = if self.is_optional { with_idle_timeout(config, &self.flags) } else { config };
             match agent::download_or_join(config, advice) {
                 Ok(Outcome::Interrupted(signal)) => return end_like(ExitStatus::from_raw(signal as i32)),
                 Ok(_) => {}
@@ -182,10 +182,13 @@ impl Launch {
     }
 }
 
-/// The same settings for a download that the program can do itself.
-fn with_idle_timeout(mut config: Config) -> Config {
-    config.fetch.reader_timeout =
-        Some(config.fetch.reader_timeout.map_or(IDLE_TIMEOUT, |given| given.min(IDLE_TIMEOUT)));
+/// The same settings for a download that the program can do itself. Only `--reader-timeout` makes it wait longer: the timeout of a
+/// configuration file is for the readers of a service.
+fn with_idle_timeout(mut config: Config, flags: &Flags) -> Config {
+    if flags.reader_timeout_sec.is_none() {
+        config.fetch.reader_timeout =
+            Some(config.fetch.reader_timeout.map_or(IDLE_TIMEOUT, |given| given.min(IDLE_TIMEOUT)));
+    }
     config
 }
 
@@ -201,7 +204,7 @@ fn start_downloader() -> std::io::Result<()> {
 /// The work of the downloader.
 fn download_beside(config: Config, program: u32) -> Exit {
     let (url, Some(cache)) = (config.url(), config.hub_cache.clone()) else { return Exit::USAGE };
-    match agent::download_behind_locks(with_idle_timeout(config), &cache, program) {
+    match agent::download_behind_locks(config, &cache, program) {
         Ok(download) if download.outcome == Outcome::Complete && download.progress.fetched > 0 => {
             let (size, note) =
                 (ByteSize(download.progress.fetched), agent::unverified_note(download.unverified));

@@ -59,7 +59,8 @@ fn run_behind_locks(
 ) -> anyhow::Result<AgentOutput> {
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let go = machine.site.scratch_dir().join("go");
-    let running = start.env("WAIT_FOR", &go).command(VLLM).spawn()?;
+    // On a busy machine, the start of Python can take longer than the download would wait for the shard.
+    let running = start.option("--reader-timeout", "3600").env("WAIT_FOR", &go).command(VLLM).spawn()?;
     expect_way(&running, "locks")?;
     fs::write(go, "")?;
     wait_for_line(&running, SHARDS[0])?;
