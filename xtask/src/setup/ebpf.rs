@@ -93,6 +93,8 @@ fn build_linker(llvm: u32, prefix: &Path) -> Result<()> {
     cargo.args(["--no-default-features", "--features", &format!("llvm-{llvm}"), "--root"]).arg(tools_dir());
     // Outside of the workspace, because its settings do not apply to this build.
     cargo.current_dir("/").env("PATH", path).env("LLVM_PREFIX", prefix);
+    // LLVM does the work, so optimising the program around it would only take minutes.
+    cargo.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0").env("CARGO_PROFILE_RELEASE_DEBUG", "0");
     for outer in
         ["CARGO", "CARGO_TARGET_DIR", "RUSTC", "RUSTC_WRAPPER", "RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS"]
     {
