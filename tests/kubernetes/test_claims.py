@@ -54,16 +54,20 @@ class Claims(ClusterTest):
 
     def test_events_and_nodes_name_the_cause(self) -> None:
         model, missing = Model(), Model()
-        self.configure(models=[entry(model), entry(missing)])
+        installed = self.configure()
         server = self.serve(model, keys=[(store.KEY[0], "another-secret")])
+        installed.upgrade(models=[entry(model), entry(missing)])
+        if not installed.previous:
+            installed.wait()
         self.report(reader.start(claim(model)).expect_refusal("SignatureDoesNotMatch"))
         wait_for(
             "the node to name it",
-            lambda: f"{model.url} failed" in nodes.metadata("node1", "annotations")["ossc/models"],
+            lambda: f"{model.url} failed" in nodes.models("node1"),
         )
         server.stop()
         self.serve(model)
-        self.report(reader.start(claim(missing)).expect_refusal(missing.url))
+        wait_for("the node to name the path", lambda: "matches no object" in nodes.models("node1"))
+        self.report(reader.start(claim(missing)).expect_refusal(missing.url, "matches no object"))
 
     def test_a_pod_that_has_waited_a_minute_starts_at_once(self) -> None:
         model, private = Model(), Model()

@@ -134,14 +134,14 @@ class Volumes(ClusterTest):
         slow = self.serve(model, rate=MIB // 4)
         first = reader.start(volume(model), "node2")
         progress = f"{model.url} "
-        wait_for("the progress", lambda: progress in nodes.metadata("node2", "annotations").get("ossc/models", ""))
+        wait_for("the progress", lambda: progress in nodes.models("node2"))
         nodes.wait_for_label("node2", model.label, "loading")
-        self.assertRegex(nodes.metadata("node2", "annotations")["ossc/models"], rf"{progress}\d\d?%")
+        self.assertRegex(nodes.models("node2"), rf"{progress}\d\d?%")
         slow.stop()
         self.serve(model)
         first.expect(model)
         nodes.wait_for_label("node2", model.label, "complete")
-        self.assertIn(f"{progress}100%", nodes.metadata("node2", "annotations")["ossc/models"])
+        self.assertIn(f"{progress}100%", nodes.models("node2"))
         self.assertNotIn(model.label, nodes.metadata("node1", "labels"))
         term = {"weight": 100, "preference": {"matchExpressions": [{"key": model.label, "operator": "Exists"}]}}
         for _ in range(3):

@@ -16,6 +16,10 @@ def metadata(node: str, kind: str) -> dict[str, str]:
     return api.get(f"nodes/{node}")["metadata"].get(kind, {})
 
 
+def models(node: str) -> str:
+    return metadata(node, "annotations").get("ossc/models", "")
+
+
 def label(node: str, labels: dict[str, str | None]) -> None:
     api.patch(f"nodes/{node}", "", {"metadata": {"labels": labels}})
 
