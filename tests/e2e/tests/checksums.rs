@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::process::Output;
 
-use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
+use anyhow::{Context, bail, ensure};
+use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, READER_HELD, REQUEST_STALLED, TIMEOUT, exit};
 use e2e::origin::{ModelFile, from_store, shards};
 use e2e::scratch::FileSystem;
 use e2e::syscall_breakpoint::{held_reads, tracer};
@@ -71,7 +71,9 @@ fn flip(file: &ModelFile, offset: u64) -> Rule {
 
 /// Downloads the model, and returns the log and the last line.
 fn download(site: &TestNode, status: i32) -> anyhow::Result<(String, String)> {
-    let output = command(site.origin(), &[], &site.model_dir())?.args(["--log-format", "json"]).output()?;
+    let output = command(site.origin(), &[], &site.model_dir())?
+        .args(["--log-format=json", "--log-level=debug"])
+        .output()?;
     expect(&output, status)?;
     let Output { stdout, stderr, .. } = output;
     Ok((String::from_utf8(stderr)?, String::from_utf8(stdout)?))
@@ -79,14 +81,22 @@ fn download(site: &TestNode, status: i32) -> anyhow::Result<(String, String)> {
 
 #[test]
 fn a_byte_that_changes_on_the_way_is_fetched_again() -> anyhow::Result<()> {
+    // A request that is given up on a busy machine can take the changed byte with it, so such a download is repeated.
     for_each_kind(|site| {
-        for file in site.origin().files() {
-            site.origin().server().faults().add(flip(file, file.size - 9).times(1));
+        for _ in 0..10 {
+            for file in site.origin().files() {
+                site.origin().server().faults().add(flip(file, file.size - 9).times(1));
+            }
+            let (log, last_line) = download(site, exit::OK)?;
+            site.verify_files()?;
+            let mismatches = log.matches(MISMATCH).count();
+            if mismatches == 2 || !log.contains(REQUEST_STALLED) {
+                ensure!(mismatches == 2 && !last_line.contains(UNVERIFIED), "{log}{last_line}");
+                return Ok(());
+            }
+            fs::remove_dir_all(site.model_dir())?;
         }
-        let (log, last_line) = download(site, exit::OK)?;
-        site.verify_files()?;
-        ensure!(log.matches(MISMATCH).count() == 2 && !last_line.contains(UNVERIFIED), "{log}{last_line}");
-        Ok(())
+        bail!("each download had a stalled request")
     })
 }
 

@@ -100,6 +100,7 @@ pub(super) struct Queue {
     part_signal: Signal,
     /// Connections that wait for work: active ones, and spare ones that are open.
     idle: AtomicU32,
+    part_demand: parts::Demand,
     peers: Option<Peers>,
 }
 
@@ -123,6 +124,7 @@ impl Queue {
             reader_signal: Signal::default(),
             part_signal: Signal::default(),
             idle: AtomicU32::new(0),
+            part_demand: parts::Demand::new(),
             peers,
         }
     }

@@ -185,6 +185,10 @@ impl<'a> Transfer<'a> {
             self.consecutive_stalls = 0;
             if self.position < self.end {
                 self.check_speed(request, self.position)?;
+                // On a thread that is slower than the link, this task would always have bytes, and run until its request ends.
+                if self.shared.queue.has_part_demand() {
+                    tokio::task::yield_now().await;
+                }
             }
         }
         Ok(AfterBlock::Continue)

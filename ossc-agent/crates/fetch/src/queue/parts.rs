@@ -1,12 +1,31 @@
 //! Queue operations for blocks that are fetched in parts. A connection that is open and idle takes a part before a spare one
 //! has to connect for it.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use super::{Queue, run_callbacks};
 use crate::parts::Part;
-use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Priority};
+use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Priority, millis};
+
+/// How long a read counts as waiting for its parts, in milliseconds: 4 latencies of the most distant store.
+const DEMAND_MS: u64 = 1000;
+
+/// Until when readers wait for parts. It has no lock, because connections ask after each chunk.
+pub(super) struct Demand {
+    start: Instant,
+    until_ms: AtomicU64,
+}
+
+impl Demand {
+    pub(super) fn new() -> Self {
+        Self { start: Instant::now(), until_ms: AtomicU64::new(0) }
+    }
+
+    fn record(&self) {
+        self.until_ms.store(millis(self.start.elapsed()) + DEMAND_MS, Ordering::Relaxed);
+    }
+}
 
 /// Counts a connection as idle and ready for a part, until it is dropped.
 pub(super) struct Idle<'a>(&'a Queue);
@@ -56,9 +75,15 @@ impl Queue {
             state.parts.has_awaited()
         });
         if has_parts {
+            self.part_demand.record();
             self.signal.notify_one();
             self.part_signal.notify_all();
         }
+    }
+
+    /// Whether a reader has just asked for parts.
+    pub(crate) fn has_part_demand(&self) -> bool {
+        millis(self.part_demand.start.elapsed()) < self.part_demand.until_ms.load(Ordering::Relaxed)
     }
 
     /// Exchanges one of the last blocks for its first part, and lets idle connections take the others.
