@@ -1,5 +1,6 @@
 """The commands of the guide work as printed in a new cluster. A script that reads the model stands in for vLLM."""
 
+import json
 from pathlib import Path
 
 import yaml
@@ -63,10 +64,11 @@ class Page(ClusterTest):
         self.assertEqual([script for script in guide.unused if script not in guide.sections[WITHOUT_HELM]], [])
 
     def test_without_helm(self) -> None:
+        base = self.guide.folder / "packaging/kustomize/ossc.yaml"
+        before, empty, after = base.read_text().partition('"env": {}')
+        self.assertTrue(empty)
+        base.write_text(f'{before}"env": {json.dumps(STORES)}{after}')
         self.guide.run(WITHOUT_HELM)
-        run("kubectl", "-n", "ossc", "set", "env", "daemonset/ossc-csi-node", *(f"{k}={v}" for k, v in STORES.items()))
-        release.wait_until_rolled_out()
-        release.wait_for_drivers()
         api.add_namespace(reader.NAMESPACE, "restricted")
         run("kubectl", "apply", "-n", reader.NAMESPACE, "-f", ROOT / "packaging/examples/inference-pod.yaml")
         Reader("qwen3").expect(self.public)

@@ -5,7 +5,7 @@ import time
 from harness import api, cgroups, nodes, reader
 from harness.case import ClusterTest
 from harness.machine import Machine
-from harness.process import CommandError, wait_for
+from harness.process import CommandError, run, wait_for
 from harness.release import entry
 from harness.store import Model
 
@@ -41,6 +41,8 @@ class Removal(ClusterTest):
         pod.delete()
         self.assertNotEqual(nodes.remains("node1"), [])
         Machine("node3").power_off()
+        # The node still counts as ready. These taints make the scheduler choose it for the pod of the first hook.
+        run("kubectl", "taint", "node", "node1", "node2", "busy:PreferNoSchedule")
         began = time.monotonic()
         output = installed.uninstall()
         self.report(f"ended after {time.monotonic() - began:.0f} s: {output.strip()}")

@@ -70,12 +70,17 @@ kind: Job
 metadata:
   {{- include "ossc.hook" (dict "name" (include "ossc.name" (list $.Release.Name $task)) "hook" $hook "weight" 2) }}
 spec:
-  backoffLimit: 0
+  # A node counts as ready for the first minute that it is down. A pod that is placed there is evicted then, and replaced.
+  backoffLimit: 1
   activeDeadlineSeconds: 240
   template:
     spec:
       serviceAccountName: {{ $name }}
       restartPolicy: Never
+      terminationGracePeriodSeconds: 0
+      tolerations:
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
       nodeSelector: {kubernetes.io/os: linux}
       containers:
         - name: wait
