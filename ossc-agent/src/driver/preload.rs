@@ -19,6 +19,7 @@ use ossc_base::error_chain;
 /// Pauses after a failure, which double while the source stays the same. A hub limits the requests of all nodes together.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const LONGEST_PAUSE_OF_CLAIM: Duration = Duration::from_secs(4);
 
 /// The last failure of a model.
 #[derive(Clone)]
@@ -87,6 +88,11 @@ impl Preloader {
 
     /// The copy for a claim.
     pub(super) async fn acquire(&self, name: &str) -> Result<Lease, Error> {
+        self.acquire_after(name, LONGEST_PAUSE_OF_CLAIM).await
+    }
+
+    /// The copy of a model, or its last failure if the pause after that has not ended.
+    async fn acquire_after(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
         let unknown = || {
             Error::Volume(format!("the chart lists no model {name}; add it to `models`, or delete its claim"))
         };
@@ -94,7 +100,9 @@ impl Preloader {
         let source = Source::of_model(model, &self.settings);
         let earlier =
             self.with_state(model, |state| state.failure.clone()).filter(|failure| failure.source == source);
-        if let Some(failure) = earlier.as_ref().filter(|failure| failure.time.elapsed() < failure.pause) {
+        if let Some(failure) =
+            earlier.as_ref().filter(|failure| failure.time.elapsed() < failure.pause.min(longest_pause))
+        {
             return Err(Error::Load { url: format!("model {name}"), reason: failure.reason.clone() });
         }
         let result = self.choose(model, &source).await;
@@ -174,7 +182,7 @@ impl Preloader {
             .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));
         if !is_current || self.cache.is_failing(&model.name).await {
             self.with_state(&model, |state| state.chosen = None);
-            if self.acquire(&model.name).await.is_ok() {
+            if self.acquire_after(&model.name, LONGEST_PAUSE).await.is_ok() {
                 // An agent that fails again does not cause a listing at once.
                 tokio::time::sleep(if is_current { LONGEST_PAUSE } else { Duration::ZERO }).await;
             }

@@ -1,7 +1,7 @@
 //! Mounts and unmounts the volumes of pods, when the kubelet asks for that.
 //!
-//! The kubelet doubles its pause after each failed call, up to 2 minutes. So only the first failure of a volume returns at once, to
-//! become an event of the pod. Later calls stay open while the driver tries again, and the pod starts as soon as it can.
+//! The kubelet doubles its pause after each failed call, up to 2 minutes. So only a failure with a new cause returns at once, to
+//! become an event of the pod. Otherwise the call stays open while the driver tries again, and the pod starts as soon as it can.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -43,8 +43,17 @@ pub(super) struct Publisher {
     cache: Rc<Cache>,
     preloader: Rc<Preloader>,
     node: Rc<NodeStatus>,
-    /// The volumes that this process has been asked for, by their target paths. Those that name a source have the last one.
-    volumes: RefCell<HashMap<PathBuf, Option<Source>>>,
+    /// The volumes that this process has been asked for, by their target paths.
+    volumes: RefCell<HashMap<PathBuf, Known>>,
+}
+
+/// What the earlier calls for a volume have left.
+#[derive(Default)]
+struct Known {
+    /// Its last source, if it names one.
+    source: Option<Source>,
+    /// Cause of the last failure that the kubelet was told.
+    cause: String,
 }
 
 impl NodeService for Publisher {
@@ -64,7 +73,9 @@ impl NodeService for Publisher {
             return Ok(());
         }
         let volume = volume?;
-        let is_repeated = self.remember(target, &volume).is_some();
+        if let Volume::Inline(inline) = &volume {
+            self.with_volume(target, |known| known.source = Some(inline.source.clone()));
+        }
         let retry_until = began + if request.secrets.is_empty() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
         let pause = if let Volume::Claim(_) = volume { CLAIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
         let mut last_error = None;
@@ -73,7 +84,9 @@ impl NodeService for Publisher {
             match timeout_at(began + CALL_TIMEOUT, self.prepare(&volume, &state)).await {
                 Ok(Ok(lease)) => return Ok(mount(&lease, target, request.readonly)?),
                 Ok(Err(error @ (Error::Volume(_) | Error::Forbidden(_)))) => break error,
-                Ok(Err(error)) if !is_repeated || Instant::now() + pause >= retry_until => {
+                Ok(Err(error))
+                    if self.is_new_cause(target, &error) || Instant::now() + pause >= retry_until =>
+                {
                     break error;
                 }
                 Ok(Err(error)) => last_error = Some(error),
@@ -105,15 +118,19 @@ impl Publisher {
         Self { settings, cache, preloader, node, volumes: RefCell::default() }
     }
 
-    /// Returns what was known of the volume.
-    fn remember(&self, target: &Path, volume: &Volume) -> Option<Option<Source>> {
+    fn with_volume<T>(&self, target: &Path, access: impl FnOnce(&mut Known) -> T) -> T {
         let mut volumes = self.volumes.borrow_mut();
         // The kubelet removes the folder of a volume that was never mounted without a call.
-        volumes.retain(|target, _| target.parent().is_some_and(Path::exists));
-        volumes.insert(
-            target.to_owned(),
-            if let Volume::Inline(inline) = volume { Some(inline.source.clone()) } else { None },
-        )
+        volumes.retain(|other, _| other == target || other.parent().is_some_and(Path::exists));
+        access(volumes.entry(target.to_owned()).or_default())
+    }
+
+    /// Whether this error differs from the last one of the volume, in more than its numbers and the id of a request.
+    fn is_new_cause(&self, target: &Path, error: &Error) -> bool {
+        // The preloader repeats an earlier error as the reason of a load.
+        let text = if let Error::Load { reason, .. } = error { reason.clone() } else { error_chain(error) };
+        let cause = text.split("(request id").next().unwrap_or_default().replace(char::is_numeric, "");
+        self.with_volume(target, |known| std::mem::replace(&mut known.cause, cause.clone()) != cause)
     }
 
     /// The copy for a volume, when it is ready. `state` says meanwhile what is missing.
@@ -151,9 +168,9 @@ impl Publisher {
 
     /// Passes the keys of a mounted volume on to its load, if they have changed and work.
     fn renew_keys(self: &Rc<Self>, target: &Path, inline: Inline) {
-        let earlier = self.volumes.borrow_mut().insert(target.to_owned(), Some(inline.source.clone()));
+        let earlier = self.with_volume(target, |known| known.source.replace(inline.source.clone()));
         let is_loading = self.cache.copies().iter().any(|copy| copy.record().percent < 100);
-        if is_loading && earlier.flatten().is_none_or(|earlier| earlier != inline.source) {
+        if is_loading && earlier.is_none_or(|earlier| earlier != inline.source) {
             let publisher = Rc::clone(self);
             tokio::task::spawn_local(async move {
                 let renewed = async { publisher.cache.renew_keys(publisher.admit(&inline).await?).await };
