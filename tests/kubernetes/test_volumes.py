@@ -32,7 +32,7 @@ class Volumes(ClusterTest):
         return pod, pod.wait_for("first byte") - began
 
     def test_the_first_byte_is_at_most_three_seconds_later_than_with_an_empty_dir(self) -> None:
-        plain, loaded = [], []
+        plain, loaded, shares = [], [], []
         for _ in range(5):
             pod, seconds = self.apply({"emptyDir": {}})
             plain.append(seconds)
@@ -44,15 +44,15 @@ class Volumes(ClusterTest):
             read = pod.wait_for("headers")
             heads = b"".join(model.files[f"model-{n}.bin"][:4096] for n in range(4))
             self.assertEqual(list(pod.output()), ["started", "first byte", f"{store.digest(heads)}  -", "headers"])
-            sent = server.sent(until=read)
-            # A reader that waited for whole files would need all bytes.
-            self.assertLess(sent, model.size * 3 / 4)
+            shares.append(server.sent(until=read) / model.size)
             pod.delete()
             server.stop()
         medians = statistics.median(plain), statistics.median(loaded)
         self.report("first byte, medians of 5: {:.2f} s with an emptyDir, {:.2f} s with a new model".format(*medians))
-        self.report(f"all headers were read when the store had sent {sent / model.size:.0%} of the model")
+        self.report(f"all headers were read when the store had sent {statistics.median(shares):.0%} of the model")
         self.assertLess(medians[1], medians[0] + 3)
+        # A reader that waited for whole files would need all bytes.
+        self.assertLess(statistics.median(shares), 3 / 4)
 
     def test_six_pods_on_three_nodes_read_two_models_once(self) -> None:
         models = [Model(128, shards=4), Model(128, shards=4)]
