@@ -72,9 +72,20 @@ fn check_requests(site: &TestNode) -> anyhow::Result<()> {
 
 #[test]
 fn a_page_arrives_before_its_block_whether_that_is_in_flight_or_not() -> anyhow::Result<()> {
+    read_pages(&[])
+}
+
+/// Each agent of the CSI driver listens for peers.
+#[test]
+fn a_page_arrives_before_its_block_while_no_peer_has_the_model() -> anyhow::Result<()> {
+    read_pages(&["--peers-listen=127.0.0.1:0", "--peers-discovery=list", "--insecure-peers"])
+}
+
+fn read_pages(options: &[&str]) -> anyhow::Result<()> {
     // A block takes 80 s.
     let site = TestNode::on_disk(Scratch::directory()?, distant(10, 200_000), shards(1, 1024 * MIB))?;
     let agent = site.agent().option("--block-size", "16M").option("--threads", "2");
+    let agent = options.iter().fold(agent, |agent, option| agent.arg(*option));
     let agent = agent.option("--connections", "20").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     site.origin().wait_sent(MIB, TIMEOUT)?;

@@ -60,8 +60,8 @@ pub(super) struct FetchContext {
     pub(super) ready_file_permit: Semaphore,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// Peers and copies write a block before it is checked, so no reader may have a part of it.
-    has_unchecked_sources: bool,
+    /// A copy on a disk writes a block before it is checked, so no reader may have a part of it.
+    has_copy: bool,
 }
 
 impl FetchContext {
@@ -105,7 +105,7 @@ impl FetchContext {
         Self {
             checksums: Checksums::new(store.files().len()),
             hashers,
-            has_unchecked_sources: peers.is_some() || config.has_copy,
+            has_copy: config.has_copy,
             store,
             queue,
             write_slots,
@@ -140,13 +140,13 @@ impl FetchContext {
         let is_slow =
             block > BlockSize::MIN_AUTOMATIC && block.bytes() as f64 > speed * MAX_BLOCK_TIME.as_secs_f64();
         let part_bytes = MIN_PART_BYTES.max((speed * latency.as_secs_f64()) as u64);
-        ((is_distant || is_slow) && !self.has_unchecked_sources).then_some(part_bytes)
+        ((is_distant || is_slow) && !self.has_copy).then_some(part_bytes)
     }
 
     /// Size of the parts of the last blocks of the load. `None` if whole blocks do. With several NICs they stay whole,
     /// because parts do not move to a faster one.
     pub(super) fn last_part_bytes(&self, file: &File) -> Option<u64> {
-        if self.has_unchecked_sources || self.nics.has_several() {
+        if self.has_copy || self.peers.is_some() || self.nics.has_several() {
             return None;
         }
         self.connections.with(|path| request_size::last_part_bytes(path, file.layout().block_size()))

@@ -54,6 +54,8 @@ pub(super) struct Parts {
     hedged: u64,
     /// The parts of a block have not completed it. No last block is split from then on, because parts have no retries.
     has_failed: bool,
+    /// Peers have been asked for a block. They write it before it is checked, so no reader gets a part from then on.
+    has_peers: bool,
 }
 
 impl Parts {
@@ -108,6 +110,17 @@ impl Parts {
         let part = split.take(false, part_bytes);
         self.blocks.push(split);
         Some(part)
+    }
+
+    /// Ends the parts for new reads, because blocks may come from peers. Returns whether this block is free of parts.
+    pub(super) fn begin_sharing(&mut self, file: FileId, block: BlockIndex) -> bool {
+        self.has_peers = true;
+        self.position(file, block).is_none()
+    }
+
+    /// Whether a new read may get parts.
+    pub(super) fn is_open(&self) -> bool {
+        !self.has_peers
     }
 
     /// Whether a reader waits for a part that is not handed out.

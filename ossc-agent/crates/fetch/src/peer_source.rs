@@ -42,7 +42,12 @@ pub(super) async fn fetch_from_peers(
 ) -> PeerFetch {
     let Some(peers) = &shared.peers else { return PeerFetch::ReadOrigin(None) };
     let extent = transfer.remaining().clone();
-    if extent.blocks.len() != 1 || peers.mode() != PeerMode::Sharing {
+    // The unchecked bytes of a peer must not replace slices that a reader has. A part writes its slices before it ends.
+    let is_whole = |block| {
+        shared.queue.begin_sharing(extent.file, block)
+            && shared.store.file(extent.file).is_some_and(|file| file.ready().slices(block).is_none())
+    };
+    if extent.blocks.len() != 1 || peers.mode() != PeerMode::Sharing || !is_whole(transfer.block()) {
         return PeerFetch::ReadOrigin(Some(peers.register_origin_read(extent.file, extent.blocks)));
     }
     let mut fetch = peers.fetch(extent.file, transfer.block(), priority == Priority::Demand);

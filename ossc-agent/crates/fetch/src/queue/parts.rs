@@ -55,7 +55,7 @@ impl Queue {
         let now = Instant::now();
         let has_parts = self.state.with(|state| {
             let Some(layout) = state.scheduler.layout(file) else { return false };
-            if state.closing || !state.scheduler.is_single_read(file, range, now) {
+            if state.closing || !state.parts.is_open() || !state.scheduler.is_single_read(file, range, now) {
                 return false;
             }
             for block in layout.blocks_of(range).map(BlockIndex) {
@@ -79,6 +79,11 @@ impl Queue {
             self.signal.notify_one();
             self.part_signal.notify_all();
         }
+    }
+
+    /// To be called before peers are asked for a block. False if parts of it are queued or in flight.
+    pub(crate) fn begin_sharing(&self, file: FileId, block: BlockIndex) -> bool {
+        self.state.with(|state| state.parts.begin_sharing(file, block))
     }
 
     /// Whether a reader has just asked for parts.
