@@ -1,8 +1,7 @@
 //! Runs the commands of the manual in a shell, as they are printed.
 //!
 //! Names of models, hosts, keys and paths are replaced by those of the test, and each engine by a script that copies its
-//! model. Commands that need a service manager, a cluster or a second terminal are left to `ossc-agent/tests/documents.rs`,
-//! which parses them.
+//! model. Services, containers and the commands for a cluster are left to `tests/kubernetes`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};

@@ -43,12 +43,17 @@ def tree(previous: bool = False) -> Path:
         run("tar", "-xf", f"{folder}.tar", cwd=STATE)
     else:
         shutil.copytree(ROOT / "packaging", folder / "packaging")
-    # A container cannot start with a capability that its node lacks, and some sandboxes withhold this one.
-    [bounding] = re.findall(r"CapBnd:\s*(\w+)", Path("/proc/self/status").read_text())
-    if not int(bounding, 16) >> CAP_SYS_RESOURCE & 1:
-        for file in folder.rglob("*.yaml"):
-            file.write_text(re.sub(r", SYS_RESOURCE|\n *- SYS_RESOURCE", "", file.read_text()))
+    for file in folder.rglob("*.yaml"):
+        file.write_text(without_missing_capability(file.read_text()))
     return folder
+
+
+def without_missing_capability(text: str) -> str:
+    """A container cannot start with a capability that its node lacks, and some sandboxes withhold this one."""
+    [bounding] = re.findall(r"CapBnd:\s*(\w+)", Path("/proc/self/status").read_text())
+    if int(bounding, 16) >> CAP_SYS_RESOURCE & 1:
+        return text
+    return re.sub(r"(,|\n *-|--cap-add) SYS_RESOURCE", "", text)
 
 
 def entry(model: store.Model, **settings: object) -> Object:
