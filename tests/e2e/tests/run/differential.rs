@@ -143,7 +143,25 @@ fn attributes(machine: &Machine, names: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// Runs a case until `run` has moved no more bytes than the client alone. On a busy machine, a request may stall and be repeated.
 fn check(case: Case) -> anyhow::Result<()> {
+    let mut excesses = Vec::new();
+    while let excess @ 1.. = compare(case)? {
+        excesses.push(excess);
+        ensure!(excesses.len() < 5, "`run` has moved more bytes of weights each time: {excesses:?}");
+    }
+    Ok(())
+}
+
+/// Bytes of weights that the hub has sent since its log was cleared.
+fn sent_bytes(machine: &Machine) -> u64 {
+    let entries = machine.site.origin().server().log().select(|entry| entry.operation == Operation::Get);
+    let weights = machine.sent_weights(&[true, false]);
+    entries.iter().filter(|entry| weights.contains(&entry.key)).map(|entry| entry.sent).sum()
+}
+
+/// Compares the program with and without `run`. Returns how many more bytes of weights a `run` without a kill has moved.
+fn compare(case: Case) -> anyhow::Result<u64> {
     let machine = case.repository.create()?;
     let server = machine.site.origin().server();
     prepare(&machine, case)?;
@@ -153,6 +171,7 @@ fn check(case: Case) -> anyhow::Result<()> {
     let names: Vec<_> = expected.lines().filter_map(|line| Some(line.split_once(' ')?.0)).collect();
     ensure!(alone.status.success() && !names.is_empty(), "{}", String::from_utf8_lossy(&alone.stderr));
     let (needed, made) = (machine.sent_weights(&[true, false]), attributes(&machine, &names)?);
+    let needed_bytes = sent_bytes(&machine);
 
     shell(&machine, "rm -r .cache; mv before .cache")?;
     server.log().clear();
@@ -182,7 +201,7 @@ fn check(case: Case) -> anyhow::Result<()> {
     let (sent, found) = (machine.sent_weights(&[true, false]), attributes(&machine, &names)?);
     ensure!(case.kill_after.is_some() || sent.len() <= needed.len(), "{sent:?} instead of {needed:?}\n{log}");
     ensure!(found == made, "{found}\nis not\n{made}\n{log}");
-    Ok(())
+    Ok(if case.kill_after.is_some() { 0 } else { sent_bytes(&machine).saturating_sub(needed_bytes) })
 }
 
 #[test]
