@@ -75,10 +75,18 @@ impl Node {
 
     /// Starts the service in a container, where the models have another path.
     fn keeper(&self) -> anyhow::Result<Service> {
+        self.keeper_with(&[])
+    }
+
+    fn keeper_with(&self, options: &[&str]) -> anyhow::Result<Service> {
         let container = self.container(&UNSHARE)?;
         let (program, words) = container.split_first().context("a program")?;
         let mut command = Command::new(program);
-        command.args(words).arg(Build::UnderTest.binary()?).args(["keeper", "--log-format", "json"]);
+        command
+            .args(words)
+            .arg(Build::UnderTest.binary()?)
+            .args(["keeper", "--log-format", "json"])
+            .args(options);
         let mut process = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
         let log = EventLog::read_from(process.child().stderr.take().context("standard error")?);
         log.wait_for("the service", TIMEOUT, |event| event.name() == "keeper_service_started")?;
@@ -194,6 +202,27 @@ fn a_keeper_without_an_agent_hands_over_to_its_successor() -> anyhow::Result<()>
     ensure!(matches!(outcome, Outcome::Errno(_)), "{outcome:?}");
     ensure!(!node.has_link(), "the link has outlived the files");
     Ok(())
+}
+
+/// All pods of keepers are deleted during an upgrade, and the newer one ends first.
+#[test]
+fn a_lingering_service_waits_for_a_successor_that_runs() -> anyhow::Result<()> {
+    let node = Node::new()?;
+    node.0.origin().server().set_rate(100_000);
+    let mut service = node.keeper_with(&["--linger=600"])?;
+    let mut agent = node.agent("120")?;
+    let mut reader = held_reader(&node.0, &agent)?;
+    kill(supervisor(&mut agent)?, Signal::SIGKILL)?;
+    service.wait_for("agent_died")?;
+    node.keeper()?.stop()?;
+    service.terminate()?;
+    service.wait_for("keeper_successor_awaited")?;
+    let next = node.keeper()?;
+    next.wait_for("agent_detached")?;
+    service.process.wait(TIMEOUT)?;
+    ensure!(reader.process().is_running()?, "the reader did not wait");
+    next.stop()?;
+    reader.wait(TIMEOUT).map(drop)
 }
 
 #[test]

@@ -39,6 +39,9 @@ const NAME: &str = "ossc-keepers";
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a service that is ending looks for the next one, in milliseconds.
 const SUCCESSOR_POLL_MS: u16 = 100;
+/// How long such a service stays without keepers. An earlier service that ends at the same time may hand its keepers over,
+/// after their agents have had 5 s to finish their requests.
+const IDLE_TIME: Duration = Duration::from_secs(8);
 /// How long an agent waits for the first answer before it starts a keeper of its own.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -58,11 +61,24 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     let mut keepers = Vec::new();
     // The listener keeps the inode, so its number is not used again.
     let inode = || fs::metadata(socket).map(|socket| socket.ino()).ok();
-    let (own, mut signalled) = (inode(), None::<Instant>);
+    let (own, mut signalled, mut last_busy) = (inode(), None::<Instant>, Instant::now());
+    let mut is_lingering = false;
     loop {
-        let has_successor = || inode().is_some_and(|inode| Some(inode) != own);
-        if signalled.is_some_and(|time| time.elapsed() >= linger || keepers.is_empty() || has_successor()) {
+        // The socket of a later service may have outlived it.
+        let has_successor = || inode() != own && connect_to(socket).is_ok();
+        if !keepers.is_empty() {
+            last_busy = Instant::now();
+        }
+        let is_idle = |since: Instant| since.max(last_busy).elapsed() >= IDLE_TIME;
+        if signalled.is_some_and(|time| time.elapsed() >= linger || is_idle(time) || has_successor()) {
             break;
+        }
+        if signalled.is_some() && !std::mem::replace(&mut is_lingering, true) {
+            tracing::info!(
+                event = "keeper_successor_awaited",
+                ?linger,
+                "waiting for the next keeper service"
+            );
         }
         let mut fds = [listener.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         match poll(&mut fds, PollTimeout::from(signalled.map(|_| SUCCESSOR_POLL_MS))) {
@@ -155,7 +171,11 @@ pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Pa
 
 /// Connects to the service.
 pub(super) fn connect() -> io::Result<OwnedFd> {
-    let (parent, name) = parent_and_name(Path::new(SERVICE_SOCKET))?;
+    connect_to(Path::new(SERVICE_SOCKET))
+}
+
+fn connect_to(socket: &Path) -> io::Result<OwnedFd> {
+    let (parent, name) = parent_and_name(socket)?;
     unix_socket::connect_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)
 }
 
