@@ -38,7 +38,8 @@ class Volumes(ClusterTest):
             plain.append(seconds)
             pod.delete()
             model = Model(128, shards=4)
-            server = self.serve(model, rate=4 * MIB)
+            # 100 Mbit/s. A block of 2 MiB takes at least 5 s on one of the 32 connections that share them.
+            server = self.serve(model, rate=12_500_000)
             pod, seconds = self.apply(volume(model))
             loaded.append(seconds)
             read = pod.wait_for("headers")
@@ -51,8 +52,8 @@ class Volumes(ClusterTest):
         self.report("first byte, medians of 5: {:.2f} s with an emptyDir, {:.2f} s with a new model".format(*medians))
         self.report(f"all headers were read when the store had sent {statistics.median(shares):.0%} of the model")
         self.assertLess(medians[1], medians[0] + 3)
-        # A reader that waited for whole files would need all bytes.
-        self.assertLess(statistics.median(shares), 3 / 4)
+        # A reader that waited for whole blocks would need half of the model.
+        self.assertLess(statistics.median(shares), 1 / 8)
 
     def test_six_pods_on_three_nodes_read_two_models_once(self) -> None:
         models = [Model(128, shards=4), Model(128, shards=4)]

@@ -67,7 +67,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     let of_engine = named.as_ref().map_or(env, |named| &named.env);
     let mut warnings = config_warnings(env, unknown);
     refuse_visible_password(flags)?;
-    let fetch = fetch(settings)?;
+    let fetch = ossc_fetch::Config {
+        has_early_readers: env.get(Volume::VERSION_VARIABLE).is_some(),
+        ..fetch(settings)?
+    };
     if settings.exit_when_complete && !settings.command.is_empty() {
         warnings.push(
             "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"

@@ -62,6 +62,8 @@ pub(super) struct FetchContext {
     pub(super) peers: Option<Peers>,
     /// A copy on a disk writes a block before it is checked, so no reader may have a part of it.
     has_copy: bool,
+    /// See [`Config::has_early_readers`].
+    has_early_readers: bool,
 }
 
 impl FetchContext {
@@ -106,6 +108,7 @@ impl FetchContext {
             checksums: Checksums::new(store.files().len()),
             hashers,
             has_copy: config.has_copy,
+            has_early_readers: config.has_early_readers,
             store,
             queue,
             write_slots,
@@ -134,8 +137,10 @@ impl FetchContext {
     /// a block is small or arrives soon.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn part_bytes(&self, file: &File) -> Option<u64> {
-        let (is_distant, latency, speed) =
-            self.connections.with(|path| (path.is_distant(), path.latency(), path.speed().unwrap_or(0.0)));
+        let (is_distant, latency, speed) = self.connections.with(|path| {
+            let is_distant = path.is_distant() || self.has_early_readers && path.may_be_distant();
+            (is_distant, path.latency(), path.speed().unwrap_or(0.0))
+        });
         let block = file.layout().block_size();
         let is_slow =
             block > BlockSize::MIN_AUTOMATIC && block.bytes() as f64 > speed * MAX_BLOCK_TIME.as_secs_f64();

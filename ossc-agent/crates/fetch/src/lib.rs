@@ -109,6 +109,9 @@ pub struct Config {
     pub is_paused: bool,
     /// [`Fetcher::fill_from`] may be called.
     pub has_copy: bool,
+    /// Readers begin with the load, as a pod does whose mount has started it. They get parts before the path is measured, which
+    /// takes as long as the first blocks.
+    pub has_early_readers: bool,
 }
 
 impl Config {
@@ -145,6 +148,7 @@ impl Default for Config {
             origin_max_rate: None,
             is_paused: false,
             has_copy: false,
+            has_early_readers: false,
         }
     }
 }

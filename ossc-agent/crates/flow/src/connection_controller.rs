@@ -142,6 +142,12 @@ impl ConnectionController {
         self.latency.is_distant()
     }
 
+    /// Whether no response has been quick so far. That is also the case while this machine is very busy.
+    #[must_use]
+    pub fn may_be_distant(&self) -> bool {
+        self.latency.may_be_distant()
+    }
+
     /// Bytes per second of one body; `None` before the first bytes.
     #[must_use]
     pub fn speed(&self) -> Option<f64> {

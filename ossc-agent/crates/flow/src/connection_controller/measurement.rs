@@ -49,6 +49,11 @@ impl Latency {
         self.min.is_some_and(|min| min < NEAR)
     }
 
+    /// True until a response has been quick.
+    pub(super) fn may_be_distant(&self) -> bool {
+        self.min.is_none_or(|min| min >= DISTANT)
+    }
+
     /// False until enough responses have arrived, and if they scatter as they do when only this machine is busy.
     pub(super) fn is_distant(&self) -> bool {
         self.responses >= MIN_RESPONSES && self.min.is_some_and(|min| min >= DISTANT.max(self.average() / 4))
