@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from .api import Object
 from .layout import CONTROL, LOGS, STATE
-from .process import wait_for
+from .process import run, wait_for
 
 MIB = 1 << 20
 BUCKET = "my-bucket"
@@ -74,6 +74,9 @@ class Store:
                 (folder / name).write_bytes(content)
                 # The server derives the ETag from path, size and time. The next store must have the same one.
                 os.utime(folder / name, (0, 1e9 + zlib.crc32(content) % 1e8))
+        # The server answers 404 until it has read its folder. No connection is accepted meanwhile.
+        rule = ["priority", "1", "ipproto", "tcp", "sport", str(port), "blackhole"]
+        run("ip", "rule", "add", *rule)
         self.process = subprocess.Popen(
             [
                 *["setpriv", "--pdeathsig=KILL", os.environ["OSSC_SERVER"], f"--listen={CONTROL}:{port}"],
@@ -84,6 +87,7 @@ class Store:
             stdout=subprocess.DEVNULL,
         )
         wait_for("the store to listen", lambda: (self.folder / "port").exists() or self.process.poll() is not None)
+        run("ip", "rule", "delete", *rule)
         assert self.process.poll() is None, "the store does not start"
 
     def stop(self) -> None:
