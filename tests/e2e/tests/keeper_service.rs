@@ -225,6 +225,26 @@ fn a_lingering_service_waits_for_a_successor_that_runs() -> anyhow::Result<()> {
     reader.wait(TIMEOUT).map(drop)
 }
 
+/// An upgrade is rolled back before the earlier pod has ended.
+#[test]
+fn an_earlier_service_takes_the_socket_back() -> anyhow::Result<()> {
+    let node = Node::new()?;
+    node.0.origin().server().set_rate(100_000);
+    let earlier = node.keeper_with(&["--linger=600"])?;
+    let later = node.keeper_with(&["--linger=600"])?;
+    let mut agent = node.agent("120")?;
+    let mut reader = held_reader(&node.0, &agent)?;
+    kill(supervisor(&mut agent)?, Signal::SIGKILL)?;
+    later.wait_for("agent_died")?;
+    later.stop()?;
+    earlier.wait_for("agent_detached")?;
+    ensure!(reader.process().is_running()?, "the reader did not wait");
+    node.0.origin().server().set_rate(0);
+    let next = node.agent("120")?;
+    reader.expect_correct(TIMEOUT)?;
+    finish_load(&node, next)
+}
+
 #[test]
 fn an_agent_bridges_an_update_of_the_keeper() -> anyhow::Result<()> {
     let node = Node::new()?;

@@ -32,6 +32,7 @@ mod protocol;
 mod reachability;
 mod server;
 mod service;
+mod service_socket;
 mod shutdown;
 mod supervisor;
 mod takeover;

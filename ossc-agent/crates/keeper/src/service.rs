@@ -6,11 +6,10 @@
 //! directory as a descriptor, because its path may be another one in the container of the service.
 
 use std::ffi::OsString;
-use std::fs::{self, File, Permissions};
+use std::fs;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -20,12 +19,12 @@ use nix::fcntl::{OFlag, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::SignalFd;
-use nix::sys::socket::SockType;
 use nix::sys::stat::Mode;
 use nix::unistd::Pid;
 
 use super::connection::{Connection, spawn_keeper};
 use super::protocol::{self, Message, Received, VERSION};
+use super::service_socket::{self, ServiceSocket};
 use super::shutdown::{OWN_NAME, STOPPING_NAME, is_container_ending};
 use super::supervisor::{end_keepers, reap};
 use ossc_modeldir::unauthorized_uid;
@@ -37,9 +36,10 @@ pub const SERVICE_SOCKET: &str = "/run/ossc/keeper.sock";
 const NAME: &str = "ossc-keepers";
 /// Delay after a connection that could not be served, for example because there are no free descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Interval at which a service that is ending looks for the next one, in milliseconds.
-const SUCCESSOR_POLL_MS: u16 = 100;
-/// How long such a service stays without keepers. An earlier service that ends at the same time may hand its keepers over,
+/// Intervals at which a service that may linger looks for a successor, in milliseconds, and whether that has ended.
+const POLL_MS: u16 = 200;
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a lingering service stays without keepers. An earlier service that ends at the same time may hand its keepers over,
 /// after their agents have had 5 s to finish their requests.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 /// How long an agent waits for the first answer before it starts a keeper of its own.
@@ -53,35 +53,44 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     set.thread_block()?;
     let signals = SignalFd::new(&set)?;
     fs::write(OWN_NAME, NAME)?;
-    let listener = listen(socket)?;
+    let mut listener = ServiceSocket::listen(socket)?;
     tracing::info!(event = "keeper_service_started", socket = %socket.display(), "keeper service started");
     // Containers that start earlier would not find the service, and keepers of their own end with them.
     systemd::ready("waiting for agents");
     // By their process ids, because a keeper gets its name only after its start.
     let mut keepers = Vec::new();
-    // The listener keeps the inode, so its number is not used again.
-    let inode = || fs::metadata(socket).map(|socket| socket.ino()).ok();
-    let (own, mut signalled, mut last_busy) = (inode(), None::<Instant>, Instant::now());
+    let (mut signalled, mut last_busy, mut last_look) = (None::<Instant>, Instant::now(), Instant::now());
     let mut is_lingering = false;
     loop {
-        // The socket of a later service may have outlived it.
-        let has_successor = || inode() != own && connect_to(socket).is_ok();
         if !keepers.is_empty() {
             last_busy = Instant::now();
         }
-        let is_idle = |since: Instant| since.max(last_busy).elapsed() >= IDLE_TIME;
-        if signalled.is_some_and(|time| time.elapsed() >= linger || is_idle(time) || has_successor()) {
-            break;
-        }
-        if signalled.is_some() && !std::mem::replace(&mut is_lingering, true) {
-            tracing::info!(
-                event = "keeper_successor_awaited",
-                ?linger,
-                "waiting for the next keeper service"
-            );
+        if let Some(since) = signalled {
+            if since.elapsed() >= linger
+                || since.max(last_busy).elapsed() >= IDLE_TIME
+                || listener.has_successor()
+            {
+                break;
+            }
+            if !std::mem::replace(&mut is_lingering, true) {
+                listener.offer_name();
+                tracing::info!(
+                    event = "keeper_successor_awaited",
+                    ?linger,
+                    "waiting for the next keeper service"
+                );
+            }
+        } else if !linger.is_zero() && last_look.elapsed() >= RECLAIM_INTERVAL {
+            last_look = Instant::now();
+            if listener.reclaim_name()? {
+                tracing::info!(
+                    event = "keeper_socket_reclaimed",
+                    "a later keeper service has ended; serving its agents"
+                );
+            }
         }
         let mut fds = [listener.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        match poll(&mut fds, PollTimeout::from(signalled.map(|_| SUCCESSOR_POLL_MS))) {
+        match poll(&mut fds, PollTimeout::from((!linger.is_zero()).then_some(POLL_MS))) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -111,20 +120,7 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     Ok(())
 }
 
-/// Replaces the socket of an earlier service.
-fn listen(socket: &Path) -> io::Result<OwnedFd> {
-    let (parent, name) = parent_and_name(socket)?;
-    fs::create_dir_all(parent)?;
-    match fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let listener = unix_socket::listen_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)?;
-    fs::set_permissions(socket, Permissions::from_mode(0o600))?;
-    Ok(listener)
-}
-
-fn accept(listener: &OwnedFd, arguments: &[OsString], keepers: &mut Vec<Pid>) -> io::Result<()> {
+fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) -> io::Result<()> {
     let agent = unix_socket::accept(listener.as_fd())?;
     match unauthorized_uid(agent.as_fd())? {
         Some(uid) => tracing::error!(
@@ -171,17 +167,7 @@ pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Pa
 
 /// Connects to the service.
 pub(super) fn connect() -> io::Result<OwnedFd> {
-    connect_to(Path::new(SERVICE_SOCKET))
-}
-
-fn connect_to(socket: &Path) -> io::Result<OwnedFd> {
-    let (parent, name) = parent_and_name(socket)?;
-    unix_socket::connect_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)
-}
-
-fn parent_and_name(socket: &Path) -> io::Result<(&Path, &str)> {
-    let name = socket.file_name().and_then(|name| name.to_str());
-    socket.parent().zip(name).ok_or_else(|| io::ErrorKind::InvalidInput.into())
+    service_socket::connect(Path::new(SERVICE_SOCKET))
 }
 
 fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Result<Received> {
