@@ -87,7 +87,7 @@ pub(crate) struct Args {
     /// without it; installs the emulator; writes docs/bench/warm.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places"])]
     warm: bool,
-    /// Instead, time reads of 4 KiB while an object of 100 GB loads from a distant store; writes docs/bench/reads.md
+    /// Instead, time reads of 4 KiB while an object of 100 GB loads from a distant store; only prints
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm"])]
     reads: bool,
     /// Number of connections of each contender of --loads and --places
@@ -143,7 +143,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.places {
         (Some("docs/bench/places.md"), places::report(rounds, args.connections, &machine, scratch.path()))
     } else if args.reads {
-        (Some("docs/bench/reads.md"), reads::report(rounds, &machine, scratch.path()))
+        (None, reads::report(rounds, &machine, scratch.path()))
     } else if args.warm {
         setup::slow_disk()?;
         (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))

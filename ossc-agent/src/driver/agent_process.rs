@@ -1,4 +1,4 @@
-//! Runs the agent of a copy as a child process, and starts it again if it fails.
+//! Runs the agent of a copy as a child process, and restarts it.
 //!
 //! The child is `ossc-agent supervise`, so readers are held as in a container with one agent.
 

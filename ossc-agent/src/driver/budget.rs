@@ -1,4 +1,4 @@
-//! Budgets of disk and memory, and the number of copies that must go for a new one.
+//! Budgets of disk and memory, and the evictions that they require.
 
 use std::path::Path;
 

@@ -35,7 +35,7 @@ const STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Runs the measurement and returns the report.
 pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<String> {
     let mut text = format!(
-        "# A short read during a load\n\nWritten by `cargo xtask bench --reads`.\n\n{machine}\n\
+        "# A short read during a load\n\nPrinted by `cargo xtask bench --reads`.\n\n{machine}\n\
          The agent loads an object of 100 GB with its defaults, to ext4 on a sparse image. From {} s on, a program reads 4 KiB at a \
          time for {} s: in turn anywhere in the object, and among the blocks in flight. The table has all reads of {rounds} \
          loads. The target is 4 latencies and the time of 1 MiB on one connection.\n\n\

@@ -1,4 +1,4 @@
-//! The socket of the keeper service, which several services of a node want during an upgrade.
+//! The socket of the keeper service, which passes between services during an upgrade.
 //!
 //! The newest service takes the name. If that one ends first, as in a rollback, an earlier one takes the name back.
 
