@@ -222,8 +222,7 @@ impl Cache {
             if entry.copy.idle_time() >= LINGER {
                 entry.stop_agent().await;
             } else if entry.agent().is_none()
-                // The preloader may give an idle copy another version.
-                && !(entry.is_idle() && entry.copy.record().is_of_chart)
+                && !entry.is_idle()
                 && let Some(source) = entry.copy.source()
             {
                 self.start_agent(&entry, source);
