@@ -111,7 +111,7 @@ impl Cache {
     /// Gives new keys to the agent of this version, if the node has it.
     pub(super) async fn renew_keys(&self, wanted: Wanted) -> Result<(), Error> {
         let is_ending = self.changes.lock().await;
-        match self.find(&wanted, |record| record.content.version == wanted.content.version) {
+        match self.find(&wanted) {
             Some(entry) if !*is_ending && !self.is_wanted(&entry) => {
                 self.offer(&entry, wanted.source, true).await
             }
@@ -130,7 +130,7 @@ impl Cache {
 
     async fn choose(&self, wanted: &Wanted) -> Result<Lease, Error> {
         self.count_users()?;
-        if let Some(entry) = self.find(wanted, |record| record.content.version == wanted.content.version) {
+        if let Some(entry) = self.find(wanted) {
             let lease = Lease::new(&entry);
             if entry.agent().is_none() && !entry.copy.record().is_laid_out() {
                 self.make_room(wanted, Some(&entry)).await?;
@@ -288,11 +288,12 @@ impl Cache {
         Ok(entry)
     }
 
-    fn find(&self, wanted: &Wanted, is_match: impl Fn(&Record) -> bool) -> Option<Rc<Entry>> {
+    /// The copy of this very version.
+    fn find(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
         let fits = |record: &Record| {
             record.content.origin == wanted.content.origin
                 && self.is_in_place(wanted, record)
-                && is_match(record)
+                && record.content.version == wanted.content.version
         };
         self.entries().into_iter().find(|entry| fits(&entry.copy.record()))
     }
