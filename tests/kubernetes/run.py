@@ -3,7 +3,7 @@
 OSSC_AGENT, OSSC_SERVER   the agent under test, and the test server
 OSSC_PREVIOUS_AGENT       the agent of d038c667, for the tests of upgrades
 OSSC_CLUSTER              the folder of the cluster (default: ~/.cache/ossc/cluster)
-OSSC_SEED                 the seed of the events in test_disruptions.py
+OSSC_TEST_SEED            the seed of the events in test_disruptions.py
 """
 
 import argparse

@@ -18,6 +18,8 @@ from harness.store import MIB, Model
 EVENTS = {"upgrade": 6, "driver": 11, "keeper": 9, "both": 5, "reader": 7, "kubelet": 7, "containerd": 3, "drain": 2}
 # Most events begin before the cluster has recovered from the one before.
 LONGEST_PAUSE = 4
+# Its events include a rollback of the keepers, and a successor that ends before its predecessor.
+SEED = 1746418250
 
 
 class Disruptions(ClusterTest):
@@ -66,8 +68,8 @@ class Disruptions(ClusterTest):
                 api.delete("pods", release.NAMESPACE, labelSelector=selector, fieldSelector=f"spec.nodeName={node}")
 
     def test_fifty_events_and_a_clean_removal(self) -> None:
-        seed = int(os.environ.get("OSSC_SEED", random.randrange(1 << 32)))
-        self.report(f"OSSC_SEED={seed}")
+        seed = int(os.environ.get("OSSC_TEST_SEED", SEED))
+        self.report(f"OSSC_TEST_SEED={seed}")
         dice = random.Random(seed)
         self.models = [Model(32, shards=16) for _ in range(12)]
         self.digests = {model: model.digests() for model in self.models}

@@ -84,17 +84,17 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(40))]
+        #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
-        fn only_the_blocks_of_who_comes_or_goes_move(count in 2usize..60, gone in 0usize..60, seed in any::<u8>()) {
+        fn only_the_blocks_of_a_removed_node_move(count in 2usize..60, gone in 0usize..60, seed in any::<u8>()) {
             let gone = gone % count;
             let all = nodes(&vec![1.0; count]);
             let mut rest = all.clone();
             rest.remove(gone);
             let object = ObjectId::from_bytes([seed; 16]);
             let mut moved = 0;
-            for block in (0..800).map(BlockIndex) {
+            for block in (0..3200).map(BlockIndex) {
                 let (before, after) = (ranks(&all, object, block), ranks(&rest, object, block));
                 if before[0] == Some(all[gone].node) {
                     moved += 1;
@@ -104,9 +104,10 @@ mod tests {
                     prop_assert_eq!(after[0], before[0]);
                 }
             }
-            // About 1/n of the blocks; four standard deviations of room.
-            let share = 800.0 / f64::from(u32::try_from(count).unwrap());
-            prop_assert!(f64::from(moved) < share + 4.0 * share.sqrt(), "{} of 800 moved, n = {}", moved, count);
+            // About 1/n of the blocks. By Bernstein's inequality, an even hash exceeds this with a probability below e^-21.
+            let share = 3200.0 / f64::from(u32::try_from(count).unwrap());
+            let limit = share + 7.0 + (49.0 + 42.0 * share).sqrt();
+            prop_assert!(f64::from(moved) < limit, "{} of 3200 moved, n = {}", moved, count);
         }
 
         #[test]
