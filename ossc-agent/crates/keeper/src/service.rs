@@ -134,10 +134,10 @@ fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) 
     Ok(())
 }
 
-/// Whether a service accepts connections.
+/// Whether a service listens.
 #[must_use]
 pub fn is_running() -> bool {
-    connect().is_ok()
+    service_socket::is_bound(Path::new(SERVICE_SOCKET))
 }
 
 /// Asks the service at the other end of `socket` for a keeper. Returns the connection to it; `None` if the service cannot

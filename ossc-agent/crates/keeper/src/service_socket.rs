@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use nix::errno::Errno;
 use nix::sys::socket::SockType;
 
 use ossc_sys::unix_socket;
@@ -57,7 +58,7 @@ impl<'p> ServiceSocket<'p> {
     /// leaves it vacant for a moment. Returns whether it has.
     pub(super) fn reclaim_name(&mut self) -> io::Result<bool> {
         let is_offered = fs::metadata(self.path).is_ok_and(|found| found.mode() & 0o777 == ENDING_MODE);
-        let is_vacant = !self.has_name() && !is_offered && connect(self.path).is_err();
+        let is_vacant = !self.has_name() && !is_offered && !is_bound(self.path);
         let is_due =
             std::mem::replace(&mut self.was_vacant, is_vacant) && is_vacant || is_offered && !self.has_name();
         if is_due {
@@ -83,7 +84,35 @@ pub(super) fn connect(path: &Path) -> io::Result<OwnedFd> {
     unix_socket::connect_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)
 }
 
+/// Whether a service has the name. A connection would make it start a keeper, so this tries a socket of another type, which
+/// a live socket refuses with `EPROTOTYPE` (unix(7)).
+pub(super) fn is_bound(path: &Path) -> bool {
+    let probe = parent_and_name(path).and_then(|(parent, name)| {
+        unix_socket::connect_in(File::open(parent)?.as_fd(), name, SockType::Stream)
+    });
+    probe.is_err_and(|error| error.raw_os_error() == Some(Errno::EPROTOTYPE as i32))
+}
+
 fn parent_and_name(socket: &Path) -> io::Result<(&Path, &str)> {
     let name = socket.file_name().and_then(|name| name.to_str());
     socket.parent().zip(name).ok_or_else(|| io::ErrorKind::InvalidInput.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+    use super::*;
+
+    #[test]
+    fn a_probe_finds_a_live_service_without_a_connection() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("keeper.sock");
+        assert!(!is_bound(&path));
+        let socket = ServiceSocket::listen(&path).unwrap();
+        assert!(is_bound(&path));
+        assert_eq!(poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO), Ok(0));
+        drop(socket);
+        assert!(path.exists() && !is_bound(&path));
+    }
 }
