@@ -3,6 +3,7 @@
 //! [`serve`] answers the kubelet, [`Api`] reads and labels nodes, and [`metrics`] answers Prometheus. The agent's module
 //! `driver` decides what a volume gets. All of this runs on one thread, in a `LocalSet`.
 
+mod accept;
 mod api;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/csi.rs"]

@@ -15,6 +15,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use super::accept::next_connection;
+
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Limits of the connections, each of which has one request. Prometheus waits 10 s for a scrape.
 const MAX_CONNECTIONS: usize = 32;
@@ -30,10 +32,7 @@ pub async fn serve(
         if connections.len() >= MAX_CONNECTIONS {
             connections.join_next().await;
         }
-        let Ok((socket, _)) = listener.accept().await else {
-            tokio::time::sleep(TIMEOUT / 100).await;
-            continue;
-        };
+        let socket = next_connection("Prometheus", async || listener.accept().await).await;
         let collect = collect.clone();
         connections.spawn_local(async move {
             let service = service_fn(|request: Request<_>| {

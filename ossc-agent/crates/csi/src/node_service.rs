@@ -8,15 +8,12 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::Duration;
 
 use prost::Message;
 use tokio::net::UnixListener;
 
+use super::accept::next_connection;
 use super::grpc::{self, Code, Status};
-
-/// Pause after a connection that could not be accepted, for example because there are no free descriptors.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What the driver tells the kubelet about itself.
 #[derive(Debug, Clone)]
@@ -104,10 +101,7 @@ struct RegistrationStatus {
 /// Answers the kubelet at the plugin's socket.
 pub async fn serve(listener: UnixListener, plugin: Plugin, service: Rc<impl NodeService>) -> Infallible {
     loop {
-        let Ok((socket, _)) = listener.accept().await else {
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
-        };
+        let socket = next_connection("kubelet", async || listener.accept().await).await;
         let (plugin, service) = (plugin.clone(), Rc::clone(&service));
         tokio::task::spawn_local(async move {
             let call = |method, message| call(plugin.clone(), Rc::clone(&service), method, message);

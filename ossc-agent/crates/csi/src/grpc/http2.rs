@@ -1,7 +1,8 @@
 //! The server's side of an HTTP/2 connection (RFC 9113), without I/O.
 //!
 //! It has only what small unary calls need: each response fits into one frame and into the client's initial window. hyper cannot
-//! serve the kubelet, which sends the path of the socket as `:authority` when it registers a plugin.
+//! serve the kubelet, which sends the path of the socket as `:authority` when it registers a plugin
+//! (github.com/grpc/grpc-rust/issues/1876).
 
 use std::collections::HashMap;
 
