@@ -8,6 +8,7 @@
 //! then waiting readers get an error, then the keeper is told that the agent exits. Shutdown for a restart leaves files
 //! and readers as they are and hands them over to the keeper.
 
+mod abandoned_load;
 mod blob_locks;
 mod checkpoint;
 mod command;
@@ -48,6 +49,7 @@ pub(crate) mod volume;
 mod warmup;
 mod way;
 
+pub use abandoned_load::withdraw_abandoned_load;
 pub use blob_locks::download_behind_locks;
 pub use download::{Download, DownloadOptions, download};
 pub use error::{Error, ManifestError};

@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use super::hub_files::{self, HubFiles};
 use super::listing::Listing;
 use super::pending_files::PendingFiles;
-use super::{Error, Outcome, hub_cache, listing, peer_bridge, pipeline};
+use super::{Error, Outcome, abandoned_load, hub_cache, listing, peer_bridge, pipeline};
 use ossc_base::{ByteSize, Object, error_chain, millis};
 use ossc_config::{Config, Environment};
 use ossc_fetch::{Event, Fetcher, FileCounts};
@@ -77,7 +77,8 @@ pub fn download(mut config: Config, options: DownloadOptions) -> Result<Download
     pipeline::runtime()?.block_on(async {
         ossc_sys::signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let download = download_with(&mut config, options, &mut stop).await?;
+        let download = download_with(&mut config, options, &mut stop).await;
+        let download = download.map_err(|error| abandoned_load::explain(error, &config.store.model_dir))?;
         Ok(Download { outcome: stop.received.map_or(download.outcome, Outcome::Interrupted), ..download })
     })
 }

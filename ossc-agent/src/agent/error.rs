@@ -38,6 +38,12 @@ pub enum Error {
          with --exclude, and start again (the files loaded so far are kept)"
     )]
     Missing { missing: usize, all: usize, files: String },
+    /// Only root or the other user can continue the load.
+    #[error(
+        "another user's load into {} has ended before it was complete; `ossc-agent run --sudo` continues it",
+        model_dir.display()
+    )]
+    AbandonedLoad { model_dir: PathBuf },
     /// An offline start needs an earlier load.
     #[error(
         "cannot start offline: {} has no files of this model from an earlier load; start without --offline",

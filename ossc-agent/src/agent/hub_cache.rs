@@ -145,6 +145,14 @@ pub(super) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Re
     withdraw().map_err(failed(cache))
 }
 
+/// Removes all links into the model directory, so that the clients fetch these files themselves.
+pub(super) fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
+    let unlink =
+        |folder: Folder| remove_links(&folder, |_, target, _| target.starts_with(HubCache::MODEL_DIR));
+    Folder::enter(cache).and_then(unlink).map_err(failed(cache))?;
+    tidy(cache)
+}
+
 /// Lets the clients find visible files of the model directory through symbolic links, unless they are handed over.
 pub(super) fn link_staged(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
     let link = |object: &Object| {

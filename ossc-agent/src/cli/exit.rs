@@ -118,6 +118,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
         Error::Store(_)
         | Error::Manifest(_)
         | Error::Incomplete { .. }
+        | Error::AbandonedLoad { .. }
         | Error::NothingRecorded { .. }
         | Error::TooManyFiles { .. }
         | Error::InMemory { .. }

@@ -144,6 +144,11 @@ impl Launch {
         if config.in_memory {
             tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
         }
+        match agent::withdraw_abandoned_load(&config) {
+            Ok(None) => {}
+            Ok(Some(obstacle)) => return self.alone(obstacle),
+            Err(error) => return exit::report(&error, self.log_on_stderr),
+        }
         let is_llama_cpp = |word: &OsString| word.to_str().is_some_and(|word| LLAMA_OPTIONS.contains(&word));
         let has_locks = config.hub_cache.as_ref().is_some_and(|cache| cache.hub == Hub::HuggingFace)
             && !config.command.iter().any(is_llama_cpp);

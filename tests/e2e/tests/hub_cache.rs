@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use e2e::agent::{ALL_COMPLETE, Build, FILE_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::events::named;
 use e2e::eventually::eventually;
@@ -18,13 +18,14 @@ use e2e::process::Process;
 use e2e::scratch::{run, unshare_mount_namespace};
 use e2e::test_node::TestNode;
 use e2e::user;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, umask};
 use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
 use crate::MIB;
 use crate::download::expect;
 use crate::hub::{FIND, SCAN, agent, cache, client, folder, load, site_with, snapshot};
+use crate::keeper::keepers;
 
 const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
@@ -188,6 +189,29 @@ fn the_keeper_of_a_killed_agent_leaves_the_cache_to_its_user() -> anyhow::Result
         remove_as_user(&folder(&site))?;
     }
     Ok(())
+}
+
+#[test]
+fn the_user_continues_a_load_whose_agent_and_keeper_were_killed() -> anyhow::Result<()> {
+    let site = site()?;
+    let refused = site.origin().server().faults().add(refusal(WEIGHTS));
+    let mut running = agent(&site).spawn()?;
+    running.wait_for(FILES_VISIBLE)?;
+    // A stopped agent cannot start a new keeper.
+    running.process().signal(Signal::SIGSTOP)?;
+    let [keeper] = keepers(&folder(&site).join("ossc"))?[..] else { bail!("not one keeper") };
+    kill(keeper, Signal::SIGKILL)?;
+    running.process().signal(Signal::SIGKILL)?;
+    running.wait()?;
+    refused.remove();
+    // No process of root is left that could give the files to the user.
+    let refusal = download(&site, &user::SETPRIV)?.output()?;
+    expect(&refusal, exit::LOCAL)?;
+    ensure!(String::from_utf8_lossy(&refusal.stderr).contains("run --sudo"), "{refusal:?}");
+    run(Command::new(Build::UnderTest.binary()?).args(["hide", "--state-dir"]).arg(site.state_dir()))?;
+    by_download(&site)?;
+    verify(&site, &snapshot(&site)?)?;
+    remove_as_user(&folder(&site))
 }
 
 /// Waits until the user can list the folder of a model and has no broken link in it, and removes it.

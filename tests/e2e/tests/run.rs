@@ -1,5 +1,6 @@
 //! Tests of `ossc-agent run`: each way, and what the program gets in it.
 
+mod abandoned;
 mod differential;
 mod llama;
 mod machine;

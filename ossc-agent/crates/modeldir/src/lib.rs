@@ -49,6 +49,7 @@ mod start_plan;
 mod state_dir;
 #[cfg(test)]
 mod tests;
+mod usage_lock;
 mod verifier;
 
 use std::fs;
@@ -75,6 +76,7 @@ pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_plan::objects_needing_checksum;
+pub use usage_lock::UsageLock;
 pub use verifier::{Hasher, digest_of};
 
 use publish::PendingStart;

@@ -32,6 +32,7 @@ use super::object_path::{ObjectPath, STATE_DIR};
 use super::own_files::OwnFiles;
 use super::ready_file::ReadyRecord;
 use super::rollback::Rollback;
+use super::usage_lock::UsageLock;
 use ossc_sys::file::{self, FileStat};
 
 use access::{Access, SHARED_FILE_MODE};
@@ -70,6 +71,7 @@ pub(super) struct StateDir {
     own_files: Arc<OwnFiles>,
     /// Released when the last reference is dropped.
     _lock: Arc<Lock>,
+    _usage: Option<UsageLock>,
 }
 
 /// Contents of the ready files of a model directory.
@@ -90,6 +92,7 @@ impl StateDir {
     /// `timeout` for the lock of an agent that has ended.
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self, Error> {
         let path = model.path().join(STATE_DIR);
+        let usage = UsageLock::acquire(model.root());
         let mut dir = open_directory(model.root(), STATE_DIR, &path, rollback)?;
         let examine = |dir: &File| FileStat::of(dir).map_err(Error::io("examine", &path));
         let mut stat = examine(&dir)?;
@@ -116,7 +119,7 @@ impl StateDir {
             rollback.push(move || access.share());
         }
         let own_files = Arc::clone(model.own_files());
-        Ok(Self { path, incoming, ready, access, own_files, _lock: lock })
+        Ok(Self { path, incoming, ready, access, own_files, _lock: lock, _usage: usage })
     }
 
     /// Lets other users read the directory, unless it has a hidden file.

@@ -14,7 +14,7 @@ use nix::sys::stat::Mode;
 
 use super::{Config, answer};
 use crate::protocol::{self, Message, Received};
-use ossc_modeldir::model_link;
+use ossc_modeldir::{UsageLock, model_link};
 
 /// Longest path in bytes (PATH_MAX, limits.h).
 const PATH_MAX: u64 = 4096;
@@ -28,6 +28,7 @@ pub(super) struct ModelDir {
     is_outer: bool,
     /// Keeps `path` valid.
     _descriptor: OwnedFd,
+    _usage: Option<UsageLock>,
 }
 
 impl ModelDir {
@@ -58,7 +59,7 @@ impl ModelDir {
     fn new(descriptor: OwnedFd, name: Option<PathBuf>, is_outer: bool) -> io::Result<Self> {
         let path = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
         let name = name.map_or_else(|| path.read_link(), Ok)?;
-        Ok(Self { path, name, is_outer, _descriptor: descriptor })
+        Ok(Self { path, name, is_outer, _usage: UsageLock::acquire(&descriptor), _descriptor: descriptor })
     }
 
     /// A path by which this process reaches the directory.

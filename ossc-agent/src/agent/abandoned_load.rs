@@ -1,0 +1,72 @@
+//! Keeps the program of `run` from reading the holes of an abandoned load.
+//!
+//! After a power loss, or a kill of both agent and keeper, incomplete files stay visible until root starts an agent or `hide`. A
+//! `run` without a gate calls this first.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use nix::unistd::geteuid;
+
+use super::other_load::is_loaded_by_other_user;
+use super::{Error, hide_incomplete, hub_cache};
+use ossc_config::Config;
+use ossc_modeldir::{STATE_DIR, UsageLock};
+use ossc_sys::file::has_hole;
+use ossc_sys::file_tree::FileTree;
+
+/// Mode bits of a state directory that other users may enter, which it gets when its load is complete.
+const OPEN_TO_OTHERS: u32 = 0o001;
+
+/// Whether a load has not been completed, and neither an agent nor a keeper looks after it.
+fn is_abandoned(model_dir: &Path) -> bool {
+    fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
+        && !UsageLock::is_held(model_dir)
+}
+
+/// Takes the incomplete files of an abandoned load out of the program's way. Returns why this user cannot load the model, if its
+/// client has to.
+///
+/// # Errors
+/// If the program would read holes.
+pub fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> {
+    let model_dir = &config.store.model_dir;
+    if !is_abandoned(model_dir) {
+        return Ok(None);
+    }
+    if !is_loaded_by_other_user(model_dir) {
+        // Only root's loads show incomplete files. The download reports what is wrong with the directory.
+        if geteuid().is_root() {
+            hide_incomplete(model_dir).ok();
+        }
+        return Ok(None);
+    }
+    let abandoned = Error::AbandonedLoad { model_dir: model_dir.clone() };
+    match &config.hub_cache {
+        Some(cache) if hub_cache::unlink_staged(cache).is_ok() => Ok(Some(abandoned)),
+        // Releases before d038c667 leave the state directory of a complete model closed.
+        None if !has_holes(model_dir) => Ok(None),
+        _ => Err(abandoned),
+    }
+}
+
+/// Replaces the error of a download that the closed state directory of an abandoned load has caused.
+pub(super) fn explain(error: Error, model_dir: &Path) -> Error {
+    match error {
+        Error::Store(_) if is_loaded_by_other_user(model_dir) && is_abandoned(model_dir) => {
+            Error::AbandonedLoad { model_dir: model_dir.to_owned() }
+        }
+        error => error,
+    }
+}
+
+/// Whether a file has a hole, or cannot be opened, as behind a kernel lock.
+fn has_holes(model_dir: &Path) -> bool {
+    let mut tree = FileTree::default();
+    tree.add(model_dir, |name| name == STATE_DIR).is_err()
+        || tree
+            .files
+            .iter()
+            .any(|(path, _)| File::open(path).and_then(|file| has_hole(&file)).unwrap_or(true))
+}

@@ -1,0 +1,85 @@
+//! Tests of `run` after a load of root has lost agent and keeper, as in a power loss.
+
+use std::path::Path;
+
+use anyhow::{bail, ensure};
+use e2e::agent::{AgentCommand, FILES_VISIBLE, exit};
+use nix::sys::signal::{Signal, kill};
+
+use super::machine::{Machine, SHARDS, expect_way, wait_for_line};
+use super::{READ_BUCKET, VLLM, expect_bucket, expect_model};
+use crate::keeper::{keepers, kill_agent};
+
+/// Starts root in a container without capabilities.
+const WITHOUT_CAPABILITIES: [&str; 3] = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-all"];
+
+/// Kills agent and keeper while the store withholds the objects of `pattern`.
+fn abandon(machine: &Machine, start: &AgentCommand, model_dir: &Path, pattern: &str) -> anyhow::Result<()> {
+    let stall = machine.site.origin().server().faults().add(Machine::stall(pattern));
+    let mut agent = start.spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    // A stopped agent cannot start a new keeper.
+    agent.process().signal(Signal::SIGSTOP)?;
+    let [keeper] = keepers(model_dir)?[..] else { bail!("not one keeper") };
+    kill(keeper, Signal::SIGKILL)?;
+    agent.process().signal(Signal::SIGKILL)?;
+    agent.wait()?;
+    stall.remove();
+    Ok(())
+}
+
+fn abandoned_cache() -> anyhow::Result<Machine> {
+    let machine = Machine::with_hub(&[])?;
+    let start = machine.site.agent().env_remove("MODEL_DIR").env("HOME", machine.home());
+    abandon(&machine, &start, &machine.cache().join("models--org--name/ossc"), SHARDS[1])?;
+    Ok(machine)
+}
+
+#[test]
+fn the_client_fetches_the_files_of_an_abandoned_load() -> anyhow::Result<()> {
+    let machine = abandoned_cache()?;
+    let running = machine.run().command(VLLM).spawn()?;
+    expect_way(&running, "alone")?;
+    let ended = running.wait()?;
+    ensure!(ended.log_text().contains("--sudo"), "{}", ended.log_text());
+    expect_model(&machine, &ended)
+}
+
+#[test]
+fn root_without_a_gate_hides_the_files_of_an_abandoned_load() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    abandon(&machine, &machine.site.agent(), &machine.site.model_dir(), "*.bin")?;
+    let start = machine.run_as_root().wrapped_by(WITHOUT_CAPABILITIES).arg("--offline");
+    let ended = start.command(["sh", "-c", r#"ls "$MODEL_DIR""#]).run()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(!ended.output.contains(".bin"), "{}", ended.output);
+    Ok(())
+}
+
+#[test]
+fn no_program_starts_on_the_holes_of_an_abandoned_load() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    abandon(&machine, &machine.site.agent(), &machine.site.model_dir(), "*.bin")?;
+    for start in [machine.run(), machine.run().arg("--offline")] {
+        let refused = start.command(READ_BUCKET).run()?;
+        refused.expect_status(exit::LOCAL)?;
+        ensure!(refused.output.is_empty() && refused.log_text().contains("--sudo"), "{}", refused.log_text());
+    }
+    expect_bucket(&machine, &machine.run_as_root().command(READ_BUCKET).run()?)
+}
+
+#[test]
+fn a_load_whose_keeper_waits_is_not_abandoned() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let mut killed = machine.site.agent().spawn()?;
+    killed.wait_for(FILES_VISIBLE)?;
+    kill_agent(&mut killed)?;
+    let running = machine.run().command(READ_BUCKET).spawn()?;
+    expect_way(&running, "present")?;
+    wait_for_line(&running, "started")?;
+    stall.remove();
+    let next = machine.site.agent().spawn()?;
+    expect_bucket(&machine, &running.wait()?)?;
+    next.terminate()?.expect_status(exit::OK)
+}
