@@ -69,7 +69,6 @@ pub(super) fn report(args: &Args, columns: &[&Column], load: &str, scratch: &Pat
     compile("like_ossutil.go")?;
     let memory = Mount::tmpfs(scratch.join("memory"), places::OPTIONS)?;
     let comparison = Comparison { args, reader: Reader::compile()?, packages, disk: scratch, memory };
-    let machine = machine::hardware(scratch)?;
     let mut measured = Results::default();
     for column in columns {
         let began = Instant::now();
@@ -77,11 +76,11 @@ pub(super) fn report(args: &Args, columns: &[&Column], load: &str, scratch: &Pat
         eprintln!("{} took {} s", column.name, began.elapsed().as_secs());
         if !args.quick && args.tool.is_empty() {
             let mut all = Results::read(&cmd::root())?;
-            all.insert(&machine, result.clone());
+            all.insert(result.clone());
             quotes::publish(&cmd::root(), &all)?;
             eprintln!("written to {}", page::PAGE);
         }
-        measured.insert(&machine, result);
+        measured.insert(result);
     }
     Ok(page::tables(&measured))
 }
@@ -140,6 +139,7 @@ impl Comparison<'_> {
             name: column.name.to_owned(),
             setting: format!("{}, {}", model.size, column.path.describe()),
             link_seconds: (link > 0).then(|| (model.bytes * 1000 / link) as f64 / 1e3),
+            machine: machine::hardware(self.disk)?,
             date: machine::today(),
             load: load.to_owned(),
             cells,

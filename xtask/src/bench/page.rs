@@ -1,5 +1,7 @@
 //! Writes docs/bench/README.md from the results of the comparison. Pure functions, without I/O.
 
+use std::collections::BTreeMap;
+
 use super::columns::{COLUMNS, Goal};
 use super::contenders::Tool;
 use super::results::{Cell, Measured, Results};
@@ -50,7 +52,7 @@ pub(super) fn text(results: &Results) -> String {
     format!("# How long until a model can be used?\n\n{}{missing}{METHOD}", tables(results))
 }
 
-/// The tables of the measured columns, and the machine.
+/// The tables of the measured columns, and their machines.
 pub(super) fn tables(results: &Results) -> String {
     let (mut used, mut loaded) = (Vec::new(), Vec::new());
     for column in &COLUMNS {
@@ -78,7 +80,14 @@ pub(super) fn tables(results: &Results) -> String {
         let rows = tool_rows(&loaded, |tool| tool.name().to_owned(), memory);
         text += &format!("{}{rows}\n", head("peak memory of the process, MiB", &loaded));
     }
-    if text.is_empty() { text } else { format!("{text}{}\n", results.machine) }
+    let mut machines = BTreeMap::<_, Vec<_>>::new();
+    for (_, column) in used.iter().chain(&loaded) {
+        machines.entry(&column.machine).or_default().push(format!("`{}`", column.name));
+    }
+    for (machine, names) in machines {
+        text += &format!("The machine of {}:\n\n{machine}\n", names.join(", "));
+    }
+    text
 }
 
 fn head(corner: &str, columns: &[Headed<'_>]) -> String {
@@ -129,11 +138,12 @@ mod tests {
         let mut results = Results::default();
         let cells: [(_, &[_]); 3] =
             [(Tool::S5cmd, &[9.0]), (Tool::AgentDownload, &[3.0, 1.0, 2.0]), (Tool::Crt, &[])];
-        results.insert("", measured("distant-cdn", &cells));
+        results.insert(measured("distant-cdn", &cells));
         let page = text(&results);
         let rows = "| ossc-agent download | 2.0 (1.0-3.0) |\n| s5cmd | 9.0 |\n| AWS CRT | failed |\n\
                     | the link alone | 1.0 |\n| column, rounds | `distant-cdn`, 3 |\n";
         assert!(page.contains(rows), "{page}");
+        assert!(page.contains("The machine of `distant-cdn`:\n\n- processor: one\n"), "{page}");
         assert!(page.contains(
             "Not measured: `near-files`, `near-https`, `distant-30ms`, `distant-100ms`, `distant-gig"
         ));

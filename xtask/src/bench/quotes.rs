@@ -138,8 +138,8 @@ mod tests {
     fn only_medians_of_enough_rounds_are_quoted() {
         let five = [5.0, 1.0, 2.0, 90.0, 3.0];
         let mut results = Results::default();
-        results.insert("", measured("near-files", &[(Tool::Agent, &five), (Tool::S5cmd, &five[1..])]));
-        results.insert("", measured("llama", &[(Tool::Agent, &five), (Tool::Rclone, &[1.0])]));
+        results.insert(measured("near-files", &[(Tool::Agent, &five), (Tool::S5cmd, &five[1..])]));
+        results.insert(measured("llama", &[(Tool::Agent, &five), (Tool::Rclone, &[1.0])]));
         let quoted: Vec<_> = groups(&results, 0).into_iter().map(|group| (group.title, group.bars)).collect();
         assert_eq!(quoted, [("Until llama.cpp answers (1 x 1 MiB)".to_owned(), vec![("with ossc", 3.0)])]);
     }

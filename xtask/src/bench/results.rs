@@ -14,11 +14,9 @@ use super::table::{median, sorted};
 
 const FILE: &str = "docs/bench/results.json";
 
-/// All columns that were measured on one machine.
+/// All measured columns.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Results {
-    /// Markdown list that describes the machine.
-    pub(super) machine: String,
     columns: Vec<Measured>,
 }
 
@@ -31,6 +29,8 @@ pub(super) struct Measured {
     pub(super) setting: String,
     /// Time that the link needs for the model, if it has a limit.
     pub(super) link_seconds: Option<f64>,
+    /// Markdown list that describes the machine. Only figures of one column are compared.
+    pub(super) machine: String,
     pub(super) date: String,
     /// Load average of the machine when the command began.
     pub(super) load: String,
@@ -58,12 +58,10 @@ impl Results {
         fs::write(root.join(FILE), text).with_context(|| format!("cannot write {FILE}"))
     }
 
-    /// Adds a column or replaces it. Columns of another machine are dropped, because they cannot be compared.
-    pub(super) fn insert(&mut self, machine: &str, column: Measured) {
-        let is_same_machine = self.machine == machine;
-        self.columns.retain(|known| is_same_machine && known.name != column.name);
+    /// Adds a column or replaces it.
+    pub(super) fn insert(&mut self, column: Measured) {
+        self.columns.retain(|known| known.name != column.name);
         self.columns.push(column);
-        machine.clone_into(&mut self.machine);
     }
 
     pub(super) fn column(&self, name: &str) -> Option<&Measured> {
@@ -99,6 +97,7 @@ pub(super) mod tests {
             name: name.to_owned(),
             setting: "1 x 1 MiB".to_owned(),
             link_seconds: Some(1.0),
+            machine: "- processor: one\n".to_owned(),
             date: "2026-01-02".to_owned(),
             load: "0.01".to_owned(),
             cells: cells.iter().map(cell).collect(),
@@ -106,15 +105,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_run_keeps_the_other_columns_of_its_machine() {
+    fn a_run_keeps_the_other_columns() {
         let mut results = Results::default();
         for (name, seconds) in [("a", 1.0), ("b", 2.0), ("a", 3.0)] {
-            results.insert("one", measured(name, &[(Tool::Agent, &[seconds])]));
+            results.insert(measured(name, &[(Tool::Agent, &[seconds])]));
         }
-        let medians =
-            |results: &Results| ["a", "b"].map(|name| Some(results.column(name)?.cells[0].median()));
-        assert_eq!(medians(&results), [Some(3.0), Some(2.0)]);
-        results.insert("another", measured("b", &[(Tool::Agent, &[4.0])]));
-        assert_eq!(medians(&results), [None, Some(4.0)]);
+        let medians = ["a", "b"].map(|name| Some(results.column(name)?.cells[0].median()));
+        assert_eq!(medians, [Some(3.0), Some(2.0)]);
     }
 }
