@@ -57,6 +57,10 @@ class Keys(ClusterTest):
         # The kubelet sets this attribute itself.
         self.start({}, **{"csi.storage.k8s.io/pod.namespace": "trusted"}).expect_refusal("AccessDenied")
 
+    def test_a_pod_cannot_pass_its_volume_off_as_a_claim(self) -> None:
+        forged = {"csi.storage.k8s.io/ephemeral": "false", "model": self.model.name}
+        self.report(self.start({}, **forged).expect_refusal("volume attribute model"))
+
     def test_only_listed_endpoints_are_asked(self) -> None:
         port = store.HUB_PORT + 1
         unlisted, keys = self.serve(self.model, port=port), store.variables(store.KEY)

@@ -27,7 +27,7 @@ RESTRICTED = {
 }
 
 
-def volume(model: Model | str, secret: str = "keys", **attributes: str) -> Object:
+def volume(model: Model | str, /, secret: str = "keys", **attributes: str) -> Object:
     url = model if isinstance(model, str) else model.url
     keys = {"nodePublishSecretRef": {"name": secret}} if secret else {}
     return {"csi": {"driver": "ossc", "readOnly": True, "volumeAttributes": {"from": url, **attributes}, **keys}}
