@@ -15,6 +15,7 @@ mod ebpf;
 mod fuzz;
 mod kubernetes;
 mod lint;
+mod manual;
 mod plot;
 mod server;
 mod setup;

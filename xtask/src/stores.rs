@@ -7,6 +7,7 @@
 mod ceph;
 mod flipped_bits;
 mod servers;
+mod shared_order;
 
 use std::fs;
 use std::net::TcpListener;

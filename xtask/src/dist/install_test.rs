@@ -4,7 +4,7 @@
 //! 1. Install it, run the README's first command (`first_command`), write the configuration from its example, and start an inference unit that wants the agent.
 //! 2. Upgrade the package while that unit reads.
 //! 3. Kill agent and keeper together.
-//! 4. Add a second model with its own unit.
+//! 4. Add models with units of their own, one of them as the guide says (`guide`).
 //! 5. Reset the machine while that model is loaded.
 //! 6. Remove and purge the package.
 //!
@@ -14,6 +14,7 @@
 
 mod container;
 mod first_command;
+mod guide;
 mod image;
 mod releases;
 mod rpm;
@@ -65,6 +66,7 @@ pub(super) fn test_packages(
     let next = Release { version: format!("{}+next", release.version), epoch: release.epoch.clone() };
     let next = packages(&next, &programs[..1], &scratch.path().join("next"))?;
     cmd::run(&mut cmd::cargo(&["build", "--quiet", "--package=oss-server"]))?;
+    guide::test_cargo_install(scratch.path())?;
     let objects = scratch.path().join("objects");
     make_objects(&objects)?;
     rpm::test_rpm(&first[1], &next[1])?;
@@ -102,6 +104,7 @@ fn steps(container: &mut Container, server: &Server, objects: &Path) -> Result<(
     let before = files(container)?;
     install(container, server, objects)?;
     load(container, objects)?;
+    guide::test_service(container, objects)?;
     second_model(container)?;
     reset(container)?;
     container.run("dpkg --remove ossc >/dev/null")?;

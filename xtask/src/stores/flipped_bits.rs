@@ -7,15 +7,14 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
 
-use super::servers::Kind;
-use super::{KEY_ID, KEY_SECRET, PREFIX};
+use super::servers::{Kind, client};
+use super::{PREFIX, shared_order};
 use crate::{cmd, toolchain};
 
 /// Names and sizes. Both clients upload files above 8 MiB in parts.
@@ -65,21 +64,9 @@ pub(super) fn test(kinds: &[Kind], programs: &Path, scratch: &Path) -> Result<()
             let line = download(&url, port, &copy)?;
             ensure!(line.contains("fetched 0 B"), "the files of `aws s3 sync` were not taken over: {line}");
         }
+        shared_order::test(programs, port, &files, &dir)?;
     }
     Ok(())
-}
-
-/// A client that knows no other server, and no other keys.
-fn client(program: &Path, port: u16, home: &Path) -> Command {
-    let mut command = Command::new(program);
-    command
-        .env_clear()
-        .env("HOME", home)
-        .env("LANG", "C.UTF-8")
-        .env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"));
-    command.envs([("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", KEY_SECRET)]);
-    command.envs([("AWS_REGION", "us-east-1"), ("AWS_EC2_METADATA_DISABLED", "true")]);
-    command
 }
 
 /// Returns the last line of the download, without the directory.

@@ -100,6 +100,19 @@ impl Kind {
     }
 }
 
+/// A client that knows no other server, and no other keys.
+pub(super) fn client(program: &Path, port: u16, home: &Path) -> Command {
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .env("HOME", home)
+        .env("LANG", "C.UTF-8")
+        .env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"));
+    command.envs([("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", KEY_SECRET)]);
+    command.envs([("AWS_REGION", "us-east-1"), ("AWS_EC2_METADATA_DISABLED", "true")]);
+    command
+}
+
 /// One node (garagehq.deuxfleurs.fr "Quick Start").
 fn garage_config(address: &str, rpc_port: u16) -> String {
     format!(

@@ -11,8 +11,8 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::container::Container;
-use super::{OBJECTS, has_event, install, report_step};
-use crate::server::Server;
+use super::{OBJECTS, RATE, has_event, install, report_step};
+use crate::server::{Dialect, REPOSITORY, Server, Settings};
 
 const RELEASES: [&str; 2] = ["bookworm", "trixie"];
 /// Starts an agent in namespaces of its own, as a container has them.
@@ -25,8 +25,9 @@ pub(super) fn test_units(package: &Path, server: &Server, objects: &Path) -> Res
     for release in RELEASES {
         let mut container = Container::boot(release)?;
         fs::copy(package, container.root().join("root/first.deb"))?;
-        let outcome =
-            check(&container, server, objects).and_then(|()| check_keeper(&mut container, server, objects));
+        let outcome = check(&container, server, objects)
+            .and_then(|()| check_keeper(&mut container, server, objects))
+            .and_then(|()| check_hand_over(&mut container, objects));
         if outcome.is_err() {
             container.run("journalctl --no-pager --output=short-precise | tail -n 100 >&2").ok();
         }
@@ -34,7 +35,7 @@ pub(super) fn test_units(package: &Path, server: &Server, objects: &Path) -> Res
         let version = container.output("systemctl --version")?;
         let version = version.lines().next().unwrap_or_default();
         report_step(&format!(
-            "{version}: single reads wait in the unit, the doctor says so, and the keeper holds readers"
+            "{version}: single reads wait in the unit, the doctor says so, and the keeper holds readers and hands over a cache"
         ));
     }
     Ok(())
@@ -91,4 +92,32 @@ fn check_keeper(container: &mut Container, server: &Server, objects: &Path) -> R
     let read = fs::read(container.root().join("root/read"))?;
     ensure!(read == fs::read(objects.join(name))?, "the reader got wrong bytes");
     Ok(())
+}
+
+/// Kills the container of an agent that loads into a user's cache. The keeper's unit must be able to give the files to that user.
+fn check_hand_over(container: &mut Container, objects: &Path) -> Result<()> {
+    let hub = Server::start(&Settings {
+        directory: Some(objects.to_owned()),
+        dialect: Dialect::HuggingFace,
+        public: true,
+        rate: Some(RATE),
+        build: Some("debug"),
+        ..Settings::default()
+    })?;
+    let settings =
+        format!("HF_HUB_CACHE=/srv/hub\nSSL_CERT_FILE=/srv/home/ca.pem\nHF_ENDPOINT={}\n", hub.endpoint());
+    fs::write(container.root().join("root/hub"), settings)?;
+    // The default configuration is that of the unit.
+    container.run(&format!(
+        "install --directory --owner=nobody /srv/hub
+         echo {{}} > /root/empty.json
+         {} --config /root/empty.json --from hf://{REPOSITORY} --include '*' --takeover-deadline 1",
+        POD.replace("pod", "hub")
+    ))?;
+    container.wait_for("the files to appear", |container| has_event(container, "hub", "files_visible"))?;
+    container.run("test -n \"$(find /srv/hub -type d -user root)\" && systemctl kill --signal=KILL hub")?;
+    container.wait_for("the keeper to hand over the cache", |container| {
+        Ok(container.succeeds("test -z \"$(find /srv/hub -type d -user root)\""))
+    })?;
+    container.run("runuser -u nobody -- rm -r /srv/hub/models--*")
 }

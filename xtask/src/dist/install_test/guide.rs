@@ -1,0 +1,55 @@
+//! Runs the manual's commands that install the program and set up a service, as printed.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use super::OBJECTS;
+use super::container::Container;
+use crate::dist::report_step;
+use crate::server::{BUCKET, Dialect, KEY_ID, KEY_SECRET, Server, Settings};
+use crate::{cmd, manual};
+
+const INSTALL: &str = "start/install.md";
+const GUIDE: &str = "guides/systemd-and-docker.md";
+/// Stands for sudo. It ends `--watch`, as the administrator would.
+const SUDO: &str = r#"sudo() { case "$*" in *--watch) timeout 2 "$@" || test $? = 124;; *) "$@";; esac; }"#;
+
+/// Installs the program with cargo, and copies it. Both go to folders in `scratch`.
+pub(super) fn test_cargo_install(scratch: &Path) -> Result<()> {
+    let (root, copy) = (scratch.join("cargo"), scratch.join("ossc-agent"));
+    let script = format!(
+        "{SUDO}\nPATH=$CARGO_INSTALL_ROOT/bin:$PATH\n{}{}",
+        manual::block(INSTALL, "cargo install")?,
+        manual::block(INSTALL, "sudo install")?.replace("/usr/local/bin/", "\"$0\"")
+    );
+    cmd::run(cmd::like_cargo("sh", &["-ec", &script]).arg(&copy).env("CARGO_INSTALL_ROOT", &root))?;
+    ensure!(fs::read(copy)? == fs::read(root.join("bin/ossc-agent"))?, "another program was copied");
+    report_step("the manual's commands install the program with cargo");
+    Ok(())
+}
+
+pub(super) fn test_service(container: &Container, objects: &Path) -> Result<()> {
+    let store = Server::start(&Settings {
+        directory: Some(objects.to_owned()),
+        dialect: Dialect::S3,
+        build: Some("debug"),
+        ..Settings::default()
+    })?;
+    let config = manual::block(GUIDE, "modelDir")?.replace("http://minio.example:9000", store.endpoint());
+    let config = config.replace("my-bucket/qwen3", BUCKET);
+    fs::write(container.root().join("etc/oss-connector/qwen3.json"), config)?;
+    let keys = format!(r#"{{"AccessKeyId": "{KEY_ID}", "AccessKeySecret": "{KEY_SECRET}"}}"#);
+    fs::write(container.root().join("root/keys.json"), keys)?;
+    let printed =
+        container.output(&format!("{SUDO}\ncd /root\n{}", manual::block(GUIDE, "systemctl enable")?))?;
+    ensure!(printed.contains(OBJECTS[0]), "`status` does not show the model:\n{printed}");
+    let read = container.output("cd /srv/qwen3 && runuser -u nobody -- sha256sum *")?;
+    let wanted = cmd::output(Command::new("sha256sum").args(OBJECTS).current_dir(objects))?;
+    ensure!(read == wanted, "the reader got wrong bytes");
+    container.run("systemctl disable --quiet --now ossc-agent@qwen3")?;
+    report_step("the guide's commands set up a service, and an ordinary user reads its model");
+    Ok(())
+}
