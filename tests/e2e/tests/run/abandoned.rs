@@ -1,4 +1,4 @@
-//! Tests of `run` after a load of root has lost agent and keeper, as in a power loss.
+//! Tests of `run` after a load of root has lost agent and keeper.
 
 use std::path::Path;
 
