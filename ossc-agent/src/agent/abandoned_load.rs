@@ -36,9 +36,12 @@ pub fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> 
         return Ok(None);
     }
     if !is_loaded_by_other_user(model_dir) {
-        // Only root's loads show incomplete files. The download reports what is wrong with the directory.
-        if geteuid().is_root() {
-            hide_incomplete(model_dir).ok();
+        // Only root's loads show incomplete files. A directory without them may be read-only.
+        if geteuid().is_root()
+            && let Err(error) = hide_incomplete(model_dir)
+            && has_holes(model_dir)
+        {
+            return Err(error);
         }
         return Ok(None);
     }

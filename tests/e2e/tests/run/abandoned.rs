@@ -49,6 +49,12 @@ fn the_client_fetches_the_files_of_an_abandoned_load() -> anyhow::Result<()> {
 fn root_without_a_gate_hides_the_files_of_an_abandoned_load() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     abandon(&machine, &machine.site.agent(), &machine.site.model_dir(), "*.bin")?;
+    let read_only = r#"mount --bind -o ro "$MODEL_DIR" "$MODEL_DIR"; exec "$@""#;
+    let wrapper =
+        ["unshare", "--mount", "sh", "-ec", read_only, "sh"].into_iter().chain(WITHOUT_CAPABILITIES);
+    let refused = machine.run_as_root().wrapped_by(wrapper).arg("--offline").command(READ_BUCKET).run()?;
+    refused.expect_status(exit::LOCAL)?;
+    ensure!(refused.output.is_empty(), "the program has started on files that cannot be hidden");
     let start = machine.run_as_root().wrapped_by(WITHOUT_CAPABILITIES).arg("--offline");
     let ended = start.command(["sh", "-c", r#"ls "$MODEL_DIR""#]).run()?;
     ended.expect_status(exit::OK)?;
