@@ -118,7 +118,7 @@ fn a_nic_is_tried_again_although_no_request_begins() -> anyhow::Result<()> {
         let held = site.origin().server().faults().add(stall);
         // Each of the 8 connections gets one of the 8 blocks, for which the remaining NIC needs about 50 s.
         let agent = site.agent().env("HTTP_SOURCE_IP", links.addresses()).option("--block-size", "16M");
-        let agent = agent.option("--threads", "2").option("--connections", "4").spawn()?;
+        let agent = agent.few_connections().spawn()?;
         ensure!(held.wait_held(8, TIMEOUT), "too few requests");
         links.kill(0)?;
         held.remove();

@@ -14,7 +14,8 @@ use oss_server::Config;
 
 use crate::{MIB, reader_command};
 
-/// Rate limit of the server in bytes per second. It is low enough that the readers need missing bytes.
+/// Rate limit of the server in bytes per second. It is low enough that the readers need missing bytes, and so high
+/// that a block of one of 8 connections takes far less than the second after which it would be hedged.
 const RATE: u64 = 100_000_000;
 /// Kinds of readers, four of each. Some need the same ranges: mappings and digests need the whole file.
 const KINDS: [&str; 4] = ["pread", "mmap-shared", "io-uring", "sha256sum"];
@@ -28,7 +29,7 @@ fn load_with_readers() -> anyhow::Result<Load> {
     let files = shards(3, 64 * MIB + 77);
     let site = TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, files)?;
     let (targets, copies) = (site.targets(), site.scratch_dir());
-    let agent = site.agent().option("--log-level", "debug").spawn()?;
+    let agent = site.agent().few_connections().option("--log-level", "debug").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     let readers = (0..16)
         .map(|index| {

@@ -386,9 +386,12 @@ fn a_node_that_finds_nobody_begins_with_few_requests() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
     let stall = cluster.origin().server().faults().add(stall);
-    let agent = cluster.agent(0).option("--connections", "64").option("--block-size", "1M").spawn()?;
+    let agent = cluster.agent(0).option("--threads", "2").option("--connections", "64");
+    let agent = agent.option("--block-size", "1M").option("--log-level", "debug").spawn()?;
     // A load without peers begins with 8 connections, and takes 32 if the first response is late.
     ensure!(stall.wait_held(32, TIMEOUT), "only {} requests have started", stall.hits());
+    let growth = agent.wait_for("concurrency_changed")?;
+    ensure!(growth.field("before") == Some(&8.into()), "{}", growth.line());
     let has_more = stall.wait_held(33, Duration::from_millis(200));
     ensure!(!has_more, "{} requests started before the first response", stall.hits());
     stall.remove();

@@ -13,7 +13,7 @@ use super::connections::Connections;
 use super::hashers::Hashers;
 use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
-use super::parts::PartPolicy;
+use super::parts::{PartPolicy, PathEstimate};
 use super::queue::Queue;
 use super::rate_limit::{ClusterRateLimiter, RateLimiter};
 use super::request_size;
@@ -23,19 +23,15 @@ use super::stall_detector::StallDetector;
 use super::sync::Lock;
 use super::write_slots::WriteSlots;
 use super::{Config, Event, FetchCallback};
-use ossc_base::{BlockSize, FileId};
+use ossc_base::FileId;
 use ossc_modeldir::{File, Store};
 use ossc_peer::Peers;
 use ossc_sys::process;
 
 /// Connections take at most one in this many of the free descriptors. The gate leaves them as many.
 const DESCRIPTOR_RATIO: u64 = 8;
-/// A block that a near store sends within this time is never fetched in parts.
-const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
-/// From this many connections on, a reader of a small block would wait long for its share of a slow link.
-const MANY_CONNECTIONS: u32 = 32;
-/// Smallest size of the parts into which a long read is divided.
-const MIN_PART_BYTES: u64 = 512 << 10;
+/// How often the policy for parts is checked for the readers that wait.
+const POLICY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// State that all connections share.
 pub(super) struct FetchContext {
@@ -136,20 +132,31 @@ impl FetchContext {
         }
     }
 
-    /// How readers of this file get their bytes in parts. `None` if whole blocks do: the store is near, and
-    /// a block arrives soon, or is small and shares the link with few others.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+    /// How readers of this file get their bytes in parts. `None` if whole blocks do.
     pub(super) fn part_policy(&self, file: &File) -> Option<PartPolicy> {
-        let (is_distant, latency, speed) = self.connections.with(|path| {
-            let is_distant = path.is_distant() || self.has_early_readers && path.may_be_distant();
-            (is_distant, path.latency(), path.speed().unwrap_or(0.0))
+        let peak_connections = self.connections.peak();
+        let path = self.connections.with(|path| PathEstimate {
+            is_distant: path.is_distant() || self.has_early_readers && path.may_be_distant(),
+            latency: path.latency(),
+            speed: path.speed(),
+            peak_connections,
         });
-        let block = file.layout().block_size();
-        let is_slow = block.bytes() as f64 > speed * MAX_BLOCK_TIME.as_secs_f64();
-        let may_hedge = is_distant || is_slow && block > BlockSize::MIN_AUTOMATIC;
-        let has_parts = may_hedge || is_slow && self.connections.peak() >= MANY_CONNECTIONS;
-        let part_bytes = MIN_PART_BYTES.max((speed * latency.as_secs_f64()) as u64);
-        (has_parts && !self.has_copy).then_some(PartPolicy { part_bytes, may_hedge })
+        PartPolicy::new(file.layout().block_size(), path).filter(|_| !self.has_copy)
+    }
+
+    /// Whenever hedging begins, requests parts for the readers that already wait. They came before the path was measured.
+    /// Runs until its thread ends.
+    pub(super) async fn hedge_for_earlier_readers(self: Arc<Self>) {
+        // All files have the same block size.
+        let Some(file) = self.store.files().first() else { return };
+        let mut was_hedging = false;
+        loop {
+            let hedging = self.part_policy(file).filter(|policy| policy.may_hedge);
+            if let (false, Some(policy)) = (std::mem::replace(&mut was_hedging, hedging.is_some()), hedging) {
+                self.queue.request_parts_of_readers(policy);
+            }
+            tokio::time::sleep(POLICY_INTERVAL).await;
+        }
     }
 
     /// Size of the parts of the last blocks of the load. `None` if whole blocks do. With several NICs they stay whole,

@@ -6,9 +6,20 @@
 //!
 //! The last blocks of a load are also split if they take long, so that all connections work until the end.
 
-use super::scheduler::BlockScheduler;
-use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout};
+use std::time::Duration;
 
+use super::scheduler::BlockScheduler;
+use ossc_base::{BlockIndex, BlockSize, ByteRange, Extent, FileId, Layout};
+
+/// A block that a near store sends within this time is never fetched in parts.
+const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
+/// A block of up to 2 MiB that a near store sends within this time is not hedged, so that its bytes are fetched once.
+const MAX_SMALL_BLOCK_TIME: Duration = Duration::from_secs(1);
+/// From this many connections on, a reader of a small block would wait long for its share of a slow link. With fewer, whole
+/// blocks are better: a restart fetches the parts of an incomplete block again.
+const MANY_CONNECTIONS: u32 = 32;
+/// Smallest size of the parts into which a long read is divided.
+const MIN_PART_BYTES: u64 = 512 << 10;
 /// Most bytes that may be hedged in a row. One read takes at most a quarter of what is left, so that short ones find some.
 const HEDGE_BURST: u64 = 16 << 20;
 /// One byte in this many may be hedged in the long run.
@@ -31,6 +42,31 @@ pub(super) struct PartPolicy {
     pub(super) part_bytes: u64,
     /// Blocks in flight get parts, too, and not only missing ones.
     pub(super) may_hedge: bool,
+}
+
+/// The measurements that a [`PartPolicy`] follows.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct PathEstimate {
+    pub(super) is_distant: bool,
+    pub(super) latency: Duration,
+    /// Bytes per second of one connection; `None` before the first bytes.
+    pub(super) speed: Option<f64>,
+    /// The highest number of active connections so far.
+    pub(super) peak_connections: u32,
+}
+
+impl PartPolicy {
+    /// `None` if whole blocks arrive soon enough.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+    pub(super) fn new(block: BlockSize, path: PathEstimate) -> Option<Self> {
+        let bytes_in = |time: Duration| path.speed.map(|speed| (speed * time.as_secs_f64()) as u64);
+        let is_slow = bytes_in(MAX_BLOCK_TIME).is_none_or(|bytes| bytes < block.bytes());
+        let is_very_slow = bytes_in(MAX_SMALL_BLOCK_TIME).is_some_and(|bytes| bytes < block.bytes());
+        let may_hedge = path.is_distant || is_very_slow || is_slow && block > BlockSize::MIN_AUTOMATIC;
+        let has_parts = may_hedge || is_slow && path.peak_connections >= MANY_CONNECTIONS;
+        let part_bytes = MIN_PART_BYTES.max(bytes_in(path.latency).unwrap_or(0));
+        has_parts.then_some(Self { part_bytes, may_hedge })
+    }
 }
 
 /// A block with parts. The sets of slices have one bit for each.
@@ -211,5 +247,33 @@ impl SplitBlock {
         *slices &= !self.layout.slices_of(self.block, range);
         self.running += 1;
         Part { file: self.file, block: self.block, range, is_awaited }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_a_block_decides_on_parts_and_hedging() {
+        let (small, large) = (BlockSize::MIN_AUTOMATIC, BlockSize::MAX);
+        let (whole, parts, hedging) = (None, Some(false), Some(true));
+        for (block, is_distant, peak_connections, speed, expected) in [
+            (small, false, 32, Some(50e6), whole),
+            (small, false, 32, Some(40e6), parts),
+            (small, false, 32, Some(2.2e6), parts),
+            (small, false, 32, None, parts),
+            (small, false, 8, None, whole),
+            (small, false, 8, Some(2.2e6), whole),
+            (small, false, 8, Some(2e6), hedging),
+            (small, true, 8, Some(1e9), hedging),
+            (large, false, 8, Some(350e6), whole),
+            (large, false, 8, Some(320e6), hedging),
+            (large, false, 8, None, hedging),
+        ] {
+            let path = PathEstimate { is_distant, speed, peak_connections, ..PathEstimate::default() };
+            let may_hedge = PartPolicy::new(block, path).map(|policy| policy.may_hedge);
+            assert_eq!(may_hedge, expected, "{block:?} {path:?}");
+        }
     }
 }

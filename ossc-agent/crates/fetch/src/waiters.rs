@@ -110,9 +110,17 @@ impl Waiters {
         waiters.iter().map(|waiter| (waiter.blocks.clone(), waiter.priority))
     }
 
+    /// The ranges that held readers wait for.
+    pub(super) fn reads(&self) -> impl Iterator<Item = (FileId, ByteRange)> {
+        (0..).map(FileId).zip(&self.by_file).flat_map(|(file, waiters)| {
+            let readers = waiters.iter().filter(|waiter| waiter.priority == Priority::Demand);
+            readers.map(move |reader| (file, reader.range))
+        })
+    }
+
     /// Number of held readers.
     pub(super) fn waiting_readers(&self) -> usize {
-        self.by_file.iter().flatten().filter(|waiter| waiter.priority == Priority::Demand).count()
+        self.reads().count()
     }
 
     fn remove_if(&mut self, file: FileId, is_done: impl FnMut(&mut Waiter) -> bool) -> Vec<FetchCallback> {

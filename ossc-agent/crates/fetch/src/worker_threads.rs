@@ -141,6 +141,9 @@ impl<S: Source + 'static> WorkerThread<S> {
         if let (0, Some(timeout)) = (self.number, shared.retry_policy.reader_timeout) {
             spawn_local(reader_timeout::watch(Arc::clone(shared), timeout));
         }
+        if self.number == 0 {
+            spawn_local(Arc::clone(shared).hedge_for_earlier_readers());
+        }
         let for_peers = if shared.peers.is_some() { shared.connections_with_peers } else { 0 };
         let (mut tasks, mut nth, mut limit) = (JoinSet::new(), 0, 0);
         let worker = |number: u32| {

@@ -84,7 +84,8 @@ fn readers_see_the_files_of_both_stores() -> anyhow::Result<()> {
 fn load_from_both_stores() -> anyhow::Result<Load> {
     let config = Config { rate: RATE, ..Config::default() };
     let site = TwoStores::new(&config, shards(2, 24 * MIB + 5), others(2, 24 * MIB + 7))?;
-    let agent = site.agent().env("OSSC_HTTP", "0").option("--log-level", "debug").spawn()?;
+    let agent =
+        site.agent().few_connections().env("OSSC_HTTP", "0").option("--log-level", "debug").spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     let readers = ["pread", "mmap-shared", "io-uring", "dd"].map(|kind| {
         let reading = reader_command(kind, &site.node.scratch_dir()).ops(8);

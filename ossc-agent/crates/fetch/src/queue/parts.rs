@@ -107,6 +107,12 @@ impl Queue {
         }
     }
 
+    /// Calls [`Self::request_parts`] for each reader that waits.
+    pub(crate) fn request_parts_of_readers(&self, policy: PartPolicy) {
+        let reads: Vec<_> = self.state.with(|state| state.waiters.reads().collect());
+        reads.into_iter().for_each(|(file, range)| self.request_parts(file, range, policy));
+    }
+
     /// To be called before peers are asked for a block. False if parts of it are queued or in flight.
     pub(crate) fn begin_sharing(&self, file: FileId, block: BlockIndex) -> bool {
         self.state.with(|state| state.parts.begin_sharing(file, block))
