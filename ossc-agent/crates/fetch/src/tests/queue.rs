@@ -184,3 +184,18 @@ async fn a_spare_connection_connects_if_the_thread_of_an_idle_one_is_blocked() {
     let part = tokio::time::timeout(LOST_WAKEUP_TIMEOUT, queue.next_awaited_part(false)).await;
     assert_eq!(part.unwrap().range, read);
 }
+
+#[test]
+fn a_block_in_flight_gets_a_part_only_if_the_policy_allows_hedging() {
+    let queue = queue_of_slices();
+    let context = &mut Context::from_waker(Waker::noop());
+    let read = ByteRange::new(500 << 20, (500 << 20) + Layout::SLICE_BYTES);
+    queue.request(FileId(0), read, Priority::Demand, |_| false, Box::new(|_| {}));
+    let work = Box::pin(queue.next(0, || 0, true)).as_mut().poll(context);
+    assert!(matches!(work, Poll::Ready(Work::Fetch(..))), "{work:?}");
+    let mut spare = Box::pin(queue.next_awaited_part(true));
+    queue.request_parts_of_readers(PartPolicy { may_hedge: false, ..SLICES });
+    assert!(spare.as_mut().poll(context).is_pending());
+    queue.request_parts_of_readers(SLICES);
+    assert_eq!(spare.as_mut().poll(context).map(|part| part.range), Poll::Ready(read));
+}
