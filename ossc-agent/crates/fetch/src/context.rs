@@ -147,11 +147,11 @@ impl FetchContext {
     /// Whenever hedging begins, requests parts for the readers that already wait. They came before the path was measured.
     /// Runs until its thread ends.
     pub(super) async fn hedge_for_earlier_readers(self: Arc<Self>) {
-        // All files have the same block size.
-        let Some(file) = self.store.files().first() else { return };
         let mut was_hedging = false;
         loop {
-            let hedging = self.part_policy(file).filter(|policy| policy.may_hedge);
+            // A complete file may have the block size of an earlier load.
+            let file = self.store.files().iter().find(|file| !file.is_complete());
+            let hedging = file.and_then(|file| self.part_policy(file)).filter(|policy| policy.may_hedge);
             if let (false, Some(policy)) = (std::mem::replace(&mut was_hedging, hedging.is_some()), hedging) {
                 self.queue.request_parts_of_readers(policy);
             }
