@@ -4,8 +4,8 @@
 //! docs/bench/README.md and `quotes` the figures of the READMEs.
 //!
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
-//! (`--loads`), with several NICs (`nics`), in memory (`places`), how long a short read waits (`reads`), and how
-//! fast a complete model is read (`warm`).
+//! (`--loads`), with several NICs (`nics`), in memory (`places`) and over TCP with a queue and loss (`tcp`), how long a
+//! short read waits (`reads`), and how fast a complete model is read (`warm`).
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -17,10 +17,6 @@ mod columns;
 mod comparison;
 mod contenders;
 mod engines;
-// The emulated links of the end-to-end tests.
-#[path = "../../tests/e2e/src/links.rs"]
-#[expect(unreachable_pub, dead_code, reason = "a module of the end-to-end tests, used as it is")]
-mod links;
 mod machine;
 mod memory;
 mod mount;
@@ -33,13 +29,14 @@ mod reads;
 mod results;
 mod slow_disk;
 mod table;
+mod tcp;
 mod warm;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::server::{Server, Settings};
 use crate::{build, cmd, setup};
@@ -90,10 +87,17 @@ pub(crate) struct Args {
     /// Instead, time reads of 4 KiB while an object of 100 GB loads from a distant store; writes docs/bench/reads.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm"])]
     reads: bool,
+    /// Instead, download over emulated paths with delay, a queue and loss; a COLUMN is then a path, such as gigabit, slow or
+    /// loss-1-short. A run of all paths and tools writes docs/bench/tcp.md
+    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
+    tcp: bool,
+    /// With --tcp, measure this build of the agent, and build no release; may be repeated
+    #[arg(long, value_name = "PROGRAM", requires = "tcp")]
+    agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads and --places
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools, 21 with a near store, else 3]
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools and --tcp, 21 with a near store, else 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -114,9 +118,14 @@ impl Workload {
         u64::from(self.files) * self.file_bytes
     }
 
+    /// Names of the files.
+    fn names(&self) -> Vec<String> {
+        (0..self.files).map(|file| format!("{file:02}.bin")).collect()
+    }
+
     /// Key and size of each synthetic object.
     fn objects(&self) -> Vec<(String, u64)> {
-        (0..self.files).map(|file| (format!("{PREFIX}{file:02}.bin"), self.file_bytes)).collect()
+        self.names().iter().map(|name| (format!("{PREFIX}{name}"), self.file_bytes)).collect()
     }
 }
 
@@ -125,11 +134,21 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     if args.rewrite {
         return quotes::publish(&cmd::root(), &results::Results::read(&cmd::root())?);
     }
-    let columns = comparison::select(&args.columns)?;
+    // A wrong name is reported before the builds.
+    if args.tcp {
+        tcp::cases(&args.columns)?;
+    } else {
+        comparison::columns(&args.columns)?;
+    }
     cmd::require_root("bench")?;
     setup::tests()?;
-    build::build()?;
-    Server::build()?;
+    if args.agent.is_empty() {
+        build::build()?;
+        Server::build()?;
+    } else {
+        // The debug profile optimises the server, too.
+        build::debug(&["oss-server"])?;
+    }
     let directory = args.dir.clone().unwrap_or_else(|| cmd::root().join("target/bench"));
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let scratch = tempfile::Builder::new().prefix("run-").tempdir_in(&directory)?;
@@ -147,8 +166,12 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.warm {
         setup::slow_disk()?;
         (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))
+    } else if args.tcp {
+        let is_whole =
+            args.columns.is_empty() && args.tool.is_empty() && args.agent.is_empty() && !args.quick;
+        (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))
     } else {
-        (None, comparison::report(args, &columns, &load, scratch.path()))
+        (None, comparison::report(args, &load, scratch.path()))
     };
     scratch.close().context("cannot remove the files of the bench")?;
     let report = report?;
@@ -157,6 +180,25 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     fs::write(cmd::root().join(page), &report).with_context(|| format!("cannot write {page}"))?;
     eprintln!("written to {page}");
     Ok(())
+}
+
+/// The items whose names begin with one of `prefixes`, or all.
+fn select<'a, T>(items: &'a [T], name: fn(&T) -> &'static str, prefixes: &[String]) -> Result<Vec<&'a T>> {
+    let matches = |item: &T, prefix: &String| name(item).starts_with(&prefix.to_lowercase());
+    for prefix in prefixes {
+        let known = items.iter().map(name).collect::<Vec<_>>().join(", ");
+        ensure!(
+            items.iter().any(|item| matches(item, prefix)),
+            "no column begins with `{prefix}`; there are {known}"
+        );
+    }
+    let is_selected = |item: &&T| prefixes.is_empty() || prefixes.iter().any(|prefix| matches(item, prefix));
+    Ok(items.iter().filter(is_selected).collect())
+}
+
+/// The order of `count` contenders in a round. Each round starts with another one, so that none always runs first.
+fn turns(round: usize, count: usize) -> impl Iterator<Item = usize> {
+    (round..round + count).map(move |turn| turn % count)
 }
 
 /// Compiles a C or Go program of xtask/bench. Returns the path of the executable.
@@ -212,8 +254,7 @@ fn loads(args: &Args, others: &[PathBuf], machine: &str, scratch: &Path) -> Resu
 
     let mut samples: Vec<Vec<Sample>> = vec![Vec::new(); contenders.len()];
     for round in 0..=args.rounds.unwrap_or(ROUNDS) as usize {
-        // Each round starts with another contender, so that no contender always runs first.
-        for contender in (round..round + contenders.len()).map(|turn| turn % contenders.len()) {
+        for contender in turns(round, contenders.len()) {
             let _memory = reset_page_cache(workload.bytes())?;
             let (name, loader, server) = &contenders[contender];
             let sample = match loader {
@@ -236,6 +277,6 @@ fn reset_page_cache(bytes: u64) -> Result<MemoryReserve> {
     cmd::run_quietly(&mut Command::new("sync"))?;
     fs::write("/proc/sys/vm/drop_caches", "1").context("cannot drop the page cache")?;
     // Reads the agent's program back into the page cache, because the time to read it should not be measured.
-    drop(fs::read(cmd::root().join("target/release/ossc-agent")));
+    drop(fs::read(agent::release_build()));
     MemoryReserve::fill(bytes)
 }

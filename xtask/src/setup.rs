@@ -259,6 +259,11 @@ pub(crate) fn create_venv(folder: &Path) -> Result<()> {
 /// Installs the other tools that load a model, for `bench`. Returns the folder of the Python packages.
 pub(crate) fn contenders() -> Result<PathBuf> {
     programs(&CONTENDER_DEPENDENCIES)?;
+    contender_wheels()
+}
+
+/// Installs those of these tools that are Python packages, and returns their folder.
+pub(crate) fn contender_wheels() -> Result<PathBuf> {
     wheels("contenders", &CONTENDER_WHEELS)
 }
 

@@ -7,9 +7,10 @@ use std::process::{Command, ExitStatus};
 use anyhow::{Context, ensure};
 use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Fault, Object, Operation, Rule};
 use serde_json::Value;
+use test_network::SERVER;
+use test_network::links::{Links, address, nic};
 
 use crate::agent::{Build, exit};
-use crate::links::{Links, SERVER, address, nic};
 use crate::origin::{PREFIX, shards};
 use crate::scratch::{FileSystem, Scratch};
 use crate::test_node::TestNode;

@@ -13,7 +13,6 @@ pub mod events;
 pub mod eventually;
 pub mod fake_systemd;
 pub mod forward_proxy;
-pub mod links;
 pub mod malicious_peer;
 pub mod memory_cgroup;
 pub mod origin;

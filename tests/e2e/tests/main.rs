@@ -59,6 +59,7 @@ mod ranges;
 mod reader_itself;
 mod reader_timeout;
 mod readers;
+mod real_tcp;
 mod restart;
 mod resume;
 mod run;

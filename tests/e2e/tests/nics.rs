@@ -9,11 +9,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, FILES_VISIBLE, REQUEST_STALLED, TIMEOUT, exit};
 use e2e::events::named;
-use e2e::links::{Links, SERVER, address};
 use e2e::origin::shards;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use oss_server::{Config, Fault, Operation, Rule};
+use test_network::SERVER;
+use test_network::links::{Links, address};
 
 use crate::MIB;
 

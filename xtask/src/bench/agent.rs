@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ChildStderr, Command, Stdio};
 use std::thread;
 
@@ -48,6 +48,11 @@ pub(super) struct Load {
     work: TempDir,
 }
 
+/// The release agent of this source tree.
+pub(super) fn release_build() -> PathBuf {
+    cmd::root().join("target/release/ossc-agent")
+}
+
 /// Loads the model into an empty directory, and removes it. `program` is another build of the agent.
 pub(super) fn run(
     program: Option<&Path>,
@@ -65,7 +70,7 @@ impl Agent {
         let Options { program, connections, sources, keeps_running } = options;
         let model_dir = work.join("models");
         fs::create_dir_all(&model_dir)?;
-        let release = cmd::root().join("target/release/ossc-agent");
+        let release = release_build();
         let mut command = cmd::die_with_parent(program.unwrap_or(&release));
         command
             .args((!keeps_running).then_some("--exit-when-complete"))

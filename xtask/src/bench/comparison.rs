@@ -17,12 +17,12 @@ use super::mount::Mount;
 use super::quotes::{self, MIN_ROUNDS};
 use super::reader::{self, Reader};
 use super::results::{Cell, Measured, Results};
-use super::{Args, PREFIX, Workload, compile, machine, page, places};
+use super::{Args, PREFIX, Workload, agent, compile, machine, page, places, select, turns};
 use crate::server::{Dialect, Server, Settings};
 use crate::{cmd, setup};
 
 /// `--quick` divides the size of the models by this.
-const QUICK_DIVISOR: u64 = 8;
+pub(super) const QUICK_DIVISOR: u64 = 8;
 /// A tool that takes this many times as long as the fastest one is so far behind that more rounds tell nothing.
 const FAR_BEHIND: f64 = 2.0;
 /// Rounds with a near store. The processors set the pace there, and rounds differ by more than the fastest tools do.
@@ -50,29 +50,18 @@ struct Model {
 }
 
 /// The columns whose names begin with one of `names`, or all.
-pub(super) fn select(names: &[String]) -> Result<Vec<&'static Column>> {
-    let matches = |column: &Column, name: &String| column.name.starts_with(&name.to_lowercase());
-    for name in names {
-        let known = COLUMNS.each_ref().map(|column| column.name).join(", ");
-        ensure!(
-            COLUMNS.iter().any(|column| matches(column, name)),
-            "no column begins with `{name}`; there are {known}"
-        );
-    }
-    Ok(COLUMNS
-        .iter()
-        .filter(|column| names.is_empty() || names.iter().any(|name| matches(column, name)))
-        .collect())
+pub(super) fn columns(names: &[String]) -> Result<Vec<&'static Column>> {
+    select(&COLUMNS, |column| column.name, names)
 }
 
 /// Measures these columns and returns their tables. `load` is the load average before the command.
-pub(super) fn report(args: &Args, columns: &[&Column], load: &str, scratch: &Path) -> Result<String> {
+pub(super) fn report(args: &Args, load: &str, scratch: &Path) -> Result<String> {
     let packages = setup::contenders()?;
     compile("like_ossutil.go")?;
     let memory = Mount::tmpfs(scratch.join("memory"), places::OPTIONS)?;
     let comparison = Comparison { args, reader: Reader::compile()?, packages, disk: scratch, memory };
     let mut measured = Results::default();
-    for column in columns {
+    for column in columns(&args.columns)? {
         let began = Instant::now();
         let result = comparison.measure(column, load)?;
         eprintln!("{} took {} s", column.name, began.elapsed().as_secs());
@@ -115,9 +104,8 @@ impl Comparison<'_> {
         };
         let mut remaining: Vec<usize> = (0..cells.len()).collect();
         for round in 0..rounds {
-            // Each round begins with another tool.
-            for turn in round..round + remaining.len() {
-                let cell = &mut cells[remaining[turn % remaining.len()]];
+            for turn in turns(round, remaining.len()) {
+                let cell = &mut cells[remaining[turn]];
                 let name = format!("{}, round {}, {}", column.name, round + 1, cell.tool.name());
                 match run(cell.tool, round == 0) {
                     Ok(Timing { seconds, max_rss }) => {
@@ -157,9 +145,8 @@ impl Comparison<'_> {
             Goal::Read(files, bytes) | Goal::Loaded(files, bytes) => {
                 let file_bytes = if self.args.quick { bytes / QUICK_DIVISOR } else { bytes };
                 let workload = Workload { files, file_bytes, connections: 0 };
-                let names = workload.objects().iter().map(|(key, _)| key.replace(PREFIX, "")).collect();
                 let size = describe_files(files, file_bytes);
-                return Ok(Model { files: names, bytes: workload.bytes(), size, engine: None });
+                return Ok(Model { files: workload.names(), bytes: workload.bytes(), size, engine: None });
             }
             Goal::LlamaAnswers => Engine::llama(self.disk.join("bucket"))?,
             Goal::VllmAnswers => Engine::vllm()?,
@@ -209,6 +196,7 @@ impl Comparison<'_> {
         let _reserve = MemoryReserve::fill(model.bytes)?;
         let run = Run {
             server,
+            agent: &agent::release_build(),
             files: &model.files,
             file_bytes: model.file_bytes(),
             packages: &self.packages,

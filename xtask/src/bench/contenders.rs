@@ -98,6 +98,8 @@ pub(super) struct Timing {
 /// Everything that a run needs.
 pub(super) struct Run<'a> {
     pub(super) server: &'a Server,
+    /// Program of the agent.
+    pub(super) agent: &'a Path,
     /// Names of the objects below [`PREFIX`], which are also those of the files.
     pub(super) files: &'a [String],
     /// Size of each file, if they are synthetic.
@@ -127,6 +129,11 @@ impl Run<'_> {
             let (sample, _agent) = loading.join().ok().context("the wait for the agent panicked")?;
             return Ok(Timing { seconds: sample?.seconds, max_rss });
         }
+        self.download(tool, |_| {})
+    }
+
+    /// Times a download. Meanwhile it calls `on_poll` every few milliseconds, with the time since the start.
+    pub(super) fn download(&self, tool: Tool, mut on_poll: impl FnMut(Duration)) -> Result<Timing> {
         let (mut command, began) = (self.transfer(tool)?, Instant::now());
         // A terminal would slow down tools that report each file.
         let log = self.work.join("log");
@@ -139,6 +146,7 @@ impl Run<'_> {
                     .with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
                 return Ok(Timing { seconds: began.elapsed().as_secs_f64(), max_rss });
             }
+            on_poll(began.elapsed());
             sleep(POLL);
         }
     }
@@ -174,7 +182,8 @@ impl Run<'_> {
     }
 
     fn agent(&self) -> Result<Agent> {
-        let options = Options { program: None, connections: None, sources: "", keeps_running: true };
+        let options =
+            Options { program: Some(self.agent), connections: None, sources: "", keeps_running: true };
         Agent::start(self.server, options, self.work)
     }
 
@@ -187,7 +196,7 @@ impl Run<'_> {
         let mut command;
         match tool {
             Tool::AgentDownload => {
-                command = self.command(cmd::root().join("target/release/ossc-agent"));
+                command = self.command(self.agent);
                 command.arg("download").arg(self.server.url(PREFIX)).arg(files);
                 command.args(ca_file.iter().flat_map(|file| [Path::new("--ca-file"), file]));
             }

@@ -1,16 +1,17 @@
 //! Bench: throughput over rate-limited links, and failover when one of them fails. It measures the loss on one link,
 //! the combined speed of two, four and unequal links, and the delay when one of two links fails. Links are veth pairs
-//! between two network namespaces, with a token bucket each (`tests/e2e/src/links.rs`). The report is
+//! between two network namespaces, with a token bucket each (`tests/network/src/links.rs`). The report is
 //! docs/bench/nics.md.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
+use test_network::SERVER;
+use test_network::links::Links;
 
 use super::agent::Load;
 use super::baseline::{Baseline, Mode};
-use super::links::{Links, SERVER};
 use super::table::{median, sorted};
 use super::{STALLS, Workload, reset_page_cache};
 use crate::server::{Server, Settings};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::columns::{COLUMNS, Goal};
 use super::contenders::Tool;
 use super::results::{Cell, Measured, Results};
-use super::table::sorted;
+use super::table::{median, sorted};
 
 /// Path of the page.
 pub(super) const PAGE: &str = "docs/bench/README.md";
@@ -66,6 +66,7 @@ pub(super) fn tables(results: &Results) -> String {
         };
         table.push((format!("{what}{}", measured.setting), measured));
     }
+    let seconds = |cell: &Cell| seconds(cell.seconds.iter().copied());
     let mut text = String::new();
     if !used.is_empty() {
         let rows = tool_rows(&used, Tool::label, seconds) + &fact_rows(&used);
@@ -121,11 +122,12 @@ fn fact_rows(columns: &[Headed<'_>]) -> String {
         + &row("date, load average", columns, |column| Some(format!("{}, {}", column.date, column.load)))
 }
 
-fn seconds(cell: &Cell) -> String {
-    match sorted(cell.seconds.iter().copied()).as_slice() {
+/// The median of these times, with the fastest and the slowest one. A tool without times has failed.
+pub(super) fn seconds(times: impl Iterator<Item = f64>) -> String {
+    match sorted(times).as_slice() {
         [] => "failed".to_owned(),
         [only] => format!("{only:.1}"),
-        [fastest, .., slowest] => format!("{:.1} ({fastest:.1}-{slowest:.1})", cell.median()),
+        all @ [fastest, .., slowest] => format!("{:.1} ({fastest:.1}-{slowest:.1})", median(all)),
     }
 }
 

@@ -2,50 +2,27 @@
 //! namespaces. Each has its own rate, and the machine has the source address routing of a cloud machine with several
 //! NICs.
 //!
-//! The tests of NICs use it. The thread that creates the links stays in the client's namespace, with the child
-//! processes that it starts; another thread is in the server's. Neither namespace has a name: the kernel removes them,
-//! with the links, when the last process in them has ended. The server has one address, which is reachable over every
-//! link.
+//! The server has one address, which is reachable over every link.
 
-use std::path::PathBuf;
-use std::process::Command;
-use std::sync::mpsc::{Sender, channel};
-use std::thread::JoinHandle;
-
-use anyhow::{Context, ensure};
-use nix::sched::{CloneFlags, unshare};
 use nix::unistd::gettid;
 
-/// The server's address, on its loopback.
-pub const SERVER: &str = "10.77.0.1";
+use crate::namespaces::{Namespaces, SERVER, run};
 
-type Job = Box<dyn FnOnce() + Send>;
-
-/// The links and the server's thread.
+/// The links and the server's thread. Dropping them leaves nothing behind.
 #[derive(Debug)]
 pub struct Links {
-    server: Option<(Sender<Job>, JoinHandle<()>)>,
+    namespaces: Namespaces,
     count: usize,
 }
 
 impl Links {
     /// Moves the calling thread into a new namespace with one link for each rate, in Mbit/s.
     pub fn new(rates: &[u32]) -> anyhow::Result<Self> {
-        unshare(CloneFlags::CLONE_NEWNET)
-            .context("create a network namespace for the client, which needs root")?;
-        let (jobs, todo) = channel::<Job>();
-        let thread = std::thread::spawn(move || todo.into_iter().for_each(|job| job()));
-        let links = Self { server: Some((jobs, thread)), count: rates.len() };
-        let server = links.on_server(|| {
-            unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace for the server")?;
-            run("ip link set lo up")?;
-            run(&format!("ip addr add {SERVER}/32 dev lo"))?;
-            anyhow::Ok(PathBuf::from(format!("/proc/{}/task/{}/ns/net", std::process::id(), gettid())))
-        })??;
-        run("ip link set lo up")?;
+        let links = Self { namespaces: Namespaces::new()?, count: rates.len() };
+        let server = format!("/proc/{}/task/{}/ns/net", std::process::id(), links.on_server(gettid)?);
         for (link, rate) in rates.iter().enumerate() {
             let (nic, own) = (nic(link), address(link));
-            run(&format!("ip link add name {nic} type veth peer name s{link} netns {}", server.display()))?;
+            run(&format!("ip link add name {nic} type veth peer name s{link} netns {server}"))?;
             run(&format!("ip addr add {own}/24 dev {nic}"))?;
             run(&format!("ip link set {nic} up"))?;
             let rate = *rate;
@@ -69,14 +46,7 @@ impl Links {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> anyhow::Result<T> {
-        let (jobs, _) = self.server.as_ref().context("the server's thread has ended")?;
-        let (sender, receiver) = channel();
-        let job = move || {
-            // The receiver is gone if the test has failed in the meantime.
-            sender.send(work()).ok();
-        };
-        jobs.send(Box::new(job)).ok().context("the server's thread has ended")?;
-        receiver.recv().context("the server's thread panicked")
+        self.namespaces.on_server(work)
     }
 
     /// The addresses of all NICs, as a value for `HTTP_SOURCE_IP`.
@@ -112,16 +82,6 @@ impl Links {
     }
 }
 
-impl Drop for Links {
-    fn drop(&mut self) {
-        if let Some((jobs, thread)) = self.server.take() {
-            drop(jobs);
-            // If it panicked, the test has already failed.
-            thread.join().ok();
-        }
-    }
-}
-
 /// The address of a client's NIC.
 #[must_use]
 pub fn address(link: usize) -> String {
@@ -137,12 +97,4 @@ pub fn nic(link: usize) -> String {
 fn set_rate(link: usize, rate: u32) -> anyhow::Result<()> {
     // The burst has at least the bytes of one timer tick at all rates of the tests (tc-tbf(8)).
     run(&format!("tc qdisc replace dev s{link} root tbf rate {rate}mbit burst 256kb latency 50ms"))
-}
-
-fn run(line: &str) -> anyhow::Result<()> {
-    let mut words = line.split(' ');
-    let program = words.next().context("no program")?;
-    let output = Command::new(program).args(words).output().with_context(|| format!("run `{line}`"))?;
-    ensure!(output.status.success(), "`{line}`: {}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(())
 }

@@ -1,0 +1,264 @@
+//! Bench: downloads over the kernel's TCP, on paths with delay, a queue and loss.
+//!
+//! Beside the time, it reports what a tool does to the path: how many packets the path drops, and how many connections
+//! the tool opens. `test_network::path` emulates the paths. The report of a whole run is docs/bench/tcp.md.
+
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use test_network::SERVER;
+use test_network::path::CongestionControl::{self, Bbr, Cubic};
+use test_network::path::{EmulatedPath, Shape};
+
+use super::columns::describe_files;
+use super::comparison::QUICK_DIVISOR;
+use super::contenders::{Run, Tool};
+use super::memory::MemoryReserve;
+use super::mount::Mount;
+use super::quotes::MIN_ROUNDS;
+use super::reader::{self, Reader};
+use super::table::{median, sorted};
+use super::{Args, Workload, agent, page, places, select, turns};
+use crate::server::{Server, Settings};
+use crate::setup;
+
+/// Number of files of each model.
+const FILES: u32 = 4;
+/// Time after the start of a tool at which its connections are counted.
+const SETTLED_AFTER: Duration = Duration::from_secs(5);
+const TOOLS: [Tool; 4] = [Tool::AgentDownload, Tool::S5cmd, Tool::Crt, Tool::HfTransfer];
+
+/// A path and a model.
+#[derive(Debug)]
+pub(super) struct Case {
+    /// Name on the command line.
+    name: &'static str,
+    shape: Shape,
+    file_mib: u64,
+}
+
+const CASES: [Case; 9] = [
+    Case { name: "gigabit-cubic", shape: shape(30, 1000, 20, 0.0, Cubic), file_mib: 256 },
+    Case { name: "gigabit-bbr-short", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 256 },
+    Case { name: "gigabit-bbr-long", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 640 },
+    Case { name: "slow-bbr", shape: shape(30, 100, 50, 0.0, Bbr), file_mib: 40 },
+    Case { name: "slow-bufferbloat", shape: shape(40, 10, 500, 0.0, Cubic), file_mib: 6 },
+    Case { name: "loss-1-short", shape: shape(150, 200, 50, 0.01, Cubic), file_mib: 180 },
+    Case { name: "loss-1-long", shape: shape(150, 200, 50, 0.01, Cubic), file_mib: 360 },
+    Case { name: "loss-2-short", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 20 },
+    Case { name: "loss-2-long", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 180 },
+];
+
+/// A path of 1 Gbit/s has jumbo frames, because the emulation would otherwise take a processor from the tools.
+const fn shape(rtt_ms: u64, mbit: u32, queue_ms: u64, loss: f64, sender: CongestionControl) -> Shape {
+    Shape { loss, sender, mtu: if mbit >= 1000 { 9000 } else { 1500 }, ..Shape::new(rtt_ms, mbit, queue_ms) }
+}
+
+/// A row of a table.
+struct Contender {
+    name: String,
+    tool: Tool,
+    /// Program of the agent.
+    agent: PathBuf,
+}
+
+/// Result of one download.
+#[derive(Debug, Clone, Copy)]
+struct Download {
+    seconds: f64,
+    /// Share of the server's packets.
+    dropped: f64,
+    peak_connections: usize,
+    /// Connections after [`SETTLED_AFTER`], unless the download had ended.
+    settled_connections: Option<usize>,
+}
+
+/// What all downloads share.
+struct Bench {
+    reader: Reader,
+    /// Folder of the Python packages with tools.
+    packages: PathBuf,
+    memory: Mount,
+    /// Directory below `target` with the test server.
+    server_build: Option<&'static str>,
+}
+
+/// The cases whose names begin with one of `names`, or all.
+pub(super) fn cases(names: &[String]) -> Result<Vec<&'static Case>> {
+    select(&CASES, |case| case.name, names)
+}
+
+/// Runs the measurement and returns the report.
+pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<String> {
+    let contenders = contenders(args)?;
+    let bench = Bench {
+        reader: Reader::compile()?,
+        packages: setup::contender_wheels()?,
+        memory: Mount::tmpfs(scratch.join("memory"), places::OPTIONS)?,
+        server_build: (!args.agent.is_empty()).then_some("debug"),
+    };
+    let rounds = args.rounds.map_or(if args.quick { 1 } else { MIN_ROUNDS }, |rounds| rounds as usize);
+    let mut text = format!(
+        "# Downloads over TCP with delay, a queue and loss\n\nWritten by `cargo xtask bench --tcp`.\n\n{machine}\n\
+         Each tool has its defaults, and downloads into memory over a new [emulated path](../../tests/network/src/path.rs). The \
+         tools take turns. Rounds: {rounds}; each figure is their median. The share of the link is the time that the bottleneck \
+         needs for the files' bytes, divided by the tool's time. Dropped packets include those that are lost at random.\n"
+    );
+    for case in cases(&args.columns)? {
+        let file_bytes = (case.file_mib << 20) / if args.quick { QUICK_DIVISOR } else { 1 };
+        let workload = Workload { files: FILES, file_bytes, connections: 0 };
+        // `None` after a failure.
+        let mut results = vec![Some(Vec::new()); contenders.len()];
+        for round in 0..rounds {
+            for turn in turns(round, contenders.len()) {
+                let (contender, Some(downloads)) = (&contenders[turn], &mut results[turn]) else { continue };
+                let name = format!("{}, round {}, {}", case.name, round + 1, contender.name);
+                let shape = Shape { seed: round as u64, ..case.shape };
+                // Each download has its own thread, because it changes the network namespace of the thread.
+                let run = || bench.download(contender, shape, workload);
+                match thread::scope(|scope| scope.spawn(run).join())
+                    .map_err(|_| anyhow!("{name} panicked"))?
+                {
+                    Ok(download) => {
+                        eprintln!("{name}: {download:.3?}");
+                        downloads.push(download);
+                    }
+                    Err(error) => {
+                        eprintln!("{name} failed: {error:#}");
+                        results[turn] = None;
+                    }
+                }
+            }
+        }
+        let rows = contenders.iter().zip(&results);
+        let rows =
+            rows.map(|(contender, result)| (contender.name.as_str(), result.as_deref().unwrap_or_default()));
+        text += &table(case, workload, rows);
+    }
+    Ok(text)
+}
+
+/// The selected tools, with each selected build of the agent.
+fn contenders(args: &Args) -> Result<Vec<Contender>> {
+    ensure!(
+        args.tool.iter().all(|tool| TOOLS.contains(tool)),
+        "--tcp measures only agent-download, s5cmd, crt and hf-transfer"
+    );
+    let mut contenders = Vec::new();
+    for tool in TOOLS.into_iter().filter(|tool| args.tool.is_empty() || args.tool.contains(tool)) {
+        if tool == Tool::AgentDownload && !args.agent.is_empty() {
+            let build =
+                |agent: &PathBuf| Contender { name: agent.display().to_string(), tool, agent: agent.clone() };
+            contenders.extend(args.agent.iter().map(build));
+        } else {
+            contenders.push(Contender { name: tool.name().to_owned(), tool, agent: agent::release_build() });
+        }
+    }
+    Ok(contenders)
+}
+
+impl Bench {
+    /// Downloads the model over a new path, about which the kernel has cached no metrics.
+    fn download(&self, contender: &Contender, shape: Shape, workload: Workload) -> Result<Download> {
+        let path = EmulatedPath::new(shape)?;
+        let settings = Settings {
+            synthetic: workload.objects(),
+            dialect: contender.tool.dialect(),
+            public: true,
+            listen: Some(format!("{SERVER}:0").parse()?),
+            build: self.server_build,
+            ..Settings::default()
+        };
+        let server = path.on_server(move || Server::start(&settings))??;
+        let (work, files) = (tempfile::tempdir_in(self.memory.path())?, workload.names());
+        let _reserve = MemoryReserve::fill(workload.bytes())?;
+        let run = Run {
+            server: &server,
+            agent: &contender.agent,
+            files: &files,
+            file_bytes: workload.file_bytes,
+            packages: &self.packages,
+            work: work.path(),
+        };
+        let mut settled_connections = None;
+        let timing = run.download(contender.tool, |elapsed| {
+            if elapsed >= SETTLED_AFTER {
+                settled_connections.get_or_insert_with(|| path.counters().connections);
+            }
+        })?;
+        let counters = path.counters();
+        let files: Vec<_> = files.iter().map(|file| run.model_dir().join(file)).collect();
+        let bytes = reader::run(&mut self.reader.command("once", &files))?.bytes;
+        ensure!(bytes == Some(workload.bytes()), "the files have {bytes:?} bytes, not {}", workload.bytes());
+        Ok(Download {
+            seconds: timing.seconds,
+            dropped: counters.dropped_share(),
+            peak_connections: counters.peak_connections,
+            settled_connections,
+        })
+    }
+}
+
+/// The section of a case. A contender without downloads has failed.
+fn table<'a>(
+    case: &Case,
+    workload: Workload,
+    rows: impl Iterator<Item = (&'a str, &'a [Download])>,
+) -> String {
+    let Shape { rtt, mbit, queue, loss, sender, mtu, .. } = case.shape;
+    let link_seconds = case.shape.transmission_time(workload.bytes()).as_secs_f64();
+    let row = |(name, downloads): (&str, &[Download])| {
+        let figure = |decimals: usize, value: &dyn Fn(&Download) -> Option<f64>| {
+            let median = median(&sorted(downloads.iter().filter_map(value)));
+            if median.is_nan() { "-".to_owned() } else { format!("{median:.decimals$}") }
+        };
+        format!(
+            "| {name} | {} | {} | {} | {} | {} |\n",
+            page::seconds(downloads.iter().map(|download| download.seconds)),
+            figure(2, &|download| Some(link_seconds / download.seconds)),
+            figure(1, &|download| Some(download.dropped * 100.0)),
+            figure(0, &|download| Some(download.peak_connections as f64)),
+            figure(0, &|download| download.settled_connections.map(|count| count as f64)),
+        )
+    };
+    format!(
+        "\n## {}\n\n{} over {mbit} Mbit/s, with a round trip of {rtt:?}, a queue of {queue:?}, {:.1} % loss, {} and an MTU of \
+         {mtu}. The link alone needs {link_seconds:.1} s.\n\n\
+         | tool | seconds | share of the link | dropped packets, % | peak connections | connections after {SETTLED_AFTER:?} |\n\
+         |---|---|---|---|---|---|\n{}",
+        case.name,
+        describe_files(workload.files, workload.file_bytes),
+        loss * 100.0,
+        sender.name().to_uppercase(),
+        rows.map(row).collect::<String>(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_has_medians_and_marks_what_was_not_measured() {
+        let download = |seconds, dropped, peak_connections, settled_connections| Download {
+            seconds,
+            dropped,
+            peak_connections,
+            settled_connections,
+        };
+        let long = [
+            download(10.0, 0.01, 30, Some(9)),
+            download(16.0, 0.2, 90, Some(70)),
+            download(9.0, 0.02, 8, Some(8)),
+        ];
+        let rows: [(_, &[_]); 3] =
+            [("long", &long), ("short", &[download(4.0, 0.0, 4, None)]), ("broken", &[])];
+        let workload = Workload { files: 4, file_bytes: 250_000_000, connections: 0 };
+        let text = table(&CASES[0], workload, rows.into_iter());
+        let rows = "| long | 10.0 (9.0-16.0) | 0.80 | 2.0 | 30 | 9 |\n| short | 4.0 | 2.00 | 0.0 | 4 | - |\n\
+                    | broken | failed | - | - | - | - |\n";
+        assert!(text.contains("The link alone needs 8.0 s.") && text.ends_with(rows), "{text}");
+    }
+}
