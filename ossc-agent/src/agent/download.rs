@@ -188,7 +188,8 @@ async fn list(
 ) -> Result<(Client, Listing), Error> {
     let is_hub = config.sources.first().is_some_and(ossc_origin::Config::is_hub);
     if options.names_folder && is_hub {
-        config.use_hub_cache(&Environment::from_process());
+        let env = Environment::from_process();
+        config.use_hub_cache(&env, &env);
     }
     let client = pipeline::connect(config, Observers::default())?;
     let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;

@@ -46,7 +46,8 @@ impl HubFiles {
             Hub::ModelScope => cache.revision.clone(),
         };
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
-        let mut hub = Self { last_commits, keeps_reference: config.is_run, ..Self::new(cache, commit) };
+        let keeps_reference = config.is_run && !config.is_command_offline;
+        let mut hub = Self { last_commits, keeps_reference, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.weights.is_some() && !listing.objects.is_empty() {
             let shared = hub_cache::shared_blobs(cache);

@@ -151,6 +151,7 @@ impl Launch {
         }
         let is_llama_cpp = |word: &OsString| word.to_str().is_some_and(|word| LLAMA_OPTIONS.contains(&word));
         let has_locks = config.hub_cache.as_ref().is_some_and(|cache| cache.hub == Hub::HuggingFace)
+            && !config.is_command_offline
             && !config.command.iter().any(is_llama_cpp);
         if config.offline {
             Way::Present.announce("offline; starting the program on the files that are there");
@@ -162,7 +163,11 @@ impl Launch {
             }
         } else {
             Terminal::set_shared(false);
-            let config = if self.is_optional { with_idle_timeout(config, &self.flags) } else { config };
+            let config = if self.is_optional && !config.is_command_offline {
+                with_idle_timeout(config, &self.flags)
+            } else {
+                config
+            };
             match agent::download_or_join(config, advice) {
                 Ok(Outcome::Interrupted(signal)) => return end_like(ExitStatus::from_raw(signal as i32)),
                 Ok(_) => {}

@@ -100,6 +100,22 @@ fn weights_of_diffusers_with_variants_are_left_to_the_client() -> anyhow::Result
 }
 
 #[test]
+fn an_offline_program_gets_the_files_that_it_cannot_fetch() -> anyhow::Result<()> {
+    let read = format!("config.json README.md pooling/config.json voices.npy {SHARDS}");
+    let site = Site::new(Dialect::HuggingFace, "org/name", &format!("{read} pytorch_model.bin"))?;
+    fs::write(site.disk.path().join("start.sh"), "export HF_HUB_OFFLINE=1\nexec ./script\n")?;
+    for command in [
+        "env HF_HUB_OFFLINE=1 ./script",
+        "env TRANSFORMERS_OFFLINE=true ./vllm serve org/name",
+        "sh -c HF_HUB_OFFLINE=1;./script",
+        "sh start.sh",
+    ] {
+        expect_files(&site.agent(command)?.option("--from", "hf://org/name"), &read).context(command)?;
+    }
+    expect_files(&site.agent("env HF_HUB_OFFLINE=1 ./vllm serve org/name")?, &read)
+}
+
+#[test]
 fn llama_cpp_gets_its_usual_quantization_and_no_draft_model() -> anyhow::Result<()> {
     expect_choice("./llama-server -hf org/name", "m-Q8_0.gguf", "m-Q4_0.gguf")?;
     expect_choice("./llama-server -hf org/name", "m-Q4_K_M.gguf", "eagle3-m-Q4_K_M.gguf mtp-m-Q4_K_M.gguf")

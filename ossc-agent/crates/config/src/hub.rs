@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
+use super::hub_command::offline;
 use super::{Config, Environment, Role};
 use ossc_origin::{MODELSCOPE, Variables as _};
 
@@ -82,8 +83,8 @@ impl Config {
     }
 
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
-    /// in their folders there.
-    pub fn use_hub_cache(&mut self, env: &Environment) {
+    /// in their folders there. `env` names the cache, and `own_env` may forbid the agent any request.
+    pub fn use_hub_cache(&mut self, env: &Environment, own_env: &Environment) {
         let Some((Some(clients), source)) = self.sources.first_mut().map(|source| (source.kind.hub, source))
         else {
             return;
@@ -96,7 +97,11 @@ impl Config {
         let cache = HubCache { has_user_umask, ..HubCache::new(hub, folder, revision) };
         self.store.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
-        self.offline |= clients.offline_variables.iter().any(|name| env.get_bool(name) == Some(true));
+        self.offline |= clients.offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
+        // Programs of `run` often try the cache with this argument before they ask the hub.
+        let argument = (!self.is_run).then_some("local_files_only");
+        let names: Vec<_> = clients.offline_variables.iter().copied().chain(argument).collect();
+        self.is_command_offline = offline::sets_any(&self.command, &names);
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');
         if part.is_empty() {
@@ -183,6 +188,15 @@ mod tests {
         assert_eq!((other.sources[0].bucket.as_str(), other.named_by), ("c/d", None));
         let alone = resolved(Flags::default(), &[("OSSC_FROM", "hf://c/d")]);
         assert!(crate::secret_variables_of(&alone).contains(&c"HF_TOKEN"));
+    }
+
+    #[test]
+    fn only_run_goes_offline_with_its_program() {
+        let command: Vec<_> = ["env", "HF_HUB_OFFLINE=1", "vllm", "serve", "a/b"].map(Into::into).into();
+        for is_run in [false, true] {
+            let config = resolved(Flags { command: command.clone(), is_run, ..Flags::default() }, &[]);
+            assert_eq!((config.offline, config.is_command_offline, config.weights), (is_run, true, None));
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 mod arguments;
 mod engines;
+pub(super) mod offline;
 #[cfg(test)]
 mod tests;
 

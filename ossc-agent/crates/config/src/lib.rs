@@ -63,6 +63,8 @@ pub struct Config {
     pub named_by: Option<String>,
     /// The weights that the COMMAND reads from the cache of a hub; None = the choice of files does not depend on a COMMAND.
     pub weights: Option<Weights>,
+    /// Whether the COMMAND keeps the client of the hub offline, so that it gets only the files of the load.
+    pub is_command_offline: bool,
     /// Threads, connections, source addresses.
     pub fetch: ossc_fetch::Config,
     /// Sharing blocks with other nodes; None = off.

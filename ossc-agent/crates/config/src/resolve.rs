@@ -89,6 +89,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         hub_cache: None,
         named_by: named.as_ref().map(|named| named.argument.clone()),
         weights: None,
+        is_command_offline: false,
         peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?,
         fetch,
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
@@ -136,7 +137,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     };
     // An engine looks for a name in the cache only.
     if (settings.model_dir.is_none() || named.is_some()) && further.is_empty() {
-        config.use_hub_cache(of_engine);
+        // `run` sends no request that its program would not send.
+        config.use_hub_cache(of_engine, if flags.is_run { of_engine } else { env });
     }
     choose_for_command(&mut config, weights);
     if config.hub_cache.is_none() {
@@ -172,11 +174,13 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 }
 
 /// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not replace the
-/// choice of one GGUF model that the COMMAND names.
+/// choice of one GGUF model that the COMMAND names. An offline COMMAND cannot fetch the rest, so it gets the files of a download.
 fn choose_for_command(config: &mut Config, weights: &Weights) {
     let [source] = &mut config.sources[..] else { return };
-    let is_named_gguf = config.named_by.is_some() && matches!(weights, Weights::Gguf { .. });
-    if is_named_gguf || config.hub_cache.is_some() && !config.command.is_empty() && source.include.is_empty()
+    let is_gguf = matches!(weights, Weights::Gguf { .. });
+    let has_rule = !config.command.is_empty() && (is_gguf || !config.is_command_offline);
+    if is_gguf && config.named_by.is_some()
+        || config.hub_cache.is_some() && has_rule && source.include.is_empty()
     {
         config.weights = Some(weights.clone());
         if source.include.is_empty() {

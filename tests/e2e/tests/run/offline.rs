@@ -89,6 +89,21 @@ fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_
 }
 
 #[test]
+fn an_offline_program_starts_when_the_newest_commit_is_there() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let read = "cd ~/.cache/huggingface/hub/models--*; cat snapshots/$(cat refs/main)/voices/a.txt";
+    let start = machine.run().option("--from", machine.site.origin().path());
+    let start = start.command(["env", "HF_HUB_OFFLINE=1", "sh", "-c", read]);
+    for version in ["one", "two"] {
+        machine.put("voices/a.txt", version);
+        let ended = start.run()?;
+        machine.wait_until_idle()?;
+        ensure!(ended.output.trim() == version, "{}\n{}", ended.output, ended.log_text());
+    }
+    Ok(())
+}
+
+#[test]
 fn verify_expects_the_files_that_a_run_has_loaded() -> anyhow::Result<()> {
     let machine = Machine::with_weights(&["m-Q4_K_M.gguf", "m-Q8_0.gguf"])?;
     machine.install("llama-server", "#!/bin/sh\n")?;
