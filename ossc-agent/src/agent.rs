@@ -8,21 +8,15 @@
 //! then waiting readers get an error, then the keeper is told that the agent exits. Shutdown for a restart leaves files
 //! and readers as they are and hands them over to the keeper.
 
-mod abandoned_load;
-mod blob_locks;
 mod checkpoint;
 mod command;
 mod comparison;
 mod copy;
 mod disk;
-mod download;
-mod error;
+pub(crate) mod download;
 mod evictor;
 mod header_prefetch;
 mod holes;
-mod hub_cache;
-mod hub_choice;
-pub(crate) mod hub_files;
 mod in_memory;
 mod learn;
 mod listing;
@@ -31,10 +25,6 @@ mod load_parts;
 pub mod manifest;
 mod model_dirs;
 mod observe;
-mod other_load;
-mod peer_bridge;
-mod pending_files;
-mod pipeline;
 mod protection;
 mod reexec;
 mod remaining_programs;
@@ -49,14 +39,9 @@ pub(crate) mod volume;
 mod warmup;
 mod way;
 
-pub use abandoned_load::withdraw_abandoned_load;
-pub use blob_locks::download_behind_locks;
-pub use download::{Download, DownloadOptions, download};
-pub use error::{Error, ManifestError};
-pub use hub_cache::leave_abandoned_cache;
+pub use crate::error::{Error, ManifestError};
+pub use crate::hub_cache::leave_abandoned_cache;
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
-pub use other_load::{download_or_join, is_loaded_by_other_user};
-pub use pipeline::unverified_note;
 pub use service::ListenFds;
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
 pub use way::{READY_LINE, RUN_TARGET, Way};
@@ -68,21 +53,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use tokio::signal::unix::{SignalKind, signal};
 
 use self::in_memory::TmpfsModelDir;
 use self::rotation::LogRotation;
+use crate::load::Destination;
 use ossc_config::Config;
 use ossc_keeper::{Inherited, Takeover};
 use ossc_sys::log_file::LogFile;
-use ossc_sys::{kernel_lock, mlock, privileges, signals};
+use ossc_sys::{kernel_lock, mlock, privileges};
 use ossc_telemetry::spans::TraceExporter;
 
 /// How long, and at which interval, an agent asks a keeper that refuses it although no agent has the model directory.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
-/// Folder of the state directory with the empty model directories of caches that take no load.
-const UNUSED_MODEL_DIRS: &str = "complete-models";
 
 /// Result of a run that did not fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,7 +86,7 @@ pub enum Outcome {
 /// `log` is the log file, which is reopened on SIGHUP. Sets `has_started` when the files have been visible, and the COMMAND
 /// may have run.
 pub fn run(
-    mut config: Config,
+    config: &Config,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     has_started: &mut bool,
@@ -118,49 +101,42 @@ pub fn run(
     }
     // Checked first, so that the error names the missing privilege or kernel feature.
     drop(ossc_gate::new_group()?);
-    match &config.hub_cache {
-        Some(cache) if !config.in_memory && hub_cache::check_loadable(cache).is_err() => {
-            // A model that is complete in the cache can still be used.
-            config.store.model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(hub_cache::id_of(cache));
-        }
-        cache => cache.iter().try_for_each(hub_cache::create_folders)?,
-    }
-    ossc_modeldir::check_mount(&config.store.model_dir)?;
+    let destination = Destination::for_readers(config)?;
+    let model_dir = destination.model_dir();
+    ossc_modeldir::check_mount(model_dir)?;
     if !config.in_memory {
-        in_memory::warn_of_old_mount(&config.store.model_dir);
+        in_memory::warn_of_old_mount(model_dir);
     }
-    let mount = || {
-        let directory = config.hub_cache.as_ref().map(hub_cache::open_model_dir).transpose()?;
-        TmpfsModelDir::mount_if_needed(&config.store.model_dir, directory)
-    };
+    let mount = || TmpfsModelDir::mount_if_needed(model_dir, destination.open()?);
     let in_memory = match config.in_memory.then(mount).transpose() {
         Ok(in_memory) => in_memory,
         Err(error) => {
             // Files of an earlier load on the disk may be visible and incomplete.
-            take_over(&config.store.model_dir, listen_fds)?;
+            take_over(model_dir, listen_fds)?;
             return Err(error);
         }
     };
-    if let Some(in_memory) = &in_memory {
+    let destination = match &in_memory {
         // A relative path may still lead to the directory under the tmpfs.
-        config.store.model_dir = in_memory.model_dir().to_owned();
-    }
+        Some(in_memory) => destination.by_path(in_memory.model_dir()),
+        None => destination,
+    };
     let mut is_visible = false;
-    let result = load(&config, listen_fds, log, &mut is_visible);
+    let result = load(config, &destination, listen_fds, log, &mut is_visible);
     *has_started |= is_visible;
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
         (Ok((_, true)), Some(in_memory)) => in_memory.unmount(),
         (Ok((Outcome::CommandExited(_), false)), Some(_)) => tracing::info!(
             event = "model_kept_in_memory",
-            model_dir = %config.store.model_dir.display(),
+            model_dir = %destination.model_dir().display(),
             "the model stays in memory for programs that the command has left behind; `umount` the model directory when \
              they have ended"
         ),
         _ => {}
     }
     if config.in_memory {
-        config.hub_cache.iter().for_each(|cache| hub_cache::leave(cache, None));
+        destination.finish(None);
     }
     result.map(|(outcome, _)| outcome)
 }
@@ -194,11 +170,12 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
 /// once the files are visible.
 fn load(
     config: &Config,
+    destination: &Destination,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     is_visible: &mut bool,
 ) -> Result<(Outcome, bool), Error> {
-    let inherited = take_over(&config.store.model_dir, listen_fds)?;
+    let inherited = take_over(destination.model_dir(), listen_fds)?;
     let is_takeover = inherited.is_some();
     // Before the probes are attached, so that a COMMAND has the same limit whenever it starts.
     ossc_bpf::raise_memlock_limit();
@@ -206,7 +183,7 @@ fn load(
         tracing::debug!(event = "code_not_locked", %error, "cannot lock the agent's code in memory");
     }
     // The open descriptor keeps an exiting agent from unmounting the tmpfs that this one is about to fill.
-    let _in_use = config.in_memory.then(|| File::open(&config.store.model_dir)).transpose();
+    let _in_use = config.in_memory.then(|| File::open(destination.model_dir())).transpose();
     let _in_use = _in_use.map_err(ossc_sys::Error::context("open the model directory"))?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -219,20 +196,19 @@ fn load(
     let spans = spans.map_err(ossc_sys::Error::context("start the thread that sends trace spans"))?;
     let end = runtime.block_on(async {
         rotation.reopen_on_hangup()?;
-        signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
-        // Sent when a process opens a file whose lease this one requests (`sys::lease`). The default action would end the
-        // agent; it never applies again after this call.
-        drop(signal(SignalKind::io()).map_err(ossc_sys::Error::context("receive SIGIO"))?);
+        download::catch_file_signals()?;
         let observers = ossc_origin::Observers { audit: rotation.audit(), spans: spans.clone() };
-        let parts = startup::prepare(config, inherited, observers);
+        let parts = startup::prepare(config, destination, inherited, observers);
         let parts = service::extend_start_timeout(parts).await?;
         *is_visible = true;
         load::run(config, parts).await
     });
     rotation.flush_audit();
-    spans.iter().for_each(|spans| spans.shutdown(rotation::FLUSH_TIMEOUT));
+    if let Some(spans) = &spans {
+        spans.shutdown(rotation::FLUSH_TIMEOUT);
+    }
     if !*is_visible && !is_takeover {
-        config.staging_cache().iter().for_each(|cache| hub_cache::leave(cache, None));
+        destination.finish(None);
     }
     match end? {
         load::LoadEnd::Finished { outcome, is_model_unneeded } => Ok((outcome, is_model_unneeded)),

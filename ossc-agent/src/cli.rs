@@ -1,5 +1,5 @@
 //! Command-line interface of the agent. It parses the arguments, sets up logging, runs the agent and turns the outcome
-//! into an exit status. It is thin on purpose: every decision is made in `config` or `agent`.
+//! into an exit status. It is thin on purpose: every decision is made in `config`, `agent` or `run`.
 
 mod csi;
 mod doctor;
@@ -177,7 +177,7 @@ pub fn run() -> Exit {
         Err(error) => return exit::report(&error, false),
     };
     let log_on_stderr = log.is_none();
-    match agent::run(config, listen_fds, log, &mut false) {
+    match agent::run(&config, listen_fds, log, &mut false) {
         Ok(outcome) => Exit::from(outcome),
         Err(error) => {
             let exit = exit::report(&error, log_on_stderr);

@@ -1,4 +1,4 @@
-//! ossc-agent as a library: the load, the doctor, the CSI driver and the command line.
+//! ossc-agent as a library: the load, the agent, `run`, the doctor, the CSI driver and the command line.
 //! The lower parts are crates of their own, in `ossc-agent/crates` (docs/developers/architecture.md).
 
 // These macros panic if the output cannot be written (`cli::message`).
@@ -8,3 +8,7 @@ pub mod agent;
 pub mod cli;
 pub mod doctor;
 mod driver;
+mod error;
+mod hub_cache;
+mod load;
+mod run;

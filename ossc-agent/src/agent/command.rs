@@ -17,7 +17,7 @@ use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
 use super::way::{READY_LINE, Way};
 use super::{Error, Outcome};
-use ossc_config::{Config, Role};
+use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, exit_status};
 use ossc_sys::signals::CaughtSignal;
 use ossc_sys::systemd;
@@ -45,8 +45,8 @@ impl<'a> LoadCommand<'a> {
             StartKind::Reexec => (false, None),
             StartKind::ReexecWithCommand(pid) => (true, Some(pid)),
         };
-        let launcher = match config.role {
-            Role::Elevated(launcher) => Some(launcher),
+        let launcher = match config.process {
+            Process::RunElevated(launcher) => Some(launcher),
             _ => None,
         };
         Self { config, launcher, is_waiting, inherited, child: None, is_stopped: false, ended: None }
@@ -66,7 +66,7 @@ impl<'a> LoadCommand<'a> {
     }
 
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
-        if self.config.is_run && self.inherited.is_none() {
+        if self.config.process.is_run() && self.inherited.is_none() {
             let url = self.config.url();
             Way::Gate.announce(format_args!(
                 "the files of {url} are visible; reads of missing bytes wait in the kernel"
@@ -125,7 +125,7 @@ impl<'a> LoadCommand<'a> {
     pub(super) fn on_exit(&mut self, status: ExitStatus) {
         self.child = None;
         // A program that starts later finds a hub's model by its client, so `run` need not keep the caller waiting.
-        let is_optional = self.config.is_run && self.config.hub_cache.is_some();
+        let is_optional = self.config.is_load_optional() && !self.config.is_command_offline;
         self.ended = Some((status, RemainingPrograms::after_command(status.success() && !is_optional)));
     }
 
@@ -181,8 +181,9 @@ fn status_from_launcher() -> ExitStatus {
 /// Environment variables that the program does not inherit.
 fn agent_only_variables(config: &Config) -> Vec<&'static str> {
     // Those that the agent has used are empty.
-    let is_used =
-        |name: &&str| !config.is_run && std::env::var_os(name).is_some_and(|value| value.is_empty());
+    let is_used = |name: &&str| {
+        !config.process.is_run() && std::env::var_os(name).is_some_and(|value| value.is_empty())
+    };
     let secrets =
         ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(is_used);
     systemd::ENV_VARS.into_iter().chain(secrets).collect()

@@ -4,7 +4,7 @@
 mod completion;
 mod end;
 mod events;
-mod hub;
+mod placement;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -168,7 +168,7 @@ impl<'a> Load<'a> {
         tracing::info!(
             event = "files_visible",
             files = parts.store.files().len(),
-            model_dir = %config.store.model_dir.display(),
+            model_dir = %parts.destination.model_dir().display(),
             ms = millis(parts.started.elapsed()),
             "files visible"
         );
@@ -191,7 +191,7 @@ impl<'a> Load<'a> {
             service: ServiceNotifier::ready(&progress(&parts)),
             warmup: Warmup::start(config, store, std::mem::take(&mut parts.downloaded), learner, &view),
             command: LoadCommand::new(config),
-            disk: DiskBottleneckDetector::new(&config.store.model_dir),
+            disk: DiskBottleneckDetector::new(store.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,
@@ -286,7 +286,7 @@ impl<'a> Load<'a> {
             }
             done = self.evictor.job_result() => {
                 let kept = self.evictor.on_job_result(done, self.parts.protection.as_ref(), &self.parts.fetcher);
-                self.hand_to_cache(kept.as_slice());
+                self.place_files(kept.as_slice());
                 self.evict_next();
             }
             _ = self.tick.tick() => self.on_tick(),

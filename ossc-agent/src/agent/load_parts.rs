@@ -10,8 +10,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::comparison::Comparison;
 use super::learn::AccessLearner;
 use super::observe::ProbeSession;
-use super::pending_files::PendingFiles;
 use super::protection::ReaderProtection;
+use crate::load::{Destination, PendingFiles};
 use ossc_fetch::Fetcher;
 use ossc_modeldir::Store;
 use ossc_peer::Peers;
@@ -22,6 +22,7 @@ use ossc_telemetry::spans::TraceExporter;
 /// The parts of a load whose files are visible.
 pub(super) struct LoadParts {
     pub(super) store: Arc<Store>,
+    pub(super) destination: Destination,
     /// Files that the fetcher will report as complete or failed.
     pub(super) pending: PendingFiles,
     pub(super) fetcher: Fetcher,

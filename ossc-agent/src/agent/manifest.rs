@@ -11,9 +11,10 @@ use std::path::Path;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
-use super::listing::Listing;
 use super::verify::{ADVICE_LOAD, ADVICE_REFETCH, FileReport, Report, Status, list_objects, mismatch};
-use super::{Error, ManifestError, hub_cache};
+use super::{Error, ManifestError};
+use crate::hub_cache;
+use crate::load::Listing;
 use ossc_base::{BlockIndex, BlockSize, Digest, Layout, Object};
 use ossc_config::Config;
 use ossc_modeldir::Hasher;

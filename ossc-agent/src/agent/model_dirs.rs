@@ -10,10 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::{Error, hub_cache};
-use ossc_base::Object;
+use super::Error;
+use crate::hub_cache;
+use crate::load::listing::missing_files;
 use ossc_keeper::Takeover;
-use ossc_modeldir::{Completeness, InspectedFile, STATE_DIR, model_link};
+use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::kernel_lock;
 
@@ -47,7 +48,9 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         Err(ossc_modeldir::Error::Busy { .. }) => return Ok(HideOutcome::Guarded),
         Err(error) => return Err(error.into()),
     }
-    hub_cache::of_model_dir(model_dir).iter().for_each(|cache| hub_cache::leave(cache, None));
+    if let Some(cache) = hub_cache::of_model_dir(model_dir) {
+        hub_cache::leave(&cache, None);
+    }
     // Programs that still have a hidden file open get errors as long as the lock is there.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
         .map_err(ossc_sys::Error::context("remove a kernel lock that was left"))?;
@@ -60,16 +63,6 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         model_link::remove(model_dir);
     }
     Ok(HideOutcome::Hidden)
-}
-
-/// The objects of which a model directory has no complete file.
-pub(super) fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>, Error> {
-    let is_complete = |object: &Object, file: &InspectedFile| {
-        matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag
-    };
-    let files = ossc_modeldir::inspect(model_dir, "", objects)?.files.into_iter();
-    let missing = files.filter(|(object, file)| !file.as_ref().is_ok_and(|file| is_complete(object, file)));
-    Ok(missing.map(|(object, _)| object).collect())
 }
 
 /// Records a model directory for [`hide_incomplete`]. The record is on the disk when this returns.

@@ -53,7 +53,7 @@ impl ReaderProtection {
     ) -> Result<Option<Self>, Error> {
         let is_needed = store.files().iter().any(|file| !file.is_complete()) && !is_gate_disabled(config);
         if inherited.is_none() && !is_needed {
-            lock::remove_all(&config.store.model_dir);
+            lock::remove_all(store.model_dir());
             return Ok(None);
         }
         Self::start(config, store, fetcher, learner, inherited).map(Some)
@@ -67,7 +67,7 @@ impl ReaderProtection {
         learner: &Arc<AccessLearner>,
         inherited: Option<Inherited>,
     ) -> Result<Self, Error> {
-        let (mode, capacity) = (ossc_gate::probe(&config.store.model_dir)?, Capacity::of_process()?);
+        let (mode, capacity) = (ossc_gate::probe(store.model_dir())?, Capacity::of_process()?);
         let is_takeover = inherited.is_some();
         if mode == Mode::Open && !is_takeover {
             silence(store);
@@ -91,19 +91,20 @@ impl ReaderProtection {
         };
         let stale = stale_files(store, inherited_files);
         let stale_inodes: Vec<Inode> = stale.iter().map(|(inode, _)| *inode).collect();
-        let (settings, gate_fds) = (keeper_settings(config), ossc_keeper::GateFds::new(&group, &record)?);
+        let (settings, gate_fds) =
+            (keeper_settings(config, store.model_dir()), ossc_keeper::GateFds::new(&group, &record)?);
         let keeper = match socket {
             Some(socket) => Keeper::adopt(settings, socket, gate_fds, &files, stale)?,
             None => Keeper::start(settings, gate_fds, &files, stale)?,
         };
         tracing::info!(event = "gate_chosen", %mode, "gate chosen");
-        let fd_store = service::store_fds(&config.store.model_dir, group.as_fd(), record.as_fd(), store);
+        let fd_store = service::store_fds(store.model_dir(), group.as_fd(), record.as_fd(), store);
         let learner = Arc::clone(learner);
         let observer = move |access| learner.on_gate_access(access);
         let lock_group = group.as_fd().try_clone_to_owned();
         let lock_group = lock_group.map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
         let programs = ReadOnlyPrograms::new(&config.state_dir);
-        let lock = FileLock::new(&config.store.model_dir, lock_group, mode, programs);
+        let lock = FileLock::new(store.model_dir(), lock_group, mode, programs);
         let start_gate = || -> Result<_, Error> {
             let gate = Gate::start(mode, capacity, group, record, fetcher.clone(), observer)?;
             let (complete, incomplete): (Vec<_>, Vec<_>) =
@@ -270,8 +271,8 @@ fn stale_files(store: &Store, inherited: Vec<(Inode, OwnedFd)>) -> Vec<(Inode, O
         .collect()
 }
 
-fn keeper_settings(config: &Config) -> ossc_keeper::Settings {
-    let mut arguments: Vec<OsString> = vec!["--model-dir".into(), absolute(&config.store.model_dir).into()];
+fn keeper_settings(config: &Config, model_dir: &Path) -> ossc_keeper::Settings {
+    let mut arguments: Vec<OsString> = vec!["--model-dir".into(), absolute(model_dir).into()];
     let level = match config.log.level {
         LogLevel::Trace => "trace",
         LogLevel::Debug => "debug",
@@ -287,7 +288,7 @@ fn keeper_settings(config: &Config) -> ossc_keeper::Settings {
     if let Some(path) = &config.log.path {
         arguments.extend(["--log-path".into(), absolute(path).into()]);
     }
-    let (model_dir, deadline) = (config.store.model_dir.clone(), config.takeover_deadline);
+    let (model_dir, deadline) = (model_dir.to_owned(), config.takeover_deadline);
     ossc_keeper::Settings { model_dir, deadline, arguments }
 }
 

@@ -10,17 +10,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use tokio::sync::mpsc::unbounded_channel;
-
-use super::Error;
 use super::comparison::Comparison;
-use super::hub_files::HubFiles;
 use super::learn::AccessLearner;
-use super::listing::{self, Listing, NetworkWait};
+use super::listing::{self, NetworkWait};
 use super::load_parts::LoadParts;
-use super::model_dirs;
 use super::protection::{ReaderProtection, is_gate_disabled};
-use super::{header_prefetch, hub_cache, observe, peer_bridge, pipeline, service, shared_order};
+use super::{Error, header_prefetch, model_dirs, observe, service, shared_order};
+use crate::load::{self, Destination, FetchOptions, Layout, Listing, Load, PeerUse};
 use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
@@ -31,6 +27,7 @@ use ossc_telemetry::spans::TraceExporter;
 
 pub(super) async fn prepare(
     config: &Config,
+    destination: &Destination,
     inherited: Option<Inherited>,
     observers: ossc_origin::Observers,
 ) -> Result<LoadParts, Error> {
@@ -49,42 +46,59 @@ pub(super) async fn prepare(
         }
     };
     let (spans, audit) = (observers.spans.clone(), observers.audit.clone());
-    let client = pipeline::connect(config, observers)?;
+    let client = load::connect(config, observers)?;
     let requests = client.metrics();
-    let listing = with_span(spans.as_ref(), "list", listing::find_objects(config, &client)).await?;
+    let listing =
+        with_span(spans.as_ref(), "list", listing::find_objects(config, destination, &client)).await?;
     let probes = observe::start(config);
-    let Layout { store, is_from_copy, order, hub } =
-        lay_out(config, &client, listing, inherited.as_ref(), spans.as_ref(), started).await?;
-    let store = Arc::new(store);
-    let (opened_store, is_takeover) = (Arc::clone(&store), inherited.is_some());
-    let start_parts = move || -> Result<LoadParts, Error> {
-        // From here on, a signal must not end the process before it has dealt with its readers.
-        let signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let (sender, events) = unbounded_channel();
-        let peers = if is_from_copy { None } else { peer_bridge::start(config, &store, audit)? };
-        let settings = ossc_fetch::Config { is_paused: is_from_copy, ..config.fetch.clone() };
-        let (fetcher, pending) = pipeline::fetch(&settings, &store, client, peers.as_ref(), sender.clone())?;
-        let initial_bytes_ready = fetcher.progress().bytes_ready;
-        let learner = Arc::new(AccessLearner::start(config, &store, &fetcher, order.as_deref()));
+    let (is_recorded, excluded) = (listing.is_recorded, listing.excluded.clone());
+    let (layout, order) = tokio::join!(
+        with_span(
+            spans.as_ref(),
+            "lay out",
+            lay_out(config, destination, listing, inherited.as_ref(), started)
+        ),
+        shared_order::download(&client, &excluded)
+    );
+    let layout = layout?;
+    // The store may not be reachable then.
+    let is_from_copy = is_recorded && needs_copy(config, destination, &layout.store)?;
+    let fetch = FetchOptions {
+        settings: ossc_fetch::Config { is_paused: is_from_copy, ..config.fetch.clone() },
+        peers: if is_from_copy { PeerUse::Off } else { PeerUse::Required },
+        audit,
+        is_takeover: inherited.is_some(),
+    };
+    // From here on, a signal must not end the process before it has dealt with its readers.
+    let signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"));
+    layout.start(config, client, fetch, move |load| {
+        let signals = signals?;
+        let initial_bytes_ready = load.fetcher.progress().bytes_ready;
+        let learner = Arc::new(AccessLearner::start(config, &load.store, &load.fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
-        hub.iter().try_for_each(|hub| hub.withdraw(&store))?;
-        let protection = publish(config, &store, &fetcher, &learner, inherited)?;
-        hub.iter().try_for_each(|hub| hub.show_store(&store))?;
-        let opens_wait = header_prefetch::opens_wait(protection.as_ref());
-        peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, opens_wait));
+        let protection = publish(config, &load.store, &load.fetcher, &learner, inherited)?;
+        load.show_gated()?;
+        let downloaded = load.open_other_files();
+        let Load { store, destination, fetcher, peers, pending, events, sender, .. } = load;
+        if let Some(peers) = &peers {
+            shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
+        }
         let visible_since = SystemTime::now();
         let comparison = Comparison::start(&store, &fetcher, protection.as_ref(), sender)?;
         store.create_link();
-        spans.iter().for_each(|spans| spans.record_step("show", publish_started, []));
+        if let Some(spans) = &spans {
+            spans.record_step("show", publish_started, []);
+        }
         Ok(LoadParts {
             store,
+            destination,
             pending,
             fetcher,
             peers,
             learner,
             probes,
             protection,
-            downloaded: hub.iter().flat_map(HubFiles::open_downloaded).collect(),
+            downloaded,
             comparison,
             events,
             signals,
@@ -95,51 +109,21 @@ pub(super) async fn prepare(
             spans,
             visible_since,
         })
-    };
-    start_parts().or_else(|error| {
-        opened_store.roll_back(|| ())?;
-        config
-            .staging_cache()
-            .filter(|_| !is_takeover)
-            .iter()
-            .for_each(|cache| hub_cache::leave(cache, Some(&opened_store)));
-        Err(error)
     })
-}
-
-/// The files of a load.
-struct Layout {
-    store: Store,
-    /// Missing bytes come from the copy on a disk, because the store may not be reachable.
-    is_from_copy: bool,
-    /// Learned orders from the bucket.
-    order: Option<Vec<u8>>,
-    /// What the cache of a hub's clients shows.
-    hub: Option<HubFiles>,
 }
 
 /// Creates or resumes the files.
 async fn lay_out(
     config: &Config,
-    client: &ossc_origin::Client,
-    Listing { mut objects, mut excluded, is_recorded, mut hub }: Listing,
+    destination: &Destination,
+    mut listing: Listing,
     inherited: Option<&Inherited>,
-    spans: Option<&TraceExporter>,
     started: Instant,
 ) -> Result<Layout, Error> {
-    let model_dir = &config.store.model_dir;
-    // The model directory is not in the cache if that takes no load.
-    let unloadable = config.hub_cache.as_ref().filter(|_| config.staging_cache().is_none());
-    match (unloadable, &mut hub) {
-        (Some(cache), _) if !objects.is_empty() => hub_cache::check_loadable(cache)?,
-        (None, Some(hub)) => {
-            let is_intact = |condition| matches!(condition, Condition::Complete { .. } | Condition::Unsynced);
-            hub.prepare(&mut objects, &mut excluded, !is_recorded, is_intact)?;
-        }
-        _ => {}
-    }
+    let is_intact = |condition| matches!(condition, Condition::Complete { .. } | Condition::Unsynced);
+    destination.prepare(&mut listing, is_intact)?;
     if let Some(inherited) = inherited {
-        release_other_files(model_dir, &objects, inherited);
+        release_other_files(destination.model_dir(), &listing.objects, inherited);
     }
     let files = inherited.iter().flat_map(|inherited| &inherited.files);
     let inherited = files
@@ -148,26 +132,19 @@ async fn lay_out(
         .map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
     let start = ossc_modeldir::StartOptions {
         inherited,
-        keep_edited: config.keep_edited || is_recorded,
-        excluded: excluded.clone(),
-        is_offline: is_recorded,
-        may_compare_later: !is_recorded && !is_gate_disabled(config),
-        // It stays empty, so any file system will do.
-        is_download: unloadable.is_some() && objects.is_empty(),
+        keep_edited: config.keep_edited,
+        may_compare_later: !listing.is_recorded && !is_gate_disabled(config),
         ..Default::default()
     };
-    let (store, order) = tokio::join!(
-        with_span(spans, "lay out", pipeline::lay_out(config, objects, start, started)),
-        shared_order::download(client, &excluded)
-    );
-    let store = store?;
+    load::lay_out(config, destination, listing, start, started).await
+}
+
+/// Whether a start without the store has incomplete files. Fails, and undoes the layout, unless the copy on a disk has them all.
+fn needs_copy(config: &Config, destination: &Destination, store: &Store) -> Result<bool, Error> {
     let incomplete: Vec<_> = store.files().iter().filter(|file| !file.is_complete()).collect();
-    if !is_recorded || incomplete.is_empty() {
-        return Ok(Layout { store, is_from_copy: false, order, hub });
-    }
     let objects = incomplete.iter().map(|file| file.object().clone()).collect();
-    if listing::is_copied(config, objects).unwrap_or(false) {
-        return Ok(Layout { store, is_from_copy: true, order, hub });
+    if load::listing::is_copied(config, destination, objects).unwrap_or(false) {
+        return Ok(!incomplete.is_empty());
     }
     for file in &incomplete {
         tracing::error!(
@@ -178,7 +155,7 @@ async fn lay_out(
     }
     let (incomplete, files) = (incomplete.len(), store.files().len());
     store.roll_back(|| ())?;
-    Err(Error::Incomplete { incomplete, files, model_dir: model_dir.clone() })
+    Err(Error::Incomplete { incomplete, files, model_dir: destination.model_dir().to_owned() })
 }
 
 /// Removes the marks of an earlier agent from files that its keeper does not hold, because it was comparing them. Opening
@@ -199,7 +176,9 @@ fn release_other_files(model_dir: &Path, objects: &[Object], inherited: &Inherit
 async fn with_span<T>(spans: Option<&TraceExporter>, name: &'static str, work: impl Future<Output = T>) -> T {
     let started = SystemTime::now();
     let result = work.await;
-    spans.iter().for_each(|spans| spans.record_step(name, started, []));
+    if let Some(spans) = spans {
+        spans.record_step(name, started, []);
+    }
     result
 }
 
@@ -213,7 +192,7 @@ fn publish(
 ) -> Result<Option<ReaderProtection>, Error> {
     let is_takeover = inherited.is_some();
     if store.files().iter().any(|file| file.is_on_disk())
-        && let Err(error) = model_dirs::record(&config.state_dir, &config.store.model_dir)
+        && let Err(error) = model_dirs::record(&config.state_dir, store.model_dir())
     {
         tracing::warn!(
             event = "model_dir_record_failed",

@@ -39,11 +39,11 @@ pub(super) fn serve(
     evictor: &Evictor,
     commands: OperatorCommands,
 ) -> (Arc<StatusCollector>, Option<Server>) {
-    let model_dir = &config.store.model_dir;
+    let model_dir = load.store.model_dir();
     let protection = load.protection.as_ref();
     let info = LoadInfo {
         source: config.urls(),
-        model_dir: std::path::absolute(model_dir).unwrap_or_else(|_| model_dir.clone()).display().to_string(),
+        model_dir: model_dir.display().to_string(),
         expire: config.eviction.idle_timeout,
         budget: config.eviction.memory_budget,
     };

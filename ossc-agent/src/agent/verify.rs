@@ -9,10 +9,9 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
-use super::hub_cache::{self, Contents};
-use super::hub_files::HubFiles;
-use super::listing::{self, Listing};
-use super::{Error, model_dirs, pipeline};
+use super::Error;
+use crate::hub_cache::{self, Contents, HubFiles};
+use crate::load::{self, Listing, listing};
 use ossc_base::{Digest, Object, error_chain};
 use ossc_config::Config;
 use ossc_modeldir::{Completeness, Condition, InspectedFile, Inspection, InvalidReason, Scrub};
@@ -149,12 +148,12 @@ pub fn is_loaded(model_dir: &Path) -> bool {
     if let Some(cache) = hub_cache::of_model_dir(model_dir) {
         HubFiles::new(&cache, cache.revision.clone()).leave_out_downloaded(&mut objects, &mut Vec::new());
     }
-    has_records && model_dirs::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
+    has_records && listing::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
 }
 
 /// Lists the objects of the model. Also returns the client and its runtime, for further requests.
 pub(super) fn list_objects(config: &Config) -> Result<(Runtime, Client, Listing), Error> {
-    let (runtime, client) = (pipeline::runtime()?, pipeline::connect(config, Observers::default())?);
+    let (runtime, client) = (load::runtime()?, load::connect(config, Observers::default())?);
     let listing = runtime.block_on(listing::list(config, &client, 0..=0))?;
     Ok((runtime, client, listing))
 }

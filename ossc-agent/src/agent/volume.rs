@@ -4,7 +4,7 @@
 //! none, also after a restart, whatever the source has by then.
 
 use super::Error;
-use super::listing::{self, Listing};
+use crate::load::listing::{self, Listing};
 use ossc_base::{Object, error_chain};
 use ossc_config::Config;
 use ossc_origin::Client;

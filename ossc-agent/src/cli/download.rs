@@ -9,9 +9,11 @@ use clap::Args;
 use super::exit::{self, Exit};
 use super::message::{print_message, print_result};
 use super::verify;
-use crate::agent::{self, Download as Downloaded, DownloadOptions, Outcome};
+use crate::agent::{self, Outcome};
+use crate::load::download::{Download as Downloaded, DownloadOptions};
+use crate::load::unverified_note;
 use ossc_base::ByteSize;
-use ossc_config::{AccessFlags, Flags, LogLevel};
+use ossc_config::{AccessFlags, Flags, LogLevel, Process};
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those for access to the store.
@@ -50,12 +52,13 @@ impl Download {
     pub(super) fn run(self) -> Exit {
         let started = Instant::now();
         let AccessFlags(given) = self.access;
-        let options = DownloadOptions { names_folder: self.dir.is_none(), sync: given.fsync };
+        let options = DownloadOptions { names_folder: self.dir.is_none(), idle_timeout: None };
         // A terminal shows a progress bar.
         let level = if io::stderr().is_terminal() { LogLevel::Warn } else { LogLevel::Info };
         let flags = Flags {
             from: std::iter::once(self.source).chain(given.from).collect(),
-            model_dir: Some(self.dir.unwrap_or_else(|| ".".into())),
+            model_dir: self.dir,
+            process: Process::Download,
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
         };
@@ -65,20 +68,20 @@ impl Download {
         };
         // The settings have the secrets now.
         privileges::wipe_env_vars(&ossc_config::secret_variables());
-        match agent::download(config, options) {
-            Ok(downloaded) => {
-                report(&downloaded, started);
-                Exit::from(downloaded.outcome)
+        match agent::download::download(&config, options) {
+            Ok((outcome, downloaded)) => {
+                report(outcome, &downloaded, started);
+                Exit::from(outcome)
             }
             Err(error) => exit::report(&error, true),
         }
     }
 }
 
-fn report(downloaded: &Downloaded, started: Instant) {
-    let Downloaded { outcome, model_dir, progress, unverified } = downloaded;
+fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {
+    let Downloaded { model_dir, progress, unverified, .. } = downloaded;
     let (dir, fetched) = (model_dir.display(), ByteSize(progress.fetched));
-    if *outcome != Outcome::Complete {
+    if outcome != Outcome::Complete {
         return print_message("interrupted; the same command continues the download");
     }
     let (size, time) = (ByteSize(progress.total), started.elapsed().as_secs_f64());
@@ -87,6 +90,6 @@ fn report(downloaded: &Downloaded, started: Instant) {
     } else {
         format!("{} files", progress.files.total)
     };
-    let note = agent::unverified_note(*unverified);
+    let note = unverified_note(*unverified);
     print_result(format_args!("{dir}: {files}, {size}; fetched {fetched} in {time:.1} s{note}"));
 }

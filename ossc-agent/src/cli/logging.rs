@@ -182,6 +182,16 @@ where
     }
 }
 
+/// Modules that the log names as parts of `agent`, with their names there.
+const PARTS_OF_AGENT: [(&str, &str); 6] = [
+    ("load::", ""),
+    ("load", "pipeline"),
+    ("run::", ""),
+    ("hub_cache::files", "hub_files"),
+    ("hub_cache::choice", "hub_choice"),
+    ("hub_cache", "hub_cache"),
+];
+
 /// Replaces the crate in the field `target` of a line. A quotation mark in a value is escaped, so that no value looks
 /// like this field.
 fn with_common_target(mut line: String) -> String {
@@ -193,6 +203,10 @@ fn with_common_target(mut line: String) -> String {
             line.replace_range(name..name + "modeldir".len(), "store");
         }
         line.insert_str(name, "agent::");
+    }
+    for (module, released) in PARTS_OF_AGENT {
+        line =
+            line.replacen(&format!("{CRATE}agent::{module}"), &format!("{CRATE}agent::agent::{released}"), 1);
     }
     line
 }
@@ -246,6 +260,9 @@ mod tests {
             ("ossc_modeldir::open", "ossc_agent::store::open"),
             ("ossc_bpf", "ossc_agent::bpf"),
             ("ossc_agent::agent::load", "ossc_agent::agent::load"),
+            ("ossc_agent::load::download", "ossc_agent::agent::download"),
+            ("ossc_agent::hub_cache::files", "ossc_agent::agent::hub_files"),
+            ("ossc_agent::run", "ossc_agent::run"),
             ("hyper::client", "hyper::client"),
         ];
         for (target, expected) in cases {

@@ -4,13 +4,12 @@
 //! end. In every other way this process becomes the program, which then has the process id, too.
 
 mod hints;
-mod sudo;
 
 use std::ffi::OsString;
 use std::fmt::Display;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Command, ExitStatus, Stdio};
-use std::time::Duration;
+use std::process::{Command, ExitStatus};
+use std::sync::Arc;
 
 use clap::Args;
 
@@ -18,18 +17,16 @@ use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
 use crate::agent::{self, Error, Outcome, RUN_TARGET, Way};
+use crate::load::download::DownloadOptions;
+use crate::load::unverified_note;
+use crate::run::{self, Facts, Privileges, Strategy, sudo};
 use ossc_base::{ByteSize, error_chain};
-use ossc_config::{AccessFlags, Config, Environment, Flags, Hub, Role};
+use ossc_config::{AccessFlags, Config, Environment, Flags, Process};
 use ossc_status::Terminal;
+use ossc_sys::log_file::LogFile;
 use ossc_sys::{privileges, start_state};
 
 pub(super) use hints::{suggest_for, suggest_without_privileges};
-pub(super) use sudo::elevate;
-
-/// Options with which llama.cpp reads from Hugging Face. Its client takes no locks (`common/download.cpp`).
-const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
-/// How long a program waits for a download that receives nothing. Its client may have a way to the hub that the agent lacks.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Arguments of `ossc-agent run`.
 #[derive(Debug, Args)]
@@ -56,8 +53,8 @@ fn select(flag: clap::Arg) -> clap::Arg {
 impl Run {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        let flags = Flags { is_run: true, ..self.access.0 };
         let environment = Environment::from_process();
+        let flags = Flags { process: Process::of_run(&environment), ..self.access.0 };
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
         }
@@ -75,33 +72,23 @@ impl Run {
             Ok(log) => log,
             Err(error) => return exit::report(&error, false),
         };
-        let launch = Launch {
-            is_optional: config.hub_cache.is_some(),
-            log_on_stderr: log.is_none(),
-            flags,
-            environment,
-        };
         Terminal::set_shared(true);
-        let role = config.role;
-        if let Role::Downloader(program) = role {
-            return download_beside(with_idle_timeout(config, &launch.flags), program);
-        }
-        if ossc_gate::new_group().is_err() && role == Role::Launcher {
-            return if self.sudo {
-                launch.with_sudo()
-            } else {
-                launch.without_gate(Some(config), "with --sudo, both run at once")
-            };
-        }
-        let mut has_started = false;
-        match agent::run(config, agent::ListenFds::none(), log, &mut has_started) {
-            Ok(Outcome::CommandExited(status)) => end_like(status),
-            Ok(outcome) => Exit::from(outcome),
-            Err(error) if has_started || role != Role::Launcher => exit::report(&error, launch.log_on_stderr),
-            Err(error @ (Error::Oss(_) | Error::ListingTimeout { .. })) => launch.fail(&error),
-            Err(error) => launch.without_gate(None, &format!("readers cannot wait: {}", error_chain(&error))),
-        }
+        let privileges = match ossc_gate::new_group() {
+            Ok(_) => Privileges::Own,
+            Err(_) if self.sudo => Privileges::Sudo,
+            Err(_) => Privileges::None,
+        };
+        let launch = Launch { options: run::download_options(&config, &flags), config, log };
+        launch.start(privileges, "use --sudo to start it during the download")
     }
+}
+
+/// `ossc-agent elevate`.
+pub(super) fn elevate() -> Exit {
+    let failed = |source| {
+        exit::of_system("start the agent with the settings of `ossc-agent run --sudo`", source, false)
+    };
+    sudo::elevate().map_or_else(failed, |()| Exit::SUCCESS)
 }
 
 /// Whether the caller has named the model by a setting, so that a mistake in the settings is the caller's to correct.
@@ -112,123 +99,116 @@ fn names_a_source(flags: &Flags, environment: &Environment) -> bool {
 
 /// A program that has not been started yet.
 struct Launch {
-    flags: Flags,
-    environment: Environment,
-    /// Whether the program can fetch the model itself.
-    is_optional: bool,
-    log_on_stderr: bool,
+    config: Config,
+    options: DownloadOptions,
+    log: Option<Arc<LogFile>>,
 }
 
 impl Launch {
-    fn with_sudo(&self) -> Exit {
-        match sudo::ElevatedAgent::start() {
-            Ok(agent) => match agent.run(&self.flags.command) {
-                Ok(status) => end_like(status),
-                Err(error) => exit::report(&error, self.log_on_stderr),
-            },
-            // The agent has reported the cause.
-            Err(sudo::Failure::Exited(exit)) if exit.is_of_store() && !self.is_optional => exit,
-            Err(sudo::Failure::Exited(exit)) if exit.is_of_store() => {
-                self.alone("the agent cannot list the model")
+    /// Carries out the strategy for these privileges. `advice` says why readers cannot wait, or what would hold them.
+    fn start(&self, privileges: Privileges, advice: &str) -> Exit {
+        let config = &self.config;
+        let strategy = run::choose(Facts::of(config, privileges));
+        if !matches!(strategy, Strategy::Gate | Strategy::Sudo | Strategy::Downloader(_)) {
+            if config.in_memory {
+                tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
             }
-            Err(failure) => self.without_gate(None, &error_chain(&failure).to_string()),
+            match run::withdraw_abandoned_load(config) {
+                Ok(None) => {}
+                Ok(Some(obstacle)) => return self.alone(obstacle),
+                Err(error) => return self.report(&error),
+            }
+        }
+        match strategy {
+            Strategy::Gate => return self.with_gate(),
+            Strategy::Sudo => return self.with_sudo(),
+            Strategy::Downloader(program) => return self.download_beside(program),
+            Strategy::Offline => {
+                Way::Present.announce("offline; starting the program on the files that are there")
+            }
+            Strategy::Join => Way::announce_other_load(&config.url()),
+            Strategy::Locks => {
+                if let Err(source) = run::start_downloader() {
+                    return self.fail(&ossc_sys::Error::context("start the download")(source).into());
+                }
+            }
+            Strategy::DownloadFirst => {
+                Terminal::set_shared(false);
+                match run::download_or_join(config, self.options, advice) {
+                    Ok(Outcome::Interrupted(signal)) => return end_like(ExitStatus::from_raw(signal as i32)),
+                    Ok(_) => {}
+                    Err(error) => return self.fail(&error),
+                }
+            }
+        }
+        execute(&config.command, self.log.is_none())
+    }
+
+    fn with_gate(&self) -> Exit {
+        let mut has_started = false;
+        match agent::run(&self.config, agent::ListenFds::none(), self.log.clone(), &mut has_started) {
+            Ok(Outcome::CommandExited(status)) => end_like(status),
+            Ok(outcome) => Exit::from(outcome),
+            Err(error) if has_started || self.config.process != Process::Run => self.report(&error),
+            Err(error @ (Error::Oss(_) | Error::ListingTimeout { .. })) => self.fail(&error),
+            Err(error) => {
+                self.start(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
+            }
         }
     }
 
-    /// Provides the files without holding readers. `advice` says why, or what would hold them.
-    fn without_gate(&self, config: Option<Config>, advice: &str) -> Exit {
-        let config = match config.map_or_else(|| ossc_config::resolve(&self.flags, &self.environment), Ok) {
-            Ok(config) => config,
-            Err(error) => return self.fail(&error.into()),
-        };
-        if config.in_memory {
-            tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
-        }
-        match agent::withdraw_abandoned_load(&config) {
-            Ok(None) => {}
-            Ok(Some(obstacle)) => return self.alone(obstacle),
-            Err(error) => return exit::report(&error, self.log_on_stderr),
-        }
-        let is_llama_cpp = |word: &OsString| word.to_str().is_some_and(|word| LLAMA_OPTIONS.contains(&word));
-        let has_locks = config.hub_cache.as_ref().is_some_and(|cache| cache.hub == Hub::HuggingFace)
-            && !config.is_command_offline
-            && !config.command.iter().any(is_llama_cpp);
-        if config.offline {
-            Way::Present.announce("offline; starting the program on the files that are there");
-        } else if self.is_optional && agent::is_loaded_by_other_user(&config.store.model_dir) {
-            Way::announce_other_load(&config.url());
-        } else if has_locks {
-            if let Err(source) = start_downloader() {
-                return self.fail(&ossc_sys::Error::context("start the download")(source).into());
+    fn with_sudo(&self) -> Exit {
+        match sudo::ElevatedAgent::start() {
+            Ok(agent) => agent.run(&self.config.command).map_or_else(|error| self.report(&error), end_like),
+            // The agent has reported the cause.
+            Err(sudo::Failure::Exited(status)) if Exit::of_program(status).is_of_store() => {
+                if self.config.is_load_optional() {
+                    self.alone("the agent cannot list the model")
+                } else {
+                    Exit::of_program(status)
+                }
             }
-        } else {
-            Terminal::set_shared(false);
-            let config = if self.is_optional && !config.is_command_offline {
-                with_idle_timeout(config, &self.flags)
-            } else {
-                config
-            };
-            match agent::download_or_join(config, advice) {
-                Ok(Outcome::Interrupted(signal)) => return end_like(ExitStatus::from_raw(signal as i32)),
-                Ok(_) => {}
-                Err(error) => return self.fail(&error),
+            Err(failure) => self.start(Privileges::None, &error_chain(&failure).to_string()),
+        }
+    }
+
+    /// The work of the downloader.
+    fn download_beside(&self, program: u32) -> Exit {
+        let Some(cache) = &self.config.hub_cache else { return Exit::USAGE };
+        match run::download_behind_locks(&self.config, self.options, cache, program) {
+            Ok(download) if download.is_complete && download.progress.fetched > 0 => {
+                let (size, note) =
+                    (ByteSize(download.progress.fetched), unverified_note(download.unverified));
+                tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
+            }
+            Ok(_) => {}
+            Err(Error::Store(ossc_modeldir::Error::Busy { .. })) => {
+                Way::announce_other_load(&self.config.url())
+            }
+            Err(error) => {
+                Way::Alone.announce(format_args!(
+                    "the program downloads the model itself: {}",
+                    error_chain(&error)
+                ));
+                return exit::of_error(&error);
             }
         }
-        execute(&self.flags.command, self.log_on_stderr)
+        Exit::SUCCESS
     }
 
     /// Starts the program if it can fetch the model itself, and reports the error otherwise.
     fn fail(&self, error: &Error) -> Exit {
-        if self.is_optional {
-            self.alone(error_chain(error))
-        } else {
-            exit::report(error, self.log_on_stderr)
-        }
+        if self.config.is_load_optional() { self.alone(error_chain(error)) } else { self.report(error) }
+    }
+
+    fn report(&self, error: &Error) -> Exit {
+        exit::report(error, self.log.is_none())
     }
 
     fn alone(&self, reason: impl Display) -> Exit {
         Way::Alone.announce(format_args!("starting the program alone: {reason}"));
-        execute(&self.flags.command, self.log_on_stderr)
+        execute(&self.config.command, self.log.is_none())
     }
-}
-
-/// The same settings for a download that the program can do itself. Only `--reader-timeout` makes it wait longer: the timeout of a
-/// configuration file is for the readers of a service.
-fn with_idle_timeout(mut config: Config, flags: &Flags) -> Config {
-    if flags.reader_timeout_sec.is_none() {
-        config.fetch.reader_timeout =
-            Some(config.fetch.reader_timeout.map_or(IDLE_TIMEOUT, |given| given.min(IDLE_TIMEOUT)));
-    }
-    config
-}
-
-/// This program with the same arguments, as the downloader for this process.
-fn start_downloader() -> std::io::Result<()> {
-    let (name, value) = Role::Downloader(std::process::id()).variable();
-    // By its path, because ps(1) shows the name of the link otherwise.
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(std::env::args_os().skip(1)).env(name, value).stdin(Stdio::null()).stdout(Stdio::null());
-    ossc_sys::spawn::spawn_detached(&mut command)
-}
-
-/// The work of the downloader.
-fn download_beside(config: Config, program: u32) -> Exit {
-    let (url, Some(cache)) = (config.url(), config.hub_cache.clone()) else { return Exit::USAGE };
-    match agent::download_behind_locks(config, &cache, program) {
-        Ok(download) if download.outcome == Outcome::Complete && download.progress.fetched > 0 => {
-            let (size, note) =
-                (ByteSize(download.progress.fetched), agent::unverified_note(download.unverified));
-            tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
-        }
-        Ok(_) => {}
-        Err(Error::Store(ossc_modeldir::Error::Busy { .. })) => Way::announce_other_load(&url),
-        Err(error) => {
-            Way::Alone
-                .announce(format_args!("the program downloads the model itself: {}", error_chain(&error)));
-            return exit::of_error(&error);
-        }
-    }
-    Exit::SUCCESS
 }
 
 /// Replaces this process by the program. Returns only if that fails.

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::report::Check;
 use super::route;
-use crate::agent::hub_files::HubFiles;
+use crate::hub_cache::HubFiles;
 use ossc_base::{ByteRange, ByteSize, Nic, Object, error_chain};
 use ossc_config::Config;
 use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};

@@ -258,10 +258,10 @@ pub struct Flags {
     #[serde(skip)]
     pub command: Vec<OsString>,
 
-    /// Set by `run`: a model of a hub replaces the model of the default configuration file.
+    /// Set by the subcommand.
     #[arg(skip)]
     #[serde(skip)]
-    pub is_run: bool,
+    pub process: super::Process,
 }
 }
 

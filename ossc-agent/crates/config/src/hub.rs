@@ -1,13 +1,13 @@
 //! The folder of a model in the cache of its hub's clients.
 //!
-//! Changes nothing. Called by `resolve`, and by `agent` for a download without a directory.
+//! Changes nothing. Called by `resolve`.
 
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
 use super::hub_command::offline;
-use super::{Config, Environment, Role};
+use super::{Config, Environment, Process};
 use ossc_origin::{MODELSCOPE, Variables as _};
 
 /// A hub.
@@ -76,15 +76,15 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
 }
 
 impl Config {
-    /// The cache of a hub's clients, if the model directory is in it.
+    /// Whether the program of `run` finds the model through its own client, so that it can start without the load.
     #[must_use]
-    pub fn staging_cache(&self) -> Option<&HubCache> {
-        self.hub_cache.as_ref().filter(|_| self.store.model_dir.ends_with(HubCache::MODEL_DIR))
+    pub fn is_load_optional(&self) -> bool {
+        self.process.is_run() && self.hub_cache.is_some()
     }
 
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
     /// in their folders there. `env` names the cache, and `own_env` may forbid the agent any request.
-    pub fn use_hub_cache(&mut self, env: &Environment, own_env: &Environment) {
+    pub(super) fn use_hub_cache(&mut self, env: &Environment, own_env: &Environment) {
         let Some((Some(clients), source)) = self.sources.first_mut().map(|source| (source.kind.hub, source))
         else {
             return;
@@ -93,13 +93,13 @@ impl Config {
         let Some(folder) = (clients.folder)(&source.bucket, env, home.as_deref()) else { return };
         let hub = if *source.kind == MODELSCOPE { Hub::ModelScope } else { Hub::HuggingFace };
         let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
-        let has_user_umask = matches!(self.role, Role::Elevated(_));
+        let has_user_umask = matches!(self.process, Process::RunElevated(_));
         let cache = HubCache { has_user_umask, ..HubCache::new(hub, folder, revision) };
         self.store.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= clients.offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
         // Programs of `run` often try the cache with this argument before they ask the hub.
-        let argument = (!self.is_run).then_some("local_files_only");
+        let argument = (!self.process.is_run()).then_some("local_files_only");
         let names: Vec<_> = clients.offline_variables.iter().copied().chain(argument).collect();
         self.is_command_offline = offline::sets_any(&self.command, &names);
         let part = std::mem::take(&mut source.prefix);
@@ -193,9 +193,12 @@ mod tests {
     #[test]
     fn only_run_goes_offline_with_its_program() {
         let command: Vec<_> = ["env", "HF_HUB_OFFLINE=1", "vllm", "serve", "a/b"].map(Into::into).into();
-        for is_run in [false, true] {
-            let config = resolved(Flags { command: command.clone(), is_run, ..Flags::default() }, &[]);
-            assert_eq!((config.offline, config.is_command_offline, config.weights), (is_run, true, None));
+        for process in [Process::Service, Process::Run] {
+            let config = resolved(Flags { command: command.clone(), process, ..Flags::default() }, &[]);
+            assert_eq!(
+                (config.offline, config.is_command_offline, config.weights),
+                (process.is_run(), true, None)
+            );
         }
     }
 

@@ -21,8 +21,8 @@ mod limits;
 mod merge;
 mod paths;
 mod peers;
+mod process;
 mod resolve;
-mod role;
 mod source;
 mod source_url;
 mod status_page;
@@ -43,19 +43,19 @@ pub use error::Error;
 pub use flags::{Flags, PrefetchFlags};
 pub use hub::{Hub, HubCache, is_commit};
 pub use hub_command::Weights;
+pub use process::Process;
 pub use resolve::{model_dir, resolve, resolve_json, state_dir};
-pub use role::Role;
 pub use source::{secret_variables, secret_variables_of};
 
 /// Configuration file that is read without `--config`, if it exists.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 
-/// The checked configuration of a run.
+/// The checked configuration of a run. It does not change after its check.
 #[derive(Debug)]
 pub struct Config {
     /// Location and settings of each source of the model, by `SourceId`. There is at least one.
     pub sources: Vec<ossc_origin::Config>,
-    /// Model directory and block size.
+    /// Model directory as the settings name it, and block size. A load asks its destination for the directory.
     pub store: ossc_modeldir::Config,
     /// Where engines look for the model by its name, if the model directory is there.
     pub hub_cache: Option<HubCache>,
@@ -103,10 +103,8 @@ pub struct Config {
     pub sync_at_exit: bool,
     /// Program to start once the files are visible; empty = none.
     pub command: Vec<OsString>,
-    /// Whether that program is the one of `ossc-agent run`.
-    pub is_run: bool,
-    /// The job of this process for `ossc-agent run`.
-    pub role: Role,
+    /// The job of this process.
+    pub process: Process,
     /// Log settings.
     pub log: Log,
     /// Address of the status page; None = status only at the socket in the state directory of the model.

@@ -97,7 +97,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     if let Some(old) = take(&mut file, "ossPath").filter(|url| !lenient::is_unset(url)) {
         set(&mut file, "from", old);
     }
-    if flags.is_run && flags.config.is_none() && is_for_hub {
+    if flags.process.is_run() && flags.config.is_none() && is_for_hub {
         unused_keys::keep_machine_keys(&mut file);
     }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();

@@ -13,8 +13,8 @@ use super::limits::{MAX_TIMEOUT_SECONDS, bounded_count, duration, seconds};
 use super::merge::{Merged, given_urls, merge, take};
 use super::{
     Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, Log, LogFormat, LogLevel,
-    SecretVariables, Targets, Volume, Weights, config_file, hub, paths, source, source_url, status_page,
-    unused_keys,
+    Process, SecretVariables, Targets, Volume, Weights, config_file, hub, paths, source, source_url,
+    status_page, unused_keys,
 };
 use ossc_base::text::{self, normalize_key};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -35,12 +35,14 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
     let with = |(file, path): (Json, PathBuf)| check(flags, &merge(flags, env, file, &path)?, env);
     match read_file(flags, env) {
         // The file of the node's service does not stand in the way of a user's program.
-        Err(error) if flags.is_run && flags.config.is_none() => match with((Json::Null, PathBuf::new())) {
-            Ok(config) if config.hub_cache.is_some() => Ok(config),
-            without if matches!(error, Error::Read { .. }) => without,
-            _ => Err(error),
-        },
-        file if flags.is_run => with(file?),
+        Err(error) if flags.process.is_run() && flags.config.is_none() => {
+            match with((Json::Null, PathBuf::new())) {
+                Ok(config) if config.hub_cache.is_some() => Ok(config),
+                without if matches!(error, Error::Read { .. }) => without,
+                _ => Err(error),
+            }
+        }
+        file if flags.process.is_run() => with(file?),
         file => with(file?).map_err(|error| explain_missing(error, env)),
     }
 }
@@ -80,10 +82,17 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     let source =
         |settings| source::check(settings, of_engine, &fetch.nics, flags.profile.is_some(), &mut warnings);
     let sources = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
+    let is_download = flags.process == Process::Download;
+    // A download takes no directory of the node's service.
+    let model_dir = if is_download {
+        Some(flags.model_dir.clone().unwrap_or_else(|| ".".into()))
+    } else {
+        settings.model_dir.clone()
+    };
     let mut config = Config {
         sources,
         store: ossc_modeldir::Config {
-            model_dir: settings.model_dir.clone().unwrap_or_default(),
+            model_dir: model_dir.clone().unwrap_or_default(),
             block_size: block_size(settings.block_size)?,
         },
         hub_cache: None,
@@ -124,8 +133,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         exit_when_complete: settings.exit_when_complete,
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
-        is_run: flags.is_run,
-        role: crate::Role::of(env),
+        process: flags.process,
         log: log(settings),
         status_address: status_page::address(settings)?,
         status_hosts: status_page::hosts(settings)?,
@@ -136,13 +144,16 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         warnings,
     };
     // An engine looks for a name in the cache only.
-    if (settings.model_dir.is_none() || named.is_some()) && further.is_empty() {
+    let is_for_engine = (model_dir.is_none() || named.is_some()) && further.is_empty();
+    if is_for_engine || is_download && flags.model_dir.is_none() {
         // `run` sends no request that its program would not send.
-        config.use_hub_cache(of_engine, if flags.is_run { of_engine } else { env });
+        config.use_hub_cache(of_engine, if flags.process.is_run() { of_engine } else { env });
     }
-    choose_for_command(&mut config, weights);
+    if !is_download {
+        choose_for_command(&mut config, weights);
+    }
     if config.hub_cache.is_none() {
-        required_model_dir(settings.model_dir.clone())?;
+        required_model_dir(model_dir)?;
     }
     let wants_keys = settings.credentials.is_none()
         && ["OSS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID"].iter().all(|name| env.get_raw(name).is_none());

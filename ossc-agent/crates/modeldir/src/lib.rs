@@ -135,6 +135,12 @@ impl Store {
         open::open(config, objects, StartOptions::default(), boot_id)
     }
 
+    /// The absolute path of the model directory.
+    #[must_use]
+    pub fn model_dir(&self) -> &Path {
+        self.directories.model.path()
+    }
+
     /// What `open` found and did.
     #[must_use]
     pub fn report(&self) -> &OpenReport {

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use super::Load;
+use crate::agent::Outcome;
 use crate::agent::copy::DiskCopy;
 use crate::agent::load_parts::LoadParts;
-use crate::agent::{Outcome, pipeline};
+use crate::load::{count_unverified, unverified_note};
 use ossc_base::{ByteSize, millis};
 use ossc_peer::Peers;
 
@@ -61,7 +62,7 @@ impl Load<'_> {
         let progress = self.progress();
         self.reporter.update(&progress);
         self.reporter.finish();
-        let unverified = pipeline::count_unverified(&self.parts.store);
+        let unverified = count_unverified(&self.parts.store);
         tracing::info!(
             event = "load_completed",
             files = progress.files.total,
@@ -70,7 +71,7 @@ impl Load<'_> {
             ms = millis(self.parts.started.elapsed()),
             unverified,
             "all files complete{}",
-            pipeline::unverified_note(unverified)
+            unverified_note(unverified)
         );
         self.parts.spans.iter().for_each(|spans| spans.record_step("complete", self.parts.visible_since, []));
         self.end_spans(&progress);

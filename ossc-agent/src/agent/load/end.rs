@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{DRAIN_TIMEOUT, Load, ShutdownMode};
+use crate::agent::Error;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::{Error, hub_cache};
 use ossc_config::Config;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
@@ -72,10 +72,7 @@ impl Load<'_> {
             self.release_readers(protection)?;
             self.finish_peers().await;
             let saved = self.parts.store.persist();
-            self.config
-                .staging_cache()
-                .iter()
-                .for_each(|cache| hub_cache::leave(cache, Some(&self.parts.store)));
+            self.parts.destination.finish(Some(&self.parts.store));
             saved?;
         }
         self.save_final_order().await;
@@ -83,7 +80,7 @@ impl Load<'_> {
             tracing::info!(
                 event = "load_interrupted",
                 incomplete,
-                model_dir = %self.config.store.model_dir.display(),
+                model_dir = %self.parts.destination.model_dir().display(),
                 "load stopped before all files were complete; start the agent again to continue it"
             );
         }

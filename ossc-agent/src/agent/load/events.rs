@@ -10,7 +10,7 @@ use super::{Exit, Load, ShutdownMode};
 use crate::agent::Outcome;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::{hub_cache, reexec};
+use crate::agent::reexec;
 use ossc_base::FileId;
 use ossc_config::OnChange;
 use ossc_fetch::Event;
@@ -84,12 +84,12 @@ impl Load<'_> {
         self.parts.protection.iter().for_each(|protection| protection.release(&file));
         if self.parts.pending.count() == pending {
             // It was evicted, and is complete again.
-            return self.hand_to_cache(&[file]);
+            return self.place_files(&[file]);
         }
         self.record_file_span(&file);
         if self.is_complete() {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.
-            self.hand_to_cache(Arc::clone(&self.parts.store).files());
+            self.place_files(Arc::clone(&self.parts.store).files());
         }
         self.check_completion();
     }
@@ -125,15 +125,14 @@ impl Load<'_> {
 
     /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
     pub(super) fn evict_next(&mut self) {
-        let LoadParts { store, fetcher, learner, protection, .. } = &mut self.parts;
+        let LoadParts { store, destination, fetcher, learner, protection, .. } = &mut self.parts;
         self.evictor.start_next(fetcher, |file| {
             if protection.is_none() {
                 let started = ReaderProtection::start(self.config, store, fetcher, learner, None)?;
                 started.show(&self.view);
                 *protection = Some(started);
             }
-            let cache = self.config.staging_cache();
-            cache.into_iter().try_for_each(|cache| hub_cache::take_back(cache, file))?;
+            destination.take_back(file)?;
             protection.as_ref().map_or(Ok(()), |protection| protection.hold(file))
         });
     }

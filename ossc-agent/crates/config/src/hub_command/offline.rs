@@ -23,7 +23,9 @@ pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
 }
 
 fn read_script(path: &Path) -> Option<String> {
-    let bytes = small_file::read_open(&user_path::open(path).ok()?, MAX_SCRIPT_BYTES).ok()?;
+    // A pipe can be read only once.
+    let file = user_path::open(Some(path).filter(|path| path.is_file())?).ok()?;
+    let bytes = small_file::read_open(&file, MAX_SCRIPT_BYTES).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::{Config, Environment, Error, Flags, config_file, merge, resolve};
+use crate::{Config, Environment, Error, Flags, Process, config_file, merge, resolve};
 
 const EXAMPLE: &str = include_str!("../../../../../packaging/examples/config.json");
 const OF_SERVICE: &str = r#"{"from": "s3://node/x/", "endpoint": "http://minio", "modelDir": "/srv/x", "http": 9464,
@@ -10,8 +10,9 @@ const OF_SERVICE: &str = r#"{"from": "s3://node/x/", "endpoint": "http://minio",
 
 /// The configuration with this default file.
 fn resolved(file: &str, is_run: bool, command: &str, from: &str) -> Result<Config, Error> {
+    let process = if is_run { Process::Run } else { Process::Service };
     let flags =
-        Flags { is_run, command: command.split_whitespace().map(Into::into).collect(), ..Flags::default() };
+        Flags { process, command: command.split_whitespace().map(Into::into).collect(), ..Flags::default() };
     let env = Environment::from([("HOME", "/home/u"), ("OSSC_FROM", from), ("OSS_ENDPOINT", "http://oss")]);
     let merged = merge::merge(&flags, &env, config_file::parse(file).unwrap(), Path::new("config.json"))?;
     resolve::check(&flags, &merged, &env)

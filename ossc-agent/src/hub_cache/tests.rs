@@ -30,7 +30,7 @@ fn loaded(names: &[&str]) -> (tempfile::TempDir, HubCache) {
     let scratch = tempfile::tempdir().unwrap();
     let folder = scratch.path().join("hub/models--a--b");
     let cache = HubCache::new(Hub::HuggingFace, folder, "refs/pr/1".to_owned());
-    create_folders(&cache).unwrap();
+    open_model_dir(&cache).unwrap();
     for name in names {
         let path = cache.model_dir().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -113,7 +113,7 @@ fn no_link_leads_out_of_the_cache() {
     fs::remove_file(cache.folder.join(SNAPSHOTS)).unwrap();
     fs::remove_dir_all(cache.model_dir()).unwrap();
     symlink(&other, cache.model_dir()).unwrap();
-    assert!(create_folders(&cache).is_err());
+    assert!(open_model_dir(&cache).is_err());
     assert_eq!(fs::read_dir(other).unwrap().count(), 0);
 }
 
@@ -154,15 +154,15 @@ fn a_link_of_a_user_leads_only_where_the_user_may_write() {
     }
     let folder = home.join("hub/models--a--b");
     let cache = HubCache::new(Hub::HuggingFace, folder, "main".to_owned());
-    let error = error_chain(&create_folders(&cache).unwrap_err()).to_string();
+    let error = error_chain(&open_model_dir(&cache).unwrap_err()).to_string();
     assert!(error.contains("may not write") && fs::read_dir(&other).unwrap().count() == 0, "{error}");
     lchown(&other, Some(65534), None).unwrap();
-    create_folders(&cache).unwrap();
+    open_model_dir(&cache).unwrap();
     // A link of root above the folders of the user, such as `/home`, changes nothing.
     symlink(scratch.path(), scratch.path().join("homes")).unwrap();
     fs::create_dir(home.join("of-root")).unwrap();
     let folder = scratch.path().join("homes/home/of-root/models--a--b");
-    create_folders(&HubCache { folder, ..cache }).unwrap();
+    open_model_dir(&HubCache { folder, ..cache }).unwrap();
 }
 
 #[test]

@@ -17,7 +17,7 @@ use super::contents::Contents;
 use super::folder::{Folder, is_privileged};
 use super::links::remove_broken_links;
 use super::paths::{self, failed, is_mounted};
-use crate::agent::Error;
+use crate::error::Error;
 use ossc_base::{Object, error_chain};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, STATE_DIR, Staging, Store};
@@ -27,7 +27,7 @@ const OWNER_WRITE: u32 = 0o200;
 const OTHERS_READ: u32 = 0o004;
 
 /// Gives a complete, visible file of a load its place in the cache. Returns false for a model in memory, whose files stay.
-pub(in crate::agent) fn hand_over(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, Error> {
+pub(crate) fn hand_over(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, Error> {
     if is_mounted(cache) {
         return Ok(false);
     }
@@ -41,7 +41,7 @@ pub(in crate::agent) fn hand_over(cache: &HubCache, file: &ossc_modeldir::File) 
 }
 
 /// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it.
-pub(in crate::agent) fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+pub(crate) fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
     let unstage = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, staged) = (paths::destination(cache, object)?, paths::staged(object));
@@ -83,7 +83,7 @@ fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
 
 /// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with holes
 /// for the file. Fails if the eviction would destroy what the user has made of it.
-pub(in crate::agent) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+pub(crate) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
     let take_back = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, opened) =
@@ -113,11 +113,7 @@ pub(in crate::agent) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) 
 }
 
 /// Removes the destinations of files that the store has found to be damaged, and fetches again.
-pub(in crate::agent) fn remove_replaced(
-    cache: &HubCache,
-    store: &Store,
-    linked: &[Object],
-) -> Result<(), Error> {
+pub(crate) fn remove_replaced(cache: &HubCache, store: &Store, linked: &[Object]) -> Result<(), Error> {
     let replaced = linked.iter().filter_map(|object| store.find(&object.name));
     let mut replaced = replaced.filter(|file| file.lacks_bytes());
     replaced
@@ -127,20 +123,20 @@ pub(in crate::agent) fn remove_replaced(
 
 /// The files of a commit that a start knows of.
 #[derive(Clone, Copy)]
-pub(in crate::agent) struct Listed<'a> {
-    pub(in crate::agent) commit: &'a str,
+pub(crate) struct Listed<'a> {
+    pub(crate) commit: &'a str,
     /// Files that the cache has.
-    pub(in crate::agent) cached: &'a [Object],
+    pub(crate) cached: &'a [Object],
     /// Files that need no load of their own, because they are identical to others.
-    pub(in crate::agent) duplicates: &'a [Object],
+    pub(crate) duplicates: &'a [Object],
     /// All others; `None` if the hub was not asked.
-    pub(in crate::agent) others: Option<[&'a [Object]; 2]>,
+    pub(crate) others: Option<[&'a [Object]; 2]>,
 }
 
 /// Prepares the model directory for a start. Hands over what earlier loads have left in it, and discards what no load needs. Links
 /// those cached files into it again whose condition is `wanted`, and returns their names. `None`: none of this was due,
 /// and nothing was written.
-pub(in crate::agent) fn prepare(
+pub(crate) fn prepare(
     cache: &HubCache,
     listed: Listed<'_>,
     wanted: impl Fn(Condition) -> bool,
@@ -249,7 +245,7 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
 
 /// Leaves the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
 /// user can remove the rest. Without the `store` of a load, does nothing while an agent has the model directory.
-pub(in crate::agent) fn leave(cache: &HubCache, store: Option<&Store>) {
+pub(crate) fn leave(cache: &HubCache, store: Option<&Store>) {
     let leave = || -> Result<(), Error> {
         let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
         let model_dir = Path::new(HubCache::MODEL_DIR);

@@ -6,14 +6,14 @@ use std::path::Path;
 
 use tokio::task::JoinSet;
 
-use crate::agent::Error;
+use crate::error::Error;
 use ossc_base::Object;
 
 /// Most concurrent requests for checksums.
 const MAX_PARALLEL: usize = 32;
 
 /// Adds the checksums of the objects whose file exists already. An object that has changed since the listing gets none.
-pub(in crate::agent) async fn add_checksums(
+pub(crate) async fn add_checksums(
     client: &ossc_origin::Client,
     model_dir: &Path,
     objects: &mut [Object],

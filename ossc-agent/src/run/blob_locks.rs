@@ -10,16 +10,18 @@ use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::fcntl::OFlag;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
-use super::download::{DownloadObserver, DownloadOptions, download_with};
-use super::way::Way;
-use super::{Download, Error, hub_cache, pipeline};
+use crate::agent::{self, Way};
+use crate::error::Error;
+use crate::hub_cache;
+use crate::load::download::{Download, DownloadObserver, DownloadOptions, download};
 use ossc_base::{ByteSize, Object};
-use ossc_config::{Config, HubCache};
+use ossc_config::{Config, HubCache, Process};
 use ossc_sys::procfs;
 
 /// Mode of a lock file, whatever the umask: all users of a team's cache open it for writing (`WeakFileLock` of the client).
@@ -27,11 +29,25 @@ const LOCK_MODE: u32 = 0o664;
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// This program with the same arguments, as the downloader for this process.
+pub(crate) fn start_downloader() -> io::Result<()> {
+    let (name, value) = Process::RunDownloader(std::process::id()).variable();
+    // By its path, because ps(1) shows the name of the link otherwise.
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(std::env::args_os().skip(1)).env(name, value).stdin(Stdio::null()).stdout(Stdio::null());
+    ossc_sys::spawn::spawn_detached(&mut command)
+}
+
 /// Downloads the model into `cache` until it is complete, or until the process `program` has ended.
 ///
 /// # Errors
 /// Those of a download, and [`ossc_modeldir::Error::Busy`] if another process loads this model.
-pub fn download_behind_locks(mut config: Config, cache: &HubCache, program: u32) -> Result<Download, Error> {
+pub(crate) fn download_behind_locks(
+    config: &Config,
+    options: DownloadOptions,
+    cache: &HubCache,
+    program: u32,
+) -> Result<Download, Error> {
     let folder = lock_folder(cache);
     let failed = |source| Error::HubCache { path: folder.clone(), source };
     // Without write permission, the download still detects whether the model is complete.
@@ -42,11 +58,7 @@ pub fn download_behind_locks(mut config: Config, cache: &HubCache, program: u32)
     }
     ossc_sys::process::raise_nofile_limit().map_err(failed)?;
     let mut locks = BlobLocks { cache, folder: &folder, program, held: HashMap::new(), demands: None };
-    let options = DownloadOptions { names_folder: false, sync: config.sync_at_exit };
-    pipeline::runtime()?.block_on(async {
-        ossc_sys::signals::catch_file_size_signal().map_err(failed)?;
-        download_with(&mut config, options, &mut locks).await
-    })
+    agent::download::block_on(download(config, options, &mut locks))
 }
 
 fn lock_folder(cache: &HubCache) -> PathBuf {

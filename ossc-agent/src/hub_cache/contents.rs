@@ -19,7 +19,7 @@ use ossc_modeldir::{Condition, FileRecord};
 use ossc_sys::user_path;
 
 /// The files of one commit in a cache.
-pub(in crate::agent) struct Contents<'a> {
+pub(crate) struct Contents<'a> {
     cache: &'a HubCache,
     commit: &'a str,
     /// Ready files by the version of their object. Identical files share one.
@@ -32,7 +32,7 @@ pub(in crate::agent) struct Contents<'a> {
 }
 
 impl<'a> Contents<'a> {
-    pub(in crate::agent) fn read(cache: &'a HubCache, commit: &'a str) -> Self {
+    pub(crate) fn read(cache: &'a HubCache, commit: &'a str) -> Self {
         let mut records: HashMap<_, Vec<_>> = HashMap::new();
         // There may be none, and those of another user may be closed.
         for record in ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default() {
@@ -49,14 +49,14 @@ impl<'a> Contents<'a> {
     }
 
     /// The ready file that describes the file of an object, and what it says.
-    pub(in crate::agent) fn record_of(&self, object: &Object) -> Option<(&FileRecord, Condition)> {
+    pub(crate) fn record_of(&self, object: &Object) -> Option<(&FileRecord, Condition)> {
         let file = locate(self.cache, self.commit, object)?;
         let records = self.records.get(object.etag.as_str())?.iter();
         records.map(|record| (record, record.condition_of(&file))).find(|(_, it)| *it != Condition::Unknown)
     }
 
     /// Whether a load has begun the file of an object, or the snapshot has a link for it.
-    pub(in crate::agent) fn is_expected(&self, object: &Object) -> bool {
+    pub(crate) fn is_expected(&self, object: &Object) -> bool {
         let mut records = self.records.get(object.etag.as_str()).into_iter().flatten();
         records.any(|record| record.object().name == object.name)
             || self
@@ -68,7 +68,7 @@ impl<'a> Contents<'a> {
     }
 
     /// Whether the file of an object needs no load. `last_commit` has changed the object last.
-    pub(in crate::agent) fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
+    pub(crate) fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };
         let condition = self.record_of(object).map(|(_, condition)| condition);
         if matches!(condition, Some(Condition::Incomplete | Condition::Damaged)) {
@@ -109,7 +109,7 @@ impl<'a> Contents<'a> {
 
 /// Names of the blobs that other repositories have in the shared store of huggingface_hub 2. The client links such a blob
 /// instead of downloading it (its `utils/_shared_blobs.py`).
-pub(in crate::agent) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
+pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
     let root = cache.folder.parent().filter(|root| root.join(paths::BLOBS).is_dir());
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     let blobs = root
@@ -126,7 +126,7 @@ pub(in crate::agent) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
 }
 
 /// The path by which the client finds the file of an object.
-pub(in crate::agent) fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
+pub(crate) fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
     let in_snapshot = cache.folder.join(paths::snapshot(cache, commit)).join(&object.name);
     match paths::destination(cache, object) {
         Ok(blob) if cache.hub == Hub::HuggingFace && !in_snapshot.exists() => cache.folder.join(blob),

@@ -1,13 +1,15 @@
 //! Chooses the files of a hub's repository that a load needs.
 //!
-//! `hub_choice` leaves out what the engine does not read. Files that the cache has are not loaded again, and identical ones once.
+//! `choice` leaves out what the engine does not read. Files that the cache has are not loaded again, and identical ones once.
 //! `listing` calls this, and `verify`, `download` and the doctor as well.
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
 
-use super::hub_cache::{self, Contents, Index, Listed};
-use super::{Error, hub_choice};
+use super::{Contents, Index, Listed, choice};
+use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache};
 use ossc_modeldir::{Condition, Store};
@@ -15,13 +17,13 @@ use ossc_modeldir::{Condition, Store};
 /// What the cache of a hub's clients shows of a load.
 #[derive(Debug)]
 pub(crate) struct HubFiles {
-    pub(super) cache: HubCache,
+    pub(crate) cache: HubCache,
     /// The commit that is loaded.
-    pub(super) commit: String,
+    pub(crate) commit: String,
     /// Files that the cache has, from a client or from an earlier load. They are not in the store.
-    pub(super) downloaded: Vec<Object>,
+    pub(crate) downloaded: Vec<Object>,
     /// Files that are identical to one of the load, and share its blob.
-    pub(super) duplicates: Vec<Object>,
+    pub(crate) duplicates: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
     /// The commit that changed each file last, if the client keeps an index of these.
@@ -39,21 +41,20 @@ impl HubFiles {
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>, Error> {
-        hub_choice::leave_out_unread(config, client, listing).await?;
+        choice::leave_out_unread(config, client, listing).await?;
         let Some(cache) = &config.hub_cache else { return Ok(None) };
         let commit = match cache.hub {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
-        let keeps_reference = config.is_run && !config.is_command_offline;
+        let keeps_reference = config.process.is_run() && !config.is_command_offline;
         let mut hub = Self { last_commits, keeps_reference, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.weights.is_some() && !listing.objects.is_empty() {
-            let shared = hub_cache::shared_blobs(cache);
-            let is_shared = |object: &mut Object| {
-                hub_cache::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob))
-            };
+            let shared = super::shared_blobs(cache);
+            let is_shared =
+                |object: &mut Object| super::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
             listing.excluded.extend(listing.objects.extract_if(.., is_shared));
         }
         hub.leave_out_duplicates(config, &mut listing.objects, &mut listing.excluded);
@@ -61,13 +62,32 @@ impl HubFiles {
     }
 
     /// A commit of which nothing is known yet.
-    pub(super) fn new(cache: &HubCache, commit: String) -> Self {
+    pub(crate) fn new(cache: &HubCache, commit: String) -> Self {
         let (downloaded, duplicates, linked, last_commits, keeps_reference) = Default::default();
         Self { cache: cache.clone(), commit, downloaded, duplicates, linked, last_commits, keeps_reference }
     }
 
+    /// Selects among the `objects` that earlier loads have recorded for the commit that the cache has of the revision. Returns whether
+    /// they describe that commit; if not, a client has downloaded it. `None`: the cache has no such commit, or only a part of it.
+    pub(crate) fn select_recorded(
+        cache: &HubCache,
+        objects: &mut Vec<Object>,
+        excluded: &mut Vec<Object>,
+    ) -> Option<(Self, bool)> {
+        let (has_records, mut hub) = (!objects.is_empty(), Self::new(cache, super::cached_commit(cache)?));
+        hub.leave_out_downloaded(objects, excluded);
+        let loaded = super::loaded_commit(cache);
+        let is_described = has_records && loaded.as_ref() == Some(&hub.commit);
+        (loaded.is_some() || objects.is_empty()).then_some((hub, is_described))
+    }
+
+    /// The folder in which engines read the files.
+    pub(crate) fn snapshot_dir(&self) -> PathBuf {
+        super::snapshot_dir(&self.cache, &self.commit)
+    }
+
     /// Moves the objects whose files the cache has to the excluded ones.
-    pub(super) fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
+    pub(crate) fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
         let is_there = |object: &mut Object| contents.has(object, self.last_commits.get(&object.name));
         let downloaded: Vec<_> = objects.extract_if(.., is_there).collect();
@@ -85,7 +105,7 @@ impl HubFiles {
         if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() {
             let mut blobs = HashSet::new();
             let is_duplicate = |object: &mut Object| {
-                hub_cache::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob))
+                super::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob))
             };
             let duplicates: Vec<_> = objects.extract_if(.., is_duplicate).collect();
             excluded.extend(duplicates.iter().cloned());
@@ -95,7 +115,7 @@ impl HubFiles {
 
     /// Adds `.gitattributes` and other files of tools, unless patterns leave them out. Without them, the client takes the
     /// snapshot for incomplete when it is offline.
-    pub(super) fn add_tool_files(
+    pub(crate) fn add_tool_files(
         &mut self,
         config: &Config,
         objects: &mut Vec<Object>,
@@ -111,7 +131,7 @@ impl HubFiles {
         let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
         self.leave_out_downloaded(&mut added, excluded);
         // A model that is otherwise complete needs neither a write nor the lock.
-        if objects.is_empty() && !added.is_empty() && !hub_cache::is_free(&self.cache) {
+        if objects.is_empty() && !added.is_empty() && !super::is_free(&self.cache) {
             return excluded.extend(added);
         }
         objects.extend(added);
@@ -120,7 +140,7 @@ impl HubFiles {
 
     /// Changes the selection for `verify` to what the cache should have: also the files that it has or that a load has begun, but
     /// none that the last load has left out. Returns the names of these.
-    pub(super) fn select_loaded(
+    pub(crate) fn select_loaded(
         &mut self,
         objects: &mut Vec<Object>,
         excluded: &mut Vec<Object>,
@@ -131,7 +151,7 @@ impl HubFiles {
         let mut others = excluded.extract_if(.., |object| !known.contains(&object.name)).collect();
         self.leave_out_downloaded(&mut others, excluded);
         // A load records its commit when each of its files has a ready file.
-        if hub_cache::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
+        if super::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
             others.append(objects);
         }
         objects.extend(others.extract_if(.., |object| contents.is_expected(object)));
@@ -141,9 +161,9 @@ impl HubFiles {
         names
     }
 
-    /// See [`hub_cache::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
+    /// See [`super::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
     /// objects are those of the hub, and not of earlier records. Returns whether it has changed the model directory.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         &mut self,
         objects: &mut Vec<Object>,
         excluded: &mut Vec<Object>,
@@ -153,7 +173,7 @@ impl HubFiles {
         let others = is_listed.then_some([&objects[..], &excluded[..]]);
         let listed =
             Listed { commit: &self.commit, cached: &self.downloaded, duplicates: &self.duplicates, others };
-        let linked = hub_cache::prepare(&self.cache, listed, wanted)?;
+        let linked = super::prepare(&self.cache, listed, wanted)?;
         if let Some(names) = &linked {
             self.linked = self.downloaded.extract_if(.., |object| names.contains(&object.name)).collect();
             excluded.retain(|object| !names.contains(&object.name));
@@ -163,57 +183,57 @@ impl HubFiles {
     }
 
     /// Opens the files that the cache has. Returns them with their names and sizes.
-    pub(super) fn open_downloaded(&self) -> Vec<(String, u64, File)> {
+    pub(crate) fn open_downloaded(&self) -> Vec<(String, u64, File)> {
         let open = |object: &Object| {
-            let file = ossc_sys::user_path::open(&hub_cache::path(&self.cache, &self.commit, object)).ok()?;
+            let file = ossc_sys::user_path::open(&super::path(&self.cache, &self.commit, object)).ok()?;
             Some((object.name.clone(), file.metadata().ok()?.len(), file))
         };
         self.downloaded.iter().filter_map(open).collect()
     }
 
     /// Removes what the cache shows of versions that the files of the store are about to replace.
-    pub(super) fn withdraw(&self, store: &Store) -> Result<(), Error> {
+    pub(crate) fn withdraw(&self, store: &Store) -> Result<(), Error> {
         if store.files().is_empty() {
             return Ok(());
         }
-        hub_cache::remove_replaced(&self.cache, store, &self.linked)?;
-        hub_cache::withdraw(&self.cache, &self.commit, &objects_of(store))
+        super::remove_replaced(&self.cache, store, &self.linked)?;
+        super::withdraw(&self.cache, &self.commit, &objects_of(store))
     }
 
     /// Shows all files of the store, which are visible, in the cache. The incomplete ones are behind a gate.
-    pub(super) fn show_store(&self, store: &Store) -> Result<(), Error> {
+    pub(crate) fn show_store(&self, store: &Store) -> Result<(), Error> {
         let mut staged = Vec::new();
         for file in store.files() {
-            if !(file.is_complete() && hub_cache::hand_over(&self.cache, file)?) {
+            if !(file.is_complete() && super::hand_over(&self.cache, file)?) {
                 staged.push(file.object().clone());
             }
         }
-        hub_cache::link_staged(&self.cache, &staged)?;
-        self.show(&objects_of(store))
+        super::link_staged(&self.cache, &staged)?;
+        self.show(store.files())
     }
 
     /// Shows one complete file of a download in the cache, under all of its names.
-    pub(super) fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
+    pub(crate) fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
         let object = file.object();
-        if hub_cache::hand_over(&self.cache, file)? {
-            hub_cache::unstage(&self.cache, file)?;
+        if super::hand_over(&self.cache, file)? {
+            super::unstage(&self.cache, file)?;
         } else {
-            hub_cache::link_staged(&self.cache, std::slice::from_ref(object))?;
+            super::link_staged(&self.cache, std::slice::from_ref(object))?;
         }
         let duplicates = self.duplicates.iter().filter(|duplicate| duplicate.etag == object.etag);
-        hub_cache::link_snapshot(&self.cache, &self.commit, duplicates.chain([object]))
+        super::link_snapshot(&self.cache, &self.commit, duplicates.chain([object]))
     }
 
-    /// Completes the snapshot of these objects, whose blobs exist, and lets the revision name it.
-    pub(super) fn show(&self, loaded: &[Object]) -> Result<(), Error> {
+    /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
+    pub(crate) fn show(&self, loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
-        let all = || loaded.iter().chain(downloaded).chain(duplicates);
+        let all = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
         if all().next().is_none() {
             return Ok(());
         }
-        hub_cache::link_snapshot(cache, commit, all())?;
+        super::link_snapshot(cache, commit, all())?;
         for object in downloaded {
-            let path = hub_cache::path(cache, commit, object);
+            let path = super::path(cache, commit, object);
             if path.metadata().is_ok_and(|found| found.len() != object.size) {
                 tracing::warn!(
                     event = "edited_file_kept",
@@ -234,9 +254,9 @@ impl HubFiles {
         let entry =
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let update = || {
-            hub_cache::add_to_index(cache, all().filter_map(entry))?;
-            hub_cache::set_commit(cache, commit, self.keeps_reference)?;
-            hub_cache::tidy(cache)
+            super::add_to_index(cache, all().filter_map(entry))?;
+            super::set_commit(cache, commit, self.keeps_reference)?;
+            super::tidy(cache)
         };
         match update() {
             // The client also continues if it cannot write the reference.
@@ -260,6 +280,6 @@ impl HubFiles {
 }
 
 /// The objects of a load.
-pub(super) fn objects_of(store: &Store) -> Vec<Object> {
+fn objects_of(store: &Store) -> Vec<Object> {
     store.files().iter().map(|file| file.object().clone()).collect()
 }

@@ -5,7 +5,7 @@
 use std::io;
 
 use super::folder::Folder;
-pub(in crate::agent) use ossc_modeldir::modelscope_index::Index;
+pub(crate) use ossc_modeldir::modelscope_index::Index;
 use ossc_modeldir::modelscope_index::{MAX_BYTES, decode, encode};
 
 /// Its name in the folder of the model.

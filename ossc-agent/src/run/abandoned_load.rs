@@ -3,34 +3,26 @@
 //! After a power loss, or a kill of both agent and keeper, incomplete files stay visible until root starts an agent or `hide`. A
 //! `run` without a gate calls this first.
 
-use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::fs::File;
 use std::path::Path;
 
 use nix::unistd::geteuid;
 
-use super::other_load::is_loaded_by_other_user;
-use super::{Error, hide_incomplete, hub_cache};
+use crate::agent::hide_incomplete;
+use crate::error::Error;
+use crate::hub_cache;
+use crate::load::other_users::{is_abandoned, is_loaded_by_other_user};
 use ossc_config::Config;
-use ossc_modeldir::{STATE_DIR, UsageLock};
+use ossc_modeldir::STATE_DIR;
 use ossc_sys::file::has_hole;
 use ossc_sys::file_tree::FileTree;
-
-/// Mode bits of a state directory that other users may enter, which it gets when its load is complete.
-const OPEN_TO_OTHERS: u32 = 0o001;
-
-/// Whether a load has not been completed, and neither an agent nor a keeper looks after it.
-fn is_abandoned(model_dir: &Path) -> bool {
-    fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
-        && !UsageLock::is_held(model_dir)
-}
 
 /// Takes the incomplete files of an abandoned load out of the program's way. Returns why this user cannot load the model, if its
 /// client has to.
 ///
 /// # Errors
 /// If the program would read holes.
-pub fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> {
+pub(crate) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> {
     let model_dir = &config.store.model_dir;
     if !is_abandoned(model_dir) {
         return Ok(None);
@@ -51,16 +43,6 @@ pub fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> 
         // Releases before d038c667 leave the state directory of a complete model closed.
         None if !has_holes(model_dir) => Ok(None),
         _ => Err(abandoned),
-    }
-}
-
-/// Replaces the error of a download that the closed state directory of an abandoned load has caused.
-pub(super) fn explain(error: Error, model_dir: &Path) -> Error {
-    match error {
-        Error::Store(_) if is_loaded_by_other_user(model_dir) && is_abandoned(model_dir) => {
-            Error::AbandonedLoad { model_dir: model_dir.to_owned() }
-        }
-        error => error,
     }
 }
 

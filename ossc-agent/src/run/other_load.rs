@@ -3,57 +3,50 @@
 //! An agent shows all files at once, so the program can start. Another download shows them one by one, so this one waits for it.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use nix::unistd::geteuid;
-
-use super::download::{DownloadObserver, DownloadOptions, StopSignals, download_with};
-use super::way::Way;
-use super::{Error, Outcome, pipeline};
+use crate::agent::download::{StopSignals, block_on};
+use crate::agent::{Outcome, Way};
+use crate::error::Error;
+use crate::load::download::{DownloadObserver, DownloadOptions, download};
+use crate::load::other_users::is_loaded_by_other_user;
 use ossc_base::{ByteSize, Object};
 use ossc_config::Config;
-use ossc_modeldir::{Error as DirError, STATE_DIR};
+use ossc_modeldir::Error as DirError;
 
 /// Interval of looks at the other load.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Whether the state directory belongs to another user and is closed, which it is from the start of a load until its completion.
-/// Only that user can ask its agent.
-#[must_use]
-pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
-    let state = model_dir.join(STATE_DIR);
-    fs::metadata(&state).is_ok_and(|state| state.uid() != geteuid().as_raw()) && fs::read_dir(state).is_err()
-}
 
 /// Returns when a program can read the model: it is downloaded, or an agent serves it. `advice` ends the line that announces a
 /// download.
 ///
 /// # Errors
 /// Those of a download.
-pub fn download_or_join(mut config: Config, advice: &str) -> Result<Outcome, Error> {
-    pipeline::runtime()?.block_on(async {
-        ossc_sys::signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
+pub(crate) fn download_or_join(
+    config: &Config,
+    options: DownloadOptions,
+    advice: &str,
+) -> Result<Outcome, Error> {
+    block_on(async {
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         tokio::select! {
             biased;
             _ = stop.next_demand() => Ok(stop.received.map_or(Outcome::Stopped, Outcome::Interrupted)),
-            result = provide(&mut config, advice) => result.map(|()| Outcome::Complete),
+            result = provide(config, options, advice) => result.map(|()| Outcome::Complete),
         }
     })
 }
 
-async fn provide(config: &mut Config, advice: &str) -> Result<(), Error> {
+async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Result<(), Error> {
     let (url, model_dir) = (config.url(), config.store.model_dir.clone());
-    let options = DownloadOptions { names_folder: false, sync: config.sync_at_exit };
     let mut listed = Listed { advice: Some(advice), objects: Vec::new() };
     loop {
         if is_served(config).await? {
             Way::announce_other_load(&url);
             return Ok(());
         }
-        match download_with(config, options, &mut listed).await {
+        match download(config, options, &mut listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
                 Way::announce_other_load(&url);

@@ -4,9 +4,11 @@
 //! their entries in the cache are symbolic links into it. A complete file replaces its link (`hand_over`), so after a load the
 //! cache is that of a client, and the model directory has only the ready files. A model in memory keeps its links.
 //!
-//! `hub_files` calls this for a start, `load` and `download` for each complete file and at their end.
+//! A load calls this through its destination, and through the [`HubFiles`] of its listing.
 
+mod choice;
 mod contents;
+mod files;
 mod folder;
 mod hand_over;
 mod index;
@@ -21,27 +23,26 @@ use std::time::Duration;
 
 use nix::unistd::{AccessFlags, eaccess};
 
-pub(super) use self::contents::{Contents, path, shared_blobs};
+use self::contents::shared_blobs;
+pub(crate) use self::contents::{Contents, path};
+pub(crate) use self::files::HubFiles;
 use self::folder::Folder;
-pub(super) use self::hand_over::{Listed, hand_over, leave, prepare, remove_replaced, take_back, unstage};
-pub(super) use self::index::Index;
+use self::hand_over::{Listed, prepare, remove_replaced};
+pub(crate) use self::hand_over::{hand_over, leave, take_back, unstage};
+use self::index::Index;
 use self::links::{remove_broken_links, remove_links};
+pub(crate) use self::paths::blob_of;
+use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
-pub(super) use self::paths::{blob_of, loaded_commit};
-use super::Error;
+use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 
-/// Creates the folders of the model.
-pub(super) fn create_folders(cache: &HubCache) -> Result<(), Error> {
-    open_model_dir(cache).map(drop)
-}
-
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
 /// writers use the descriptor.
-pub(super) fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
+pub(crate) fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
     let open = || {
         let folder = Folder::create(cache)?;
         if cache.hub == Hub::HuggingFace {
@@ -57,7 +58,7 @@ pub(super) fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
 }
 
 /// Fails if no agent can load files into the cache, because it is read-only or its file system holds no readers. Writes nothing.
-pub(super) fn check_loadable(cache: &HubCache) -> Result<(), Error> {
+pub(crate) fn check_loadable(cache: &HubCache) -> Result<(), Error> {
     let model_dir = cache.model_dir();
     let existing = folder::nearest_folder(&model_dir);
     let examine = || {
@@ -73,21 +74,21 @@ pub(super) fn check_loadable(cache: &HubCache) -> Result<(), Error> {
 }
 
 /// Whether this process could fill the model directory now.
-pub(super) fn is_free(cache: &HubCache) -> bool {
+fn is_free(cache: &HubCache) -> bool {
     let model_dir = cache.model_dir();
     eaccess(folder::nearest_folder(&model_dir), AccessFlags::W_OK).is_ok()
         && (!model_dir.exists() || ossc_modeldir::check_unlocked(&model_dir, Duration::ZERO).is_ok())
 }
 
 /// A file name that tells the folder of a model from all others.
-pub(super) fn id_of(cache: &HubCache) -> String {
+pub(crate) fn id_of(cache: &HubCache) -> String {
     let mut hash = Crc64::default();
     hash.update(cache.folder.as_os_str().as_encoded_bytes());
     format!("{:016x}", hash.value())
 }
 
 /// The cache that a model directory is in, with the revision of its last load.
-pub(super) fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
+pub(crate) fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
     of_folder(model_dir.parent()?, model_dir)
 }
 
@@ -108,12 +109,12 @@ fn is_plain(revision: &str) -> bool {
 }
 
 /// The folder in which engines read the files of a commit.
-pub(super) fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
+pub(crate) fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
     cache.folder.join(paths::snapshot(cache, commit)).components().collect()
 }
 
 /// The commit that the clients take for the revision when they cannot ask the hub, if they have a snapshot of it.
-pub(super) fn cached_commit(cache: &HubCache) -> Option<String> {
+fn cached_commit(cache: &HubCache) -> Option<String> {
     let commit = match cache.hub {
         Hub::HuggingFace if !is_commit(&cache.revision) => {
             let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));
@@ -129,7 +130,7 @@ pub(super) fn cached_commit(cache: &HubCache) -> Option<String> {
 }
 
 /// Removes the links into the model directory that lead nowhere, or to versions that these objects are about to replace.
-pub(super) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
+fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
     let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
     let new: HashMap<PathBuf, PathBuf> = objects.iter().filter_map(entries).collect();
     let withdraw = || {
@@ -146,7 +147,7 @@ pub(super) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Re
 }
 
 /// Removes all links into the model directory, so that the clients fetch these files themselves.
-pub(super) fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
+pub(crate) fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
     let unlink =
         |folder: Folder| remove_links(&folder, |_, target, _| target.starts_with(HubCache::MODEL_DIR));
     Folder::enter(cache).and_then(unlink).map_err(failed(cache))?;
@@ -154,7 +155,7 @@ pub(super) fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
 }
 
 /// Lets the clients find visible files of the model directory through symbolic links, unless they are handed over.
-pub(super) fn link_staged(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
+fn link_staged(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
     let link = |object: &Object| {
         let (folder, destination) = (Folder::enter(cache)?, paths::destination(cache, object)?);
         // A blob is the same file, whoever has made it. A snapshot of ModelScope may have an earlier version.
@@ -168,7 +169,7 @@ pub(super) fn link_staged(cache: &HubCache, objects: &[Object]) -> Result<(), Er
 
 /// Links the names of these objects in the snapshot to their blobs, if these exist. An entry that a client or an editor has
 /// made stays.
-pub(super) fn link_snapshot<'a>(
+fn link_snapshot<'a>(
     cache: &HubCache,
     commit: &str,
     objects: impl IntoIterator<Item = &'a Object>,
@@ -190,15 +191,12 @@ pub(super) fn link_snapshot<'a>(
 }
 
 /// Tells a client without snapshots that it has these files, each with the commit that changed it last.
-pub(super) fn add_to_index(
-    cache: &HubCache,
-    entries: impl Iterator<Item = (String, String)>,
-) -> Result<(), Error> {
+fn add_to_index(cache: &HubCache, entries: impl Iterator<Item = (String, String)>) -> Result<(), Error> {
     Folder::enter(cache).and_then(|folder| index::add(&folder, entries)).map_err(failed(cache))
 }
 
 /// Lets the revision name this commit, whose files are linked. With `keeps_reference`, only if it names no other snapshot.
-pub(super) fn set_commit(cache: &HubCache, commit: &str, keeps_reference: bool) -> Result<(), Error> {
+fn set_commit(cache: &HubCache, commit: &str, keeps_reference: bool) -> Result<(), Error> {
     let set = || {
         let folder = Folder::create(cache)?;
         folder.child(&paths::snapshot(cache, commit))?;
@@ -226,7 +224,7 @@ pub fn leave_abandoned_cache(path: &Path, name: &Path) {
 }
 
 /// Removes the links to files that are gone, because clients take them for a damaged cache.
-pub(super) fn tidy(cache: &HubCache) -> Result<(), Error> {
+fn tidy(cache: &HubCache) -> Result<(), Error> {
     Folder::enter(cache).and_then(|folder| remove_broken_links(&folder)).map_err(failed(cache))
 }
 

@@ -1,4 +1,4 @@
-//! The files that a load waits for, and why some cannot be loaded. `load` and `download` pass it the events of the fetcher.
+//! The files that a load waits for, and why some cannot be loaded. `agent` and `download` pass it the events of the fetcher.
 //!
 //! A download fails when only refused files are left. Any other load continues, and requests them again from time to time.
 
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Error;
+use crate::error::Error;
 use ossc_base::{ByteSize, FileId};
 use ossc_fetch::{Event, Fetcher};
 use ossc_modeldir::{File, Store};
@@ -19,7 +19,7 @@ const MAX_IN_STATUS: usize = 1000;
 
 /// The files of a load that have not been complete yet.
 #[derive(Debug)]
-pub(super) struct PendingFiles {
+pub(crate) struct PendingFiles {
     store: Arc<Store>,
     incomplete: BTreeSet<FileId>,
     /// Files that the object store refuses or that failed, with the reason.
@@ -30,7 +30,7 @@ pub(super) struct PendingFiles {
 
 impl PendingFiles {
     /// To be called before the fetcher starts, which finalizes full files of an earlier run at once.
-    pub(super) fn of(store: &Arc<Store>) -> Self {
+    pub(crate) fn of(store: &Arc<Store>) -> Self {
         Self {
             store: Arc::clone(store),
             incomplete: store
@@ -45,17 +45,17 @@ impl PendingFiles {
     }
 
     /// Number of the files.
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.incomplete.len()
     }
 
     /// The files that need no event of the fetcher.
-    pub(super) fn others(&self) -> impl Iterator<Item = &Arc<File>> {
+    pub(crate) fn others(&self) -> impl Iterator<Item = &Arc<File>> {
         self.store.files().iter().filter(|file| !self.incomplete.contains(&file.id()))
     }
 
     /// Records an event of the fetcher. Returns the file that became complete, which may have been evicted before.
-    pub(super) fn on_event(&mut self, event: Event) -> Option<Arc<File>> {
+    pub(crate) fn on_event(&mut self, event: Event) -> Option<Arc<File>> {
         match event {
             Event::Complete(id) => {
                 self.incomplete.remove(&id);
@@ -72,7 +72,7 @@ impl PendingFiles {
     }
 
     /// Gives up all files if the fetcher has not advanced for `timeout`. To be called several times a second.
-    pub(super) fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeout: Duration) {
+    pub(crate) fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeout: Duration) {
         let (steps, failure) = fetcher.activity();
         if steps != self.last_activity.0 {
             self.last_activity = (steps, Instant::now());
@@ -90,14 +90,14 @@ impl PendingFiles {
     }
 
     /// The first refused files, for the status.
-    pub(super) fn refused(&self) -> Vec<RefusedFile> {
+    pub(crate) fn refused(&self) -> Vec<RefusedFile> {
         let refused =
             |(file, why): (&FileId, &String)| Some(RefusedFile { name: self.name(*file)?, why: why.clone() });
         self.refused.iter().filter_map(refused).take(MAX_IN_STATUS).collect()
     }
 
     /// The error that ends the load, if all of the files are refused.
-    pub(super) fn completion_error(&self) -> Option<Error> {
+    pub(crate) fn completion_error(&self) -> Option<Error> {
         let Self { store, incomplete, refused, .. } = self;
         if incomplete.is_empty() || !incomplete.iter().all(|file| refused.contains_key(file)) {
             return None;

@@ -16,9 +16,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::{Error, READY_LINE};
-use crate::cli::exit::{self, Exit};
-use ossc_config::Role;
+use crate::agent::READY_LINE;
+use crate::error::Error;
+use ossc_config::Process;
 use ossc_sys::command::{ChildProcess, shell_status};
 use ossc_sys::signals::Signals;
 use ossc_sys::systemd;
@@ -40,7 +40,7 @@ impl Request {
         let is_passed = |(name, _): &(OsString, OsString)| {
             !name.as_bytes().starts_with(b"LD_") && !systemd::ENV_VARS.iter().any(|variable| name == variable)
         };
-        let (name, role) = Role::Elevated(std::process::id()).variable();
+        let (name, role) = Process::RunElevated(std::process::id()).variable();
         let environment = std::env::vars_os().filter(is_passed).chain([(name.into(), role.into())]).collect();
         let mask = umask(Mode::empty());
         umask(mask);
@@ -50,19 +50,19 @@ impl Request {
 
 /// Why there is no elevated agent.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     #[error("cannot start sudo")]
     Start(#[from] io::Error),
-    #[error("sudo or the agent has ended with status {}", .0.code())]
-    Exited(Exit),
+    #[error("sudo or the agent exited with status {0}")]
+    Exited(u8),
 }
 
 /// An agent that holds the readers of the model.
-pub(super) struct ElevatedAgent(Child);
+pub(crate) struct ElevatedAgent(Child);
 
 impl ElevatedAgent {
     /// Starts the agent, and waits until the files are visible. sudo may ask for a password on the terminal.
-    pub(super) fn start() -> Result<Self, Failure> {
+    pub(crate) fn start() -> Result<Self, Failure> {
         let mut request = serde_json::to_vec(&Request::of_process()).map_err(io::Error::from)?;
         request.push(b'\n');
         let program = std::env::current_exe()?;
@@ -74,7 +74,7 @@ impl ElevatedAgent {
             .stdout(Stdio::null())
             .status()?;
         if !login.success() {
-            return Err(Failure::Exited(Exit::of_program(shell_status(login))));
+            return Err(Failure::Exited(shell_status(login)));
         }
         let mut command = Command::new("sudo");
         command.args(["-n", "--"]).arg(program).arg("elevate").process_group(0);
@@ -91,11 +91,11 @@ impl ElevatedAgent {
                 io::stdout().write_all(&std::mem::take(&mut line)).ok();
             }
         }
-        Err(Failure::Exited(Exit::of_program(shell_status(sudo.wait()?))))
+        Err(Failure::Exited(shell_status(sudo.wait()?)))
     }
 
     /// Runs the program, and waits until it and the agent have ended.
-    pub(super) fn run(self, words: &[OsString]) -> Result<ExitStatus, Error> {
+    pub(crate) fn run(self, words: &[OsString]) -> Result<ExitStatus, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let program = words.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
         runtime
@@ -120,12 +120,12 @@ impl ElevatedAgent {
     }
 }
 
-/// `ossc-agent elevate`: executes this program again with the settings of the launcher.
-pub(in crate::cli) fn elevate() -> Exit {
+/// `ossc-agent elevate`: executes this program again with the settings of the launcher. Without a request, does nothing.
+pub(crate) fn elevate() -> io::Result<()> {
     let mut line = Vec::new();
     let read = io::stdin().lock().take(MAX_REQUEST_BYTES).read_until(b'\n', &mut line);
     if matches!(read, Ok(0)) {
-        return Exit::SUCCESS;
+        return Ok(());
     }
     let execute = || -> io::Result<io::Error> {
         read?;
@@ -138,5 +138,5 @@ pub(in crate::cli) fn elevate() -> Exit {
         Ok(command.envs(caller.into_iter().flatten()).exec())
     };
     let (Ok(source) | Err(source)) = execute();
-    exit::of_system("start the agent with the settings of `ossc-agent run --sudo`", source, false)
+    Err(source)
 }

@@ -1,7 +1,7 @@
 //! Leaves out the files of a hub's repository that the engine does not read.
 //!
 //! For a COMMAND that reads the cache, a load has only the files that the engine surely reads. The hub's client fetches any other
-//! file when the engine asks for it. Other loads have all files, but one GGUF model. `hub_files` calls this.
+//! file when the engine asks for it. Other loads have all files, but one GGUF model. `files` calls this.
 
 mod gguf;
 mod pytorch;
@@ -11,7 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::Error;
+use crate::error::Error;
 use ossc_base::{ByteSize, Object, SourceId};
 use ossc_config::{Config, Weights};
 use ossc_origin::{Client, Listing};

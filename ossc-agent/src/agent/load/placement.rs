@@ -1,12 +1,12 @@
-//! Moves the complete files of a running load into the cache of a hub's clients.
+//! Moves the complete files of a running load to their destination.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Load;
-use crate::agent::{Error, hub_cache};
+use crate::agent::Error;
+use crate::load::Destination;
 use ossc_base::error_chain;
-use ossc_config::HubCache;
 use ossc_modeldir::File;
 
 /// How long a file keeps its name in the model directory after it has replaced the link to that name. A reader may have resolved
@@ -14,29 +14,28 @@ use ossc_modeldir::File;
 const SECOND_NAME_TIME: Duration = Duration::from_secs(2);
 
 impl Load<'_> {
-    /// Gives files their places in the cache.
-    pub(super) fn hand_to_cache(&mut self, files: &[Arc<File>]) {
-        self.move_files(files, |cache, file| hub_cache::hand_over(cache, file).map(drop));
+    /// Gives files their places.
+    pub(super) fn place_files(&mut self, files: &[Arc<File>]) {
+        self.move_files(files, Destination::place);
         if !files.is_empty() {
             self.schedule_unstage();
         }
     }
 
     pub(super) fn schedule_unstage(&mut self) {
-        self.unstage_at = self.config.staging_cache().map(|_| Instant::now() + SECOND_NAME_TIME);
+        self.unstage_at = self.parts.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);
     }
 
     /// Leaves the files that were handed over with the names that a client would have given them.
     pub(super) fn unstage(&mut self) {
         self.unstage_at = None;
-        self.move_files(self.parts.store.files(), hub_cache::unstage);
+        self.move_files(self.parts.store.files(), Destination::unstage);
     }
 
     /// Does a step for those files that are complete and not being evicted.
-    fn move_files(&self, files: &[Arc<File>], step: impl Fn(&HubCache, &File) -> Result<(), Error>) {
-        let Some(cache) = self.config.staging_cache() else { return };
+    fn move_files(&self, files: &[Arc<File>], step: impl Fn(&Destination, &File) -> Result<(), Error>) {
         for file in files.iter().filter(|file| file.is_complete() && !self.evictor.is_evicting(file.id())) {
-            if let Err(error) = step(cache, file) {
+            if let Err(error) = step(&self.parts.destination, file) {
                 tracing::warn!(
                     event = "file_hand_over_failed",
                     file = %file.object().name,

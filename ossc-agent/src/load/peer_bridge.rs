@@ -1,8 +1,8 @@
-//! Starts the block exchange with peers, and lets peers request blocks from the fetcher. Called by `startup`.
+//! Starts the block exchange with peers, and lets peers request blocks from the fetcher. Called by `load`.
 
 use std::sync::Arc;
 
-use super::Error;
+use crate::error::Error;
 use ossc_base::{BlockIndex, FileId};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;

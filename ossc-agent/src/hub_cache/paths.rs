@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use super::folder::Folder;
-use crate::agent::Error;
+use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;
@@ -20,7 +20,7 @@ pub(super) const REFS: &str = "refs";
 pub(super) const LOADED: &str = ".ossc-commit";
 
 /// Name of the version of a file in `blobs`: the id that the hub lists, which has the length of a SHA-1 or a SHA-256.
-pub(in crate::agent) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
+pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
     let id = object.etag.as_str().trim_matches('"');
     if ![40, 64].contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(io::Error::other(format!(
@@ -63,7 +63,7 @@ pub(super) fn target_of(path: &Path) -> Option<PathBuf> {
 }
 
 /// The commit whose files were loaded last; None also after a start that was interrupted.
-pub(in crate::agent) fn loaded_commit(cache: &HubCache) -> Option<String> {
+pub(crate) fn loaded_commit(cache: &HubCache) -> Option<String> {
     Folder::open(&cache.folder).ok()?.read(LOADED.as_ref())
 }
 

@@ -1,0 +1,230 @@
+//! The steps of every load: connect, list, lay out, fetch and verify.
+//!
+//! A load is told its [`Destination`], and handles no signal. `agent` puts a gate in front of its files and shows them at once.
+//! `download` shows them when they are verified. Both begin with [`lay_out`] and [`Layout::start`].
+
+mod destination;
+pub(crate) mod download;
+pub(crate) mod listing;
+pub(crate) mod other_users;
+mod peer_bridge;
+mod pending_files;
+
+use std::fs;
+use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
+
+pub(crate) use self::destination::Destination;
+pub(crate) use self::listing::Listing;
+pub(crate) use self::pending_files::PendingFiles;
+use crate::error::Error;
+use crate::hub_cache::HubFiles;
+use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
+use ossc_config::Config;
+use ossc_fetch::{Event, Fetcher};
+use ossc_modeldir::{StartOptions, Store};
+use ossc_origin::{AuditLog, Client, Observers};
+use ossc_peer::Peers;
+
+/// Descriptors besides those of the files: sockets, events of held readers, probes, log.
+const DESCRIPTORS_BESIDES_FILES: u64 = 512;
+
+/// The event loop of a command that has no readers.
+pub(crate) fn runtime() -> Result<Runtime, Error> {
+    Ok(Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(ossc_sys::Error::context("start the event loop"))?)
+}
+
+/// The client of all sources of the model.
+pub(crate) fn connect(config: &Config, observers: Observers) -> Result<Client, Error> {
+    Ok(Client::for_sources(config.sources.iter(), observers)?)
+}
+
+/// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
+/// must ask the service manager for more time.
+pub(crate) async fn lay_out(
+    config: &Config,
+    destination: &Destination,
+    listing: Listing,
+    start: StartOptions,
+    started: Instant,
+) -> Result<Layout, Error> {
+    let limit = ossc_sys::process::raise_nofile_limit()
+        .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
+    if required_descriptors(&listing.objects, config.store.block_size) > limit {
+        return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
+    }
+    let start = destination.start_options(&listing, start)?;
+    let Listing { objects, excluded, is_recorded, hub } = listing;
+    let keep_edited = start.keep_edited || is_recorded;
+    let start = StartOptions { excluded, keep_edited, is_offline: is_recorded, ..start };
+    let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.store };
+    let (sender, opened) = oneshot::channel();
+    let open = move || drop(sender.send(Store::open_with(&files, objects, start)));
+    let failed = ossc_sys::Error::context("start the thread that lays out the files");
+    thread::Builder::new().name("ossc-layout".into()).spawn(open).map_err(failed)?;
+    let panicked = |_| std::io::Error::other("the thread panicked");
+    let store = opened.await.map_err(panicked).map_err(ossc_sys::Error::context("lay out the files"))??;
+    log_store_report(store.report(), started);
+    Ok(Layout { store: Arc::new(store), destination: destination.clone(), hub })
+}
+
+/// Files that are laid out. The new ones are hidden.
+pub(crate) struct Layout {
+    pub(crate) store: Arc<Store>,
+    destination: Destination,
+    hub: Option<HubFiles>,
+}
+
+/// How a load fetches.
+pub(crate) struct FetchOptions {
+    pub(crate) settings: ossc_fetch::Config,
+    pub(crate) peers: PeerUse,
+    pub(crate) audit: Option<AuditLog>,
+    /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
+    pub(crate) is_takeover: bool,
+}
+
+/// Whether a load exchanges blocks with the peers of its settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PeerUse {
+    Off,
+    /// Not if the exchange cannot start, for example because an agent on this machine has the address.
+    Optional,
+    Required,
+}
+
+impl Layout {
+    /// Starts the threads that fetch and verify the files, and passes the load to `show`. If either fails, undoes the layout.
+    pub(crate) fn start<T>(
+        self,
+        config: &Config,
+        client: Client,
+        options: FetchOptions,
+        show: impl FnOnce(Load) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let (store, destination, is_takeover) =
+            (Arc::clone(&self.store), self.destination.clone(), options.is_takeover);
+        self.fetch(config, client, options).and_then(show).or_else(|error| {
+            store.roll_back(|| ())?;
+            if !is_takeover {
+                destination.finish(Some(&store));
+            }
+            Err(error)
+        })
+    }
+
+    fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load, Error> {
+        let Self { store, destination, hub } = self;
+        let peers = match (options.peers != PeerUse::Off)
+            .then(|| peer_bridge::start(config, &store, options.audit))
+        {
+            Some(Err(error)) if options.peers == PeerUse::Optional => {
+                tracing::warn!(
+                    event = "peers_unavailable",
+                    error = error_chain(&error),
+                    "downloading without peers"
+                );
+                None
+            }
+            started => started.transpose()?.flatten(),
+        };
+        let (pending, (sender, events)) = (PendingFiles::of(&store), unbounded_channel());
+        let fetcher =
+            Fetcher::start(&options.settings, Arc::clone(&store), client, peers.clone(), sender.clone())?;
+        peer_bridge::attach(peers.as_ref(), &store, &fetcher);
+        if let Some(hub) = &hub {
+            hub.withdraw(&store)?;
+        }
+        Ok(Load { store, destination, fetcher, peers, pending, events, sender, hub })
+    }
+}
+
+/// A load whose fetch threads run.
+pub(crate) struct Load {
+    pub(crate) store: Arc<Store>,
+    pub(crate) destination: Destination,
+    pub(crate) fetcher: Fetcher,
+    pub(crate) peers: Option<Peers>,
+    /// The files that `events` will report as complete or failed.
+    pub(crate) pending: PendingFiles,
+    pub(crate) events: UnboundedReceiver<Event>,
+    pub(crate) sender: UnboundedSender<Event>,
+    hub: Option<HubFiles>,
+}
+
+impl Load {
+    /// Lets programs find all files at the destination. They are visible in the model directory, the incomplete ones behind a gate.
+    pub(crate) fn show_gated(&self) -> Result<(), Error> {
+        self.hub.as_ref().map_or(Ok(()), |hub| hub.show_store(&self.store))
+    }
+
+    /// Opens the files of the model that the destination has outside of the store. Returns them with their names and sizes.
+    pub(crate) fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
+        self.hub.iter().flat_map(HubFiles::open_downloaded).collect()
+    }
+}
+
+/// Number of complete files that were compared with no checksum of their source.
+pub(crate) fn count_unverified(store: &Store) -> usize {
+    store.files().iter().filter(|file| file.is_unverified()).count()
+}
+
+/// What the last line of a load adds if it has such files.
+pub(crate) fn unverified_note(files: usize) -> String {
+    match files {
+        0 => String::new(),
+        1 => "; 1 file was not compared with a checksum".to_owned(),
+        _ => format!("; {files} files were not compared with a checksum"),
+    }
+}
+
+/// Descriptors that a load needs: one for each file, and one for the journal of each file with several blocks.
+fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u64 {
+    let total = objects.iter().fold(0u64, |sum, object| sum.saturating_add(object.size));
+    let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
+    let journals = objects.iter().filter(|object| object.size > block).count();
+    (objects.len() as u64).saturating_add(journals as u64).saturating_add(DESCRIPTORS_BESIDES_FILES)
+}
+
+/// Logs which files the store found, and which of them it replaces, hides or keeps.
+fn log_store_report(report: &ossc_modeldir::OpenReport, started: Instant) {
+    tracing::info!(
+        event = "files_laid_out",
+        new = report.new.files,
+        resumed = report.resumed.files,
+        resumed_bytes = %ByteSize(report.resumed.bytes),
+        complete = report.complete.files,
+        unproven = report.unproven.files,
+        ms = millis(started.elapsed()),
+        "files laid out"
+    );
+    for name in &report.replaced {
+        tracing::warn!(
+            event = "file_replaced",
+            file = %name,
+            "object changed in the bucket since it was loaded; the new version replaces the file"
+        );
+    }
+    for name in &report.unlisted {
+        tracing::warn!(
+            event = "file_unlisted",
+            file = %name,
+            "file belongs to no object of the model; it is hidden, and removed when all files are complete"
+        );
+    }
+    for name in &report.edited {
+        tracing::warn!(
+            event = "edited_file_kept",
+            file = %name,
+            "file was edited since it was loaded; it stays as it is"
+        );
+    }
+}

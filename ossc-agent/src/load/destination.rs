@@ -1,0 +1,145 @@
+//! The place to which the files of a load go.
+//!
+//! It is resolved once, before the load. It alone knows what a start, a complete file, an eviction and the end of a load mean there.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::Listing;
+use crate::error::Error;
+use crate::hub_cache;
+use ossc_config::{Config, HubCache};
+use ossc_modeldir::{Condition, File, StartOptions, Store};
+
+/// Folder of the state directory with the empty model directories of caches that take no load.
+const UNUSED_MODEL_DIRS: &str = "complete-models";
+
+/// Where programs find the files of a load.
+#[derive(Debug, Clone)]
+pub(crate) enum Destination {
+    /// In the model directory itself.
+    Directory(PathBuf),
+    /// In the cache of a hub's clients. The model directory is in that cache, and has the files while they are loaded.
+    HubCache { cache: HubCache, model_dir: PathBuf },
+    /// In such a cache that takes no load, and can serve only a complete model. The model directory is elsewhere, and stays empty.
+    CompleteCache { cache: HubCache, model_dir: PathBuf },
+}
+
+impl Destination {
+    /// The destination that the settings name. Changes nothing.
+    pub(crate) fn of(config: &Config) -> Self {
+        let model_dir = config.store.model_dir.clone();
+        match config.hub_cache.clone() {
+            Some(cache) => Self::HubCache { cache, model_dir },
+            None => Self::Directory(model_dir),
+        }
+    }
+
+    /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache.
+    pub(crate) fn for_readers(config: &Config) -> Result<Self, Error> {
+        match Self::of(config) {
+            Self::HubCache { cache, .. }
+                if !config.in_memory && hub_cache::check_loadable(&cache).is_err() =>
+            {
+                let model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(hub_cache::id_of(&cache));
+                Ok(Self::CompleteCache { cache, model_dir })
+            }
+            named => named.open().map(|_| named),
+        }
+    }
+
+    /// The same destination, whose model directory has this path as well.
+    pub(crate) fn by_path(mut self, path: &Path) -> Self {
+        let (Self::Directory(model_dir)
+        | Self::HubCache { model_dir, .. }
+        | Self::CompleteCache { model_dir, .. }) = &mut self;
+        path.clone_into(model_dir);
+        self
+    }
+
+    /// The directory that has the state of the load.
+    pub(crate) fn model_dir(&self) -> &Path {
+        let (Self::Directory(model_dir)
+        | Self::HubCache { model_dir, .. }
+        | Self::CompleteCache { model_dir, .. }) = self;
+        model_dir
+    }
+
+    /// The cache in which programs look for the model.
+    pub(super) fn cache(&self) -> Option<&HubCache> {
+        match self {
+            Self::Directory(_) => None,
+            Self::HubCache { cache, .. } | Self::CompleteCache { cache, .. } => Some(cache),
+        }
+    }
+
+    /// The cache to which complete files move.
+    fn target(&self) -> Option<&HubCache> {
+        self.cache().filter(|_| self.moves_files())
+    }
+
+    /// Whether complete files leave the model directory.
+    pub(crate) fn moves_files(&self) -> bool {
+        matches!(self, Self::HubCache { .. })
+    }
+
+    /// Creates and opens the model directory, if another user can change where its path leads.
+    pub(crate) fn open(&self) -> Result<Option<fs::File>, Error> {
+        self.target().map(hub_cache::open_model_dir).transpose()
+    }
+
+    /// Prepares the model directory for a listing. Files that have left it join the load again if their condition is `wanted`. Returns
+    /// whether anything was written.
+    pub(crate) fn prepare(
+        &self,
+        listing: &mut Listing,
+        wanted: impl Fn(Condition) -> bool,
+    ) -> Result<bool, Error> {
+        let Listing { objects, excluded, is_recorded, hub } = listing;
+        match (self, hub) {
+            (Self::HubCache { .. }, Some(hub)) => hub.prepare(objects, excluded, !*is_recorded, wanted),
+            (Self::CompleteCache { cache, .. }, _) if !objects.is_empty() => {
+                hub_cache::check_loadable(cache).map(|()| false)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Adds what the layout of `listing` needs to know about this place.
+    pub(super) fn start_options(
+        &self,
+        listing: &Listing,
+        start: StartOptions,
+    ) -> Result<StartOptions, Error> {
+        Ok(match self {
+            Self::Directory(_) => start,
+            Self::HubCache { .. } => {
+                StartOptions { directory: self.open()?, is_staging: true, keep_edited: true, ..start }
+            }
+            Self::CompleteCache { .. } => StartOptions { is_download: listing.objects.is_empty(), ..start },
+        })
+    }
+
+    /// Gives a complete, visible file its place.
+    pub(crate) fn place(&self, file: &File) -> Result<(), Error> {
+        self.target().map_or(Ok(()), |cache| hub_cache::hand_over(cache, file).map(drop))
+    }
+
+    /// Removes the name in the model directory of a file that has its place elsewhere.
+    pub(crate) fn unstage(&self, file: &File) -> Result<(), Error> {
+        self.target().map_or(Ok(()), |cache| hub_cache::unstage(cache, file))
+    }
+
+    /// Undoes [`Self::place`], before the file is evicted.
+    pub(crate) fn take_back(&self, file: &File) -> Result<(), Error> {
+        self.target().map_or(Ok(()), |cache| hub_cache::take_back(cache, file))
+    }
+
+    /// Leaves the place to its user when a load ends. Without the `store` of a load, does nothing while another process has the model
+    /// directory.
+    pub(crate) fn finish(&self, store: Option<&Store>) {
+        if let Some(cache) = self.target() {
+            hub_cache::leave(cache, store);
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! A load without gate and keeper, which any user may run.
+//!
+//! A file gets its name only when it is complete and its checksum is right. An agent that is started later for the same directory
+//! continues with these files.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing};
+use crate::error::Error;
+use crate::hub_cache::HubFiles;
+use ossc_base::{ByteSize, Object, millis};
+use ossc_config::Config;
+use ossc_fetch::FileCounts;
+use ossc_modeldir::{Completeness, Condition, File, InspectedFile, StartOptions};
+use ossc_origin::{Client, Observers};
+use ossc_status::{LoadProgress, ProgressReporter};
+
+/// Interval of progress updates; a progress bar looks live at this rate.
+const TICK: Duration = Duration::from_millis(250);
+/// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a download without a reader timeout waits while no byte arrives.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Where the files go, and when the download ends.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DownloadOptions {
+    /// Do not use the model directory of the config, but a folder with the name of the model in the current one. A
+    /// single object goes into the current folder.
+    pub(crate) names_folder: bool,
+    /// End with an error when no byte has arrived for this time, unless the settings have a shorter one.
+    pub(crate) idle_timeout: Option<Duration>,
+}
+
+/// A download that did not fail.
+#[derive(Debug, Default)]
+pub(crate) struct Download {
+    /// False if its observer has ended it.
+    pub(crate) is_complete: bool,
+    /// The directory in which programs find the files.
+    pub(crate) model_dir: PathBuf,
+    /// What is there, and what this run fetched.
+    pub(crate) progress: LoadProgress,
+    /// Number of complete files that were compared with no checksum of their source.
+    pub(crate) unverified: usize,
+}
+
+/// Takes part in a download, for programs that wait for its files.
+pub(crate) trait DownloadObserver {
+    /// After the listing and before anything is written: may remove objects that this download must not fetch. In the cache of
+    /// a hub's clients, these are the objects that the cache lacks, one for each blob.
+    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error>;
+    /// The file is complete, and clients find it.
+    fn completed(&mut self, object: &Object);
+    /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
+    async fn next_demand(&mut self) -> Option<Vec<String>>;
+}
+
+/// Fetches the objects of `config` that are missing at its destination. What was fetched before an interruption or an error
+/// is kept, and the next download or agent continues with it.
+///
+/// # Errors
+/// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
+pub(crate) async fn download(
+    config: &Config,
+    options: DownloadOptions,
+    observer: &mut impl DownloadObserver,
+) -> Result<Download, Error> {
+    let (started, mut demanded) = (Instant::now(), Vec::new());
+    let Some(listed) = unless_ended(observer, &mut demanded, list(config, options, started)).await else {
+        return Ok(Download::default());
+    };
+    let (client, destination, mut listing) = listed?;
+    let offered = listing.objects.clone();
+    observer.claim(config, &mut listing.objects)?;
+    let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
+    listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
+    let start = start(config, &destination, client, listing, options, started);
+    match unless_ended(observer, &mut demanded, start).await {
+        Some(Ok(Start::Complete(download, objects))) => {
+            objects.iter().for_each(|object| observer.completed(object));
+            Ok(download)
+        }
+        Some(Ok(Start::Running(running))) => running.run(observer, &demanded, config).await,
+        ended => {
+            destination.finish(None);
+            let ended = ended
+                .transpose()
+                .map_err(|error| super::other_users::explain(error, destination.model_dir()));
+            ended.map(|_| Download::default())
+        }
+    }
+}
+
+/// Does `work`, unless the observer ends the download first. Collects its demands meanwhile.
+async fn unless_ended<T>(
+    observer: &mut impl DownloadObserver,
+    demanded: &mut Vec<String>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            names = observer.next_demand() => demanded.extend(names?),
+            result = &mut work => return Some(result),
+        }
+    }
+}
+
+/// The directory in which programs find the files.
+fn visible_dir(destination: &Destination, hub: Option<&HubFiles>) -> PathBuf {
+    hub.map_or_else(|| destination.model_dir().to_owned(), HubFiles::snapshot_dir)
+}
+
+/// Lists the objects, and resolves the destination.
+async fn list(
+    config: &Config,
+    options: DownloadOptions,
+    started: Instant,
+) -> Result<(Client, Destination, Listing), Error> {
+    let client = super::connect(config, Observers::default())?;
+    let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;
+    let destination = match config.sources.first().filter(|source| options.names_folder && !source.is_hub()) {
+        Some(ossc_origin::Config { bucket, prefix, .. }) => {
+            let is_object = matches!(&listing.objects[..], [object] if object.key == *prefix);
+            Destination::Directory(default_dir(bucket, prefix, is_object))
+        }
+        None => Destination::of(config),
+    };
+    // The COMMAND fetches what it needs of them.
+    if let Some(hub) = listing.hub.as_mut().filter(|_| config.command.is_empty()) {
+        hub.add_tool_files(config, &mut listing.objects, &mut listing.excluded);
+    }
+    listing.log(&destination, started);
+    Ok((client, destination, listing))
+}
+
+/// The state of a download after the listing.
+enum Start {
+    /// Nothing is missing. The files of these objects are in the model directory.
+    Complete(Download, Vec<Object>),
+    /// The files are laid out.
+    Running(Box<RunningDownload>),
+}
+
+/// Compares the objects with the files that are there.
+async fn start(
+    config: &Config,
+    destination: &Destination,
+    client: Client,
+    mut listing: Listing,
+    options: DownloadOptions,
+    started: Instant,
+) -> Result<Start, Error> {
+    let (files, bytes) = listing.totals();
+    let files = FileCounts { total: files, complete: files, evicted: 0 };
+    let whole = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
+    let lacks_nothing = destination.moves_files() && listing.objects.is_empty();
+    let needs_store = |condition| match condition {
+        Condition::Complete { durable, .. } => config.sync_at_exit && !durable,
+        condition => condition == Condition::Unsynced,
+    };
+    let is_changed = match destination.prepare(&mut listing, needs_store) {
+        // The cache may be read-only, or an agent may have it.
+        Err(_) if lacks_nothing => false,
+        prepared => prepared?,
+    };
+    // Another user may have loaded them, so this works without the lock and without a write.
+    let unverified = match destination {
+        Destination::Directory(model_dir) => unverified_if_complete(config, model_dir, &listing.objects),
+        _ => listing.objects.is_empty().then_some(0),
+    };
+    if let Some(unverified) = unverified {
+        if is_changed {
+            destination.finish(None);
+        }
+        listing.hub.iter().try_for_each(|hub| hub.show(&[]))?;
+        let model_dir = visible_dir(destination, listing.hub.as_ref());
+        let download = Download { is_complete: true, model_dir, progress: whole, unverified };
+        return Ok(Start::Complete(download, listing.objects));
+    }
+    listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
+    let start = StartOptions { is_download: true, ..StartOptions::default() };
+    let layout = super::lay_out(config, destination, listing, start, started).await?;
+    let reader_timeout = config.fetch.reader_timeout.into_iter().chain(options.idle_timeout).min();
+    let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
+    let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };
+    let load = layout.start(config, client, fetch, Ok)?;
+    // Files that a cache had are otherwise compared again after each boot.
+    let (sync, idle_timeout) = (config.sync_at_exit || lacks_nothing, reader_timeout.unwrap_or(IDLE_TIMEOUT));
+    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, idle_timeout })))
+}
+
+/// The directory of a download that names none, as `git clone` and `wget` choose it.
+fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
+    // Without a name, if the path ends in `..`.
+    let name = Path::new(prefix).file_name().filter(|_| !is_object);
+    name.map_or_else(|| if is_object { "." } else { bucket }.into(), PathBuf::from)
+}
+
+/// The number of unverified files, if every object has its complete file under its name, and with `--fsync` also on the disk.
+fn unverified_if_complete(config: &Config, model_dir: &Path, objects: &[Object]) -> Option<usize> {
+    let found = ossc_modeldir::inspect(model_dir, config.key_prefix(), objects.to_vec()).ok()?;
+    let count = |(object, file): (Object, Result<InspectedFile, _>)| {
+        let file = file.ok()?;
+        let Completeness::Complete { verified, durable } = file.state else { return None };
+        let is_current = (file.object.size, &file.object.etag) == (object.size, &object.etag);
+        ((durable || !config.sync_at_exit) && is_current && file.path.exists())
+            .then_some(usize::from(!verified && object.size > 0))
+    };
+    found.files.into_iter().map(count).sum()
+}
+
+/// A download whose files are laid out.
+struct RunningDownload {
+    load: Load,
+    started: Instant,
+    /// The progress of the complete model. The cache of a hub's clients may have files that the store lacks.
+    whole: LoadProgress,
+    /// End when the disk has stored all files.
+    sync: bool,
+    idle_timeout: Duration,
+}
+
+impl RunningDownload {
+    /// Fetches until every file is complete, the rest cannot be fetched, or the observer ends it.
+    async fn run(
+        mut self,
+        observer: &mut impl DownloadObserver,
+        demanded: &[String],
+        config: &Config,
+    ) -> Result<Download, Error> {
+        let mut reporter = ProgressReporter::start(&self.progress());
+        self.fetch_next(demanded);
+        let result = self.fetch(observer, &mut reporter).await;
+        reporter.finish();
+        if let Some(peers) = &self.load.peers {
+            peers.drain();
+        }
+        self.load.fetcher.drain(DRAIN_TIMEOUT);
+        if let Some(peers) = &self.load.peers {
+            peers.finish_uploads().await;
+            peers.shutdown();
+        }
+        let mut progress = self.progress();
+        if !self.sync || !matches!(result, Ok(true)) {
+            self.load.store.cancel_sync();
+        }
+        let saved = self.load.store.persist();
+        self.load.destination.finish(Some(&self.load.store));
+        if result.is_err() && config.is_load_optional() && !config.is_command_offline {
+            // The hub's client fetches these files next, and needs their space.
+            let staging = self.load.store.staging();
+            let records = staging.records()?;
+            records
+                .iter()
+                .filter(|record| !record.is_complete())
+                .try_for_each(|record| staging.discard(record))?;
+        }
+        let is_complete = result?;
+        saved?;
+        if is_complete && self.load.destination.moves_files() {
+            progress = LoadProgress { fetched: progress.fetched, ..self.whole };
+        }
+        let unverified = super::count_unverified(&self.load.store);
+        tracing::info!(
+            event = if is_complete { "load_completed" } else { "download_interrupted" },
+            files = progress.files.complete,
+            fetched = %ByteSize(progress.fetched),
+            ms = millis(self.started.elapsed()),
+            unverified,
+            "download ended"
+        );
+        let model_dir = visible_dir(&self.load.destination, self.load.hub.as_ref());
+        Ok(Download { is_complete, model_dir, progress, unverified })
+    }
+
+    /// Returns whether every file is complete.
+    async fn fetch(
+        &mut self,
+        observer: &mut impl DownloadObserver,
+        reporter: &mut ProgressReporter,
+    ) -> Result<bool, Error> {
+        self.load.pending.others().try_for_each(|file| self.publish(file, observer))?;
+        self.load.fetcher.start_background();
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        while self.load.pending.count() > 0 {
+            if let Some(error) = self.load.pending.completion_error() {
+                return Err(error);
+            }
+            tokio::select! {
+                biased;
+                names = observer.next_demand() => match names {
+                    Some(names) => self.fetch_next(&names),
+                    None => return Ok(false),
+                },
+                Some(event) = self.load.events.recv() => {
+                    self.load.pending.on_event(event).iter().try_for_each(|file| self.publish(file, observer))?;
+                }
+                _ = tick.tick() => {
+                    reporter.update(&self.progress());
+                    self.load.pending.give_up_if_idle(&self.load.fetcher, self.idle_timeout);
+                }
+            }
+        }
+        // Nothing can fail any more that would undo the start.
+        self.load.store.publish_all()?;
+        self.load.hub.iter().try_for_each(|hub| hub.show(self.load.store.files()))?;
+        Ok(true)
+    }
+
+    /// Gives a complete file its name.
+    fn publish(&self, file: &File, observer: &mut impl DownloadObserver) -> Result<(), Error> {
+        self.load.store.publish(file.id())?;
+        if let Some(hub) = &self.load.hub {
+            hub.show_file(file)?;
+        }
+        observer.completed(file.object());
+        Ok(())
+    }
+
+    /// Fetches these files before all others, in this order.
+    fn fetch_next(&self, names: &[String]) {
+        let identical = |name: &String| {
+            let duplicate = self.load.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
+            self.load.store.files().iter().find(|file| file.object().etag == duplicate.etag)
+        };
+        // Each call puts its file in front of all others.
+        for file in
+            names.iter().rev().filter_map(|name| self.load.store.find(name).or_else(|| identical(name)))
+        {
+            self.load.fetcher.plan_first(file.id());
+        }
+    }
+
+    fn progress(&self) -> LoadProgress {
+        LoadProgress::of(&self.load.fetcher, 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_directory_has_the_name_of_the_model() {
+        for (prefix, is_object, expected) in [
+            ("m/qwen/", false, "qwen"),
+            ("m/qwen", false, "qwen"),
+            ("m/qwen/a.bin", true, "."),
+            ("", false, "bucket"),
+            ("m/..", false, "bucket"),
+        ] {
+            assert_eq!(default_dir("bucket", prefix, is_object), Path::new(expected), "{prefix}");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Finds the objects of a model, in the bucket or in earlier records.
+//!
+//! Loads, `download` and `verify` use [`list`]. A start without the store needs a complete model, in the model directory or in its copy on a disk.
+
+mod checksums;
+
+use std::fs::File;
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+pub(crate) use self::checksums::add_checksums;
+use super::Destination;
+use crate::error::Error;
+use crate::hub_cache::HubFiles;
+use ossc_base::{ByteSize, Object, millis};
+use ossc_config::{Config, Process, is_commit};
+use ossc_modeldir::{Completeness, InspectedFile};
+use ossc_sys::file::FileSystem;
+
+/// How long the listing of a hub may delay the program of `run`: as long as huggingface_hub waits before it uses its cache
+/// (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
+const RUN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The objects of a model.
+pub(crate) struct Listing {
+    pub(crate) objects: Vec<Object>,
+    /// Objects that patterns leave out.
+    pub(crate) excluded: Vec<Object>,
+    /// An earlier load has recorded them, so the bucket may have others now.
+    pub(crate) is_recorded: bool,
+    /// What the cache of a hub's clients shows of them; None: not in such a cache, or as it is.
+    pub(crate) hub: Option<HubFiles>,
+}
+
+impl Listing {
+    /// Logs a listing that was requested at `started`.
+    pub(crate) fn log(&self, destination: &Destination, started: Instant) {
+        let (objects, bytes) = self.totals();
+        tracing::info!(
+            event = "objects_listed",
+            objects,
+            bytes = %ByteSize(bytes),
+            model_dir = %destination.model_dir().display(),
+            ms = millis(started.elapsed()),
+            "objects listed"
+        );
+    }
+
+    /// Number and size of all objects of the model, also of those that need no load.
+    pub(crate) fn totals(&self) -> (usize, u64) {
+        let others = self.hub.iter().flat_map(|hub| hub.downloaded.iter().chain(&hub.duplicates));
+        let add =
+            |(count, bytes): (usize, u64), object: &Object| (count + 1, bytes.saturating_add(object.size));
+        self.objects.iter().chain(others).fold((0, 0), add)
+    }
+}
+
+/// The complete model of an earlier load, if its source cannot have changed: a commit of a hub.
+pub(crate) fn pinned_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
+    if !destination.cache().is_some_and(|cache| is_commit(&cache.revision)) {
+        return Ok(None);
+    }
+    Ok(complete_listing(config, destination)?.filter(|listing| listing.hub.is_some()))
+}
+
+/// The model of an earlier load, if it is complete.
+pub(crate) fn complete_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
+    let Ok(listing) = recorded_listing(config, destination) else { return Ok(None) };
+    if listing.objects.is_empty() {
+        return Ok(Some(listing));
+    }
+    let missing = missing_files(destination.model_dir(), listing.objects.clone())?;
+    Ok(is_copied(config, destination, missing)?.then_some(listing))
+}
+
+/// The model as an earlier load has recorded it.
+pub(crate) fn recorded_listing(config: &Config, destination: &Destination) -> Result<Listing, Error> {
+    let listing = |objects, excluded, hub| Listing { objects, excluded, is_recorded: true, hub };
+    let copy_dir = copy_dir(config, destination);
+    let Some(cache) = destination.cache() else {
+        return Ok(listing(recorded_objects(config, destination.model_dir(), copy_dir)?, Vec::new(), None));
+    };
+    let (model_dir, mut excluded) = (cache.model_dir(), Vec::new());
+    let mut objects = match model_dir.is_dir().then(|| recorded_objects(config, &model_dir, copy_dir)) {
+        None | Some(Err(Error::NothingRecorded { .. })) => Vec::new(),
+        Some(objects) => objects?,
+    };
+    if config.sources.iter().all(|source| source.include.is_empty()) {
+        // Only a download has them, and the learned order belongs to the model without them.
+        objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
+    }
+    match HubFiles::select_recorded(cache, &mut objects, &mut excluded) {
+        Some((hub, true)) => Ok(listing(objects, excluded, Some(hub))),
+        Some((_, false)) => Ok(listing(Vec::new(), Vec::new(), None)),
+        None => Err(Error::NothingRecorded { model_dir }),
+    }
+}
+
+/// The objects that an earlier load has recorded, in the model directory or else in its copy on a disk.
+fn recorded_objects(
+    config: &Config,
+    model_dir: &Path,
+    copy_dir: Option<&Path>,
+) -> Result<Vec<Object>, Error> {
+    for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
+        let mut objects = ossc_modeldir::recorded_objects(directory)?;
+        // The directory may contain another model, too.
+        objects.retain(|object| object.key.starts_with(config.key_prefix()));
+        if !objects.is_empty() {
+            return Ok(objects);
+        }
+    }
+    Err(Error::NothingRecorded { model_dir: model_dir.to_owned() })
+}
+
+/// The objects of which a model directory has no complete file.
+pub(crate) fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>, Error> {
+    let is_complete = |object: &Object, file: &InspectedFile| {
+        matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag
+    };
+    let files = ossc_modeldir::inspect(model_dir, "", objects)?.files.into_iter();
+    let missing = files.filter(|(object, file)| !file.as_ref().is_ok_and(|file| is_complete(object, file)));
+    Ok(missing.map(|(object, _)| object).collect())
+}
+
+/// Whether the copy on a disk has a complete file for each of these objects.
+pub(crate) fn is_copied(
+    config: &Config,
+    destination: &Destination,
+    objects: Vec<Object>,
+) -> Result<bool, Error> {
+    match copy_dir(config, destination) {
+        _ if objects.is_empty() => Ok(true),
+        Some(copy_dir) => Ok(missing_files(copy_dir, objects)?.is_empty()),
+        None => Ok(false),
+    }
+}
+
+/// The copy on a disk, if there is one. A model that is on a disk itself has none.
+pub(super) fn copy_dir<'a>(config: &'a Config, destination: &Destination) -> Option<&'a Path> {
+    let is_on_disk =
+        || File::open(destination.model_dir()).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);
+    config.copy_dir.as_deref().filter(|copy_dir| copy_dir.exists() && !is_on_disk())
+}
+
+/// Number of connections with which a load begins, from a near store and from a distant one.
+pub(crate) fn initial_connections(config: &Config) -> RangeInclusive<u32> {
+    config.fetch.initial_connections()..=config.fetch.distant_connections(u64::MAX)
+}
+
+/// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
+pub(crate) async fn list(
+    config: &Config,
+    client: &ossc_origin::Client,
+    connections: RangeInclusive<u32>,
+) -> Result<Listing, Error> {
+    let (began, opened) = (Instant::now(), *connections.end());
+    let select = async {
+        let mut listing = client.list_and_connect(connections).await?;
+        Ok::<_, Error>((HubFiles::select(config, client, &mut listing).await?, listing))
+    };
+    let delays_program = config.is_load_optional() && !matches!(config.process, Process::RunDownloader(_));
+    let timeout = if delays_program { RUN_TIMEOUT } else { Duration::MAX };
+    let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
+    let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
+    // Small objects need more connections, which are opened while the files are laid out.
+    if opened > 0 && began.elapsed() > ossc_origin::DISTANT_FROM {
+        let (bytes, count) =
+            (listing.objects.iter().map(|object| object.size).sum::<u64>(), listing.objects.len());
+        let wanted = config
+            .fetch
+            .distant_connections(bytes / count.max(1) as u64)
+            .min(count.try_into().unwrap_or(u32::MAX));
+        client.connect_ahead(wanted.saturating_sub(opened));
+    }
+    Ok(Listing { objects: listing.objects, excluded: listing.excluded, is_recorded: false, hub })
+}

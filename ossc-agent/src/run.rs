@@ -1,0 +1,147 @@
+//! The strategies of `ossc-agent run`, and the choice among them.
+//!
+//! [`choose`] is pure. `cli` carries its result out, and chooses again without a gate if the gate or sudo fails.
+
+mod abandoned_load;
+mod blob_locks;
+mod other_load;
+pub(crate) mod sudo;
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+pub(crate) use self::abandoned_load::withdraw_abandoned_load;
+pub(crate) use self::blob_locks::{download_behind_locks, start_downloader};
+pub(crate) use self::other_load::download_or_join;
+use crate::load::download::DownloadOptions;
+use crate::load::other_users::is_loaded_by_other_user;
+use ossc_config::{Config, Flags, Hub, Process};
+
+/// Options with which llama.cpp reads from Hugging Face. Its client takes no locks (`common/download.cpp`).
+const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
+/// How long a program waits for a download that receives nothing. Its client may have a way to the hub that the agent lacks.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a process of `run` does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Strategy {
+    /// It is the agent, and readers wait in the kernel.
+    Gate,
+    /// It starts such an agent through sudo.
+    Sudo,
+    /// It starts a downloader that holds the locks of the hub's client, and becomes the program.
+    Locks,
+    /// It is that downloader, for the program with this process id.
+    Downloader(u32),
+    /// It downloads the model, or waits for another load, and then becomes the program.
+    DownloadFirst,
+    /// It becomes the program, whose files another user is loading.
+    Join,
+    /// It becomes the program, and sends no request.
+    Offline,
+}
+
+/// How the program gets its files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    /// From a directory, or from a hub's cache without asking the hub.
+    Files,
+    /// Through a hub's client, which fetches what is missing.
+    Client,
+    /// Through a client that also waits at the lock of a file that is being fetched.
+    LockingClient,
+}
+
+/// How this process can make readers wait in the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Privileges {
+    Own,
+    Sudo,
+    None,
+}
+
+/// All that the choice depends on.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Facts {
+    process: Process,
+    privileges: Privileges,
+    reader: Reader,
+    is_offline: bool,
+    is_loaded_by_other_user: bool,
+}
+
+impl Facts {
+    pub(crate) fn of(config: &Config, privileges: Privileges) -> Self {
+        Self {
+            process: config.process,
+            privileges,
+            reader: Reader::of(config),
+            is_offline: config.offline,
+            is_loaded_by_other_user: is_loaded_by_other_user(&config.store.model_dir),
+        }
+    }
+}
+
+impl Reader {
+    fn of(config: &Config) -> Self {
+        let is_llama_cpp = |word: &OsString| word.to_str().is_some_and(|word| LLAMA_OPTIONS.contains(&word));
+        match config.hub_cache.as_ref().filter(|_| !config.is_command_offline).map(|cache| cache.hub) {
+            Some(Hub::HuggingFace) if !config.command.iter().any(is_llama_cpp) => Self::LockingClient,
+            Some(_) => Self::Client,
+            None => Self::Files,
+        }
+    }
+}
+
+/// The strategy that starts the program soonest on whole files.
+pub(crate) fn choose(facts: Facts) -> Strategy {
+    match facts {
+        Facts { process: Process::RunDownloader(program), .. } => Strategy::Downloader(program),
+        Facts { process: Process::RunElevated(_), .. } | Facts { privileges: Privileges::Own, .. } => {
+            Strategy::Gate
+        }
+        Facts { privileges: Privileges::Sudo, .. } => Strategy::Sudo,
+        Facts { is_offline: true, .. } => Strategy::Offline,
+        Facts { reader: Reader::Files, .. } => Strategy::DownloadFirst,
+        Facts { is_loaded_by_other_user: true, .. } => Strategy::Join,
+        Facts { reader: Reader::LockingClient, .. } => Strategy::Locks,
+        Facts { reader: Reader::Client, .. } => Strategy::DownloadFirst,
+    }
+}
+
+/// A download that the program can do itself gives up soon. Only `--reader-timeout` makes it wait longer: the timeout of a
+/// configuration file is for the readers of a service.
+pub(crate) fn download_options(config: &Config, flags: &Flags) -> DownloadOptions {
+    let gives_up_soon = Reader::of(config) != Reader::Files && flags.reader_timeout_sec.is_none();
+    DownloadOptions { idle_timeout: gives_up_soon.then_some(IDLE_TIMEOUT), ..DownloadOptions::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_strategy_follows_from_the_facts() {
+        use {Privileges as P, Process::*, Reader::*, Strategy::*};
+        // Process, privileges, reader, offline, another user's load.
+        for (process, privileges, reader, is_offline, is_loaded_by_other_user, expected) in [
+            (Run, P::Own, Files, false, false, Gate),
+            (Run, P::Own, LockingClient, true, true, Gate),
+            (Run, P::Sudo, LockingClient, false, true, Sudo),
+            (RunElevated(1), P::Sudo, Files, false, false, Gate),
+            (RunDownloader(7), P::Own, LockingClient, false, false, Downloader(7)),
+            (Run, P::None, LockingClient, false, false, Locks),
+            (Run, P::None, LockingClient, false, true, Join),
+            (Run, P::None, LockingClient, true, true, Offline),
+            (Run, P::None, Client, false, false, DownloadFirst),
+            (Run, P::None, Client, false, true, Join),
+            (Run, P::None, Files, false, false, DownloadFirst),
+            // The other load may be a download, whose files are not there yet.
+            (Run, P::None, Files, false, true, DownloadFirst),
+            (Run, P::None, Files, true, false, Offline),
+        ] {
+            let facts = Facts { process, privileges, reader, is_offline, is_loaded_by_other_user };
+            assert_eq!(choose(facts), expected, "{facts:?}");
+        }
+    }
+}
