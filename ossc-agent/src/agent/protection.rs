@@ -69,6 +69,14 @@ impl ReaderProtection {
     ) -> Result<Self, Error> {
         let (mode, capacity) = (ossc_gate::probe(store.model_dir())?, Capacity::of_process()?);
         let is_takeover = inherited.is_some();
+        // The readers of an agent in a container have mounted the directory, and a restarted one keeps that mount. The client of
+        // a hub fetches the files that its cache lacks.
+        if ossc_keeper::is_supervised()
+            && config.hub_cache.is_none()
+            && let Err(error) = ossc_modeldir::enable_placeholders(store.model_dir())
+        {
+            tracing::warn!(event = "placeholder_failed", %error, "cannot record that links take the place of hidden files");
+        }
         if mode == Mode::Open && !is_takeover {
             silence(store);
         }

@@ -2,6 +2,7 @@
 //! own mounts and processes, and sees the model under another path than the keeper.
 
 mod hub;
+mod mounts;
 mod stops;
 
 use std::os::fd::AsRawFd;

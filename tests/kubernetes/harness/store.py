@@ -71,6 +71,7 @@ class Store:
             folder = objects if repository else objects / model.name
             folder.mkdir(exist_ok=True)
             for name, content in model.files.items():
+                (folder / name).parent.mkdir(exist_ok=True)
                 (folder / name).write_bytes(content)
                 # The server derives the ETag from path, size and time. The next store must have the same one.
                 os.utime(folder / name, (0, 1e9 + zlib.crc32(content) % 1e8))

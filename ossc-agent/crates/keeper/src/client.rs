@@ -12,14 +12,15 @@ use std::time::Duration;
 
 use super::connection::Connection;
 use super::error::Error;
-use super::files::IncompleteFiles;
+use super::files::{IncompleteFiles, Withdrawal, withdraw};
 use super::protocol::{self, Message, SOCKET};
+use super::reachability::Reachability;
 use super::service;
 use super::shutdown::{Shutdown, is_container_ending};
 use ossc_base::lock;
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::Group;
-use ossc_sys::{lease, unix_socket};
+use ossc_sys::unix_socket;
 
 /// Argument for [`super::Config::awaits_service`].
 const AWAIT_SERVICE: &str = "--await-service";
@@ -42,7 +43,7 @@ pub struct Settings {
 /// Duplicates of the descriptors that hold readers: the fanotify group and the list of held readers.
 #[derive(Debug)]
 pub struct GateFds {
-    group: OwnedFd,
+    group: Group,
     record: OwnedFd,
 }
 
@@ -50,7 +51,7 @@ impl GateFds {
     /// Duplicates both descriptors.
     pub fn new(group: impl AsFd, record: impl AsFd) -> Result<Self, Error> {
         let own = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map_err(Error::Start);
-        Ok(Self { group: own(group.as_fd())?, record: own(record.as_fd())? })
+        Ok(Self { group: Group::from_fd(own(group.as_fd())?), record: own(record.as_fd())? })
     }
 }
 
@@ -185,8 +186,10 @@ impl Keeper {
     /// those of the backlog. SIGIO must not end this process: the kernel sends it when a process opens such a file
     /// during the check.
     pub fn release_unused_files(&mut self) {
+        let (group, reachability) = (&self.gate_fds.group, Reachability::new(false));
+        // A mount of such a file outlasts this agent and its gate.
         let unused =
-            |(_, fd): &mut (Inode, OwnedFd)| matches!(lease::is_open_elsewhere(fd.as_fd()), Ok(false));
+            |(_, fd): &mut (Inode, OwnedFd)| withdraw(fd, group, &reachability) != Withdrawal::Pending;
         lock(&self.backlog).extend(self.stale_files.extract_if(.., unused).map(|(inode, _)| inode));
         self.flush_backlog(false).ok();
     }
@@ -226,9 +229,9 @@ impl Keeper {
         for fd in with_stale(&self.stale_files, files) {
             fd.try_clone_to_owned().map_or_else(|error| log_unreachable(&error), |fd| open.add(fd));
         }
-        let group = Group::from_fd(self.gate_fds.group);
-        open.release_unused(&group);
-        open.truncate(&group);
+        let group = &self.gate_fds.group;
+        open.release_unused(group, &Reachability::new(is_container_ending()), |_, _| ());
+        open.truncate(group);
     }
 
     fn send_state(&mut self, files: &[BorrowedFd<'_>]) -> Result<(), Error> {

@@ -1,6 +1,7 @@
 //! Incomplete data files that a keeper holds open. Each was opened before it got a fanotify mark, so the next agent can
 //! read and write through its descriptor without events to the gate.
 
+use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
@@ -8,10 +9,10 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::sys::stat::fstat;
+use nix::sys::stat::{Mode, fchmod, fstat};
 use nix::unistd::ftruncate;
 
-use super::reachability::{self, DELETED};
+use super::reachability::{self, Reachability, Way};
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{EventBuffer, Group, MAX_BATCH_EVENTS, Mark, PermissionEvent};
 use ossc_sys::{lease, procfs};
@@ -21,8 +22,8 @@ pub(super) fn inode_of(fd: &OwnedFd) -> io::Result<Inode> {
     Ok(Inode { dev: stat.st_dev, ino: stat.st_ino })
 }
 
-/// Path of an open file, for the log.
-fn path_of(fd: &OwnedFd) -> PathBuf {
+/// Path of an open file.
+pub(super) fn path_of(fd: &OwnedFd) -> PathBuf {
     std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).unwrap_or_default()
 }
 
@@ -52,34 +53,29 @@ impl IncompleteFiles {
         self.0.retain(|(known, _)| *known != inode);
     }
 
-    /// Removes the files that no other process has open. The agent must have ended, and the files must be hidden. A
-    /// file that can still be opened in another way is truncated before, because nothing holds its readers from then
-    /// on.
-    pub(super) fn release_unused(&mut self, group: &Group) {
-        let mut mount_tables = None;
-        self.0.retain(|(_, fd)| {
-            let mut release = || {
-                if lease::is_open_elsewhere(fd.as_fd())? {
-                    return Ok(false);
-                }
-                // ftruncate(2) sends an event that would wait for this very thread. The mark for open(2) stays.
-                unmark(group, Mark::PreAccess, fd);
-                if let Some(reason) = reachability::truncate_reason(fd, &mut mount_tables)? {
-                    ftruncate(fd, 0)?;
-                    if reason != DELETED {
-                        log_truncated(fd, reason);
-                    }
-                }
-                // The next agent opens the file by its hidden name.
-                unmark(group, Mark::Open, fd);
-                Ok(true)
-            };
-            let released = release().unwrap_or_else(|error: io::Error| {
-                log_release_failure(fd, &error);
-                false
-            });
-            !released
-        });
+    /// Removes the files that no other process has open, and leaves them unreadable ([`withdraw`]). The agent must have ended,
+    /// and the files must be hidden. `on_emptied` gets each file that was truncated, while it is still marked.
+    pub(super) fn release_unused(
+        &mut self,
+        group: &Group,
+        reachability: &Reachability,
+        mut on_emptied: impl FnMut(&OwnedFd, Way),
+    ) {
+        let mut released = HashSet::new();
+        for (inode, fd) in &self.0 {
+            match withdraw(fd, group, reachability) {
+                Withdrawal::Pending => continue,
+                Withdrawal::Emptied(way) => on_emptied(fd, way),
+                Withdrawal::Kept => {}
+            }
+            // The next agent opens the file by its hidden name.
+            unmark(group, Mark::PreAccess, fd);
+            unmark(group, Mark::Open, fd);
+            released.insert(*inode);
+        }
+        // Some readers may have come before the marks were removed.
+        self.deny_readers(group);
+        self.0.retain(|(inode, _)| !released.contains(inode));
     }
 
     /// Fails every reader of these files that waits in the kernel's queue.
@@ -109,6 +105,7 @@ impl IncompleteFiles {
         let start = |(inode, fd): &(Inode, OwnedFd)| {
             let fd = fd.try_clone()?;
             let thread = thread::Builder::new().spawn(move || {
+                remove_permissions(&fd);
                 let outcome = ftruncate(&fd, 0);
                 match &outcome {
                     Ok(()) => log_truncated(&fd, "a program has it open"),
@@ -135,8 +132,52 @@ impl IncompleteFiles {
     }
 }
 
+/// Result of [`withdraw`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Withdrawal {
+    /// The file still needs a gate: a program has it open, or an error was logged.
+    Pending,
+    /// It has its bytes.
+    Kept,
+    /// It was truncated, because there may be this way to it.
+    Emptied(Way),
+}
+
+/// Makes an incomplete file unreadable without a gate. It loses its permissions, which stops users however they reach it. Root
+/// ignores them, so the file is also truncated if there may be a way to it besides its hidden name.
+pub(super) fn withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> Withdrawal {
+    let withdraw = || {
+        if reachability::is_complete(file)? {
+            return Ok(Withdrawal::Kept);
+        }
+        remove_permissions(file);
+        if lease::is_open_elsewhere(file.as_fd())? {
+            return Ok(Withdrawal::Pending);
+        }
+        let Some(way) = reachability.other_way(file)? else { return Ok(Withdrawal::Kept) };
+        // ftruncate(2) sends an event that would wait for this very thread. The mark for open(2) stays.
+        unmark(group, Mark::PreAccess, file);
+        ftruncate(file, 0)?;
+        if way != Way::Deleted {
+            log_truncated(file, way.as_str());
+        }
+        Ok(Withdrawal::Emptied(way))
+    };
+    withdraw().unwrap_or_else(|error: io::Error| {
+        log_release_failure(file, &error);
+        Withdrawal::Pending
+    })
+}
+
+/// The agent that continues the file restores its mode. A failure must not keep the file from being truncated.
+fn remove_permissions(file: &OwnedFd) {
+    if let Err(error) = fchmod(file, Mode::empty()) {
+        tracing::debug!(event = "file_mode_kept", file = ?path_of(file), %error, "cannot change the mode of an incomplete file");
+    }
+}
+
 /// Answers all events in the kernel's queue: with EIO, unless `is_allowed`.
-fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent) -> bool) {
+pub(super) fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent) -> bool) {
     let mut buffer = EventBuffer::new();
     loop {
         // Events of this mark are the longest, so the buffer fits events of either kind.
@@ -172,7 +213,7 @@ fn log_truncated(file: &OwnedFd, reason: &str) {
         event = "incomplete_file_truncated",
         file = ?path_of(file),
         way = %reason,
-        "incomplete file truncated, because it can still be read; it will be fetched again"
+        "incomplete file truncated, because it may still be read; it will be fetched again"
     );
 }
 

@@ -7,7 +7,7 @@
 //! readers stay held. An agent that starts for the same model directory takes everything over ([`take_over`]) and
 //! answers the readers that its predecessor left, and the same keeper continues for it. When no agent comes within the
 //! deadline, the keeper hides the incomplete files and fails their readers with EIO for as long as a process has one of
-//! them open.
+//! them open or mounted. It leaves no file that can be read without it.
 //!
 //! The agent's side is [`Keeper`] and [`Inherited`]. [`run`] is the keeper itself: the same program, started as
 //! `ossc-agent keeper`. The gate writes [`PendingEvents`] for the next agent.

@@ -1,39 +1,95 @@
-//! Detects whether a hidden incomplete file can still be opened in another way. That is possible by a hard link, or if
-//! the file itself is mounted (bind mount). `files` calls this module before the last descriptor of the group closes.
+//! Decides whether a hidden incomplete file may still be opened in another way. That is possible by a hard link, or if
+//! the file itself is mounted (bind mount). `files` asks before the last descriptor of the group closes.
+//!
+//! A file keeps its bytes for the next agent only if the mounts of its readers can be seen, and none has it.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 use nix::sys::stat::fstat;
 
+use ossc_modeldir::INCOMING_DIR;
+use ossc_sys::file::has_hole;
 use ossc_sys::procfs;
 
 /// Suffix of the path that /proc/PID/fd shows for a file whose name was removed.
 const DELETED_SUFFIX: &str = " (deleted)";
+/// Beginning of the process names of agent, supervisor and keeper service.
+const OWN_PROCESSES: &str = "ossc-";
 
-/// Reasons to truncate an incomplete file. No agent can continue one that was deleted, so mounts need not be searched for.
-pub(super) const DELETED: &str = "it was deleted";
-const LINKED: &str = "it has a hard link";
-const MOUNTED: &str = "it is bind-mounted";
+/// A way to open a file besides its hidden name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Way {
+    /// No agent can continue a deleted file, so mounts need not be searched for.
+    Deleted,
+    Linked,
+    Mounted,
+    /// The mounts of its readers cannot be seen.
+    Unknown,
+}
 
-/// Why the file must be truncated, if its hidden name is not the only way to open it. `cached_tables` keeps the mount
-/// tables for the next file.
-pub(super) fn truncate_reason(
-    file: &OwnedFd,
-    cached_tables: &mut Option<BTreeSet<String>>,
-) -> io::Result<Option<&'static str>> {
-    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-    let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
-    match fstat(file)?.st_nlink {
-        0 => return Ok(Some(DELETED)),
-        1 if !is_removed => {}
-        _ => return Ok(Some(LINKED)),
+impl Way {
+    /// For the log.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Deleted => "it was deleted",
+            Self::Linked => "it has a hard link",
+            Self::Mounted => "it is bind-mounted",
+            Self::Unknown => "it may be bind-mounted in another container",
+        }
     }
-    let tables = cached_tables.get_or_insert_with(mount_tables);
-    Ok(is_mounted(&path, tables).then_some(MOUNTED))
+}
+
+/// Examines files at one moment.
+pub(super) struct Reachability {
+    has_outside_readers: bool,
+    /// `None` if they are not all visible.
+    mount_tables: OnceCell<Option<BTreeSet<String>>>,
+}
+
+impl Reachability {
+    /// `has_outside_readers`: the caller knows that programs outside of its container may read the model.
+    pub(super) fn new(has_outside_readers: bool) -> Self {
+        Self { has_outside_readers, mount_tables: OnceCell::new() }
+    }
+
+    /// The way by which the file can or may be opened, if there is one besides its hidden name.
+    pub(super) fn other_way(&self, file: &OwnedFd) -> io::Result<Option<Way>> {
+        let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+        let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
+        match fstat(file)?.st_nlink {
+            0 => return Ok(Some(Way::Deleted)),
+            1 if !is_removed => {}
+            _ => return Ok(Some(Way::Linked)),
+        }
+        Ok(match self.mount_tables.get_or_init(|| self.sees_readers().then(mount_tables)) {
+            Some(tables) => is_mounted(&path, tables).then_some(Way::Mounted),
+            None => Some(Way::Unknown),
+        })
+    }
+
+    /// Whether /proc has the processes that may have mounted a file. In a pid namespace that another program has started, such
+    /// as a virtual system or a container with a shell, they are taken to be in that namespace.
+    fn sees_readers(&self) -> bool {
+        // `hidepid=` leaves out process 1, too.
+        procfs::name_of(1).is_ok_and(|first| {
+            procfs::is_initial_pid_namespace()
+                || !self.has_outside_readers && !first.starts_with(OWN_PROCESSES)
+        })
+    }
+}
+
+/// Whether an agent has completed the file and died before it told its keeper. The incomplete files must be hidden.
+pub(super) fn is_complete(file: &OwnedFd) -> io::Result<bool> {
+    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let is_visible = !path.to_string_lossy().ends_with(DELETED_SUFFIX)
+        && path.parent().is_some_and(|folder| !folder.ends_with(INCOMING_DIR));
+    // Another program may have renamed an incomplete file.
+    Ok(is_visible && !has_hole(&File::from(file.try_clone()?))?)
 }
 
 /// The mount tables of all visible processes, each once.
@@ -54,8 +110,6 @@ fn is_mounted(path: &Path, tables: &BTreeSet<String>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
-
     use super::*;
 
     #[test]
@@ -63,17 +117,32 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("f"), dir.path().join("g"));
         let file = OwnedFd::from(File::create(&path).unwrap());
-        let reason = || truncate_reason(&file, &mut None).unwrap();
-        assert_eq!(reason(), None);
+        let way = || Reachability::new(false).other_way(&file).unwrap();
+        assert_eq!(way(), None);
         fs::hard_link(&path, &link).unwrap();
-        assert_eq!(reason(), Some(LINKED));
+        assert_eq!(way(), Some(Way::Linked));
         fs::remove_file(&link).unwrap();
-        assert_eq!(reason(), None);
+        assert_eq!(way(), None);
         fs::hard_link(&path, &link).unwrap();
         fs::remove_file(&path).unwrap();
-        assert_eq!(reason(), Some(LINKED));
+        assert_eq!(way(), Some(Way::Linked));
         fs::remove_file(&link).unwrap();
-        assert_eq!(reason(), Some(DELETED));
+        assert_eq!(way(), Some(Way::Deleted));
+    }
+
+    #[test]
+    fn only_a_visible_file_without_holes_is_complete() {
+        let dir = tempfile::tempdir().unwrap();
+        let (visible, hidden) = (dir.path().join("f"), dir.path().join(INCOMING_DIR).join("f"));
+        fs::create_dir(dir.path().join(INCOMING_DIR)).unwrap();
+        fs::write(&hidden, "model").unwrap();
+        let file = File::options().write(true).open(&hidden).unwrap();
+        let check = || is_complete(&file.try_clone().unwrap().into()).unwrap();
+        assert!(!check());
+        fs::rename(&hidden, &visible).unwrap();
+        assert!(check());
+        file.set_len(1 << 24).unwrap();
+        assert!(!check());
     }
 
     #[test]

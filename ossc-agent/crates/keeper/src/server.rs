@@ -3,8 +3,9 @@
 //! While its agent lives, the keeper only follows its messages. When the agent dies, readers wait for the next one
 //! (`successor`). If none comes, or if the agent stops with incomplete files, the keeper fails readers with EIO
 //! (`expiry`). It exits when no process has one of these files open, or when another keeper holds the readers
-//! (`hand_over`). No error ends it: it logs them and tries again.
+//! (`hand_over`). Before that, it waits until no mount has a file that it has emptied (`discarded`). No error ends it: it logs them and tries again.
 
+mod discarded;
 mod expiry;
 mod hand_over;
 mod model_dir;
@@ -22,6 +23,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::{dup2_stdin, setsid};
 
+use self::discarded::DiscardedFiles;
 use self::hand_over::Listener;
 use self::model_dir::ModelDir;
 use super::files::IncompleteFiles;
@@ -105,6 +107,7 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
                 group: Group::from_fd(group),
                 record,
                 files: IncompleteFiles::default(),
+                discarded: DiscardedFiles::default(),
                 deadline,
                 handover_expected: false,
                 is_abandoned: false,
@@ -118,7 +121,9 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
                 waiting_agent: None,
                 successor: None,
             };
-            keeper.run(config.clean_up);
+            if let Some((discarded, terminate)) = keeper.run(config.clean_up) {
+                discarded.deny_until_unused(terminate.as_ref());
+            }
             Ok(())
         }
         // The agent ended before it sent any descriptors.
@@ -166,6 +171,7 @@ struct KeeperProcess {
     record: OwnedFd,
     listener: Listener,
     files: IncompleteFiles,
+    discarded: DiscardedFiles,
     deadline: Duration,
     /// The agent has announced that another one will start within the deadline.
     handover_expected: bool,
@@ -200,9 +206,11 @@ struct ReadySources {
 }
 
 impl KeeperProcess {
-    fn run(mut self, clean_up: fn(&Path, &Path)) {
+    /// Leaves the model directory to others at its end. Returns what is left to guard, unless this process must exit.
+    fn run(mut self, clean_up: fn(&Path, &Path)) -> Option<(DiscardedFiles, Option<SignalFd>)> {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
             let found = self.wait();
+            self.discarded.deny_readers();
             // One source at a time, in this order: the agent may have ended before its successor connected, and its
             // last messages say which files are complete.
             if found.agent {
@@ -216,8 +224,9 @@ impl KeeperProcess {
             }
             self.advance_phase();
         }
+        let left = self.shutdown.is_none().then_some((self.discarded, self.terminate));
         if matches!(self.phase, Phase::Replaced) {
-            return;
+            return left;
         }
         // No process can reach an incomplete file any more.
         if let Err(error) = kernel_lock::remove_guarded_by(self.model_dir.path(), self.group.as_fd()) {
@@ -228,6 +237,7 @@ impl KeeperProcess {
         if self.is_abandoned {
             clean_up(self.model_dir.path(), self.model_dir.name());
         }
+        left
     }
 
     fn wait(&self) -> ReadySources {
@@ -247,7 +257,7 @@ impl KeeperProcess {
         let successor = self.successor.as_ref().map(AsFd::as_fd);
         let terminate = self.terminate.as_ref().map(AsFd::as_fd);
         let listener = self.listener.socket.as_fd();
-        let sources = [agent, Some(listener), successor, terminate, group];
+        let sources = [agent, Some(listener), successor, terminate, group, self.discarded.group()];
         // The listener takes the place of an absent source, and the result there is ignored.
         let mut fds = sources.map(|fd| PollFd::new(fd.unwrap_or(listener), PollFlags::POLLIN));
         let timeout = timeout.and_then(|timeout| PollTimeout::try_from(timeout).ok());
@@ -270,8 +280,7 @@ impl KeeperProcess {
 
     /// Handles SIGTERM, which the keeper ignores unless its container or machine ends.
     fn read_signal(&mut self) {
-        if let (Some(Ok(Some(_))), None) = (self.terminate.as_ref().map(SignalFd::read_signal), self.shutdown)
-        {
+        if self.terminate.as_ref().is_some_and(has_signal) && self.shutdown.is_none() {
             self.shutdown = Some(Shutdown::detect()).filter(|shutdown| *shutdown != Shutdown::Process);
         }
     }
@@ -375,6 +384,11 @@ impl KeeperProcess {
             _ => {}
         }
     }
+}
+
+/// Takes a signal that has arrived.
+fn has_signal(signals: &SignalFd) -> bool {
+    matches!(signals.read_signal(), Ok(Some(_)))
 }
 
 /// Whether an agent has the lock of the model directory.

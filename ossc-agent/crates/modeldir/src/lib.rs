@@ -35,6 +35,7 @@ pub mod modelscope_index;
 mod object_path;
 mod open;
 mod own_files;
+mod placeholder;
 mod publish;
 mod ready_file;
 mod ready_map;
@@ -72,10 +73,12 @@ pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, Invalid
 pub use model_dir::check_mount;
 pub use object_path::STATE_DIR;
 pub use open::{StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with, recorded_objects};
+pub use placeholder::enable_placeholders;
 pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_plan::objects_needing_checksum;
+pub use state_dir::INCOMING_DIR;
 pub use usage_lock::UsageLock;
 pub use verifier::{Hasher, digest_of};
 

@@ -7,7 +7,8 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ use nix::unistd::{UnlinkatFlags, syncfs, unlinkat};
 use super::error::Error;
 use super::object_path::ObjectPath;
 use super::own_files::OwnFiles;
+use super::placeholder;
 use super::rollback::Rollback;
 use ossc_sys::file::{self, FileStat, FileSystem};
 
@@ -215,6 +217,7 @@ impl ModelDir {
 
 impl Entry {
     /// Examines the file at this path below `dir`, without opening it for reading. `name` is that of its object.
+    /// A placeholder counts as no file.
     pub(super) fn find(
         dir: &File,
         path: &Path,
@@ -228,7 +231,7 @@ impl Entry {
         let stat = FileStat::of(&found)?;
         let is_ours = own_files.contains(&found, name, &stat)?;
         let is_link = !stat.is_file && !stat.is_dir && found.metadata()?.is_symlink();
-        Ok(Some(Self { stat, is_ours, is_link }))
+        Ok((!is_link || !placeholder::is_at(&found, "")).then_some(Self { stat, is_ours, is_link }))
     }
 
     /// Its kind, for messages.
@@ -248,11 +251,17 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     let open = |flags| file::open_beneath(dir.as_fd(), path, flags | OFlag::O_NOFOLLOW, Mode::empty());
     match open(OFlag::O_RDWR) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let read_only = open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)?;
-            let mode = Mode::from_bits_truncate(FileStat::of(&read_only)?.mode);
-            fchmod(&read_only, mode | Mode::S_IWUSR)?;
+            // A keeper leaves a hidden file without any permission, and fchmod(2) takes no `O_PATH` descriptor.
+            let found = open(OFlag::O_PATH)?;
+            let stat = FileStat::of(&found)?;
+            if !stat.is_file {
+                return Err(error);
+            }
+            let path = format!("/proc/self/fd/{}", found.as_raw_fd());
+            let set_mode = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode));
+            set_mode(stat.mode | (Mode::S_IRUSR | Mode::S_IWUSR).bits())?;
             let opened = open(OFlag::O_RDWR);
-            fchmod(&read_only, mode)?;
+            set_mode(stat.mode)?;
             opened
         }
         outcome => outcome,

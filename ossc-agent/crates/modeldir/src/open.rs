@@ -346,8 +346,8 @@ fn apply_plan(
     }
     let path = directories.model.path_of(&name);
     let stat = FileStat::of(&handle).map_err(Error::io("examine", &path))?;
-    if stat.mode != DATA_MODE.bits() && !keeps_mode {
-        // The umask or a chmod removed a bit.
+    if stat.mode != DATA_MODE.bits() && (!keeps_mode || stat.mode == 0 && !visible) {
+        // The umask or a chmod removed a bit, or a keeper all of them.
         fchmod(&handle, DATA_MODE).map_err(Error::io("set the mode of", &path))?;
     }
     let (directories, cache_epoch) = (Arc::clone(directories), Arc::clone(cache_epoch));

@@ -7,6 +7,7 @@ use std::sync::{Arc, MutexGuard};
 
 use super::Store;
 use super::error::Error;
+use super::placeholder;
 use super::rollback::{Rollback, UndoStep};
 use super::start_plan::UnlistedFile;
 use ossc_base::{FileId, lock};
@@ -54,6 +55,7 @@ impl Store {
         }
         self.files.iter().try_for_each(|file| self.publish(file.id()))?;
         self.pending().undo_steps.clear();
+        placeholder::remove_all(&self.directories.model);
         // The model is visible, and leftover files do no harm.
         let removed = stale_records.iter().map(|hash| state.remove_record(hash));
         let removed =

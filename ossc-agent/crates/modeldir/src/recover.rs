@@ -10,6 +10,7 @@ use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
+use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::{Directories, VisibleFile};
 use ossc_base::{BlockSize, Layout, Object};
@@ -184,6 +185,7 @@ pub(super) fn hide_incomplete(
     if record.is_none() && directories.state.find_data(name)?.is_some() {
         // The ready file describes the hidden file.
         directories.model.remove(name)?;
+        placeholder::create(&directories.model, &*directories.model.parent_of(name)?, name);
     } else {
         directories.state.remove_data(&name.hash())?;
         directories.hide(name, entry.stat.ino)?;

@@ -13,6 +13,7 @@ use nix::unistd::linkat;
 use super::error::Error;
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
+use super::placeholder;
 use super::ready_file::Identity;
 use super::rollback::UndoStep;
 use super::state_dir::{StateDir, earlier_name};
@@ -50,7 +51,11 @@ impl Directories {
         let (hidden, path) = (name.hash(), self.model.path_of(name));
         let incoming = self.state.incoming();
         let rename = |flags| renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags);
-        match (rename(RenameFlags::RENAME_NOREPLACE), former) {
+        let mut renamed = rename(RenameFlags::RENAME_NOREPLACE);
+        if renamed == Err(Errno::EEXIST) && placeholder::remove(&parent, name.file_name()) {
+            renamed = rename(RenameFlags::RENAME_NOREPLACE);
+        }
+        match (renamed, former) {
             (Ok(()), _) => return Ok(None),
             // NFS and others only rename without flags. A link replaces no file, either.
             (Err(Errno::EINVAL), Some(former)) if self.is_still_visible(name, former)? => {
@@ -117,6 +122,7 @@ impl Directories {
             (Arc::clone(self), name.clone(), Arc::clone(parent));
         let restore = move |dir: &File, leaf: &str| {
             let flags = RenameFlags::RENAME_NOREPLACE;
+            placeholder::remove(&visible_parent, visible_name.file_name());
             Ok(renameat2(dir, leaf, &*visible_parent, visible_name.file_name(), flags)?)
         };
         if !former.is_edited {
@@ -160,6 +166,7 @@ impl Directories {
         renameat2(&*parent, name.file_name(), incoming, hidden.as_str(), flags)
             .map_err(Error::io("hide", &path))?;
         if is_same(self.state.find_data(name)?) {
+            placeholder::create(&self.model, &parent, name);
             return Ok(());
         }
         renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags)

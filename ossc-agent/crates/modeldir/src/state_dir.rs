@@ -46,7 +46,8 @@ const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
 const FILE_MODE: Mode = Mode::from_bits_truncate(0o600);
 /// Mode of a model file: every user may read it, none may write it.
 pub(super) const DATA_MODE: Mode = Mode::from_bits_truncate(0o444);
-const INCOMING_DIR: &str = "incoming";
+/// Folder of the state directory that has the hidden files.
+pub const INCOMING_DIR: &str = "incoming";
 const READY_DIR: &str = "ready";
 /// Suffix of a ready file that is being written.
 const TEMPORARY_SUFFIX: &str = ".tmp";

@@ -147,6 +147,13 @@ impl Group {
         Self { fd }
     }
 
+    /// Whether it has a mark. The kernel removes that of a deleted file with the last reference to the file: a descriptor,
+    /// also one with `O_PATH`, or a mount in any namespace (`dentry_unlink_inode`, fs/dcache.c).
+    pub fn has_marks(&self) -> io::Result<bool> {
+        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", self.fd.as_raw_fd()))?;
+        Ok(super::procfs::FanotifyGroup::parse(&info).is_some_and(|group| !group.marks.is_empty()))
+    }
+
     /// Requests permission events for accesses to the inode behind `file`. Descriptors that are already open raise no
     /// `PreAccess` events, because open(2) decides whether a file is watched (`file_set_fsnotify_mode`).
     pub fn mark(&self, mark: Mark, file: BorrowedFd<'_>) -> io::Result<()> {

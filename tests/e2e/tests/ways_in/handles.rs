@@ -8,8 +8,8 @@ use std::process::Command;
 
 use anyhow::ensure;
 use e2e::origin::shards;
-use e2e::python;
 use e2e::scratch::FileSystem;
+use e2e::{python, user};
 
 use super::{FILE, STALLED_RATE, StalledLoad};
 use crate::keeper::wait_keeper_exit;
@@ -59,14 +59,17 @@ fn o_path_descriptors_read_correct_bytes() -> anyhow::Result<()> {
 }
 
 /// A limit that docs/reference/readers.md documents: the keeper cannot detect such descriptors, and exits while they exist.
+/// Only the mode of the file protects its readers then.
 #[test]
-fn o_path_descriptors_that_outlive_the_keeper_show_zeros() -> anyhow::Result<()> {
+fn o_path_descriptors_that_outlive_the_keeper_show_zeros_to_root_alone() -> anyhow::Result<()> {
     // No other test uses these names. If a file with the same name is mounted somewhere, the keeper truncates its file.
     let StalledLoad { site, agent } = StalledLoad::of(FileSystem::Ext4, shards(5, FILE), STALLED_RATE)?;
     let path = site.targets()[0].path().to_owned();
     let kept = File::options().read(true).custom_flags(libc::O_PATH).open(&path)?;
     agent.interrupt()?;
     wait_keeper_exit(&site)?;
+    let read = user::command("cat").arg("/proc/self/fd/0").stdin(kept.try_clone()?).output()?;
+    ensure!(!read.status.success() && read.stdout.is_empty(), "a user has read {} bytes", read.stdout.len());
     let mut opened = File::open(format!("/proc/self/fd/{}", kept.as_raw_fd()))?;
     let (found, expected) = (opened.metadata()?, kept.metadata()?);
     ensure!((found.ino(), found.len()) == (expected.ino(), FILE), "opened {found:?} instead of {expected:?}");

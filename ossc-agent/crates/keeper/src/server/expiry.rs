@@ -5,13 +5,15 @@
 //! truncated: a read returns no bytes instead of zeros, and the next agent fetches the file again.
 
 use std::io;
-use std::os::fd::{AsFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
 use super::{KeeperProcess, Phase, is_busy};
 use crate::pending_events::{self, PendingEvents};
+use crate::reachability::{Reachability, Way};
+use crate::shutdown::Shutdown;
 use ossc_sys::process;
 
 /// Time that programs get to close their files after the error. A pod that is evicted may have 2 s in all.
@@ -77,7 +79,16 @@ impl KeeperProcess {
         self.files.deny_readers(&self.group);
         *hidden = *hidden || self.model_dir.hide_incomplete().is_ok();
         if *hidden {
-            self.files.release_unused(&self.group);
+            let is_outer = self.model_dir.is_outer();
+            let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
+            // A hard link may stay for ever. An agent's own keeper stays only for a mount that it sees, because a supervisor
+            // restarts the agent of a keeper that lives.
+            let discard = |file: &OwnedFd, way| {
+                if way == Way::Mounted || is_outer && way != Way::Linked {
+                    self.discarded.add(file, self.model_dir.path());
+                }
+            };
+            self.files.release_unused(&self.group, &Reachability::new(has_outside_readers), discard);
         }
         if self.shutdown.is_some() && since.elapsed() >= CLOSE_TIME {
             self.files.truncate(&self.group);

@@ -1,0 +1,85 @@
+//! Fails the opens of files that the keeper has emptied, while a mount has them. Root ignores their permissions, and would take
+//! them for empty files.
+//!
+//! Each file is deleted, so the kernel removes its mark with the last mount, in whatever namespace that is. The marks have a group
+//! of their own, which no agent takes over, and keep no file system busy.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+
+use nix::fcntl::{AtFlags, OFlag};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signalfd::SignalFd;
+use nix::sys::stat::{Mode, fstat, fstatat};
+use nix::unistd::{UnlinkatFlags, unlinkat};
+
+use super::{POLL_INTERVAL, has_signal};
+use crate::files::{answer_events, path_of};
+use crate::shutdown::Shutdown;
+use ossc_modeldir::INCOMING_DIR;
+use ossc_sys::fanotify::{Group, Mark};
+use ossc_sys::file::open_beneath;
+
+/// The group with the marks, from the first file on.
+#[derive(Debug, Default)]
+pub(super) struct DiscardedFiles(Option<Group>);
+
+impl DiscardedFiles {
+    /// Deletes an emptied file from the hidden files of a model directory, and fails its opens from now on.
+    pub(super) fn add(&mut self, file: &OwnedFd, model_dir: &Path) {
+        let mut add = || -> io::Result<()> {
+            if fstat(file)?.st_nlink > 0 {
+                remove_hidden(file, model_dir)?;
+            }
+            let group = self.0.take().map_or_else(Group::new, Ok)?;
+            self.0.insert(group).mark(Mark::Open, file.as_fd())
+        };
+        if let Err(error) = add() {
+            tracing::warn!(
+                event = "emptied_file_unguarded",
+                file = ?path_of(file),
+                %error,
+                "cannot delete or mark an emptied file; root finds it empty where it is mounted"
+            );
+        }
+    }
+
+    /// Is readable while a reader waits.
+    pub(super) fn group(&self) -> Option<BorrowedFd<'_>> {
+        self.0.as_ref().map(AsFd::as_fd)
+    }
+
+    /// Fails the readers that wait.
+    pub(super) fn deny_readers(&self) {
+        self.0.iter().for_each(|group| answer_events(group, |_| false));
+    }
+
+    /// Fails readers until the files are gone, or until `terminate` announces the end of the container or the machine.
+    pub(super) fn deny_until_unused(self, terminate: Option<&SignalFd>) {
+        let Some(group) = &self.0 else { return };
+        while group.has_marks().unwrap_or(false) {
+            let sources = [group.as_fd()].into_iter().chain(terminate.map(AsFd::as_fd));
+            let mut sources: Vec<_> = sources.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+            if poll(&mut sources, PollTimeout::try_from(POLL_INTERVAL).unwrap_or(PollTimeout::MAX)).is_err() {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            self.deny_readers();
+            if terminate.is_some_and(has_signal) && Shutdown::detect() != Shutdown::Process {
+                return;
+            }
+        }
+    }
+}
+
+/// Removes the hidden name of a file. Only the last part of its path is valid in every container.
+fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
+    let (state_dir, flags) = (ossc_modeldir::state_dir(model_dir)?, OFlag::O_RDONLY | OFlag::O_DIRECTORY);
+    let folder = open_beneath(state_dir.as_fd(), Path::new(INCOMING_DIR), flags, Mode::empty())?;
+    let path = path_of(file);
+    let name = path.file_name().ok_or(io::ErrorKind::NotFound)?;
+    if fstatat(&folder, name, AtFlags::AT_SYMLINK_NOFOLLOW)?.st_ino != fstat(file)?.st_ino {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok(unlinkat(&folder, name, UnlinkatFlags::NoRemoveDir)?)
+}
