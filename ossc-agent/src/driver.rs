@@ -18,6 +18,7 @@ mod settings;
 mod source;
 pub(crate) mod uninstall;
 mod usage;
+mod waiting_pods;
 
 pub(crate) use self::error::Error;
 pub(crate) use self::settings::Settings;
@@ -29,8 +30,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 
 use self::cache::Cache;
 use self::model_copy::ModelCopy;
@@ -44,29 +46,43 @@ use ossc_csi::Plugin;
 const TICK: Duration = Duration::from_secs(2);
 /// The port that the chart names `metrics`.
 const METRICS_PORT: u16 = 9464;
+/// The port of its readiness probe. A driver is ready while it waits for its predecessor, and when the kubelet has accepted it.
+const READINESS_PORT: u16 = 9465;
 
 /// Runs the driver until SIGTERM or SIGINT. Its agents then leave their readers to the keeper service.
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     // The settings of the agents have keys.
     ossc_sys::privileges::set_nondumpable()
         .map_err(Error::io("keep keys out of core files of", "the driver"))?;
+    // In an upgrade, the earlier driver is ended when this one is ready.
+    source::check_settings(&settings)?;
     let settings = Rc::new(settings);
     let node = Rc::new(NodeStatus::new(&settings)?);
-    let _lock = lock(&settings)?;
+    let (is_ready, readiness) = watch::channel(false);
+    let probe = ossc_csi::readiness::serve((node.address(), READINESS_PORT).into(), readiness);
+    tokio::task::spawn_local(async {
+        if let Err(error) = probe.await {
+            tracing::error!(event = "readiness_port_failed", %error, "cannot listen at the port of the readiness probe");
+        }
+    });
+    let _lock = lock(&settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
+    is_ready.send_replace(false);
     let listen = |kind| signal(kind).map_err(Error::io("receive signals for", "the driver"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let cache = Rc::new(Cache::open(Rc::clone(&settings), Rc::clone(&node))?);
     let preloader = Rc::new(Preloader::new(Rc::clone(&settings), Rc::clone(&cache)));
-    let publisher =
-        Publisher::new(Rc::clone(&settings), Rc::clone(&cache), Rc::clone(&preloader), Rc::clone(&node));
+    let publisher = Publisher::new(
+        Rc::clone(&settings),
+        Rc::clone(&cache),
+        Rc::clone(&preloader),
+        Rc::clone(&node),
+        is_ready,
+    );
 
     let socket = settings.socket();
-    // The kubelet registers a driver when its socket is created.
-    fs::remove_file(&socket).ok();
-    let listener = UnixListener::bind(&socket).map_err(Error::io("listen at", &socket))?;
     let plugin = Plugin { name: settings.name.clone(), node: node.name().to_owned(), socket: socket.clone() };
     let result = tokio::select! {
-        never = ossc_csi::serve(listener, plugin, Rc::new(publisher)) => match never {},
+        Err(error) = ossc_csi::serve(plugin, Rc::new(publisher)) => Err(Error::io("listen at", &socket)(error)),
         never = maintain(&cache, &preloader, &node) => match never {},
         error = serve_metrics(&settings, &node, Rc::clone(&cache)) => Err(error),
         _ = terminate.recv() => Ok(()),
@@ -78,7 +94,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
 }
 
 /// Waits until no other driver of this name runs on the node. In an upgrade, the new pod starts before the old one ends.
-fn lock(settings: &Settings) -> Result<File, Error> {
+async fn lock(settings: &Settings, on_wait: impl FnOnce()) -> Result<File, Error> {
     for folder in [settings.run_dir(), settings.state_dir()] {
         // Pods with a host path walk through the folders above.
         let above = folder.parent().map_or(Ok(()), |above| ossc_sys::file::create_public_dirs(above, |_| ()));
@@ -86,11 +102,13 @@ fn lock(settings: &Settings) -> Result<File, Error> {
         created.map_err(Error::io("create", &folder))?;
     }
     let folder = File::open(settings.run_dir()).map_err(Error::io("open", settings.run_dir()))?;
-    if folder.try_lock().is_err() {
-        tracing::info!(event = "driver_awaited", "waiting for the earlier driver of this node to end");
-        folder.lock().map_err(Error::io("lock", settings.run_dir()))?;
+    if folder.try_lock().is_ok() {
+        return Ok(folder);
     }
-    Ok(folder)
+    tracing::info!(event = "driver_awaited", "waiting for the earlier driver of this node to end");
+    on_wait();
+    let locked = tokio::task::spawn_blocking(move || folder.lock().map(|()| folder)).await;
+    locked.map_err(std::io::Error::from).flatten().map_err(Error::io("lock", settings.run_dir()))
 }
 
 /// Starts and stops agents, evicts copies, and reports the result.

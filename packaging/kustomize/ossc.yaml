@@ -43,6 +43,7 @@ data:
         "ossc-csi-node"
       ],
       "diskBudget": "80%",
+      "diskReserve": "16%",
       "endpoint": "",
       "endpoints": [],
       "env": {},
@@ -50,6 +51,9 @@ data:
       "identityNamespaces": [],
       "kubeletDir": "/var/lib/kubelet",
       "memoryBudget": "50%",
+      "memoryNamespaces": [
+        "*"
+      ],
       "metrics": false,
       "models": [],
       "name": "ossc",
@@ -69,10 +73,11 @@ spec:
       app.kubernetes.io/name: ossc
       app.kubernetes.io/instance: "ossc"
       app.kubernetes.io/component: driver
-  # The new pod waits until the old one has ended, so readers do not wait for its image. One that crashes replaces nothing.
+  # The new pod waits until the old one has ended, so readers do not wait for its image. One that is not ready replaces nothing,
+  # and stops the upgrade.
   minReadySeconds: 2
   updateStrategy:
-    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -81,7 +86,7 @@ spec:
         app.kubernetes.io/component: driver
       annotations:
         # Starts new drivers when the settings or the keys change.
-        ossc/config: "0fe6e7e2df06df32832405474f238b3bcc64dc6f3b09d1991ec36b47f4cb7fbd"
+        ossc/config: "e36058067b9d1a8602ce22f9288fd6b3fdbebfc610e26ee0254e7250c61f9a21"
     spec:
       serviceAccountName: ossc
       automountServiceAccountToken: true
@@ -103,6 +108,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
           ports:
             - {name: metrics, containerPort: 9464}
+          readinessProbe:
+            tcpSocket: {port: 9465}
+            periodSeconds: 2
           resources:
             # No limit, because the page cache of the models is charged to this pod.
             requests:
@@ -187,7 +195,7 @@ metadata:
 spec:
   selector:
     matchLabels: &labels {ossc/keeper: "ossc"}
-  # The new pod takes over the agents of the old one, which ends this many seconds later: after the drivers are replaced.
+  # The new pod takes over the agents of the old one, which ends this many seconds later, unless the new one crashes.
   minReadySeconds: 30
   updateStrategy:
     rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
@@ -230,6 +238,59 @@ spec:
         - name: bpf
           hostPath: {path: /sys/fs/bpf, type: Directory}
 ---
+# A role can only allow the driver to patch everything on all nodes. This policy leaves it its own entries on its own node.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ossc-ossc-own-node
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes]}
+  matchConditions:
+    - name: driver
+      expression: request.userInfo.username == 'system:serviceaccount:ossc:ossc'
+  variables:
+    - name: versions
+      expression: "[dyn(oldObject), dyn(object)]"
+    - name: taints
+      expression: variables.versions.map(node, node.spec.?taints.orValue([]))
+  validations:
+    - message: the driver may change only its own node
+      expression: object.metadata.name in request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
+    - message: the driver may change only its own labels
+      expression: >-
+        variables.versions.all(node, node.metadata.?labels.orValue({}).all(key, key.startsWith('model.ossc/') ||
+        object.metadata.?labels[?key] == oldObject.metadata.?labels[?key]))
+    - message: the driver may change only its own annotations
+      expression: >-
+        variables.versions.all(node, node.metadata.?annotations.orValue({}).all(key, key in ['ossc/models', 'ossc/peers'] ||
+        object.metadata.?annotations[?key] == oldObject.metadata.?annotations[?key]))
+    - message: the driver may only remove its own taints
+      expression: >-
+        variables.taints[1].all(taint, taint in variables.taints[0]) && variables.taints[0].all(taint, taint in variables.taints[1] ||
+        taint.key in ['ossc/agent-not-ready', 'startup-taint.cluster-autoscaler.kubernetes.io/ossc'])
+    - message: the driver may change only labels, annotations and taints
+      expression: >-
+        object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences &&
+        object.metadata.?finalizers == oldObject.metadata.?finalizers &&
+        variables.versions.all(node, node.spec.all(key, key == 'taints' ||
+        variables.versions[0].spec[?key] == variables.versions[1].spec[?key]))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ossc-ossc-own-node
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+spec:
+  policyName: ossc-ossc-own-node
+  validationActions: [Deny]
+---
 # Blocks are sent unencrypted, and the metrics have names of files and programs.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -251,3 +312,17 @@ spec:
             matchLabels:
               app.kubernetes.io/name: ossc
               app.kubernetes.io/instance: "ossc"
+---
+# GKE admits critical pods outside of kube-system only in a namespace with such a quota. It is not meant as a limit.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: ossc-critical-pods
+  labels:
+    app.kubernetes.io/name: ossc
+    app.kubernetes.io/instance: "ossc"
+spec:
+  hard: {pods: 1M}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}

@@ -5,7 +5,7 @@
 
 use super::Error;
 use super::settings::{Settings, Variables};
-use super::source::{Connected, Source};
+use super::source::{Connected, OF_IDENTITY, Source};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
 use ossc_origin::origin_of;
@@ -25,9 +25,8 @@ const KEYS: &str = "OSS_ACCESS_KEY_ID OSS_ACCESS_KEY_SECRET OSS_SESSION_TOKEN AL
     ALIBABA_CLOUD_ACCESS_KEY_SECRET ALIBABA_CLOUD_SECURITY_TOKEN AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN HF_TOKEN \
     HUGGING_FACE_HUB_TOKEN MODELSCOPE_API_TOKEN";
 const PLACES: &str = "OSS_ENDPOINT OSS_REGION AWS_ENDPOINT_URL AWS_ENDPOINT_URL_S3 AWS_REGION AWS_DEFAULT_REGION HF_ENDPOINT MODELSCOPE_ENDPOINT";
-/// Keys of the chart's `config` that choose the files of its own models, and those that choose its own credentials.
+/// Keys of the chart's `config` that choose the files of its own models.
 const OF_MODELS: [&str; 3] = ["include", "exclude", "offline"];
-const OF_IDENTITY: [&str; 4] = ["credentials", "credentialsFile", "profile", "ecsRole"];
 const PUBLIC_SERVERS: [&str; 4] = [
     "https://huggingface.co",
     "https://www.modelscope.cn",
@@ -55,10 +54,9 @@ impl Volume {
         let of_kubelet =
             |name: &str| request.volume_context.get(&format!("{OF_KUBELET}{name}")).map(String::as_str);
         let is_persistent = of_kubelet("ephemeral") == Some("false");
-        let may_use_identity = settings
-            .identity_namespaces
-            .iter()
-            .any(|namespace| Some(namespace.as_str()) == of_kubelet("pod.namespace"));
+        let namespace = of_kubelet("pod.namespace");
+        let may_use_identity =
+            settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
         let source = source(&request.secrets, may_use_identity, settings)?;
         let mut inline = Inline { source, in_memory: false, awaits_complete: false };
         for (name, value) in request.volume_context.iter().filter(|(name, _)| !name.starts_with(OF_KUBELET)) {
@@ -87,6 +85,16 @@ impl Volume {
                     inline.source.env.insert((*variable).to_owned(), value.to_owned());
                 }
             }
+        }
+        let is_allowed = |listed: &String| listed == "*" || Some(listed.as_str()) == namespace;
+        if inline.in_memory
+            && settings.memory_namespaces.as_ref().is_some_and(|list| !list.iter().any(is_allowed))
+        {
+            return Err(Error::Forbidden(
+                "pods of this namespace may not keep models in memory: remove the attribute inMemory, or ask an administrator to \
+                 add the namespace to volumes.memoryNamespaces in the values of the chart"
+                    .to_owned(),
+            ));
         }
         let Some(from) = inline.source.env.remove("OSSC_FROM").filter(|from| !from.is_empty()) else {
             return Err(Error::Volume(
@@ -194,6 +202,7 @@ mod tests {
             endpoint: "http://default:9000".to_owned(),
             endpoints: vec!["http://Allowed:80/".to_owned()],
             identity_namespaces: vec!["trusted".to_owned()],
+            memory_namespaces: Some(vec!["large".to_owned()]),
             credentials_dir: credentials.path().to_owned(),
             ..Settings::default()
         };
@@ -221,6 +230,15 @@ mod tests {
         assert_eq!(key_of("trusted", &KEY), (Some("pod".to_owned()), false));
         let secret = [KEY[0], KEY[1], ("AWS_CONFIG_FILE", "/etc/ossc"), ("LD_PRELOAD", "x")];
         assert_eq!(open("other", &[("from", "s3://bucket/m/")], &secret).unwrap().0.env, variables(&KEY));
+    }
+
+    #[test]
+    fn only_listed_namespaces_get_memory() {
+        let open = |namespace, in_memory| {
+            open(namespace, &[("from", "s3://bucket/m/"), ("inMemory", in_memory)], &KEY).map(drop)
+        };
+        assert_eq!((open("large", "true"), open("other", "false")), (Ok(()), Ok(())));
+        assert!(open("other", "true").unwrap_err().contains("volumes.memoryNamespaces"));
     }
 
     #[test]

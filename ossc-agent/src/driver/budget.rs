@@ -5,11 +5,14 @@ use std::path::Path;
 use serde::Deserialize;
 
 use super::Error;
+use super::settings::Settings;
 use ossc_base::ByteSize;
 use ossc_sys::memory::{MEMINFO, meminfo_field};
 
-/// Percent that stay free while unused copies can go. The kubelet evicts pods below 15 % of free disk (`imagefs.available`;
-/// kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction).
+/// What no copy may take of a disk that the kubelet watches, unless the settings say otherwise. By default, it evicts pods below
+/// 15 % of free disk (`imagefs.available`; kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction).
+const KUBELET_FLOOR: Budget = Budget::Percent(16);
+/// Percent that stay free while unused copies can go.
 const DISK_RESERVE: u64 = 20;
 const MEMORY_RESERVE: u64 = 10;
 /// Most unused copies in one place, however small they are.
@@ -27,6 +30,15 @@ pub(super) enum Budget {
 impl Default for Budget {
     fn default() -> Self {
         Self::Percent(100)
+    }
+}
+
+impl Budget {
+    fn of(self, total: u64) -> u64 {
+        match self {
+            Self::Bytes(bytes) => bytes,
+            Self::Percent(percent) => total / 100 * percent,
+        }
     }
 }
 
@@ -50,15 +62,30 @@ impl TryFrom<String> for Budget {
 pub(super) struct Space {
     pub(super) available: u64,
     budget: u64,
+    /// Stay free while unused copies can go.
     reserve: u64,
+    /// Stay free although a new copy needs them.
+    floor: u64,
 }
 
 impl Space {
-    pub(super) fn of_disk(folder: &Path, budget: Budget) -> Result<Self, Error> {
-        let stat =
-            nix::sys::statvfs::statvfs(folder).map_err(|errno| Error::io("examine", folder)(errno.into()))?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
-        Ok(Self::new(bytes(stat.blocks()), bytes(stat.blocks_available()), budget, DISK_RESERVE))
+    pub(super) fn of_disk(folder: &Path, settings: &Settings) -> Result<Self, Error> {
+        let sizes = |path: &Path| {
+            let stat = nix::sys::statvfs::statvfs(path)?;
+            Ok([stat.blocks(), stat.blocks_available()]
+                .map(|blocks| blocks.saturating_mul(stat.fragment_size())))
+        };
+        let [total, available] = sizes(folder).map_err(Error::io("examine", folder))?;
+        let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE);
+        // The kubelet watches the disks of its pods and of the images. The root of this container is an overlay on the second,
+        // which has that disk's size but a device of its own, as a subvolume of btrfs has.
+        let watched = [&settings.kubelet_dir.join("pods"), Path::new("/")];
+        let is_watched = watched.into_iter().any(|path| sizes(path).is_ok_and(|[size, _]| size == total));
+        Ok(if is_watched {
+            space.with_floor(settings.disk_reserve.unwrap_or(KUBELET_FLOOR).of(total))
+        } else {
+            space
+        })
     }
 
     pub(super) fn of_memory(budget: Budget) -> Result<Self, Error> {
@@ -68,17 +95,31 @@ impl Space {
     }
 
     fn new(total: u64, available: u64, budget: Budget, reserve: u64) -> Self {
-        let budget = match budget {
-            Budget::Bytes(bytes) => bytes,
-            Budget::Percent(percent) => total / 100 * percent,
-        };
-        Self { available, budget, reserve: total / 100 * reserve }
+        Self { available, budget: budget.of(total), reserve: total / 100 * reserve, floor: 0 }
+    }
+
+    fn with_floor(self, floor: u64) -> Self {
+        Self { floor, reserve: self.reserve.max(floor), ..self }
+    }
+
+    /// Whether the kubelet is about to evict pods.
+    pub(super) fn is_under_pressure(self) -> bool {
+        self.available < self.floor
     }
 
     /// Most bytes for a new copy, if all unused ones go. `kept` are the bytes of the others.
     pub(super) fn room(self, kept: u64, unused: &[u64], has_budget: bool) -> u64 {
         let in_budget = if has_budget { self.budget.saturating_sub(kept) } else { u64::MAX };
-        in_budget.min(self.available.saturating_add(sum(unused)))
+        in_budget.min(self.above_floor(unused))
+    }
+
+    /// Whether a new copy would fit, but for the bytes that stay free for the kubelet.
+    pub(super) fn is_floor_in_the_way(self, unused: &[u64], needed: u64) -> bool {
+        needed > self.above_floor(unused) && needed <= self.available.saturating_add(sum(unused))
+    }
+
+    fn above_floor(self, unused: &[u64]) -> u64 {
+        self.available.saturating_add(sum(unused)).saturating_sub(self.floor)
     }
 
     /// How many of the first unused copies go, so that `needed` more bytes keep the budget and the reserve.
@@ -111,6 +152,19 @@ mod tests {
         for text in ["", "101%", "0.8", "-1G", "much"] {
             assert!(parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn no_copy_takes_a_disk_past_the_threshold_of_the_kubelet() {
+        let disk = |available| {
+            Space::new(1000, available, Budget::Percent(80), 20).with_floor(KUBELET_FLOOR.of(1000))
+        };
+        for has_budget in [true, false] {
+            assert_eq!(disk(700).room(0, &[], has_budget), 540);
+            assert_eq!(disk(100).room(0, &[200], has_budget), 140);
+        }
+        assert!(disk(700).is_floor_in_the_way(&[], 650) && !disk(700).is_floor_in_the_way(&[], 701));
+        assert!(disk(159).is_under_pressure() && !disk(160).is_under_pressure());
     }
 
     #[test]

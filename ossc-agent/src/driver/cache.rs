@@ -7,7 +7,7 @@ mod eviction;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
@@ -20,6 +20,7 @@ use super::node_status::{CopyStatus, NodeStatus, short_hash};
 use super::settings::{Model, Settings};
 use super::source::{Content, Source};
 use super::usage::Usage;
+use super::waiting_pods::WaitingPods;
 use ossc_base::error_chain;
 use ossc_status::snapshot::{LoadState, Snapshot};
 
@@ -42,6 +43,7 @@ struct Entry {
     copy: Rc<ModelCopy>,
     agent: RefCell<Option<Rc<AgentProcess>>>,
     leases: Cell<usize>,
+    waiting: WaitingPods,
     /// Pods that mounted it at the last [`Cache::count_users`], and whether a lease existed then, which may have become a mount.
     users: Cell<(usize, bool)>,
 }
@@ -237,7 +239,8 @@ impl Cache {
                 Err(Error::Load { reason, .. }) => Some(reason),
                 Err(error) => Some(error_chain(&error)),
             };
-            copies.push(CopyStatus { pods: entry.users.get().0, record: entry.copy.record(), failure });
+            let (pods, has_agent) = (entry.users.get().0, entry.agent().is_some());
+            copies.push(CopyStatus { record: entry.copy.record(), pods, has_agent, failure });
         }
         Ok(copies)
     }
@@ -315,7 +318,8 @@ impl Cache {
 
 impl Entry {
     fn new(copy: ModelCopy) -> Rc<Self> {
-        Rc::new(Self { copy: Rc::new(copy), agent: None.into(), leases: 0.into(), users: Cell::default() })
+        let (agent, leases, waiting, users) = Default::default();
+        Rc::new(Self { copy: Rc::new(copy), agent, leases, waiting, users })
     }
 
     fn agent(&self) -> Option<Rc<AgentProcess>> {
@@ -324,7 +328,7 @@ impl Entry {
 
     /// Whether no pod has it or waits for it.
     fn is_idle(&self) -> bool {
-        self.leases.get() == 0 && self.users.get() == (0, false)
+        self.leases.get() == 0 && self.users.get() == (0, false) && self.waiting.is_empty()
     }
 
     async fn stop_agent(&self) {
@@ -339,6 +343,11 @@ impl Lease {
         entry.leases.update(|leases| leases + 1);
         entry.copy.set_last_use(SystemTime::now());
         Self(Rc::clone(entry))
+    }
+
+    /// Sets whether the copy stays in use for this volume after the lease, until the kubelet's next call.
+    pub(super) fn set_awaited(&self, target: &Path, is_awaited: bool) {
+        self.0.waiting.set(target, is_awaited);
     }
 
     pub(super) fn record(&self) -> Record {

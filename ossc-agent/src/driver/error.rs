@@ -14,6 +14,8 @@ pub(crate) enum Error {
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is invalid; correct the values of the chart", .0.display())]
     Settings(PathBuf, #[source] serde_json::Error),
+    #[error("{0} in the values of the chart is invalid")]
+    Value(String, #[source] Box<Self>),
     #[error("{0} is not set or invalid; the chart sets it for the driver's pod")]
     Variable(&'static str),
     #[error(transparent)]
@@ -28,9 +30,9 @@ pub(crate) enum Error {
     Source(#[from] agent::Error),
     #[error(
         "{url} needs {needed} of {place}, but the driver can make room for only {room}: delete pods that use other models, \
-         free space, or raise volumes.{place}Budget in the values of the chart"
+         free space, or {remedy} in the values of the chart"
     )]
-    NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str },
+    NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str, remedy: &'static str },
     /// The last error in the log of an agent, or the state of its load.
     #[error("{url}: {reason}")]
     Load { url: String, reason: String },

@@ -24,6 +24,9 @@ const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest name of a label (kubernetes.io/docs/concepts/overview/working-with-objects/labels).
 const MAX_NAME: usize = 63;
+/// The cluster autoscaler adds nodes to a pool with a taint only if its key begins like this (`StartupTaintPrefix` in
+/// cluster-autoscaler/utils/taints/taints.go).
+const AUTOSCALER_TAINTS: &str = "startup-taint.cluster-autoscaler.kubernetes.io/";
 /// Longest reason of a failure in the annotation, in characters.
 const MAX_REASON: usize = 300;
 
@@ -31,7 +34,27 @@ const MAX_REASON: usize = 300;
 pub(super) struct CopyStatus {
     pub(super) record: Record,
     pub(super) pods: usize,
+    pub(super) has_agent: bool,
     pub(super) failure: Option<String>,
+}
+
+/// The value of a model's label. The last one wins: of two versions, the one that still loads is the one that a new pod gets.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum State {
+    /// The files that the patterns of a volume have chosen are complete.
+    Partial,
+    Complete,
+    Loading,
+}
+
+impl State {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Partial => "partial",
+            Self::Complete => "complete",
+            Self::Loading => "loading",
+        }
+    }
 }
 
 /// The names of a driver's labels and annotations.
@@ -41,8 +64,8 @@ pub(super) struct Keys {
     pub(super) models: String,
     /// Annotation with pairs of a cluster of peers and an address, as JSON.
     peers: String,
-    /// Taint with which a new node keeps pods away until the driver is registered. The kubelet would back off for minutes.
-    taint: String,
+    /// Taints with which a new node keeps pods away until the driver is registered. The kubelet would back off for minutes.
+    taints: [String; 2],
 }
 
 impl Keys {
@@ -52,7 +75,7 @@ impl Keys {
             label_prefix: format!("model.{name}/"),
             models: format!("{name}/models"),
             peers: format!("{name}/peers"),
-            taint: format!("{name}/agent-not-ready"),
+            taints: [format!("{name}/agent-not-ready"), format!("{AUTOSCALER_TAINTS}{name}")],
         }
     }
 
@@ -70,6 +93,24 @@ impl Keys {
             "labels": changes(&node.labels, labels, &|name| name.starts_with(&self.label_prefix)),
             "annotations": changes(&node.annotations, annotations, &|name| [&self.models, &self.peers].contains(&name)),
         })
+    }
+
+    /// The labels of a node with these copies. An incomplete one without an agent has none.
+    fn labels_of(&self, copies: &[CopyStatus]) -> Labels {
+        let mut states = BTreeMap::new();
+        for CopyStatus { record, has_agent, failure, .. } in copies {
+            let state = match record.percent {
+                _ if failure.is_some() => continue,
+                100 if record.is_of_chart || !record.content.has_patterns() => State::Complete,
+                100 => State::Partial,
+                _ if *has_agent => State::Loading,
+                _ => continue,
+            };
+            for name in record.models.iter().chain([&record.url]) {
+                states.entry(self.label(name)).and_modify(|old| *old = state.max(*old)).or_insert(state);
+            }
+        }
+        states.into_iter().map(|(label, state)| (label, state.as_str().to_owned())).collect()
     }
 
     /// The label of a source or of a model's name: `hf://Qwen/Qwen3-8B` is `Qwen.Qwen3-8B`. A long one keeps its end.
@@ -155,9 +196,9 @@ impl NodeStatus {
         known.as_ref().map(|(node, _)| node.labels.clone())
     }
 
-    /// Removes the startup taint, with as many tries as that takes.
+    /// Removes the startup taints, with as many tries as that takes.
     pub(super) async fn admit_pods(&self) {
-        while self.check(self.api.remove_taint(&self.name, &self.keys.taint).await).is_none() {
+        while self.check(self.api.remove_taints(&self.name, &self.keys.taints).await).is_none() {
             tokio::time::sleep(super::TICK).await;
         }
     }
@@ -168,28 +209,7 @@ impl NodeStatus {
 
     /// Reports the copies, and the URLs and errors of models that have none.
     pub(super) async fn report(&self, copies: &[CopyStatus], failures: &[(String, String)]) {
-        let failed = |url: &str, reason: &str| {
-            format!("{url} failed: {}", reason.chars().take(MAX_REASON).collect::<String>())
-        };
-        let (mut labels, mut texts) = (Labels::new(), Vec::new());
-        for CopyStatus { record, pods, failure } in copies {
-            let state = if record.percent == 100 { "complete" } else { "loading" };
-            for name in record.models.iter().chain([&record.url]).filter(|_| failure.is_none()) {
-                // Of two versions, the one that still loads is the one that a new pod gets.
-                labels
-                    .entry(self.keys.label(name))
-                    .and_modify(|old| *old = state.max(old).to_owned())
-                    .or_insert(state.to_owned());
-            }
-            let text = failure.as_ref().map_or_else(
-                || format!("{} {}%", record.url, record.percent),
-                |why| failed(&record.url, why),
-            );
-            texts.push(text + &pods_text(*pods));
-        }
-        texts.extend(failures.iter().map(|(url, reason)| failed(url, reason)));
-        let text = if texts.is_empty() { "none".to_owned() } else { texts.join(", ") };
-        self.reported.replace(Some((labels, text)));
+        self.reported.replace(Some((self.keys.labels_of(copies), text_of(copies, failures))));
         self.synchronize().await;
     }
 
@@ -239,7 +259,7 @@ impl NodeStatus {
         });
         let announced: Vec<_> = self.announced.borrow().values().cloned().collect();
         for agent in &announced {
-            labels.entry(agent.label.clone()).or_insert("loading".to_owned());
+            labels.entry(agent.label.clone()).or_insert(State::Loading.as_str().to_owned());
         }
         let peers = json!(announced.iter().map(|agent| (&agent.cluster, agent.address)).collect::<Vec<_>>());
         let annotations = [(self.keys.models.clone(), text), (self.keys.peers.clone(), peers.to_string())];
@@ -259,6 +279,25 @@ impl NodeStatus {
         }
         result.ok()
     }
+}
+
+/// The annotation about these copies, and about the URLs and errors of models that have none.
+fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
+    let failed = |url: &str, reason: &str| {
+        format!("{url} failed: {}", reason.chars().take(MAX_REASON).collect::<String>())
+    };
+    let of_copy = |CopyStatus { record, pods, failure, .. }: &CopyStatus| match failure {
+        Some(reason) => (failed(&record.url, reason), *pods),
+        None => (format!("{} {}%", record.url, record.percent), *pods),
+    };
+    let texts =
+        copies.iter().map(of_copy).chain(failures.iter().map(|(url, reason)| (failed(url, reason), 0)));
+    // A pod chooses its URL, which must not read as a number of pods.
+    let with_pods = |(text, pods): (String, usize)| {
+        text.replace(" pod)", "%20pod)").replace(" pods)", "%20pods)") + &pods_text(pods)
+    };
+    let texts: Vec<_> = texts.map(with_pods).collect();
+    if texts.is_empty() { "none".to_owned() } else { texts.join(", ") }
 }
 
 /// The end of the text of a copy that pods use.
@@ -299,6 +338,33 @@ mod tests {
         ] {
             assert_eq!(keys().label(url), format!("model.ossc/{name}"));
         }
+    }
+
+    fn copy(url: &str, percent: u64, has_agent: bool, include: &[&str]) -> CopyStatus {
+        let mut record = Record { url: url.to_owned(), percent, ..Record::default() };
+        record.content.selection = json!([[null, include, []]]).to_string();
+        CopyStatus { record, pods: 0, has_agent, failure: None }
+    }
+
+    #[test]
+    fn a_label_says_what_a_new_pod_would_find() {
+        let url = "s3://b/m/";
+        let (whole, part) = (|| copy(url, 100, false, &[]), || copy(url, 100, true, &["*.json"]));
+        for (copies, state) in [
+            (vec![part()], Some("partial")),
+            (vec![whole(), part()], Some("complete")),
+            (vec![copy(url, 5, true, &[]), whole()], Some("loading")),
+            (vec![copy(url, 0, false, &[])], None),
+        ] {
+            assert_eq!(keys().labels_of(&copies).get("model.ossc/b.m").map(String::as_str), state);
+        }
+    }
+
+    #[test]
+    fn a_url_is_no_report_of_pods() {
+        let unused = || copy("s3://b/m (2 pods)/", 100, false, &[]);
+        assert!(!reports_pods(&text_of(&[unused()], &[("s3://b/ (1 pod)".to_owned(), "denied".to_owned())])));
+        assert!(reports_pods(&text_of(&[CopyStatus { pods: 1, ..unused() }], &[])));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Error;
@@ -43,6 +44,8 @@ pub(super) struct Publisher {
     cache: Rc<Cache>,
     preloader: Rc<Preloader>,
     node: Rc<NodeStatus>,
+    /// The answer to the readiness probe.
+    is_ready: watch::Sender<bool>,
     /// The volumes that this process has been asked for, by their target paths.
     volumes: RefCell<HashMap<PathBuf, Known>>,
 }
@@ -57,9 +60,12 @@ struct Known {
 }
 
 impl NodeService for Publisher {
-    fn on_registered(&self) {
-        let node = Rc::clone(&self.node);
-        tokio::task::spawn_local(async move { node.admit_pods().await });
+    fn on_registration(&self, is_accepted: bool) {
+        self.is_ready.send_replace(is_accepted);
+        if is_accepted {
+            let node = Rc::clone(&self.node);
+            tokio::task::spawn_local(async move { node.admit_pods().await });
+        }
     }
 
     async fn publish(self: Rc<Self>, request: PublishRequest) -> Result<(), Status> {
@@ -81,7 +87,7 @@ impl NodeService for Publisher {
         let mut last_error = None;
         let error = loop {
             let state = RefCell::new("the store has not listed the model yet".to_owned());
-            match timeout_at(began + CALL_TIMEOUT, self.prepare(&volume, &state)).await {
+            match timeout_at(began + CALL_TIMEOUT, self.prepare(&volume, target, &state)).await {
                 Ok(Ok(lease)) => return Ok(mount(&lease, target, request.readonly)?),
                 Ok(Err(error @ (Error::Volume(_) | Error::Forbidden(_)))) => break error,
                 Ok(Err(error))
@@ -114,8 +120,9 @@ impl Publisher {
         cache: Rc<Cache>,
         preloader: Rc<Preloader>,
         node: Rc<NodeStatus>,
+        is_ready: watch::Sender<bool>,
     ) -> Self {
-        Self { settings, cache, preloader, node, volumes: RefCell::default() }
+        Self { settings, cache, preloader, node, is_ready, volumes: RefCell::default() }
     }
 
     fn with_volume<T>(&self, target: &Path, access: impl FnOnce(&mut Known) -> T) -> T {
@@ -134,7 +141,7 @@ impl Publisher {
     }
 
     /// The copy for a volume, when it is ready. `state` says meanwhile what is missing.
-    async fn prepare(&self, volume: &Volume, state: &RefCell<String>) -> Result<Lease, Error> {
+    async fn prepare(&self, volume: &Volume, target: &Path, state: &RefCell<String>) -> Result<Lease, Error> {
         let (lease, awaits_complete) = match volume {
             Volume::Claim(model) => (self.preloader.acquire(model).await?, false),
             Volume::Inline(inline) => {
@@ -148,13 +155,17 @@ impl Publisher {
                 continue;
             };
             let record = lease.record();
-            if !awaits_complete || status.state == ossc_status::snapshot::LoadState::Complete {
+            let is_ready = !awaits_complete || status.state == ossc_status::snapshot::LoadState::Complete;
+            let refusal = refusal(&status);
+            lease.set_awaited(target, !is_ready && refusal.is_none());
+            if is_ready {
                 return Ok(lease);
             }
-            if let Some(reason) = refusal(&status) {
+            if let Some(reason) = refusal {
                 return Err(Error::Load { url: record.url, reason });
             }
-            state.replace(format!("{} is {}% complete", record.url, record.percent));
+            // The kubelet takes the message for a format string, in which a percent sign has a meaning.
+            state.replace(format!("{} is {} percent complete", record.url, record.percent));
             sleep(PROGRESS_POLL).await;
         }
     }

@@ -33,6 +33,10 @@ pub(crate) struct Settings {
     pub(crate) config: Map<String, Value>,
     pub(super) disk_budget: Budget,
     pub(super) memory_budget: Budget,
+    /// Share of a disk of the kubelet that no copy may take.
+    pub(super) disk_reserve: Option<Budget>,
+    /// Namespaces whose pods may keep models in memory, or `*`; None = all.
+    pub(super) memory_namespaces: Option<Vec<String>>,
     /// Further endpoints that pods may name.
     pub(super) endpoints: Vec<String>,
     /// Namespaces whose pods use the driver's identity if they have no secret.

@@ -19,6 +19,11 @@ const MAX_PARALLEL: usize = 32;
 /// Variables of the driver's pod that all agents get, because they describe the network and grant nothing.
 const NETWORK_VARIABLES: [&str; 6] =
     ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
+/// Keys of the chart's `config` that choose its own credentials.
+pub(super) const OF_IDENTITY: [&str; 4] = ["credentials", "credentialsFile", "profile", "ecsRole"];
+/// A source of each kind that needs no endpoint, for the check of the settings.
+const SAMPLE_SOURCES: [&str; 3] =
+    ["s3://bucket/model/", "hf://org/model", "https://bucket.oss-cn-hangzhou.aliyuncs.com/model/"];
 
 /// Configuration file and environment of an agent, without its directories and peers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +50,15 @@ pub(super) struct Content {
     pub(super) commit: Option<(String, String)>,
 }
 
+impl Content {
+    /// Whether `include` or `exclude` has chosen its files.
+    pub(super) fn has_patterns(&self) -> bool {
+        let sources: Vec<(Value, Vec<String>, Vec<String>)> =
+            serde_json::from_str(&self.selection).unwrap_or_default();
+        sources.iter().any(|(_, include, exclude)| !include.is_empty() || !exclude.is_empty())
+    }
+}
+
 /// A source whose settings are checked.
 pub(super) struct Connected {
     pub(super) config: Config,
@@ -69,6 +83,19 @@ impl Source {
 
     /// Checks the settings as the agent will. Sends nothing.
     pub(super) fn connect(&self) -> Result<Connected, Error> {
+        let config = self.resolve()?;
+        Ok(Connected { client: Client::for_sources(&config.sources, Observers::default())?, config })
+    }
+
+    /// Checks all settings but the keys, whose secret may be corrected while the driver runs.
+    fn check(&self) -> Result<(), Error> {
+        let mut anonymous = self.clone();
+        anonymous.config.retain(|key, _| !OF_IDENTITY.contains(&key.as_str()));
+        anonymous.config.insert("credentials".to_owned(), "anonymous".into());
+        self.resolve().or_else(|_| anonymous.resolve()).map(drop)
+    }
+
+    fn resolve(&self) -> Result<Config, Error> {
         let mut file = self.config.clone();
         // Without a directory, a model of a hub would be compared with the cache of the hub's clients.
         file.insert("modelDir".to_owned(), "/volume".into());
@@ -78,9 +105,28 @@ impl Source {
         let variables = self.environment();
         let env: Environment =
             variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        let config = ossc_config::resolve_json(file, name, &env).map_err(agent::Error::from)?;
-        Ok(Connected { client: Client::for_sources(&config.sources, Observers::default())?, config })
+        Ok(ossc_config::resolve_json(file, name, &env).map_err(agent::Error::from)?)
     }
+}
+
+/// Fails if no volume could be mounted with these settings, or a model of the chart could not be loaded.
+pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
+    let invalid = |value: String| move |source| Error::Value(value, Box::new(source));
+    // Some settings fit only one kind of store.
+    let check_volume = |from: &str| {
+        let mut config = settings.config.clone();
+        config.insert("from".to_owned(), from.into());
+        Source { config, env: settings.env.clone(), has_identity: false }.check()
+    };
+    let [first, others @ ..] = SAMPLE_SOURCES.map(check_volume);
+    if others.iter().all(Result::is_err) {
+        first.map_err(invalid("defaults.config or volumes.env".to_owned()))?;
+    }
+    let check = |model: &Model| Source::of_model(model, settings).check();
+    settings
+        .models
+        .iter()
+        .try_for_each(|model| check(model).map_err(invalid(format!("model {}", model.name))))
 }
 
 impl Connected {
@@ -120,5 +166,36 @@ impl Connected {
             let Some(result) = requests.join_next().await else { return Ok(content) };
             result.map_err(|error| Error::io("check the keys for", self.config.url())(error.into()))??;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn check(config: &Value, model: &Value) -> Result<(), String> {
+        let model = json!({"name": "qwen3", "nodeSelector": {}, "folder": "/m", "inMemory": false, "copy": false, "config": model});
+        let settings = serde_json::from_value(json!({"config": config, "models": [model]})).unwrap();
+        check_settings(&settings).map_err(|error| ossc_base::error_chain(&error))
+    }
+
+    #[test]
+    fn wrong_settings_are_refused_but_missing_keys_are_not() {
+        let model = json!({"from": "oss://bucket/m/", "endpoint": "https://oss-cn-hangzhou.aliyuncs.com", "credentials": "env"});
+        for config in
+            [json!({}), json!({"blockSize": "8M", "exclude": ["*.bin"]}), json!({"signatureVersion": "v1"})]
+        {
+            assert_eq!(check(&config, &model), Ok(()), "{config}");
+        }
+        for from in SAMPLE_SOURCES {
+            assert_eq!(check(&json!({}), &json!({"from": from})), Ok(()), "{from}");
+        }
+        let error = check(&json!({"blockSize": "much"}), &model).unwrap_err();
+        assert!(error.contains("defaults.config") && error.contains("much"), "{error}");
+        let error =
+            check(&json!({}), &json!({"from": "hf://org/model", "prefetch": {"workers": 0}})).unwrap_err();
+        assert!(error.contains("model qwen3"), "{error}");
     }
 }

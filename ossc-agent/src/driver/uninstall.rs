@@ -67,7 +67,7 @@ async fn await_none(
 /// the container of a DaemonSet again.
 pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
-    let lock = super::lock(settings)?;
+    let lock = super::lock(settings, || ()).await?;
     // The keepers hide files and remove kernel locks when their pod ends.
     let deadline = Instant::now() + UNUSED_TIMEOUT;
     while ossc_keeper::is_service_running() && Instant::now() < deadline {

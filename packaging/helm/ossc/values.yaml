@@ -8,10 +8,12 @@ pullSecrets: [] # names of secrets
 volumes:
   driverName: "" # without one, the name of the release
   nodeSelector: {} # labels of the nodes that get the driver, besides those of `models`; without any, all nodes
-  kubeletDir: /var/lib/kubelet
+  kubeletDir: /var/lib/kubelet # k0s: /var/lib/k0s/kubelet; MicroK8s: /var/snap/microk8s/common/var/lib/kubelet
   # Most bytes of the models on a node: a size such as 500Gi, or a share of the folder's disk and of the memory.
   diskBudget: 80%
   memoryBudget: 50%
+  diskReserve: 16% # stays free if the folder is on a disk of the kubelet; keep it above the kubelet's eviction thresholds
+  memoryNamespaces: ["*"] # their pods may say `inMemory`, which no quota counts
   endpoints: [] # that pods may name besides the public ones and the default one, such as http://minio.storage.svc:9000
   identityNamespaces: [] # their pods without a secret can read all that `credentials` or the node's role can
   env: {} # variables of all loads, such as {HF_ENDPOINT: https://hf-mirror.com} or HTTPS_PROXY

@@ -65,10 +65,17 @@ def control(disk: Path) -> Daemons:
         "kind": "PodSecurityConfiguration",
         "defaults": {"enforce": "baseline"},
     }
+    # As on GKE, a namespace needs a quota for critical pods.
+    scope = {"scopeName": "PriorityClass", "operator": "In", "values": ["system-node-critical"]}
+    quotas = {
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "ResourceQuotaConfiguration",
+        "limitedResources": [{"resource": "pods", "matchScopes": [scope]}],
+    }
     admission = {
         "apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "AdmissionConfiguration",
-        "plugins": [{"name": "PodSecurity", "configuration": security}],
+        "plugins": [{"name": "PodSecurity", "configuration": security}, {"name": "ResourceQuota", "configuration": quotas}],
     }
     names = f"cluster.local {{\n kubernetes {{\n  kubeconfig {kubeconfig('admin')} test\n }}\n}}\n"
     client = [f"--kubeconfig={kubeconfig('admin')}", "--leader-elect=false", "--secure-port=0"]

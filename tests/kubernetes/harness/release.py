@@ -132,6 +132,10 @@ class Release:
     def install(self) -> None:
         self.load_images()
         api.add_namespace(NAMESPACE, "privileged")
+        if self.previous:
+            scope = {"scopeName": "PriorityClass", "operator": "In", "values": ["system-node-critical"]}
+            spec = {"hard": {"pods": "100"}, "scopeSelector": {"matchExpressions": [scope]}}
+            api.create("resourcequotas", NAMESPACE, {"metadata": {"name": "critical"}, "spec": spec})
         self.helm("install")
 
     def wait(self) -> None:

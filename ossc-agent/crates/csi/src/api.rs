@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 use std::{env, fs};
 
 use hyper::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -19,6 +21,10 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 const WHOLE: &str = "application/json";
+/// Nodes in a page of a list, as kubectl asks for (`--chunk-size`).
+const PAGE_SIZE: usize = 500;
+/// Seconds before each further try of a page that the server is too busy for. A new load waits for its list of peers.
+const BUSY_PAUSES: [u64; 3] = [1, 2, 4];
 
 /// A failed request.
 #[derive(Debug, thiserror::Error)]
@@ -61,9 +67,18 @@ impl Node {
 }
 
 #[derive(Deserialize)]
-struct List {
+struct Page {
     /// Null if there is none.
     items: Option<Vec<Node>>,
+    #[serde(default)]
+    metadata: PageMetadata,
+}
+
+#[derive(Default, Deserialize)]
+struct PageMetadata {
+    /// Token of the next page; empty on the last one.
+    #[serde(default, rename = "continue")]
+    next: String,
 }
 
 /// The API server of this pod's cluster.
@@ -95,12 +110,13 @@ impl Api {
         Ok(self.send::<Node>(Method::PATCH, &target, METADATA, Some(patch)).await?.metadata)
     }
 
-    /// Removes the taints with this key from a node. Fails if the node changes meanwhile.
-    pub async fn remove_taint(&self, name: &str, key: &str) -> Result<(), ApiError> {
+    /// Removes the taints with these keys from a node. Fails if the node changes meanwhile.
+    pub async fn remove_taints(&self, name: &str, keys: &[String]) -> Result<(), ApiError> {
         let target = format!("/api/v1/nodes/{name}");
         let node: Value = self.send(Method::GET, &target, WHOLE, None).await?;
         let taints = node["spec"]["taints"].as_array().into_iter().flatten();
-        let (removed, kept): (Vec<_>, Vec<_>) = taints.partition(|taint| taint["key"] == key);
+        let (removed, kept): (Vec<_>, Vec<_>) =
+            taints.partition(|taint| keys.iter().any(|key| taint["key"] == *key));
         if !removed.is_empty() {
             let version = &node["metadata"]["resourceVersion"];
             let patch =
@@ -112,13 +128,13 @@ impl Api {
 
     /// The metadata of the nodes that have this label, with every change that the server has confirmed before.
     pub async fn nodes_with(&self, label: &str) -> Result<Vec<Node>, ApiError> {
-        let target = format!("/api/v1/nodes?labelSelector={}", label.replace('/', "%2F"));
-        Ok(self.send::<List>(Method::GET, &target, METADATA_LIST, None).await?.items.unwrap_or_default())
+        let query = format!("&labelSelector={}", utf8_percent_encode(label, NON_ALPHANUMERIC));
+        list(&query, async |target| self.send(Method::GET, &target, METADATA_LIST, None).await).await
     }
 
     /// All nodes, with their status.
     pub async fn nodes(&self) -> Result<Vec<Node>, ApiError> {
-        Ok(self.send::<List>(Method::GET, "/api/v1/nodes", WHOLE, None).await?.items.unwrap_or_default())
+        list("", async |target| self.send(Method::GET, &target, WHOLE, None).await).await
     }
 
     /// Whether a DaemonSet is being deleted or gone, or this pod's permission to read it is.
@@ -156,5 +172,57 @@ impl Api {
             return Err(failed(Some(status), format!("status {status}: {message}")));
         }
         serde_json::from_slice(&body).map_err(|error| failed(None, format!("invalid response: {error}")))
+    }
+}
+
+/// The nodes of all pages of a list (kubernetes.io/docs/reference/using-api/api-concepts, "Retrieving large results sets in chunks").
+async fn list(
+    query: &str,
+    get: impl AsyncFn(String) -> Result<Page, ApiError>,
+) -> Result<Vec<Node>, ApiError> {
+    let (mut nodes, mut token, mut pauses) = (Vec::new(), String::new(), BUSY_PAUSES.iter());
+    loop {
+        let page = match get(format!("/api/v1/nodes?limit={PAGE_SIZE}{query}{token}")).await {
+            Err(error) if error.status == Some(429) => {
+                tokio::time::sleep(Duration::from_secs(*pauses.next().ok_or(error)?)).await;
+                continue;
+            }
+            page => page?,
+        };
+        nodes.extend(page.items.into_iter().flatten());
+        if page.metadata.next.is_empty() {
+            return Ok(nodes);
+        }
+        token = format!("&continue={}", utf8_percent_encode(&page.metadata.next, NON_ALPHANUMERIC));
+        pauses = BUSY_PAUSES.iter();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_list_has_all_pages_although_the_server_is_busy_once() {
+        let first = "/api/v1/nodes?limit=500&labelSelector=x";
+        let second = format!("{first}&continue=a%2Bb");
+        let page = |name: &str, next: &str| {
+            let page = json!({"metadata": {"continue": next}, "items": [{"metadata": {"name": name}}]});
+            Ok(serde_json::from_value(page).unwrap())
+        };
+        let busy = ApiError { target: String::new(), reason: String::new(), status: Some(429) };
+        let exchanges = [(first, page("one", "a+b")), (&second, Err(busy)), (&second, page("two", ""))];
+        let exchanges = RefCell::new(exchanges.into_iter());
+        let get = async |target: String| {
+            let (expected, response) = exchanges.borrow_mut().next().unwrap();
+            assert_eq!(target, expected);
+            response
+        };
+        let nodes = list("&labelSelector=x", get).await.unwrap();
+        assert_eq!(nodes.iter().map(|node| &*node.metadata.name).collect::<Vec<_>>(), ["one", "two"]);
     }
 }

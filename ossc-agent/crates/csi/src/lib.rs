@@ -1,6 +1,6 @@
 //! The protocols that a CSI node driver speaks with Kubernetes.
 //!
-//! [`serve`] answers the kubelet, [`Api`] reads and labels nodes, and [`metrics`] answers Prometheus. The agent's module
+//! [`serve`] and [`readiness`] answer the kubelet, [`Api`] reads and labels nodes, and [`metrics`] answers Prometheus. The agent's module
 //! `driver` decides what a volume gets. All of this runs on one thread, in a `LocalSet`.
 
 mod accept;
@@ -11,6 +11,7 @@ pub mod fuzzing;
 mod grpc;
 pub mod metrics;
 mod node_service;
+pub mod readiness;
 
 pub use api::{Api, ApiError, Metadata, Node};
 pub use grpc::{Code, Status};

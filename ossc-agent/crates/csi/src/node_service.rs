@@ -8,12 +8,18 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::Duration;
+use std::{fs, io};
 
 use prost::Message;
 use tokio::net::UnixListener;
+use tokio::sync::Notify;
 
 use super::accept::next_connection;
 use super::grpc::{self, Code, Status};
+
+/// Pause after a refused registration, each of which costs the API server some requests of the kubelet.
+const REGISTRATION_PAUSE: Duration = Duration::from_secs(10);
 
 /// What the driver tells the kubelet about itself.
 #[derive(Debug, Clone)]
@@ -28,8 +34,8 @@ pub struct Plugin {
 
 /// Mounts and unmounts volumes. The kubelet repeats both calls, so they must be idempotent; it may also cancel them.
 pub trait NodeService: 'static {
-    /// Called when the kubelet has accepted the driver.
-    fn on_registered(&self);
+    /// Called when the kubelet has accepted or refused the driver. [`serve`] repeats a refused registration.
+    fn on_registration(&self, is_accepted: bool);
 
     /// Mounts a volume at its target path, which does not exist yet.
     fn publish(self: Rc<Self>, request: PublishRequest) -> impl Future<Output = Result<(), Status>>;
@@ -98,13 +104,37 @@ struct RegistrationStatus {
     error: String,
 }
 
-/// Answers the kubelet at the plugin's socket.
-pub async fn serve(listener: UnixListener, plugin: Plugin, service: Rc<impl NodeService>) -> Infallible {
+/// Answers the kubelet at the plugin's socket. Returns only if that cannot be created.
+pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<Infallible> {
+    let refusals = Rc::new(Notify::new());
+    loop {
+        // The kubelet registers a driver when its socket is created, and at no other time but its own start.
+        fs::remove_file(&plugin.socket).ok();
+        let listener = UnixListener::bind(&plugin.socket)?;
+        let retry = async {
+            refusals.notified().await;
+            tokio::time::sleep(REGISTRATION_PAUSE).await;
+        };
+        tokio::select! {
+            () = retry => {}
+            never = accept_all(&listener, &plugin, &service, &refusals) => match never {},
+        }
+    }
+}
+
+async fn accept_all(
+    listener: &UnixListener,
+    plugin: &Plugin,
+    service: &Rc<impl NodeService>,
+    refusals: &Rc<Notify>,
+) -> Infallible {
     loop {
         let socket = next_connection("kubelet", async || listener.accept().await).await;
-        let (plugin, service) = (plugin.clone(), Rc::clone(&service));
+        let (plugin, service, refusals) = (plugin.clone(), Rc::clone(service), Rc::clone(refusals));
         tokio::task::spawn_local(async move {
-            let call = |method, message| call(plugin.clone(), Rc::clone(&service), method, message);
+            let call = |method, message| {
+                call(plugin.clone(), Rc::clone(&service), Rc::clone(&refusals), method, message)
+            };
             if let Err(error) = grpc::serve_connection(socket, call).await {
                 tracing::debug!(event = "kubelet_connection_failed", %error, "connection of the kubelet failed");
             }
@@ -115,6 +145,7 @@ pub async fn serve(listener: UnixListener, plugin: Plugin, service: Rc<impl Node
 async fn call(
     Plugin { name, node, socket }: Plugin,
     service: Rc<impl NodeService>,
+    refusals: Rc<Notify>,
     method: String,
     message: Vec<u8>,
 ) -> Result<Vec<u8>, Status> {
@@ -127,15 +158,17 @@ async fn call(
         "/pluginregistration.Registration/NotifyRegistrationStatus" => match decode(&message)? {
             RegistrationStatus { plugin_registered: true, .. } => {
                 tracing::info!(event = "driver_registered", driver = name, "registered with the kubelet");
-                service.on_registered();
+                service.on_registration(true);
             }
             RegistrationStatus { error, .. } => {
                 tracing::error!(
                     event = "driver_refused",
                     driver = name,
                     error,
-                    "the kubelet refuses the driver"
+                    "the kubelet refuses the driver; trying again"
                 );
+                service.on_registration(false);
+                refusals.notify_one();
             }
         },
         "/csi.v1.Identity/GetPluginInfo" => {

@@ -50,14 +50,28 @@ impl Cache {
             space.available =
                 space.available.saturating_add(if record.is_laid_out() { record.content.bytes } else { 0 });
         }
+        // The agents of copies that were admitted a moment ago have not taken their space yet.
+        for entry in self.entries().iter().filter(|entry| !entry.is_idle()) {
+            let record = entry.copy.record();
+            if !record.is_laid_out() && replaced.is_none_or(|replaced| replaced.copy.id != entry.copy.id) {
+                space.available = space.available.saturating_sub(place.bytes_of(&record).unwrap_or(0));
+            }
+        }
         let (needed, room) = (wanted.content.bytes, space.room(kept, &sizes, wanted.model.is_none()));
         if needed > room {
-            let place = if wanted.in_memory { "memory" } else { "disk" };
+            let (place, remedy) = match place {
+                Place::Memory => ("memory", "raise volumes.memoryBudget"),
+                Place::Disk(_) if space.is_floor_in_the_way(&sizes, needed) => {
+                    ("disk", "lower volumes.diskReserve, which keeps the kubelet from evicting pods,")
+                }
+                Place::Disk(_) => ("disk", "raise volumes.diskBudget"),
+            };
             return Err(Error::NoRoom {
                 url: wanted.url.clone(),
                 needed: ByteSize(needed),
                 room: ByteSize(room),
                 place,
+                remedy,
             });
         }
         self.evict(entries.iter().take(space.evictions(kept, &sizes, needed))).await
@@ -70,11 +84,11 @@ impl Cache {
         for place in self.entries().iter().map(|entry| place_of(entry.copy.record())).collect::<BTreeSet<_>>()
         {
             let Occupancy { space, kept, unused: (entries, sizes) } = self.occupancy(&place)?;
-            // The pod that replaces the last one of a copy may be just starting.
+            // The pod that replaces the last one of a copy may be just starting, but copies go before pods do.
             let needed = entries
                 .iter()
                 .take(space.evictions(kept, &sizes, 0))
-                .filter(|entry| entry.copy.idle_time() >= LINGER);
+                .filter(|entry| space.is_under_pressure() || entry.copy.idle_time() >= LINGER);
             self.evict(needed).await?;
         }
         let is_dropped = |entry: &&Rc<Entry>| {
@@ -99,7 +113,7 @@ impl Cache {
 
     fn occupancy(&self, place: &Place) -> Result<Occupancy, Error> {
         let space = match place {
-            Place::Disk(folder) => Space::of_disk(folder, self.settings.disk_budget)?,
+            Place::Disk(folder) => Space::of_disk(folder, &self.settings)?,
             Place::Memory => Space::of_memory(self.settings.memory_budget)?,
         };
         let here = self

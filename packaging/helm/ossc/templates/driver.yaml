@@ -40,10 +40,11 @@ spec:
       {{- include "ossc.labels" . | nindent 6 }}
       app.kubernetes.io/component: driver
   {{- if not $requests }}
-  # The new pod waits until the old one has ended, so readers do not wait for its image. One that crashes replaces nothing.
+  # The new pod waits until the old one has ended, so readers do not wait for its image. One that is not ready replaces nothing,
+  # and stops the upgrade.
   minReadySeconds: 2
   updateStrategy:
-    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   {{- end }}
   template:
     metadata:
@@ -78,6 +79,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
           ports:
             - {name: metrics, containerPort: 9464}
+          readinessProbe:
+            tcpSocket: {port: 9465}
+            periodSeconds: 2
           resources:
             # No limit, because the page cache of the models is charged to this pod.
             requests: {{- $requests | default (dict "cpu" "50m" "memory" "64Mi") | toYaml | nindent 14 }}

@@ -8,7 +8,7 @@ metadata:
 spec:
   selector:
     matchLabels: &labels {ossc/keeper: {{ quote .Release.Name }}}
-  # The new pod takes over the agents of the old one, which ends this many seconds later: after the drivers are replaced.
+  # The new pod takes over the agents of the old one, which ends this many seconds later, unless the new one crashes.
   minReadySeconds: 30
   updateStrategy:
     rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}

@@ -193,6 +193,13 @@ def check_keeper():
     assert keepers == [keepers[0]] * len(sets)
 
 
+def check_memory_namespaces():
+    """An empty list allows no namespace, and the default all."""
+    for volumes, expected in [({}, ["*"]), ({"memoryNamespaces": []}, [])]:
+        [settings] = find(render(values(volumes=volumes)), "driver.json")
+        assert json.loads(settings)["memoryNamespaces"] == expected
+
+
 def pods(value):
     """All complete pod specifications, at any depth."""
     if isinstance(value, dict) and isinstance(value.get("containers"), list) and "volumes" in value:
@@ -223,6 +230,7 @@ def check_example(path):
 
 check_token()
 check_keeper()
+check_memory_namespaces()
 guide = (ROOT / "docs/guides/kubernetes.md").read_text()
 guide = {"defaults": {}} | yaml.safe_load(re.search(r"```yaml\n# values.yaml\n(.*?)```", guide, re.DOTALL)[1])
 print("the guide", check(guide, VERSIONS[-1]), "objects")

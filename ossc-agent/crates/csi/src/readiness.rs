@@ -1,0 +1,23 @@
+//! Answers the kubelet's readiness probe, which connects to a TCP port.
+
+use std::io;
+use std::net::SocketAddr;
+
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use super::accept::next_connection;
+
+/// Listens while `is_ready` is true. Returns only if the port cannot be had, or when the sender is gone.
+pub async fn serve(address: SocketAddr, mut is_ready: watch::Receiver<bool>) -> io::Result<()> {
+    while is_ready.wait_for(|is_ready| *is_ready).await.is_ok() {
+        let listener = TcpListener::bind(address).await?;
+        loop {
+            tokio::select! {
+                _ = next_connection("kubelet", async || listener.accept().await) => {}
+                _ = is_ready.wait_for(|is_ready| !is_ready) => break,
+            }
+        }
+    }
+    Ok(())
+}
