@@ -162,7 +162,12 @@ impl Layers<'_> {
         let is_used = |variable| !(source.kind.ignores)(variable, &source.location, self.env);
         let variables: Vec<_> = (source.kind.variables.iter().filter(|(variable, _)| is_used(variable)))
             .chain(VARIABLES.iter().filter(|(_, key)| is_in_first || !STORE_KEYS.contains(key)))
-            .filter_map(|&(variable, key)| Some((variable, key, self.env.get(variable)?)))
+            .filter_map(|&(variable, key)| {
+                // Each line of a list of nodes may have a comment, and `get` ends at the first one.
+                let lines =
+                    self.env.get_raw(variable).filter(|text| key == "peers.seeds" && text.contains('\n'));
+                Some((variable, key, lines.or_else(|| self.env.get(variable))?))
+            })
             .collect();
         for (_, key, text) in &variables {
             set(&mut all, key, Json::String((*text).to_owned().into()));

@@ -127,12 +127,7 @@ pub(super) fn resolve(
         text.map(|text| parse(text).map_err(|error| Error::invalid_value(setting, text, error.to_string())))
             .transpose()
     };
-    for seed in &settings.seeds {
-        let port = seed.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        if port.is_none() {
-            return Err(Error::invalid_value("peers", seed, "write HOST:PORT"));
-        }
-    }
+    let seeds = seeds(&settings.seeds)?;
     let weight = settings.peers_gbps.unwrap_or(1.0);
     if !weight.is_finite() || weight <= 0.0 {
         return Err(Error::invalid_value("peers gbps", weight.to_string(), "write a number above 0"));
@@ -141,7 +136,7 @@ pub(super) fn resolve(
     let Some(cluster) = name("OSSC_PEERS_CLUSTER", Some(cluster))? else { return Ok(None) };
     Ok(Some(Config {
         listen,
-        seeds: settings.seeds.clone(),
+        seeds,
         gossip: settings.peers_discovery != Some(Discovery::List),
         advertise: settings.peers_advertise,
         cluster,
@@ -157,6 +152,24 @@ pub(super) fn resolve(
         security: security(settings)?.ok_or(Error::InsecurePeers { listen })?,
         test_hooks: test_hooks(env),
     }))
+}
+
+/// The addresses in these texts, as shells, templates and files of hosts write lists: with commas, semicolons, blanks or lines
+/// between them, with quotes or brackets, with the dashes of YAML, with comments, or as URLs.
+fn seeds(texts: &[String]) -> Result<Vec<String>, Error> {
+    let lines = texts.iter().flat_map(|text| text.lines()).filter_map(|line| line.split('#').next());
+    let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)));
+    let seed = |word: &str| {
+        let seed = word.split_once("://").map_or(word, |(_, rest)| rest).trim_end_matches([']', '/']);
+        let seed = seed.trim_start_matches('[');
+        // An IPv6 address keeps its brackets.
+        let seed = if seed.contains(']') { format!("[{seed}") } else { seed.to_owned() };
+        match seed.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
+            Some(Ok(_)) => Ok(seed),
+            _ => Err(Error::invalid_value("peers", word, "write HOST:PORT")),
+        }
+    };
+    words.filter(|word| !word.trim_matches(['[', ']', '-']).is_empty()).map(seed).collect()
 }
 
 /// The manifest and its key, if they are set.
@@ -209,5 +222,59 @@ fn security(settings: &PeerFlags) -> Result<Option<Security>, Error> {
         _ => {
             fail("security", "certificates, a shared key and --insecure-peers exclude each other; choose one")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Command {
+        #[command(flatten)]
+        flags: crate::Flags,
+    }
+
+    /// The seeds from a flag, which must be those from the variable.
+    fn seeds_of(text: &str) -> Result<Vec<String>, Error> {
+        let seeds = |flags: &[&str], variable| {
+            let words =
+                ["agent", "--insecure-peers", "--peers-listen=[::1]:1", "--from=hf://a/b", "--model-dir=/m"];
+            let flags = Command::parse_from([&words, flags].concat()).flags;
+            crate::resolve(&flags, &Environment::from([("OSSC_PEERS", variable)]))
+                .map(|config| config.peers.unwrap().seeds)
+        };
+        let of_flag = seeds(&[&format!("--peers={text}")], "");
+        assert_eq!(seeds(&[], text).ok().as_ref(), of_flag.as_ref().ok(), "{text}");
+        of_flag
+    }
+
+    #[test]
+    fn lists_of_seeds_are_taken_as_people_write_them() {
+        for text in [
+            "[::1]:1,node-b:2",
+            "[::1]:1\nnode-b:2\n",
+            "[::1]:1\r\n\r\nnode-b:2\r\n",
+            " [::1]:1 \tnode-b:2",
+            "[::1]:1, node-b:2,",
+            "[::1]:1;node-b:2",
+            r#"["[::1]:1", "node-b:2"]"#,
+            "['[::1]:1', 'node-b:2']",
+            "[[::1]:1 node-b:2]",
+            "- '[::1]:1'\n- node-b:2",
+            "# rack 1\n[::1]:1 # first\n#old:3\nnode-b:2",
+            "http://[::1]:1/ http://node-b:2",
+        ] {
+            assert_eq!(seeds_of(text).unwrap(), ["[::1]:1", "node-b:2"], "{text}");
+        }
+        assert!(seeds_of("[]").unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_seed_without_a_port_is_named() {
+        let error = seeds_of("node-a\nnode-b:2").unwrap_err().to_string();
+        assert!(error.contains("node-a") && !error.contains("node-b"), "{error}");
     }
 }
