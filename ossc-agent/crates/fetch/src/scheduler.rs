@@ -49,6 +49,8 @@ pub(super) struct BlockScheduler {
     ranges: VecDeque<RangeRequest>,
     /// Whole files that readers wait for, or pieces that they read one after the other, in the order of the files.
     whole_files: VecDeque<RangeRequest>,
+    /// Files that are read from the start on, and have missing blocks.
+    streams: Vec<FileId>,
     readahead: VecDeque<RangeRequest>,
     planned: VecDeque<RangeRequest>,
     background: bool,
@@ -73,6 +75,7 @@ impl BlockScheduler {
             files: Vec::new(),
             ranges: VecDeque::new(),
             whole_files: VecDeque::new(),
+            streams: Vec::new(),
             readahead: VecDeque::new(),
             planned: VecDeque::new(),
             background: false,
@@ -197,6 +200,7 @@ impl BlockScheduler {
     /// Hands out the next extent that a reader waits for.
     pub(super) fn next_demand(&mut self, request_bytes: u64, now: Instant) -> Option<(Extent, Priority)> {
         self.request_bytes = request_bytes;
+        self.renew_streams();
         for queue in [&mut self.ranges, &mut self.whole_files] {
             // A reader waits for the last byte of its range, so every connection takes a share of it.
             if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Demand, |file, left| {
@@ -216,6 +220,7 @@ impl BlockScheduler {
         now: Instant,
         picker: &dyn BlockPicker,
     ) -> Option<(Extent, Priority)> {
+        self.renew_streams();
         for queue in [&mut self.ranges, &mut self.whole_files] {
             queue.retain(|request| missing_of(&self.files, request).next().is_some());
         }
@@ -250,7 +255,8 @@ impl BlockScheduler {
             file: FileId(number),
             blocks: file.first_missing()..file.layout().block_count(),
         });
-        let planned = [&self.readahead, &self.planned].into_iter().flatten();
+        // `claim` has seen only the first blocks of the files that readers wait for.
+        let planned = [&self.whole_files, &self.readahead, &self.planned].into_iter().flatten();
         let planned =
             planned.map(|request| RangeRequest { file: request.file, blocks: request.blocks.clone() });
         let requests = planned

@@ -49,6 +49,8 @@ pub(super) struct FileBlocks {
     failing_since: BTreeMap<u32, Instant>,
     /// Readers have asked for all blocks before this one, one after the other.
     read_up_to: u32,
+    /// When they asked for the first of these blocks.
+    read_since: Option<Instant>,
     /// When a reader first asked for the whole file.
     asked_at: Option<Instant>,
     /// One request has all pending blocks, because the server sends no ranges.
@@ -70,6 +72,7 @@ impl FileBlocks {
             failed_blocks: BTreeSet::new(),
             failing_since: BTreeMap::new(),
             read_up_to: 0,
+            read_since: None,
             asked_at: None,
             has_stream: false,
             state: FileState::Loading,
@@ -105,7 +108,7 @@ impl FileBlocks {
             self.failing_since.clear();
         }
         if matches!(self.state, FileState::Evicted) {
-            (self.read_up_to, self.asked_at) = (0, None);
+            (self.read_up_to, self.read_since, self.asked_at) = (0, None, None);
         }
     }
 
@@ -261,6 +264,7 @@ impl FileBlocks {
         }
         if self.bytes(&blocks) <= SINGLE_RANGE && self.pending(self.read_up_to..blocks.start) == 0 {
             self.read_up_to = self.read_up_to.max(blocks.end);
+            self.read_since.get_or_insert(now);
         }
         if !self.is_single_range(&blocks) {
             self.asked_at.get_or_insert(now);
@@ -297,9 +301,22 @@ impl FileBlocks {
         self.asked_at.is_some() && self.missing() > 0
     }
 
-    /// Whether readers that wait for the whole file need it before `other`, which has a higher number.
+    /// The last block that a stream has asked for, while its reader waits.
+    pub(super) fn awaited_piece(&self) -> Option<Range<u32>> {
+        let last = self.read_up_to.checked_sub(1)?..self.read_up_to;
+        (self.is_stream() && self.pending(0..last.end) > 0).then_some(last)
+    }
+
+    fn is_stream(&self) -> bool {
+        self.is_behind_header(&(0..self.read_up_to))
+    }
+
+    /// Whether readers that wait for the whole file need it before `other`, which has a higher number. Two streams go by their
+    /// first reads: it is chance which of them gets past the header first.
     pub(super) fn is_needed_before_next(&self, other: &Self) -> bool {
-        self.asked_at.zip(other.asked_at).is_none_or(|(this, other)| this <= other + SAME_MOMENT)
+        let since =
+            |file: &Self| if self.is_stream() && other.is_stream() { file.read_since } else { file.asked_at };
+        since(self).zip(since(other)).is_none_or(|(this, other)| this <= other + SAME_MOMENT)
     }
 
     fn bytes(&self, blocks: &Range<u32>) -> u64 {
