@@ -1,11 +1,12 @@
-//! Discrete-event simulation of a cluster that loads a model. Each node runs the real [`PeerScheduler`]. Links are
-//! queues of fixed speed, and the origin's link is shared by all blocks that it sends at a time. Events are processed
+//! Discrete-event simulation of a cluster that loads a model. Each node runs the real [`PeerScheduler`] and the real
+//! connection controller. Links are queues of fixed speed, and a path from the origin is shared by all blocks on it. Events are processed
 //! in order of time, so a run is repeatable. Driven by the tests beside it and by `cargo xtask cluster --simulate`.
 //!
 //! The simulation leaves out TCP, processors, switches, and blocks that readers request out of turn. A sender's queue
 //! is unbounded, and blocks leave it one after the other, where the real one sends several at a time.
 
 mod block_set;
+mod connections;
 mod node;
 mod origin;
 mod results;
@@ -15,7 +16,8 @@ use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use self::block_set::BlockSet;
-use self::origin::{Origin, OriginTransfer};
+use self::connections::{Connections, OriginEvent};
+use self::origin::Origin;
 use ossc_base::{BlockIndex, BlockSize, Layout};
 use ossc_peer::block_lookup::BlockLookup;
 use ossc_peer::cluster_state::Settings;
@@ -24,7 +26,7 @@ use ossc_peer::scheduler::PeerScheduler;
 use ossc_peer::{MAX_POLLS_PER_ROUND, Name, ObjectId, POLL_INTERVAL};
 
 /// Limit of simulated time, far above any valid run, and time until a connection to a dead node fails.
-const END: Duration = Duration::from_secs(6000);
+const END: Duration = Duration::from_secs(10_000);
 const NO_ANSWER: Duration = Duration::from_millis(300);
 /// How long warm nodes run before the load begins.
 const LEAD: Duration = Duration::from_secs(2);
@@ -36,7 +38,7 @@ pub(crate) struct Links {
     pub(crate) up: Duration,
     /// Into a node and its file.
     pub(crate) down: Duration,
-    /// From the origin, over the link that all nodes share.
+    /// From the origin, over one path.
     pub(crate) origin: Duration,
     /// Time from a request to the origin until its first byte.
     pub(crate) first_byte: Duration,
@@ -59,6 +61,12 @@ pub(crate) struct SimulationConfig {
     pub(crate) settings: Settings,
     /// Speed of the links.
     pub(crate) links: Links,
+    /// Each node has its own path to the origin; otherwise all share one.
+    pub(crate) has_own_paths: bool,
+    /// The origin throttles requests while it sends this many blocks.
+    pub(crate) max_transfers: Option<usize>,
+    /// The first nodes, this many, report nothing about the origin, as those of earlier versions.
+    pub(crate) unreporting_nodes: usize,
     /// All nodes run before the load begins, and know each other.
     pub(crate) warm: bool,
     /// Time over which the starts of the nodes are spread.
@@ -92,6 +100,9 @@ impl Default for SimulationConfig {
                 connection: Duration::from_millis(5),
                 delay: Duration::from_micros(200),
             },
+            has_own_paths: false,
+            max_transfers: None,
+            unreporting_nodes: 0,
             warm: false,
             spread: Duration::ZERO,
             deaths: Vec::new(),
@@ -136,13 +147,7 @@ enum Event {
         lookup: u64,
         last: Instant,
     },
-    /// The first byte of a block leaves the origin.
-    OriginTransferStarted {
-        to: usize,
-        lookup: u64,
-    },
-    /// The next transfer from the origin ends, unless the transfers have changed since this number.
-    OriginTransferFinished(u64),
+    Origin(usize, OriginEvent),
     /// The last byte of a block has arrived; from the origin if `from` is None.
     Received {
         from: Option<usize>,
@@ -186,6 +191,9 @@ struct HeldRequest {
 
 struct SimulatedNode {
     scheduler: PeerScheduler,
+    connections: Connections,
+    /// The last known limit of the scheduler.
+    max_origin_reads: u32,
     have: BlockSet,
     /// Blocks that are there or in flight.
     taken: BlockSet,
@@ -219,10 +227,14 @@ pub(crate) struct Simulation {
     count: u64,
     /// Live nodes that have not finished.
     running: usize,
-    origin: Origin,
+    /// One for all nodes, or one for each.
+    paths: Vec<Origin>,
     /// First missing block of the most advanced node.
     frontier: u32,
     origin_reads: u32,
+    /// Most blocks that the origin has sent at a time, and the requests that it has throttled.
+    peak_transfers: usize,
+    throttled: u32,
 }
 
 fn object() -> ObjectId {
@@ -249,9 +261,13 @@ impl Simulation {
             events: BinaryHeap::new(),
             count: 0,
             running: config.nodes,
-            origin: Origin::new(begin),
+            paths: (0..if config.has_own_paths { config.nodes } else { 1 })
+                .map(|_| Origin::new(begin))
+                .collect(),
             frontier: 0,
             origin_reads: 0,
+            peak_transfers: 0,
+            throttled: 0,
             config,
         };
         for node in 0..sim.config.nodes {
@@ -266,6 +282,8 @@ impl Simulation {
                     node as u64,
                     begin,
                 ),
+                connections: Connections::new(begin),
+                max_origin_reads: 0,
                 have: BlockSet::new(sim.config.blocks),
                 taken: BlockSet::new(sim.config.blocks),
                 lookups: HashMap::new(),
@@ -351,6 +369,8 @@ impl Simulation {
                 // The time for discovery counts.
                 let since = if self.config.warm { Some(self.now) } else { self.nodes[node].started };
                 self.nodes[node].began = since;
+                let limit = self.nodes[node].connections.controller.limit();
+                self.nodes[node].scheduler.set_origin_slots(limit);
                 self.start_fetches(node);
             }
             Event::Die(node) => {
@@ -385,34 +405,9 @@ impl Simulation {
                 let when = last.max(*down);
                 self.schedule_event(when, Event::Received { from, to, lookup });
             }
-            Event::OriginTransferStarted { to, lookup } => {
-                let took = self.on_link(to, self.config.links.down);
-                let down = &mut self.nodes[to].down;
-                *down = (*down).max(self.now) + took;
-                let taken_in = *down;
-                self.origin.begin(
-                    OriginTransfer { to, lookup, taken_in, end: 0.0 },
-                    &self.config.links,
-                    self.now,
-                );
-                self.origin_next();
-            }
-            Event::OriginTransferFinished(change) if change == self.origin.change => {
-                for OriginTransfer { to, lookup, taken_in, .. } in
-                    self.origin.end(&self.config.links, self.now)
-                {
-                    self.schedule_event(taken_in.max(self.now), Event::Received { from: None, to, lookup });
-                }
-                self.origin_next();
-            }
+            Event::Origin(node, event) => self.on_origin_event(node, &event),
             Event::Received { from, to, lookup } if self.is_up(to) => self.on_received(from, to, lookup),
             _ => {}
-        }
-    }
-
-    fn origin_next(&mut self) {
-        if let Some(when) = self.origin.next(&self.config.links) {
-            self.schedule_event(when, Event::OriginTransferFinished(self.origin.change));
         }
     }
 

@@ -3,5 +3,6 @@
 mod cluster;
 #[cfg(test)]
 mod tests {
+    mod paths;
     mod simulated_cluster;
 }

@@ -13,9 +13,6 @@ use ossc_peer::cluster_state::Settings;
 
 use self::cluster::{Links, Simulation, SimulationConfig};
 
-/// Default number of connections of an agent, half of which are for peers.
-const CONNECTIONS: u32 = 128;
-
 #[derive(Debug, Parser)]
 struct Args {
     #[arg(long)]
@@ -32,7 +29,7 @@ struct Args {
     /// Speed at which a node takes in data, Mbit/s
     #[arg(long)]
     sink: f64,
-    /// Speed of the origin's link, Mbit/s
+    /// Speed of a path to the origin, Mbit/s
     #[arg(long)]
     origin: f64,
     /// Time from a request to the origin until its first byte, ms
@@ -41,6 +38,9 @@ struct Args {
     /// Speed of one connection to the origin, Mbit/s
     #[arg(long)]
     connection: f64,
+    /// Give each node its own path to the origin
+    #[arg(long)]
+    own_paths: bool,
     /// Request blocks only from their owners
     #[arg(long)]
     owners_only: bool,
@@ -60,14 +60,14 @@ fn main() -> anyhow::Result<()> {
         connection: bits.div_f64(args.connection),
         delay: Duration::from_micros(200),
     };
-    let settings =
-        Settings { origin_slots: CONNECTIONS / 2, any_holder: !args.owners_only, ..Settings::default() };
+    let settings = Settings { any_holder: !args.owners_only, ..Settings::default() };
     let config = SimulationConfig {
         nodes: args.nodes,
         blocks: args.blocks,
         block_size,
         settings,
         links,
+        has_own_paths: args.own_paths,
         warm: true,
         ..SimulationConfig::default()
     };
@@ -85,12 +85,13 @@ fn main() -> anyhow::Result<()> {
     let slowest = took.iter().max().copied().unwrap_or_default().as_secs_f64();
     println!(
         "{{\"one\": {one:.3}, \"mean\": {:.4}, \"slowest\": {:.4}, \
-         \"origin\": {:.4}, \"reader\": {:.4}, \"first\": {:.4}, \"seconds\": {:.0}}}",
+         \"origin\": {:.4}, \"reader\": {:.4}, \"first\": {:.4}, \"connections\": {}, \"seconds\": {:.0}}}",
         mean(&took) / one,
         slowest / one,
         f64::from(sim.origin_reads()) / f64::from(args.blocks),
         mean(&sim.read_until(args.blocks)) / one,
         mean(&sim.read_until(args.blocks / 100)) / one,
+        sim.peak_transfers(),
         began.elapsed().as_secs_f64(),
     );
     Ok(())

@@ -17,9 +17,8 @@ pub(super) fn start(
     audit: Option<AuditLog>,
 ) -> Result<Option<Peers>, Error> {
     let Some(peers) = &config.peers else { return Ok(None) };
-    let connections = config.fetch.threads.get().saturating_mul(config.fetch.connections_per_thread.get());
     let buckets: Vec<String> = config.sources.iter().map(ossc_origin::Config::bucket_id).collect();
-    Ok(Some(Peers::start(peers, &buckets, Arc::clone(store), connections, audit)?))
+    Ok(Some(Peers::start(peers, &buckets, Arc::clone(store), config.fetch.peer_slots(), audit)?))
 }
 
 /// Lets peers request blocks that this node must fetch first.

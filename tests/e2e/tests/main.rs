@@ -51,6 +51,7 @@ mod origin_rate;
 mod packaged;
 mod peer_names;
 mod peers;
+mod peers_distant;
 mod peers_in_memory;
 mod pod;
 mod privileges;

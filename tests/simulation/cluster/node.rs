@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::connections::OriginEvent;
 use super::{Event, HeldRequest, NO_ANSWER, SimulatedNode, Simulation, object};
 use ossc_base::{BlockIndex, FileId};
 use ossc_peer::block_lookup::{BlockLookup, NextStep};
@@ -11,8 +12,9 @@ use ossc_peer::request_policy::Decision;
 
 const FILE: FileId = FileId(0);
 
-/// Number of blocks ahead of the most advanced node that are offered to the scheduler. It picks none further ahead.
-const MAX_AHEAD: usize = 512;
+/// Number of blocks ahead of the most advanced node that are offered to the scheduler, and more for each read from the origin
+/// that the nodes may have in flight. It picks none further ahead.
+const MAX_AHEAD: (usize, usize) = (512, 4);
 
 impl Simulation {
     /// Sends the announcement of one node to another.
@@ -26,6 +28,7 @@ impl Simulation {
             queue: self.queue(from),
             haves: vec![(object(), node.have.0.clone())],
             zone: None,
+            origin: Some(node.scheduler.origin_report()).filter(|_| from >= self.config.unreporting_nodes),
         };
         self.nodes[to].scheduler.on_announcement(announcement, self.now);
     }
@@ -36,7 +39,8 @@ impl Simulation {
             return;
         }
         let (now, blocks) = (self.now, self.config.blocks);
-        let ahead = u32::try_from(MAX_AHEAD.max(4 * self.nodes.len())).unwrap_or(blocks);
+        let reads = self.nodes[node].max_origin_reads as usize * self.nodes.len();
+        let ahead = u32::try_from(MAX_AHEAD.0.max(MAX_AHEAD.1 * reads)).unwrap_or(blocks);
         let (begin, end, wrapped) = if self.config.scattered {
             let begin = u32::try_from(node * 97).unwrap_or(0) % blocks;
             (begin, blocks, begin)
@@ -47,7 +51,7 @@ impl Simulation {
             let SimulatedNode { scheduler, taken, wanted, lookups, .. } = &mut self.nodes[node];
             // Without peers, all connections go to the origin.
             let is_alone = !scheduler.is_sharing(now);
-            if is_alone && scheduler.fetches().0 >= self.config.settings.origin_slots * 2 {
+            if is_alone && scheduler.fetches().0 >= scheduler.max_origin_reads() {
                 return;
             }
             let chosen = {
@@ -79,10 +83,7 @@ impl Simulation {
             NextStep::Wait(pause) => self.schedule_event(now + pause, Event::Step(node, number)),
             NextStep::Origin => {
                 self.origin_reads += 1;
-                self.schedule_event(
-                    now + self.config.links.first_byte,
-                    Event::OriginTransferStarted { to: node, lookup: number },
-                );
+                self.schedule_event(now, Event::Origin(node, OriginEvent::Request(number)));
             }
             NextStep::Ask { node: peer, role, hop } => {
                 let to = scheduler.name(peer).as_str().strip_prefix("node-").and_then(|to| to.parse().ok());
@@ -163,6 +164,7 @@ impl Simulation {
 
     pub(super) fn on_received(&mut self, from: Option<usize>, to: usize, lookup: u64) {
         let Some(from) = from else {
+            self.end_request(to);
             if let Some(lookup) = self.nodes[to].lookups.remove(&lookup) {
                 self.ready(to, lookup.at().1);
             }

@@ -1,4 +1,4 @@
-//! Simulated uplink of the origin, with fair sharing of its bandwidth. All blocks that leave the origin at the same
+//! Simulated path from the origin, with fair sharing of its bandwidth. All blocks that are on the path at the same
 //! time get equal shares, as connections do, and none is faster than a connection. Since all blocks have the same
 //! length, they end in the order in which they began. Part of [`super::Simulation`].
 
@@ -37,11 +37,19 @@ impl Origin {
         (links.origin * all).max(links.connection)
     }
 
+    /// Number of blocks on the path.
+    pub(super) fn transfers(&self) -> usize {
+        self.blocks.len()
+    }
+
+    /// Blocks that one transfer since the start of the run would have sent by now.
+    pub(super) fn progress(&self, links: &Links, now: Instant) -> f64 {
+        let more = (now - self.at).div_duration_f64(self.each(links));
+        self.sent + if self.blocks.is_empty() { 0.0 } else { more }
+    }
+
     fn settle(&mut self, links: &Links, now: Instant) {
-        if !self.blocks.is_empty() {
-            self.sent += (now - self.at).as_secs_f64() / self.each(links).as_secs_f64();
-        }
-        self.at = now;
+        (self.sent, self.at) = (self.progress(links, now), now);
     }
 
     pub(super) fn begin(&mut self, block: OriginTransfer, links: &Links, now: Instant) {

@@ -16,6 +16,17 @@ impl Simulation {
         self.origin_reads
     }
 
+    /// Most blocks that the origin has sent at a time.
+    pub(crate) fn peak_transfers(&self) -> usize {
+        self.peak_transfers
+    }
+
+    /// Number of requests that the origin has throttled.
+    #[cfg(test)]
+    pub(crate) fn throttled(&self) -> u32 {
+        self.throttled
+    }
+
     /// Duration of the load on each node, without dead and slow nodes.
     pub(crate) fn took(&self) -> Vec<Duration> {
         let took = |node: &SimulatedNode| Some(node.finished? - node.began?);

@@ -37,6 +37,8 @@ pub(crate) enum Scenario {
     Partition,
     /// No node can reach another node
     NoPeers,
+    /// As `warm`, but each node has its own path to the server, with an equal part of the speed
+    OwnPaths,
 }
 
 /// Limits that a scenario must keep.
@@ -64,6 +66,7 @@ impl Scenario {
             Self::Liar,
             Self::Partition,
             Self::NoPeers,
+            Self::OwnPaths,
         ];
         let one = |scenario: &Self| if *scenario == Self::All { all.to_vec() } else { vec![*scenario] };
         chosen.iter().flat_map(one).collect()
@@ -79,6 +82,8 @@ impl Scenario {
             // The other nodes reject the share of the corrupting node, and read it from OSS again.
             Self::Liar => (1.20, 1.03 + 1.0 / f64::from(nodes)),
             Self::Slow => (1.15, 1.02),
+            // The nodes own unequal numbers of blocks, and the one with the most takes longest.
+            Self::OwnPaths => (1.40, 1.02),
             Self::Partition => (1.40, 1.30),
             // Each node reads the whole model from OSS.
             Self::NoPeers => (f64::INFINITY, 1.005 * f64::from(nodes)),
@@ -133,6 +138,7 @@ impl fmt::Display for Scenario {
             Self::Liar => "one sends corrupt blocks",
             Self::Partition => "partitioned for 5 s",
             Self::NoPeers => "no peer reachable",
+            Self::OwnPaths => "a path to the server for each node",
         })
     }
 }

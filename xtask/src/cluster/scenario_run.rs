@@ -22,7 +22,7 @@ use crate::server::{Request, Server, Settings, parse_log};
 const PREFIX: &str = "cluster/";
 /// Number of files of the model.
 const FILES: u64 = 4;
-/// Port of the server in its namespace.
+/// Port of the first server in its namespace.
 const SERVER_PORT: u16 = 8080;
 /// Maximum time until a node is complete.
 const TIMEOUT: Duration = Duration::from_secs(400);
@@ -52,17 +52,21 @@ impl ScenarioRun<'_> {
             network.set_speed(node, args.link / 4)?;
         }
         let size = (args.model_bytes() / FILES).max(1);
-        let log = scratch.join("requests.log");
-        let server = Server::start(&Settings {
+        let paths = if *scenario == Scenario::OwnPaths { nodes } else { 1 };
+        let log = |path: u8| scratch.join(format!("requests-{path}.log"));
+        // Each path is a server with the same objects.
+        let settings = |path: u8| Settings {
+            rate: (paths > 1).then(|| u64::from(args.origin) * 1_000_000 / 8 / u64::from(paths)),
             synthetic: (0..FILES).map(|file| (format!("{PREFIX}part-{file}.bin"), size)).collect(),
             latency_ms: args.latency,
             connection_rate: Some(u64::from(args.origin_connection) * 1_000_000 / 8),
-            log: Some(log.clone()),
-            listen: Some(SocketAddr::new(Network::ORIGIN.into(), SERVER_PORT)),
+            log: Some(log(path)),
+            listen: Some(SocketAddr::new(Network::ORIGIN.into(), SERVER_PORT + u16::from(path))),
             network_namespace: Some(network.origin()),
             build: Some(PROFILE),
             ..Settings::default()
-        })?;
+        };
+        let servers = (0..paths).map(|path| Server::start(&settings(path))).collect::<Result<Vec<_>>>()?;
         if *scenario == Scenario::NoPeers {
             (0..nodes).try_for_each(|node| network.isolate(node))?;
         }
@@ -79,12 +83,12 @@ impl ScenarioRun<'_> {
             _ => Duration::ZERO,
         };
         let mut started = Vec::new();
-        for number in 0..nodes {
+        for (number, server) in (0..nodes).zip(servers.iter().cycle()) {
             let config = NodeConfig {
                 number,
                 nodes,
                 network: &network,
-                server: &server,
+                server,
                 prefix: PREFIX,
                 scratch,
                 begin: scenario.is_warm().then_some(begin),
@@ -131,8 +135,11 @@ impl ScenarioRun<'_> {
                 node.verify_files(size, FILES)?;
             }
         }
-        drop(server);
-        let log = fs::read_to_string(&log).context("cannot read the server's log")?;
+        drop(servers);
+        let log = (0..paths)
+            .map(|path| fs::read_to_string(log(path)))
+            .collect::<Result<String, _>>()
+            .context("cannot read the server's log")?;
         let (sent, timeline) = sent(&log, begin)?;
         Ok(Outcome {
             scenario: *scenario,

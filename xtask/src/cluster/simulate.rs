@@ -27,6 +27,8 @@ struct Case {
     latency: u32,
     /// Speed of one connection to the origin.
     connection: u32,
+    /// Whether each node has its own path to the origin, with the speed `origin`.
+    own_paths: bool,
     /// Whether nodes request blocks only from their owners.
     owners_only: bool,
 }
@@ -43,8 +45,13 @@ const REAL: Case = Case {
     origin: 100_000,
     latency: 50,
     connection: 1200,
+    own_paths: false,
     owners_only: false,
 };
+
+/// The same from a hub, which answers after 100 ms and sends 9 MB/s per connection.
+const HUB: Case =
+    Case { name: "664 GB from a hub, one path", origin: 25_000, latency: 100, connection: 72, ..REAL };
 
 /// The emulated cluster of `cargo xtask cluster`.
 const TESTBED: Case = Case {
@@ -57,17 +64,20 @@ const TESTBED: Case = Case {
     origin: 100,
     latency: 1,
     connection: 100,
+    own_paths: false,
     owners_only: false,
 };
 
 const TESTBED_50: Case =
     Case { nodes: 50, blocks: 1600, link: 20, sink: 13, origin: 20, connection: 20, ..TESTBED };
 
-const CASES: [Case; 7] = [
+const CASES: [Case; 9] = [
     TESTBED,
     Case { name: "as the testbed, owners only", owners_only: true, ..TESTBED },
     TESTBED_50,
     Case { name: "as the testbed, owners only", owners_only: true, ..TESTBED_50 },
+    HUB,
+    Case { name: "664 GB from a hub, a path for each", origin: 1000, own_paths: true, ..HUB },
     REAL,
     Case { nodes: 200, ..REAL },
     Case { nodes: 500, ..REAL },
@@ -82,6 +92,7 @@ struct SimulationResult {
     origin: f64,
     reader: f64,
     first: f64,
+    connections: u32,
     seconds: f64,
 }
 
@@ -90,13 +101,13 @@ pub(super) fn simulate(write: bool) -> Result<()> {
     cmd::run(&mut cmd::cargo(&["build", "--release", "-p", "ossc-peer", "--example", "simulate"]))?;
     let mut ran = Vec::new();
     let mut table = "| cluster | nodes | blocks per node | one node | mean | slowest | OSS bytes / model \
-                     | sequential reader | first 1 % |\n\
-                     |---|---|---|---|---|---|---|---|---|\n"
+                     | sequential reader | first 1 % | most connections |\n\
+                     |---|---|---|---|---|---|---|---|---|---|\n"
         .to_owned();
     for case in CASES {
         let result = run(&case)?;
         let row = format!(
-            "| {} | {} | {} | {:.1} s | {:.3} | {:.3} | {:.3} | {:.3} | {:.3} |",
+            "| {} | {} | {} | {:.1} s | {:.3} | {:.3} | {:.3} | {:.3} | {:.3} | {} |",
             case.name,
             case.nodes,
             case.blocks / case.nodes,
@@ -106,6 +117,7 @@ pub(super) fn simulate(write: bool) -> Result<()> {
             result.origin,
             result.reader,
             result.first,
+            result.connections,
         );
         println!("{row}  ({:.0} s)", result.seconds);
         table += &format!("{row}\n");
@@ -137,6 +149,9 @@ fn run(case: &Case) -> Result<SimulationResult> {
     ] {
         command.args([name, &value.to_string()]);
     }
+    if case.own_paths {
+        command.arg("--own-paths");
+    }
     if case.owners_only {
         command.arg("--owners-only");
     }
@@ -146,14 +161,16 @@ fn run(case: &Case) -> Result<SimulationResult> {
 
 const HEAD: &str = "# Simulated clusters\n\n\
      Computed by `cargo xtask cluster --simulate`, which writes this file with `--write`. The simulation uses the \
-     agent's own placement and scheduling (`ossc-agent/crates/peer`, without its sockets) on simulated links and clocks. \
+     agent's own placement, scheduling and connection controller (`peer` and `flow`, without sockets) on simulated links and clocks. \
      All nodes are running and know each other, and start to load at the same time. Times are relative to the \
      simulation of a single node. \"Sequential reader\" is the time in which a program on each node reads the model \
      from the first byte to the last. It reads as fast as its node receives data, and its requests have no priority. \
      \"First 1 %\" is the time in which it has read 1 %.\n";
 
 const TAIL: &str = "\"664 GB\": blocks of 16 MiB, and 100 Gbit/s for each node and for OSS. A node receives at most \
-     65.6 Gbit/s (8.2 GB/s). OSS answers after 50 ms and sends 150 MB/s per connection. \"As the testbed\": the set-up \
+     65.6 Gbit/s (8.2 GB/s). OSS answers after 50 ms and sends 150 MB/s per connection. \
+     A hub answers after 100 ms and sends 9 MB/s per connection, over one path of 25 Gbit/s or over 1 Gbit/s to each node. \
+     \"As the testbed\": the set-up \
      of [the testbed](cluster.md), with blocks of 128 KiB. 8 nodes have links of 100 Mbit/s and receive at most 66 \
      Mbit/s, and 50 nodes have links of 20 Mbit/s and receive at most 13 Mbit/s. \"Owners only\": nodes request blocks \
      only from their owners.\n\n\

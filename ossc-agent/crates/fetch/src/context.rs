@@ -14,6 +14,7 @@ use super::hashers::Hashers;
 use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
 use super::parts::{PartPolicy, PathEstimate};
+use super::peer_source;
 use super::queue::Queue;
 use super::rate_limit::{ClusterRateLimiter, RateLimiter};
 use super::request_size;
@@ -41,8 +42,12 @@ pub(super) struct FetchContext {
     pub(super) nics: NicBalancer,
     pub(super) stall_detector: StallDetector,
     pub(super) connections: Connections,
-    /// Number of active connections while blocks are shared with peers.
-    pub(super) connections_with_peers: u32,
+    /// Requests are sized as if at least this many connections shared the work.
+    pub(super) min_shares: u32,
+    /// Number of connections that are active for peers, besides those for the object store.
+    pub(super) peer_slots: u32,
+    /// Permits to keep a whole block from a peer in memory.
+    pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
     pub(super) checksums: Checksums,
@@ -114,7 +119,9 @@ impl FetchContext {
             nics: NicBalancer::new(config.nics.len(), Instant::now()),
             stall_detector: StallDetector::new(retry.stall_timeout),
             connections: Connections::new(max, config.threads.get(), config.is_paused),
-            connections_with_peers: connections.get(),
+            min_shares: connections.get(),
+            peer_slots: if peers.is_some() { config.peer_slots() } else { 0 },
+            block_buffers: Semaphore::new(peer_source::BLOCK_BUFFERS),
             has_begun: AtomicBool::new(false),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
             origin_rate_limiter: ClusterRateLimiter::new(

@@ -66,10 +66,12 @@ mod primitives {
 
 /// Default maximum of threads: at 100 Gbit/s, 16 threads move less than 1 GB/s each.
 const MAX_THREADS: u32 = 16;
-/// Default connections per thread while blocks are shared with peers: enough to fill a link between nodes.
+/// Default connections per thread, half of which request blocks from peers: enough to fill a link between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
 /// Their default maximum for all threads.
 const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
+/// Most blocks that are requested from peers at a time. With more, each would only arrive later.
+const MAX_PEER_SLOTS: u32 = 16;
 /// Default maximum of connections to the object store: the 1000 that AWS's own client takes for 400 Gbit/s (`aws-c-s3`,
 /// `s3_client.c`), a quarter more that use the link while others wait for a response, and the spare ones.
 const MAX_CONNECTIONS: u32 = 1280;
@@ -88,7 +90,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 pub struct Config {
     /// Worker threads.
     pub threads: NonZeroU32,
-    /// Connections per thread while blocks are shared with peers.
+    /// Connections per thread, of which [`Self::peer_slots`] follows.
     pub connections_per_thread: NonZeroU32,
     /// Maximum of connections to the object store; how many are active at once depends on the path.
     pub max_connections: NonZeroU32,
@@ -119,6 +121,13 @@ impl Config {
     #[must_use]
     pub fn initial_connections(&self) -> u32 {
         connections::controller(self.max_connections.get(), self.threads.get()).limit()
+    }
+
+    /// Most blocks that are requested from peers at a time. Other connections remain for the object store, because peers wait
+    /// for the blocks that this node reads.
+    #[must_use]
+    pub fn peer_slots(&self) -> u32 {
+        (self.threads.saturating_mul(self.connections_per_thread).get() / 2).clamp(1, MAX_PEER_SLOTS)
     }
 
     /// Connections that a load begins with if the store does not answer at once. `object_bytes` is the average size of an object.

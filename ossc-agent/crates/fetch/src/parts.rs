@@ -99,8 +99,8 @@ pub(super) struct Parts {
     hedged: u64,
     /// The parts of a block have not completed it. No last block is split from then on, because parts have no retries.
     has_failed: bool,
-    /// Peers have been asked for a block. They write it before it is checked, so no reader gets a part from then on.
-    has_peers: bool,
+    /// Blocks that peers are sending. Their bytes are written before they are checked, so they get no parts.
+    from_peers: Vec<(FileId, BlockIndex)>,
 }
 
 impl Parts {
@@ -113,6 +113,9 @@ impl Parts {
         part_bytes: u64,
         is_claimed: bool,
     ) {
+        if !is_claimed && self.from_peers.contains(&(file, block)) {
+            return;
+        }
         let at = self.position(file, block).unwrap_or_else(|| {
             self.blocks.push(SplitBlock::new((file, block, layout), part_bytes));
             self.blocks.len() - 1
@@ -157,15 +160,17 @@ impl Parts {
         Some(part)
     }
 
-    /// Ends the parts for new reads, because blocks may come from peers. Returns whether this block is free of parts.
-    pub(super) fn begin_sharing(&mut self, file: FileId, block: BlockIndex) -> bool {
-        self.has_peers = true;
+    /// Gives a block no new parts, because a peer begins to send it. Returns whether it is free of parts.
+    pub(super) fn begin_peer_block(&mut self, file: FileId, block: BlockIndex) -> bool {
+        self.from_peers.push((file, block));
         self.position(file, block).is_none()
     }
 
-    /// Whether a new read may get parts.
-    pub(super) fn is_open(&self) -> bool {
-        !self.has_peers
+    /// Records that the peer has sent the block, or has failed.
+    pub(super) fn end_peer_block(&mut self, file: FileId, block: BlockIndex) {
+        if let Some(at) = self.from_peers.iter().position(|other| *other == (file, block)) {
+            self.from_peers.swap_remove(at);
+        }
     }
 
     /// Whether a reader waits for a part that is not handed out.
@@ -253,6 +258,19 @@ impl SplitBlock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parts_and_the_unchecked_bytes_of_a_peer_exclude_each_other() {
+        let (mut parts, file, block) = (Parts::default(), FileId(0), BlockIndex(0));
+        let layout = Layout::new(BlockSize::MAX.bytes(), BlockSize::MAX).unwrap();
+        let read = |parts: &mut Parts| {
+            parts.request((file, block, layout), ByteRange::new(0, 1), MIN_PART_BYTES, false);
+            parts.has_awaited()
+        };
+        assert!(parts.begin_peer_block(file, block) && !read(&mut parts));
+        parts.end_peer_block(file, block);
+        assert!(read(&mut parts) && !parts.begin_peer_block(file, block));
+    }
 
     #[test]
     fn the_time_of_a_block_decides_on_parts_and_hedging() {

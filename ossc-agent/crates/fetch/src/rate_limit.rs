@@ -198,7 +198,16 @@ mod tests {
                     let haves = vec![(object, vec![0; 2])];
                     let (name, weight, age) = (name.clone(), *weight, Duration::from_secs(9));
                     node.scheduler.on_announcement(
-                        PeerAnnouncement { name, weight, age, draining: false, queue: 0, haves, zone: None },
+                        PeerAnnouncement {
+                            name,
+                            weight,
+                            age,
+                            draining: false,
+                            queue: 0,
+                            haves,
+                            zone: None,
+                            origin: None,
+                        },
                         now,
                     );
                 }

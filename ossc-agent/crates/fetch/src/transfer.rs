@@ -227,6 +227,7 @@ impl<'a> Transfer<'a> {
             let now = Instant::now();
             self.shared.nics.on_bytes(request.nic, bytes as u64, now);
             request.meter.on_bytes(bytes as u64, now);
+            self.shared.peers.iter().for_each(|peers| peers.on_origin_bytes(bytes as u64));
         }
     }
 

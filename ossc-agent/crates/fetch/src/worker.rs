@@ -129,12 +129,8 @@ impl<S: Source + 'static> Worker<S> {
         let FetchContext { queue, connections, nics, write_slots, .. } = &*self.shared;
         loop {
             let has_no_peers = queue.has_no_peers();
-            // With peers, `peer` limits how many connections read the origin; the others fetch from peers.
-            let role = match has_no_peers {
-                true => connections.role(self.number),
-                false if self.number < self.shared.connections_with_peers => Role::Active,
-                false => Role::Inactive,
-            };
+            let number = if has_no_peers { self.number } else { self.shared.number_among_peers(self.number) };
+            let role = connections.role(number);
             let is_active = role == Role::Active;
             if is_active != std::mem::replace(&mut self.is_active, is_active) {
                 if is_active {
@@ -160,7 +156,7 @@ impl<S: Source + 'static> Worker<S> {
             let polls = self.shared.peers.is_some() || role == Role::Spare && !takes_parts;
             tokio::select! {
                 biased;
-                () = connections.role_changed(self.number, role), if has_no_peers => {}
+                () = connections.role_changed(number, role) => {}
                 file = queue.next_full_file() => return Work::Finalize(file),
                 part = queue.next_awaited_part(!self.is_new_connection), if takes_parts => return Work::Part(part),
                 () = tokio::time::sleep(POLL_INTERVAL), if polls => {}
@@ -172,7 +168,7 @@ impl<S: Source + 'static> Worker<S> {
     /// Tells the controller of a request for the object store, and starts what goes with the first one of the load and of
     /// a file.
     fn begin_request(&self, file: &Arc<File>, bytes: u64) {
-        let remaining = self.shared.queue.missing_bytes();
+        let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
         if !self.shared.has_begun.swap(true, Ordering::Relaxed) {
             let shared = Arc::clone(&self.shared);
@@ -211,7 +207,7 @@ impl<S: Source + 'static> Worker<S> {
         }
         let mut transfer = Transfer::new(&shared, file, extent);
         // Peers may wait for these blocks as long as the lease is held.
-        let _lease = match fetch_from_peers(&shared, &mut transfer, priority, &mut self.phase).await {
+        let _lease = match fetch_from_peers(&shared, file, &mut transfer, priority, &mut self.phase).await {
             PeerFetch::ReadOrigin(lease) => lease,
             PeerFetch::Done | PeerFetch::Shutdown => return,
             PeerFetch::WriteFailed(error) => {
@@ -320,7 +316,7 @@ impl<S: Source + 'static> Worker<S> {
                     retry.after_failure(fastrand::f64())
                 }
                 RetryAction::SlowDown => {
-                    shared.connections.with(|path| path.on_throttled(Instant::now()));
+                    shared.on_throttled();
                     retry.after_throttled(fastrand::f64())
                 }
                 RetryAction::GiveUp => None,
@@ -350,7 +346,7 @@ impl<S: Source + 'static> Worker<S> {
                 return;
             }
             // The store may take no more connections than the others.
-            if shared.connections.is_surplus(self.number) && shared.queue.has_no_peers() {
+            if shared.is_surplus(self.number) {
                 return shared.queue.give_back(transfer.remaining());
             }
         }

@@ -144,7 +144,6 @@ impl<S: Source + 'static> WorkerThread<S> {
         if self.number == 0 {
             spawn_local(Arc::clone(shared).hedge_for_earlier_readers());
         }
-        let for_peers = if shared.peers.is_some() { shared.connections_with_peers } else { 0 };
         let (mut tasks, mut nth, mut limit) = (JoinSet::new(), 0, 0);
         let worker = |number: u32| {
             let threads = self.threads;
@@ -162,13 +161,10 @@ impl<S: Source + 'static> WorkerThread<S> {
                 (active, with_spare) = shared.connections.next_limit(limit), if !has_reserved => {
                     limit = active;
                     if self.number == 0 {
-                        shared.queue.set_connections(active.max(shared.connections_with_peers));
+                        shared.set_active_connections(active);
                     }
-                    while nth * self.threads + self.number < with_spare.max(for_peers) {
-                        let number = nth * self.threads + self.number;
-                        if !reserved.contains(&number) {
-                            tasks.spawn_local(worker(number).run());
-                        }
+                    while nth * self.threads + self.number < (with_spare + shared.peer_slots).min(reserved.start) {
+                        tasks.spawn_local(worker(nth * self.threads + self.number).run());
                         nth += 1;
                     }
                 }

@@ -22,6 +22,10 @@ const PAUSE: Backoff = Backoff::new(Duration::from_millis(50), MAX_PAUSE);
 const MAX_BUSY_PEERS: u32 = 2;
 /// Age from which an announcement no longer proves that a node lacks a block.
 const AVAILABILITY_TTL: Duration = Duration::from_secs(1);
+/// Time that an owner has for a block, in reads from the origin: it may have to finish another one first.
+const OWNER_READS: u32 = 4;
+/// Longest duration of a read that counts for this: the origin may have stalled.
+const MAX_READ_TIME: Duration = Duration::from_secs(30);
 
 /// State of the lookup of one block.
 #[derive(Debug)]
@@ -251,7 +255,9 @@ impl PeerScheduler {
     }
 
     fn has_timed_out(&self, lookup: &BlockLookup, now: Instant) -> bool {
-        let timeout = self.in_flight.scale_timeout(FALLBACK_TIMEOUT);
+        let read_time = self.origin_limit.read_time(self.files.len(lookup.at)).unwrap_or_default();
+        let timeout =
+            self.in_flight.scale_timeout(FALLBACK_TIMEOUT).max(read_time.min(MAX_READ_TIME) * OWNER_READS);
         now.saturating_duration_since(lookup.began) >= timeout
     }
 

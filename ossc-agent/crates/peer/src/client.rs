@@ -196,7 +196,10 @@ impl Peers {
         let (mut scheduler, now) = (self.inner.scheduler(), Instant::now());
         for block in blocks.clone().map(BlockIndex) {
             scheduler.stats.bytes.no_peers += scheduler.files.len((file, block));
-            scheduler.start_origin_read((file, block), now);
+            match block.0 == blocks.start {
+                true => scheduler.start_origin_read((file, block), now),
+                false => scheduler.in_flight.start_continuation((file, block), now),
+            }
         }
         OriginLease { inner: Arc::clone(&self.inner), file, blocks }
     }

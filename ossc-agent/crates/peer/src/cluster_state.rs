@@ -14,6 +14,7 @@ pub(super) use self::ownership::Ownership;
 pub(super) use self::peer_table::{Node, PeerTable};
 pub(super) use self::shared_files::SharedFiles;
 use super::id::{Name, ObjectId};
+use super::origin_limit::OriginReport;
 use ossc_base::{BlockIndex, FileId};
 
 /// How long a node that joins others owns no blocks, until all nodes know it.
@@ -35,7 +36,7 @@ pub(super) type BlockId = (FileId, BlockIndex);
 /// simulations.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Most blocks read from the origin at a time.
+    /// Most blocks read from the origin at a time: the limit of the connection controller.
     pub origin_slots: u32,
     /// Most blocks requested from peers at a time.
     pub peer_slots: u32,
@@ -54,7 +55,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            origin_slots: 16,
+            origin_slots: 4,
             peer_slots: 16,
             max_speculative: 4,
             per_peer: 4,
@@ -81,4 +82,6 @@ pub struct PeerAnnouncement {
     pub haves: Vec<(ObjectId, Vec<u64>)>,
     /// Zone of the node, if it has one.
     pub zone: Option<Name>,
+    /// What it reads from the origin. Nodes of earlier versions do not report it.
+    pub origin: Option<OriginReport>,
 }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
@@ -12,6 +13,7 @@ use super::cluster_state::NodeIndex;
 use super::config::TestHooks;
 use super::connection_pool::ConnectionPool;
 use super::id::{Name, ObjectId};
+use super::origin_limit::MEASURE_INTERVAL;
 use super::refusal::RefusalLog;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
@@ -42,6 +44,8 @@ pub(super) struct PeerContext {
     pub(super) hashes: Mutex<HashMap<(FileId, BlockIndex), String>>,
     /// Set when all members have answered once, or the time for discovery is over.
     pub(super) discovered: OnceLock<()>,
+    /// Bytes that have arrived from the origin.
+    pub(super) origin_bytes: AtomicU64,
     pub(super) test_hooks: TestHooks,
     /// Hashes from the manifest, by file and block; None without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
@@ -70,6 +74,22 @@ pub(super) struct BlockProvenance {
 impl PeerContext {
     pub(super) fn scheduler(&self) -> MutexGuard<'_, PeerScheduler> {
         lock(&self.scheduler)
+    }
+
+    /// Measures what this node reads from the origin, until the runtime shuts down.
+    pub(super) async fn measure_origin(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(MEASURE_INTERVAL).await;
+            let may_read_more = {
+                let mut scheduler = self.scheduler();
+                let before = scheduler.max_origin_reads();
+                scheduler.measure_origin(self.origin_bytes.load(Ordering::Relaxed), Instant::now());
+                scheduler.max_origin_reads() > before
+            };
+            if may_read_more {
+                self.wake();
+            }
+        }
     }
 
     /// Hash that the manifest lists for a block.
@@ -145,12 +165,13 @@ impl PeerContext {
 
     /// Headers and body of a `have` reply: the blocks that this node has.
     pub(super) fn availability_reply(&self) -> (Vec<(&'static str, String)>, Vec<u8>) {
-        let (objects, draining, zone) = {
+        let (objects, draining, zone, origin) = {
             let scheduler = self.scheduler();
             let files = self.store.files().iter();
             let objects: Vec<_> =
                 files.filter_map(|file| Some((scheduler.files.object(file.id())?, file))).collect();
-            (objects, scheduler.nodes[NodeIndex::ME].is_draining, scheduler.settings.zone.clone())
+            let zone = scheduler.settings.zone.clone();
+            (objects, scheduler.nodes[NodeIndex::ME].is_draining, zone, scheduler.origin_report())
         };
         let words: Vec<_> = objects.iter().map(|(_, file)| file.ready().snapshot()).collect();
         let haves = objects.iter().zip(&words).filter(|((_, file), _)| file.layout().block_count() > 0);
@@ -164,6 +185,7 @@ impl PeerContext {
             ("x-ossc-age-ms", self.started.elapsed().as_millis().to_string()),
             ("x-ossc-draining", u8::from(draining).to_string()),
             ("x-ossc-queue", self.upload_slots.queue().to_string()),
+            ("x-ossc-origin", origin.to_header()),
         ];
         headers.extend(zone.map(|zone| ("x-ossc-zone", zone.to_string())));
         (headers, body)

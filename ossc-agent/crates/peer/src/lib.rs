@@ -25,6 +25,7 @@ mod id;
 pub mod manifest;
 mod membership;
 mod order_exchange;
+pub mod origin_limit;
 mod piece_picker;
 mod placement;
 pub mod probe;
@@ -42,6 +43,7 @@ mod tests;
 mod upload_slots;
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -114,8 +116,8 @@ impl std::fmt::Debug for Peers {
 
 impl Peers {
     /// Starts the server and the discovery of peers. Called by the agent after it has laid out the store. `buckets` are
-    /// those of the sources, as parts of the object ids, `connections` is the number of blocks that `fetch` transfers at
-    /// a time, and `audit` gets a line for each request to a peer.
+    /// those of the sources, as parts of the object ids, `peer_slots` is the most blocks that are requested from
+    /// peers at a time, and `audit` gets a line for each request to a peer.
     ///
     /// # Errors
     /// If the address cannot be listened on, or a key, certificate or manifest cannot be used.
@@ -123,7 +125,7 @@ impl Peers {
         config: &Config,
         buckets: &[String],
         store: Arc<Store>,
-        connections: u32,
+        peer_slots: u32,
         audit: Option<AuditLog>,
     ) -> Result<Self, Error> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
@@ -153,10 +155,8 @@ impl Peers {
         let expected_hashes =
             config.manifest.as_ref().map(|files| expected_hashes(files, bucket, &store)).transpose()?;
         let started = Instant::now();
-        // Some connections are reserved for the origin, because peers wait for the blocks that this node reads.
         let settings = cluster_state::Settings {
-            peer_slots: (connections / 2).clamp(1, 16),
-            origin_slots: connections.saturating_sub(connections / 2).clamp(1, 64),
+            peer_slots,
             zone: config.zone.clone(),
             any_holder: !config.test_hooks.owners_only,
             ..cluster_state::Settings::default()
@@ -176,6 +176,7 @@ impl Peers {
             suspects: Mutex::default(),
             hashes: Mutex::default(),
             discovered: OnceLock::new(),
+            origin_bytes: AtomicU64::new(0),
             test_hooks: config.test_hooks,
             expected_hashes,
             store,
@@ -193,6 +194,7 @@ impl Peers {
             let inner = Arc::clone(&inner);
             async move { inner.auth.reload_periodically().await }
         });
+        runtime.spawn(Arc::clone(&inner).measure_origin());
         if config.gossip && config.advertise.is_none() && address.ip().is_unspecified() {
             return Err(Error::UnspecifiedAddress(address));
         }
@@ -250,6 +252,40 @@ impl Peers {
     #[must_use]
     pub fn origin_share(&self) -> f64 {
         self.inner.scheduler().origin_share()
+    }
+
+    /// Sets the number of reads from the origin that the connection controller of this node allows.
+    pub fn set_origin_slots(&self, slots: u32) {
+        self.inner.scheduler().set_origin_slots(slots);
+    }
+
+    /// Number of nodes among which the blocks are divided, at least 1.
+    #[must_use]
+    pub fn owner_count(&self) -> u64 {
+        self.inner.scheduler().ownership.owner_count()
+    }
+
+    /// Counts bytes that have arrived from the origin.
+    pub fn on_origin_bytes(&self, bytes: u64) {
+        self.inner.origin_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Has all nodes read less, because the origin has throttled this one.
+    pub fn on_throttled(&self) {
+        self.inner.scheduler().on_throttled(Instant::now());
+    }
+
+    /// Whether more reads from the origin are in flight than this node may have.
+    #[must_use]
+    pub fn has_surplus_reads(&self) -> bool {
+        let scheduler = self.inner.scheduler();
+        scheduler.fetches().0 > scheduler.max_demanded_reads()
+    }
+
+    /// Whether a waiting reader may get `bytes` of a block from the origin, besides the whole block. If so, they are counted.
+    #[must_use]
+    pub fn try_hedge(&self, at: (FileId, BlockIndex), bytes: u64) -> bool {
+        self.inner.scheduler().try_hedge(at, bytes, Instant::now())
     }
 
     /// Bytes by source so far, and the requests to peers.

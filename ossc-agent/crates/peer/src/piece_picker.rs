@@ -11,8 +11,9 @@ use super::cluster_state::{BlockId, BlockSource, NodeIndex};
 use super::scheduler::PeerScheduler;
 use ossc_base::{BlockIndex, FileId};
 
-/// Most wanted blocks that are scanned for one choice: a window of 4 GiB in blocks of 2 MiB, and as much again.
-const MAX_SCANNED_BLOCKS: usize = 4096;
+/// Most wanted blocks that are scanned for one choice, besides those that other nodes are reading: a window of 4 GiB in blocks
+/// of 2 MiB, and as much again.
+const MAX_SCANNED_BLOCKS: u64 = 4096;
 
 /// How far this node reads its own blocks ahead of the most advanced peer, bytes. Slow nodes read further ahead.
 const LOOK_AHEAD: u64 = 8 << 30;
@@ -22,9 +23,12 @@ const WINDOW: u64 = 4 << 30;
 const MAX_WINDOW_DIVISOR: u64 = 32;
 /// Lower bound of this limit, in blocks.
 const MIN_WINDOW_BLOCKS: u64 = 32;
+/// Both distances are at least this many times what all nodes read from the origin at a time. The blocks before these are on
+/// their way to the peers, and the nodes own unequal parts of a window.
+const WINDOWS_PER_FLIGHT: u64 = 4;
 /// Both distances at the start of a load: 1/800 of it. All nodes start at once, and the blocks that they read together
 /// arrive together. With a larger value, the first blocks, which readers wait for, arrive late; with a smaller one, a
-/// fast path to the origin is idle.
+/// fast path to the origin is idle. They always cover the reads that the nodes may have in flight.
 const INITIAL_WINDOW_DIVISOR: u64 = 800;
 /// Upper bound of the initial distance, bytes, and lower bound, in blocks.
 const MAX_INITIAL_WINDOW: u64 = 1 << 30;
@@ -48,14 +52,13 @@ const FROM_HOLDER: BlockSource = BlockSource::Peer { is_speculative: false };
 const SPECULATIVE: BlockSource = BlockSource::Peer { is_speculative: true };
 
 impl PeerScheduler {
-    /// Claims a block that a reader waits for. False if no slot is free: some connections are reserved for reads from
-    /// the origin, so that peers that wait for this node get their blocks.
+    /// Claims a block that a reader waits for. False if no slot is free for its source.
     pub fn claim(&mut self, at: (FileId, BlockIndex), now: Instant) -> bool {
         self.refresh(now);
         let source = match self.should_read_origin(at, now) {
-            true => BlockSource::Origin,
+            true if self.in_flight.origin_count() < self.max_demanded_reads() => BlockSource::Origin,
             false if self.in_flight.peer_count() < self.settings.peer_slots => FROM_HOLDER,
-            false => return false,
+            _ => return false,
         };
         self.in_flight.start(at, source, now);
         true
@@ -83,11 +86,11 @@ impl PeerScheduler {
         let own_turn = self.ownership.own_index() % nodes;
         let origin_free = self.in_flight.origin_count() < self.max_origin_reads();
         let mut peer_free = self.in_flight.peer_count() < self.settings.peer_slots;
-        let speculative = self.in_flight.count(|source| source == SPECULATIVE);
-        let may_speculate = speculative < self.settings.max_speculative;
+        let may_speculate = self.in_flight.speculative_count() < self.settings.max_speculative;
         let mut limits = None;
         let mut best: Option<BestBlock> = None;
-        for at in wanted.take(MAX_SCANNED_BLOCKS) {
+        let scanned = usize::try_from(MAX_SCANNED_BLOCKS + self.cluster_reads()).unwrap_or(usize::MAX);
+        for at in wanted.take(scanned) {
             if !peer_free && !origin_free {
                 break;
             }
@@ -124,12 +127,11 @@ impl PeerScheduler {
         best.map(|best| (best.at, best.source))
     }
 
-    /// Most concurrent reads from the origin. All nodes share the path to it, so together they read twice as many blocks
-    /// as one node alone. More reads are no faster, and delay every block that other nodes wait for.
-    fn max_origin_reads(&self) -> u32 {
-        let nodes = u32::try_from(self.ownership.owner_count()).unwrap_or(u32::MAX);
-        // One block is read while the next one is requested.
-        (2 * self.settings.origin_slots).div_ceil(nodes).max(2).min(self.settings.origin_slots)
+    /// About how many blocks all nodes read from the origin at a time.
+    fn cluster_reads(&self) -> u64 {
+        let all_alike = u64::from(self.max_origin_reads()) * self.ownership.owner_count();
+        let limit = self.origin_limit.cluster_reads(self.settings.origin_slots);
+        limit.map_or(all_alike, |limit| all_alike.min(limit.into()))
     }
 
     /// Positions up to which this node reads its own blocks, and requests others from peers. The first missing block of
@@ -139,10 +141,11 @@ impl PeerScheduler {
         let (load, block) = (self.files.total_bytes(), self.files.max_block_bytes());
         let most = (load / MAX_WINDOW_DIVISOR).max(MIN_WINDOW_BLOCKS * block);
         // Even of a small model, each node has some own blocks to read, and others to request.
-        let least = 4 * self.ownership.owner_count() * bytes;
+        let in_flight = self.cluster_reads().saturating_mul(block).min(load);
+        let least = (4 * self.ownership.owner_count() * bytes).max(WINDOWS_PER_FLIGHT * in_flight);
         let initial = (load / INITIAL_WINDOW_DIVISOR).max(MIN_INITIAL_WINDOW_BLOCKS * block);
-        let grown =
-            initial.min(MAX_INITIAL_WINDOW) + WINDOW_GROWTH_PER_BLOCK * self.in_flight.completed * bytes;
+        let grown = initial.min(MAX_INITIAL_WINDOW).max(in_flight)
+            + WINDOW_GROWTH_PER_BLOCK * self.in_flight.completed * bytes;
         let ahead = LOOK_AHEAD.min(most).max(least).min(grown);
         let ahead = ahead * (1 + SLOW_NODE_LOOK_AHEAD * self.ownership.slowdown_factor());
         let window = WINDOW.min(most).max(least).min(grown);

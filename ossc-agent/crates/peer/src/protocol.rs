@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::cluster_state::PeerAnnouncement;
 use super::id::{Name, ObjectId};
+use super::origin_limit::OriginReport;
 use super::request::{BlockRequest, HOLD_TIMEOUT, MAX_HOPS, Role};
 use ossc_base::BlockIndex;
 
@@ -66,6 +67,7 @@ pub(super) struct ResponseHead {
     pub(super) age: Option<Duration>,
     pub(super) draining: bool,
     pub(super) zone: Option<Name>,
+    pub(super) origin: Option<OriginReport>,
     /// Why the peer refuses this node, with status 403.
     pub(super) refused: Option<String>,
     pub(super) signature: Option<String>,
@@ -230,6 +232,7 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
         age: fields.millis("x-ossc-age-ms")?,
         draining: fields.text("x-ossc-draining")? == Some("1"),
         zone: fields.parse("x-ossc-zone")?,
+        origin: fields.text("x-ossc-origin")?.and_then(OriginReport::from_header),
         refused: fields.text("x-ossc-refused")?.map(str::to_owned),
         signature: fields.text("x-ossc-proof")?.map(str::to_owned),
         body_hash: fields.text("x-ossc-body")?.map(str::to_owned),
@@ -321,6 +324,7 @@ pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<Pe
         queue: reply.queue.unwrap_or(0),
         haves,
         zone: reply.zone.clone(),
+        origin: reply.origin,
     })
 }
 

@@ -19,6 +19,7 @@ use super::cluster_state::{
     BlockId, BlockSource, InFlight, NodeIndex, Ownership, PeerAnnouncement, PeerTable, Settings, SharedFiles,
 };
 use super::id::{Name, ObjectId};
+use super::origin_limit::{OriginLimit, OriginMeter, OriginReport};
 use super::placement::Ranks;
 use super::stats::PeerStats;
 use ossc_base::{BlockIndex, FileId, Layout};
@@ -26,6 +27,13 @@ use ossc_base::{BlockIndex, FileId, Layout};
 /// Time after which a block that no peer delivers may be read from the origin, within the budget. It is eight times the
 /// average duration of a block, if that is longer.
 pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads beyond a node's part of the cluster's limit, which may be small, so that a reader need not wait for one to end.
+const READS_FOR_READERS: u32 = 2;
+/// All nodes together hedge at most one in this many bytes of the load for their readers.
+const HEDGE_RATIO: u64 = 25;
+/// Bytes that each node may hedge, even of a small model.
+const MIN_HEDGED_BYTES: u64 = 1 << 20;
 
 /// Scheduler state of this node. Other modules of the exchange read and update its parts directly.
 pub struct PeerScheduler {
@@ -40,6 +48,10 @@ pub struct PeerScheduler {
     /// Blocks that are fetched only from the origin.
     pub(super) origin_only: HashSet<BlockId>,
     pub(super) budget: OriginFallbackBudget,
+    pub(super) origin_limit: OriginLimit,
+    origin_meter: OriginMeter,
+    /// Bytes that were requested from the origin for readers, besides their blocks.
+    hedged_bytes: u64,
     pub(super) stats: PeerStats,
 }
 
@@ -64,6 +76,9 @@ impl PeerScheduler {
             taken_over: HashSet::new(),
             origin_only: HashSet::new(),
             budget: OriginFallbackBudget::new(files.total_bytes(), files.max_block_bytes(), now),
+            origin_limit: OriginLimit::new(now),
+            origin_meter: OriginMeter::default(),
+            hedged_bytes: 0,
             stats: PeerStats::default(),
             settings,
             files,
@@ -135,11 +150,63 @@ impl PeerScheduler {
         &self.nodes[node].name
     }
 
+    // Reads from the origin.
+
+    /// Sets the number of reads that the connection controller of this node allows.
+    pub fn set_origin_slots(&mut self, slots: u32) {
+        self.settings.origin_slots = slots;
+    }
+
+    /// Most reads of this node at a time: what its controller allows, within its part of the cluster's limit.
+    #[must_use]
+    pub fn max_origin_reads(&self) -> u32 {
+        self.origin_limit.own_reads(self.settings.origin_slots)
+    }
+
+    /// The same with the reads that only waiting readers may add.
+    pub(super) fn max_demanded_reads(&self) -> u32 {
+        self.max_origin_reads().saturating_add(READS_FOR_READERS).min(self.settings.origin_slots)
+    }
+
+    /// Records that `bytes` have arrived from the origin so far. Due at each [`super::origin_limit::MEASURE_INTERVAL`].
+    pub fn measure_origin(&mut self, bytes: u64, now: Instant) {
+        self.refresh(now);
+        let load = self.origin_meter.measure(bytes, self.in_flight.origin_count(), now);
+        self.origin_limit.on_load(load, self.settings.origin_slots, now);
+    }
+
+    /// Records that the origin has throttled this node.
+    pub fn on_throttled(&mut self, now: Instant) {
+        self.refresh(now);
+        self.origin_limit.on_throttled(self.settings.origin_slots, now);
+    }
+
+    /// What this node announces about the origin.
+    #[must_use]
+    pub fn origin_report(&self) -> OriginReport {
+        self.origin_limit.report()
+    }
+
+    /// Whether a waiting reader may get `bytes` of a block from the origin, besides the whole block. If so, they are counted. A
+    /// peer that has the block sends it sooner.
+    pub(super) fn try_hedge(&mut self, at: BlockId, bytes: u64, now: Instant) -> bool {
+        self.refresh(now);
+        let budget = self.files.total_bytes() / HEDGE_RATIO / self.ownership.owner_count();
+        let is_allowed = self.hedged_bytes + bytes <= budget.max(MIN_HEDGED_BYTES)
+            && bytes < self.files.len(at)
+            && self.holders(at, now).next().is_none();
+        self.hedged_bytes += if is_allowed { bytes } else { 0 };
+        is_allowed
+    }
+
     // Nodes that can send a block.
 
-    /// Computes the owners of blocks again, if they may have changed.
+    /// Computes the owners of blocks again if they may have changed, and what they read from the origin.
     pub(super) fn refresh(&mut self, now: Instant) {
-        self.ownership.refresh(&self.nodes, now);
+        if self.ownership.refresh(&self.nodes, now) {
+            let reports = self.ownership.owners().filter_map(|node| self.nodes[node].origin_report());
+            self.origin_limit.set_peers(self.nodes[NodeIndex::ME].weight, reports, now);
+        }
     }
 
     /// Nodes that are to read a block from the origin, the owner first.

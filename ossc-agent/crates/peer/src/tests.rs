@@ -19,5 +19,6 @@ pub(crate) fn announcement(name: &str, haves: Vec<(ObjectId, Vec<u64>)>) -> Peer
         queue: 0,
         haves,
         zone: None,
+        origin: None,
     }
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::{Queue, run_callbacks};
 use crate::parts::{Part, PartPolicy};
-use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Priority, millis};
+use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority, millis};
+use ossc_peer::PeerMode;
 
 /// How long a read counts as waiting for its parts, in milliseconds: 4 latencies of the most distant store.
 const DEMAND_MS: u64 = 1000;
@@ -75,21 +76,31 @@ impl Drop for Idle<'_> {
 
 impl Queue {
     /// Has the bytes of a read fetched before the rest of their blocks. Called before [`Self::request`]
-    /// for the same range. Does nothing for a reader of the whole file.
+    /// for the same range. Does nothing for a reader of the whole file. Among peers, the bytes are always hedged: the rest of
+    /// the block comes from its owner, so that the cluster reads it once.
     pub(crate) fn request_parts(&self, file: FileId, range: ByteRange, policy: PartPolicy) {
         let PartPolicy { part_bytes, may_hedge } = policy;
         let now = Instant::now();
+        let peers = self.peers.as_ref().filter(|peers| peers.mode() == PeerMode::Sharing);
         let has_parts = self.state.with(|state| {
             let Some(layout) = state.scheduler.layout(file) else { return false };
-            if state.closing || !state.parts.is_open() || !state.scheduler.is_single_read(file, range, now) {
+            if state.closing || !state.scheduler.is_single_read(file, range, now) {
                 return false;
             }
             for block in layout.blocks_of(range).map(BlockIndex) {
-                let is_claimed = state.scheduler.claim_block(file, block);
+                let is_claimed = peers.is_none() && state.scheduler.claim_block(file, block);
                 if is_claimed {
                     state.counts.count_blocks(Priority::Demand, 1);
                 }
-                if is_claimed || may_hedge && state.scheduler.is_in_flight(file, block) {
+                let is_hedged = || match peers {
+                    Some(peers) => {
+                        let slices = layout.slices_of(block, range.clip(layout.size())).count_ones();
+                        state.scheduler.pending(file, block.0..block.0 + 1) > 0
+                            && peers.try_hedge((file, block), u64::from(slices) * Layout::SLICE_BYTES)
+                    }
+                    None => state.scheduler.is_in_flight(file, block),
+                };
+                if is_claimed || may_hedge && is_hedged() {
                     state.parts.request(
                         (file, block, layout),
                         range.clip(layout.size()),
@@ -113,9 +124,14 @@ impl Queue {
         reads.into_iter().for_each(|(file, range)| self.request_parts(file, range, policy));
     }
 
-    /// To be called before peers are asked for a block. False if parts of it are queued or in flight.
-    pub(crate) fn begin_sharing(&self, file: FileId, block: BlockIndex) -> bool {
-        self.state.with(|state| state.parts.begin_sharing(file, block))
+    /// To be called before bytes of a peer are written to a block. False if parts of it are queued or in flight. It gets no new
+    /// ones until [`Self::end_peer_block`].
+    pub(crate) fn begin_peer_block(&self, file: FileId, block: BlockIndex) -> bool {
+        self.state.with(|state| state.parts.begin_peer_block(file, block))
+    }
+
+    pub(crate) fn end_peer_block(&self, file: FileId, block: BlockIndex) {
+        self.state.with(|state| state.parts.end_peer_block(file, block));
     }
 
     /// Whether a reader has just asked for parts.

@@ -3,7 +3,6 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::time::Instant;
 
 use tokio::time::timeout;
 
@@ -51,7 +50,7 @@ impl<S: Source + 'static> Worker<S> {
                 "request for a part of a block failed; its readers wait for the whole block"
             );
             if error.action == RetryAction::SlowDown {
-                shared.connections.with(|path| path.on_throttled(Instant::now()));
+                shared.on_throttled();
             }
         }
         shared.queue.end_part(&part, result.is_ok());

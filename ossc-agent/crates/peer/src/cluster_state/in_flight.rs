@@ -25,32 +25,45 @@ struct InFlightBlock {
     urgent: bool,
     /// Peer that was asked last.
     asked: Option<NodeIndex>,
+    /// It comes with the request for the block before it.
+    is_continuation: bool,
 }
 
 /// Blocks in flight, and how long earlier ones took.
 #[derive(Default)]
 pub(crate) struct InFlight {
     blocks: HashMap<BlockId, InFlightBlock>,
+    /// Number of these blocks by source, without continuations.
+    origin_reads: u32,
+    from_holders: u32,
+    speculative: u32,
     /// Average time of a block from its choice to its end, and the number of completed blocks.
     ewma_latency: Duration,
     pub(crate) completed: u64,
 }
 
 impl InFlight {
-    /// Number of blocks from some sources.
-    pub(crate) fn count(&self, is_counted: impl Fn(BlockSource) -> bool) -> u32 {
-        let counted = self.blocks.values().filter(|block| is_counted(block.source)).count();
-        u32::try_from(counted).unwrap_or(u32::MAX)
-    }
-
-    /// Number of blocks from the origin.
+    /// Number of requests to the origin.
     pub(crate) fn origin_count(&self) -> u32 {
-        self.count(|source| source == BlockSource::Origin)
+        self.origin_reads
     }
 
     /// Number of blocks from peers.
     pub(crate) fn peer_count(&self) -> u32 {
-        self.count(|source| source != BlockSource::Origin)
+        self.from_holders + self.speculative
+    }
+
+    /// Number of those that no peer was known to have.
+    pub(crate) fn speculative_count(&self) -> u32 {
+        self.speculative
+    }
+
+    fn counter(&mut self, source: BlockSource) -> &mut u32 {
+        match source {
+            BlockSource::Origin => &mut self.origin_reads,
+            BlockSource::Peer { is_speculative: false } => &mut self.from_holders,
+            BlockSource::Peer { is_speculative: true } => &mut self.speculative,
+        }
     }
 
     /// Source of a block, if it is in flight.
@@ -60,9 +73,24 @@ impl InFlight {
 
     /// Records that the fetch of a block begins, or continues from another source.
     pub(crate) fn start(&mut self, at: BlockId, source: BlockSource, now: Instant) {
-        let new = InFlightBlock { source, since: now, urgent: false, asked: None };
-        let block = self.blocks.entry(at).or_insert(new);
-        (block.source, block.asked) = (source, None);
+        self.insert(at, source, false, now);
+    }
+
+    /// Records a block that comes from the origin with the request for the block before it.
+    pub(crate) fn start_continuation(&mut self, at: BlockId, now: Instant) {
+        self.insert(at, BlockSource::Origin, true, now);
+    }
+
+    fn insert(&mut self, at: BlockId, source: BlockSource, is_continuation: bool, now: Instant) {
+        let (since, urgent) = self.remove(at).map_or((now, false), |block| (block.since, block.urgent));
+        *self.counter(source) += u32::from(!is_continuation);
+        self.blocks.insert(at, InFlightBlock { source, since, urgent, asked: None, is_continuation });
+    }
+
+    fn remove(&mut self, at: BlockId) -> Option<InFlightBlock> {
+        let block = self.blocks.remove(&at)?;
+        *self.counter(block.source) -= u32::from(!block.is_continuation);
+        Some(block)
     }
 
     /// Marks those of these blocks that are in flight as urgent, because a reader waits for them.
@@ -91,7 +119,7 @@ impl InFlight {
 
     /// Removes a block that is ready or was given up.
     pub(crate) fn finish(&mut self, at: BlockId, now: Instant) {
-        let Some(finished) = self.blocks.remove(&at) else { return };
+        let Some(finished) = self.remove(at) else { return };
         let took = now.saturating_duration_since(finished.since);
         self.ewma_latency =
             if self.ewma_latency.is_zero() { took } else { self.ewma_latency * 15 / 16 + took / 16 };
@@ -128,6 +156,16 @@ mod tests {
         assert_eq!((in_flight.origin_count(), in_flight.completed, in_flight.source(AT)), (0, 1, None));
         assert_eq!(in_flight.scale_timeout(Duration::from_secs(5)), Duration::from_secs(24));
         assert_eq!(in_flight.scale_timeout(Duration::from_secs(50)), Duration::from_secs(50));
+    }
+
+    #[test]
+    fn a_request_for_several_blocks_is_one_read() {
+        let (mut in_flight, now, next) = (InFlight::default(), Instant::now(), (AT.0, BlockIndex(8)));
+        in_flight.start(AT, BlockSource::Origin, now);
+        in_flight.start_continuation(next, now);
+        assert_eq!((in_flight.origin_count(), in_flight.source(next)), (1, Some(BlockSource::Origin)));
+        [next, AT].into_iter().for_each(|at| in_flight.finish(at, now));
+        assert_eq!(in_flight.origin_count(), 0);
     }
 
     #[test]

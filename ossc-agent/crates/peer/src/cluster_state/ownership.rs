@@ -41,10 +41,10 @@ impl Ownership {
         self.checked = None;
     }
 
-    /// Computes the owners of blocks again, if they may have changed.
-    pub(crate) fn refresh(&mut self, nodes: &PeerTable, now: Instant) {
+    /// Computes the owners of blocks again, if they may have changed. False if no node has changed.
+    pub(crate) fn refresh(&mut self, nodes: &PeerTable, now: Instant) -> bool {
         if self.checked.is_some_and(|checked| now < checked + REFRESH_INTERVAL) {
-            return;
+            return false;
         }
         self.checked = Some(now);
         let eligible = || nodes.iter().filter(|(_, node)| node.is_eligible_owner());
@@ -60,6 +60,12 @@ impl Ownership {
             (self.owners, self.changed) = (owners, now);
             self.ranks.iter_mut().for_each(|blocks| blocks.fill(None));
         }
+        true
+    }
+
+    /// Nodes that can own blocks.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = NodeIndex> {
+        self.owners.iter().map(|owner| owner.node)
     }
 
     /// Number of nodes that can own blocks, at least 1.

@@ -9,6 +9,7 @@ use super::shared_files::{LoadProgress, SharedFiles};
 use super::{JOIN_DELAY, NodeIndex, PeerAnnouncement};
 use crate::circuit_breaker::CLOSED_BREAKER;
 use crate::id::Name;
+use crate::origin_limit::OriginReport;
 use crate::request::RequestOutcome;
 use crate::stats::{PeerState, PeerSummary};
 use ossc_flow::CircuitBreaker;
@@ -43,6 +44,8 @@ pub(crate) struct Node {
     /// It did not answer the last poll.
     pub(crate) is_silent: bool,
     progress: LoadProgress,
+    /// What it has last reported about the origin.
+    origin: Option<OriginReport>,
     /// Requests to it that are not completely answered.
     outstanding_requests: u32,
     /// Length of its upload queue, as last reported.
@@ -93,6 +96,7 @@ impl PeerTable {
             heard: None,
             is_silent: false,
             progress: LoadProgress::default(),
+            origin: None,
             outstanding_requests: 0,
             queue: 0,
             asked: 0,
@@ -125,7 +129,7 @@ impl PeerTable {
         zone: Option<&Name>,
         now: Instant,
     ) -> Option<NodeIndex> {
-        let PeerAnnouncement { name, weight, age, draining, queue, haves, .. } = announcement;
+        let PeerAnnouncement { name, weight, age, draining, queue, haves, origin, .. } = announcement;
         let started = now.checked_sub(age).unwrap_or(now);
         let index = match self.find(&name) {
             Some(NodeIndex::ME) => return None,
@@ -141,7 +145,7 @@ impl PeerTable {
             node.started = started;
         }
         (node.weight, node.is_draining, node.queue, node.progress) = (weight, draining, queue, progress);
-        (node.is_alive, node.is_silent, node.heard) = (true, false, Some(now));
+        (node.is_alive, node.is_silent, node.heard, node.origin) = (true, false, Some(now), origin);
         node.breaker.on_reply();
         Some(index)
     }
@@ -204,6 +208,11 @@ impl Node {
     pub(crate) fn is_eligible_owner(&self) -> bool {
         let is_me = self.heard.is_none() && self.is_alive;
         !self.is_draining && (is_me || self.is_reliable())
+    }
+
+    /// Weight and latest report of a peer that still lacks blocks.
+    pub(crate) fn origin_report(&self) -> Option<(f64, OriginReport)> {
+        Some((self.weight, self.origin.filter(|_| !self.progress.is_complete)?))
     }
 
     /// Takes no more blocks from the node. True if it was not quarantined before.

@@ -38,8 +38,8 @@ fn announcement(name: &str, has_all: bool) -> PeerAnnouncement {
 fn pick_blocks(scheduler: &mut PeerScheduler, most: usize, now: Instant) -> Vec<u32> {
     let mut taken = Vec::new();
     while taken.len() < most {
-        let free: Vec<_> = (0..BLOCKS).filter(|block| !taken.contains(block)).collect();
-        let mut wanted = free.into_iter().map(|block| (FileId(0), BlockIndex(block)));
+        let mut wanted =
+            (0..BLOCKS).filter(|block| !taken.contains(block)).map(|block| (FileId(0), BlockIndex(block)));
         match scheduler.pick_block(&mut wanted, now) {
             Some((_, block)) => taken.push(block.0),
             None => break,
@@ -108,7 +108,7 @@ fn each_node_begins_a_group_at_its_own_place() {
 #[test]
 fn own_share_is_read_in_order_and_near_the_frontier() {
     let now = Instant::now();
-    let mut scheduler = node("me", 1.0, Settings { max_speculative: 0, ..roomy() }, now);
+    let mut scheduler = node("me", 1.0, Settings { origin_slots: 2, max_speculative: 0, ..roomy() }, now);
     scheduler.on_announcement(announcement("other", false), now);
     scheduler.refresh(now);
     let own: Vec<_> = (0..BLOCKS)
@@ -153,4 +153,51 @@ fn absurdly_many_nodes_are_not_kept_count_of() {
     assert_eq!(hear(&mut scheduler, most), None);
     assert!(scheduler.find(&"node-32768".parse().unwrap()).is_none());
     assert!(hear(&mut scheduler, 7).is_some(), "those that are known are still heard");
+}
+
+#[test]
+fn blocks_that_readers_wait_for_keep_the_limit_of_the_controller() {
+    let now = Instant::now();
+    let mut scheduler = node("me", 1.0, Settings { peer_slots: 0, ..roomy() }, now);
+    scheduler.on_announcement(announcement("other", false), now);
+    let mut blocks = (0..BLOCKS).map(|block| (FileId(0), BlockIndex(block)));
+    for slots in [3, 200] {
+        scheduler.set_origin_slots(slots);
+        blocks.by_ref().take(1000).for_each(|at| _ = scheduler.claim(at, now));
+        assert_eq!(scheduler.fetches(), (slots, 0));
+    }
+}
+
+#[test]
+fn readers_have_reads_beyond_the_part_of_their_node() {
+    let now = Instant::now();
+    let mut scheduler = node("me", 1.0, Settings { origin_slots: 8, peer_slots: 0, ..roomy() }, now);
+    let origin = Some(crate::origin_limit::OriginReport::default());
+    scheduler.on_announcement(PeerAnnouncement { origin, ..announcement("other", false) }, now);
+    (0..100).for_each(|block| _ = scheduler.claim((FileId(0), BlockIndex(block)), now));
+    assert_eq!((scheduler.max_origin_reads(), scheduler.fetches().0), (4, 6));
+}
+
+#[test]
+fn the_look_ahead_has_room_for_all_reads_of_the_controller() {
+    let now = Instant::now();
+    let mut scheduler = node("me", 1.0, Settings { origin_slots: 300, max_speculative: 0, ..roomy() }, now);
+    scheduler.on_announcement(announcement("other", false), now);
+    // The two nodes own about as many blocks of the first window.
+    let own = pick_blocks(&mut scheduler, 400, now).len();
+    assert!((250..=300).contains(&own), "{own}");
+}
+
+#[test]
+fn readers_hedge_only_blocks_that_no_peer_has_within_a_budget() {
+    let now = Instant::now();
+    let mut scheduler = node("me", 1.0, roomy(), now);
+    let mut peer = announcement("other", false);
+    peer.haves[0].1[0] = 1;
+    scheduler.on_announcement(peer, now);
+    let half = BlockSize::MIN_AUTOMATIC.bytes() / 2;
+    let hedged: Vec<_> =
+        (0..BLOCKS).filter(|block| scheduler.try_hedge((FileId(0), BlockIndex(*block)), half, now)).collect();
+    // Each of two nodes has 2 % of the model.
+    assert_eq!(hedged, (1..=BLOCKS / 25).collect::<Vec<_>>());
 }

@@ -1,0 +1,287 @@
+//! Limit for the reads from the origin that all nodes of a cluster have in flight. Pure; part of [`PeerScheduler`].
+//!
+//! The connection controller of each node decides how many blocks it reads at a time. It sees only its own throughput. On a
+//! path that the nodes share, that grows with each connection, at the cost of the others, and all would open ever more. So
+//! the nodes announce their reads and their throughput, and together take few more reads than the sum of the throughputs has
+//! needed. If each node has its own path, the sum grows with the reads, and the limit stays ahead of the controllers.
+//!
+//! Any node may change the limit, and announces it with a higher serial number. All nodes adopt the latest one, so they probe
+//! and back off together.
+//!
+//! [`PeerScheduler`]: super::scheduler::PeerScheduler
+
+mod meter;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+pub(super) use self::meter::OriginMeter;
+use super::membership::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
+
+/// Interval at which a node measures its load and checks the limit.
+pub const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A smaller ratio of two throughputs is noise.
+const MIN_GAIN: f64 = 1.2;
+/// A smaller ratio counts only if it lasts. The nodes measure at different times, so their sum is too high for a moment when
+/// some take throughput from others.
+const SURE_GAIN: f64 = 1.6;
+/// Reads that are tried for each one that the throughput has needed, and those that remain if they bring nothing.
+const STEP: (f64, f64) = (2.5, 1.75);
+/// The same once the origin has throttled a node.
+const SMALL_STEP: (f64, f64) = (1.5, 1.1);
+/// Share of the reads that remains after throttling, as in the connection controller.
+const BACKOFF: f64 = 0.75;
+/// Shortest time between two such reductions: the nodes hear of the first one, and their requests end.
+const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
+/// Time in which new connections are opened and measured.
+const TRIAL_TIME: Duration = Duration::from_millis(1500);
+/// Time from the end of a trial to the next probe, in trials.
+const TRIALS_PER_PROBE: u32 = 3;
+/// The nodes are at the limit if they use this share of it. With more, reads of an earlier limit are still in flight.
+const AT_LIMIT: Range<f64> = 0.75..1.5;
+/// Reads that each node may have, so that one block arrives while the next is requested. One remains after throttling.
+const MIN_READS: u32 = 2;
+
+/// What one node or all nodes read from the origin.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct OriginLoad {
+    /// Average number of reads in flight.
+    pub reads: f64,
+    /// Bytes per second.
+    pub rate: f64,
+}
+
+/// The limit of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct ClusterLimit {
+    /// Number of changes so far.
+    pub serial: u64,
+    /// Most reads of all nodes together.
+    pub reads: u32,
+    /// Value to which `reads` returns unless the throughput grows.
+    pub fallback: u32,
+    /// The throughput to exceed, and the reads that it needs.
+    pub base: OriginLoad,
+    /// The origin has throttled a node.
+    pub was_throttled: bool,
+}
+
+/// What a node announces about the origin.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct OriginReport {
+    /// Its own load.
+    pub load: OriginLoad,
+    /// The latest limit that it knows; `None` before the first measurement.
+    pub limit: Option<ClusterLimit>,
+}
+
+/// This node's view of the limit.
+pub(super) struct OriginLimit {
+    own: OriginReport,
+    /// When the limit changed last, and when it fell last because of throttling.
+    changed: Instant,
+    backed_off: Option<Instant>,
+    /// Highest throughput since the limit has taken effect.
+    peak_rate: f64,
+    /// Since when the throughput is above that of the limit's base.
+    gaining: Option<Instant>,
+    /// Number and load of the peers that share the limit.
+    peers: (u32, OriginLoad),
+    /// This node's part of the limit.
+    share: f64,
+}
+
+impl OriginLimit {
+    pub(super) fn new(now: Instant) -> Self {
+        let (own, peers) = Default::default();
+        Self { own, changed: now, backed_off: None, peak_rate: 0.0, gaining: None, peers, share: 1.0 }
+    }
+
+    pub(super) fn report(&self) -> OriginReport {
+        self.own
+    }
+
+    /// Sets the peers that share the limit, each with its weight and its latest report. This node has `weight`.
+    pub(super) fn set_peers(
+        &mut self,
+        weight: f64,
+        peers: impl Iterator<Item = (f64, OriginReport)>,
+        now: Instant,
+    ) {
+        let (mut count, mut load, mut weights) = (0, OriginLoad::default(), weight);
+        for (weight, report) in peers {
+            (count, load, weights) = (count + 1, load + report.load, weights + weight);
+            let order = |limit: Option<ClusterLimit>| limit.map(|limit| (limit.serial, Reverse(limit.reads)));
+            if let Some(limit) = report.limit.filter(|_| order(report.limit) > order(self.own.limit)) {
+                self.adopt(limit, now);
+            }
+        }
+        (self.peers, self.share) = ((count, load), if weights > 0.0 { weight / weights } else { 1.0 });
+        if count == 0 {
+            self.own.limit = None;
+        }
+    }
+
+    /// Most reads of all nodes; `None` if no peer shares the limit. The controller of this node allows it `wanted` reads. The
+    /// cluster begins with as many, as one node would.
+    pub(super) fn cluster_reads(&self, wanted: u32) -> Option<u32> {
+        (self.peers.0 > 0).then(|| self.own.limit.map_or(wanted, |limit| limit.reads))
+    }
+
+    /// Most reads of this node, whose controller allows it `wanted`.
+    pub(super) fn own_reads(&self, wanted: u32) -> u32 {
+        let Some(reads) = self.cluster_reads(wanted) else { return wanted };
+        let least = self.own.limit.map_or(MIN_READS, ClusterLimit::min_reads);
+        count(f64::from(reads) * self.share).max(least).min(wanted)
+    }
+
+    /// Time that one read takes for `bytes`; `None` while nothing arrives.
+    pub(super) fn read_time(&self, bytes: u64) -> Option<Duration> {
+        let total = self.total();
+        Duration::try_from_secs_f64(bytes as f64 * total.reads / total.rate).ok()
+    }
+
+    /// Records the load of this node, and changes the limit if the load of all nodes asks for it.
+    pub(super) fn on_load(&mut self, load: OriginLoad, wanted: u32, now: Instant) {
+        self.own.load = load;
+        let total = self.total();
+        if self.peers.0 == 0 || total.rate <= 0.0 || total.reads <= 0.0 {
+            return;
+        }
+        let limit = self.limit_or(wanted);
+        let (step, headroom) = if limit.was_throttled { SMALL_STEP } else { STEP };
+        let (age, trial) = (now.saturating_duration_since(self.changed), self.trial_time());
+        if age >= trial {
+            self.peak_rate = self.peak_rate.max(total.rate);
+        }
+        let is_backing_off = self.backed_off.is_some_and(|at| now < at + trial);
+        let gain = total.rate / limit.base.rate;
+        self.gaining = (gain >= MIN_GAIN && !is_backing_off).then(|| self.gaining.unwrap_or(now));
+        let allowed = f64::from(limit.reads.max(limit.min_reads() * (self.peers.0 + 1)));
+        if let Some(since) = self.gaining {
+            if gain < SURE_GAIN && now < since + trial / 2 {
+                return;
+            }
+            // Reads that only slow the others down do not count. `min` skips the NaN of an empty base.
+            let needed = total.reads.min(limit.base.reads * gain);
+            let reads = count(needed * step).max(limit.reads);
+            let fallback = count(needed * headroom).max(limit.fallback);
+            let base = OriginLoad { reads: needed, rate: total.rate };
+            self.change(ClusterLimit { reads, fallback, base, ..limit }, now);
+        } else if limit.reads > limit.fallback && age >= trial {
+            self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
+        } else if age >= trial * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
+            // The path may have changed.
+            let reads = count(allowed * headroom.max(SMALL_STEP.0));
+            let base = OriginLoad { reads: total.reads, rate: self.peak_rate };
+            self.change(ClusterLimit { reads, base, ..limit }, now);
+        }
+    }
+
+    /// Reduces the limit, because the origin has throttled this node.
+    pub(super) fn on_throttled(&mut self, wanted: u32, now: Instant) {
+        if self.peers.0 == 0 || self.backed_off.is_some_and(|at| now < at + BACKOFF_INTERVAL) {
+            return;
+        }
+        let (limit, total) = (self.limit_or(wanted), self.total());
+        // Some nodes may not have measured their reads yet.
+        let used = total.reads.max(f64::from(limit.reads) / STEP.0).min(limit.reads.into());
+        let reads = count((used * BACKOFF).floor());
+        let base = OriginLoad { reads: used, rate: total.rate.max(limit.base.rate) };
+        self.change(ClusterLimit { reads, fallback: reads, base, was_throttled: true, ..limit }, now);
+        self.backed_off = Some(now);
+    }
+
+    fn total(&self) -> OriginLoad {
+        self.own.load + self.peers.1
+    }
+
+    /// The limit, or the one with which a cluster begins.
+    fn limit_or(&self, reads: u32) -> ClusterLimit {
+        let base = OriginLoad::default();
+        self.own.limit.unwrap_or(ClusterLimit {
+            serial: 0,
+            reads,
+            fallback: reads,
+            base,
+            was_throttled: false,
+        })
+    }
+
+    /// Time until all nodes have heard of a limit, have measured it, and have been heard.
+    fn trial_time(&self) -> Duration {
+        let rounds = self.peers.0.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
+        let window = self.read_time(meter::MIN_BYTES).unwrap_or_default().min(meter::WINDOW.1);
+        TRIAL_TIME + POLL_INTERVAL * (rounds + 1) + window
+    }
+
+    fn change(&mut self, limit: ClusterLimit, now: Instant) {
+        self.adopt(ClusterLimit { serial: limit.serial.saturating_add(1), ..limit }, now);
+    }
+
+    fn adopt(&mut self, limit: ClusterLimit, now: Instant) {
+        // At the end of a trial, the reads fall to a fallback that stays.
+        let is_cut = |before: ClusterLimit| limit.reads < before.reads && limit.reads != before.fallback;
+        if limit.was_throttled && self.own.limit.is_none_or(is_cut) {
+            self.backed_off = Some(now);
+        }
+        (self.own.limit, self.changed, self.peak_rate, self.gaining) = (Some(limit), now, 0.0, None);
+    }
+}
+
+impl ClusterLimit {
+    /// Reads that each node may have in any case.
+    fn min_reads(self) -> u32 {
+        if self.was_throttled { 1 } else { MIN_READS }
+    }
+}
+
+impl std::ops::Add for OriginLoad {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { reads: self.reads + other.reads, rate: self.rate + other.rate }
+    }
+}
+
+impl OriginReport {
+    /// Value of the header `x-ossc-origin`: the load, and then the limit if there is one.
+    pub(super) fn to_header(self) -> String {
+        let load = |OriginLoad { reads, rate }| format!("{reads:.2} {rate:.0}");
+        let Some(ClusterLimit { serial, reads, fallback, base, was_throttled }) = self.limit else {
+            return load(self.load);
+        };
+        format!("{} {serial} {reads} {fallback} {} {was_throttled}", load(self.load), load(base))
+    }
+
+    /// Parses that value; `None` if it is malformed. Further words are ignored, so that later versions can add some.
+    pub(super) fn from_header(text: &str) -> Option<Self> {
+        let number =
+            |text: &str| text.parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
+        let load = |reads, rate| Some(OriginLoad { reads: number(reads)?, rate: number(rate)? });
+        match *text.split(' ').collect::<Vec<_>>() {
+            [reads, rate] => Some(Self { load: load(reads, rate)?, limit: None }),
+            [reads, rate, serial, most, fallback, base_reads, base_rate, was_throttled, ..] => {
+                let limit = ClusterLimit {
+                    serial: serial.parse().ok()?,
+                    reads: most.parse().ok()?,
+                    fallback: fallback.parse().ok()?,
+                    base: load(base_reads, base_rate)?,
+                    was_throttled: was_throttled.parse().ok()?,
+                };
+                Some(Self { load: load(reads, rate)?, limit: Some(limit) })
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Rounds a number of reads up, to at least 1.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+fn count(reads: f64) -> u32 {
+    (reads.ceil() as u32).max(1)
+}
