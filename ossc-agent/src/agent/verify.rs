@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 use super::Error;
 use crate::hub_cache::{self, Contents, HubFiles};
 use crate::load::{self, Listing, listing};
-use ossc_base::{Digest, Object, error_chain};
+use ossc_base::{Algorithm, Certainty, Digest, Object, error_chain};
 use ossc_config::Config;
 use ossc_modeldir::{Completeness, Condition, InspectedFile, Inspection, InvalidReason, Scrub};
 use ossc_origin::{Client, Observers};
@@ -110,13 +110,21 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
     inspection.unlisted.retain(|found| !excluded.contains(found.object.name.as_str()));
     inspection.foreign_files.retain(|name| !excluded.contains(name.as_str()));
     let mut files = Vec::with_capacity(inspection.files.len());
-    for (object, found) in inspection.files {
-        let mut file = check_metadata(&object, &found);
-        if let (true, Ok(found)) = (deep, &found) {
-            on_read(&object);
-            check_content(&mut file, found, &runtime.block_on(client.head(&object))?, model_dir);
+    let mut scrubbed = Vec::new();
+    for (object, found) in &inspection.files {
+        let mut file = check_metadata(object, found);
+        if let (true, Ok(found)) = (deep, found) {
+            on_read(object);
+            let current = runtime.block_on(client.head(object))?;
+            match found.scrub(model_dir, expected_digest(found, &current)) {
+                Ok(scrub) => scrubbed.push(Scrubbed { index: files.len(), found, current, scrub }),
+                Err(error) => file.add_finding(Status::Different, error_chain(&error), "run verify again"),
+            }
         }
         files.push(file);
+    }
+    for one in &scrubbed {
+        check_content(&mut files[one.index], one, &scrubbed, model_dir);
     }
     if let Some(hub) = &hub {
         let contents = Contents::read(&hub.cache, &hub.commit);
@@ -221,21 +229,52 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     file
 }
 
-/// Reads every loaded byte again, and compares the checksum with that of the `current` object. Marks a file that is wrong.
-fn check_content(file: &mut FileReport, found: &InspectedFile, current: &Object, model_dir: &Path) {
+/// A file whose loaded bytes were all read again.
+struct Scrubbed<'a> {
+    /// Of its report.
+    index: usize,
+    found: &'a InspectedFile,
+    /// The object as the store describes it.
+    current: Object,
+    scrub: Scrub,
+}
+
+impl Scrubbed<'_> {
+    /// The digests of the object and of the file, if they can be compared.
+    fn digests(&self) -> Option<(&Digest, &Digest)> {
+        self.current.digest.as_ref().zip(self.scrub.digest.as_ref())
+    }
+
+    /// Whether the file is wrong if it has another digest than `expected`. An ETag that a load has taken for no MD5 is one if
+    /// another file has such an ETag as its MD5.
+    fn must_have(&self, expected: &Digest, all: &[Self]) -> bool {
+        let is_md5 = |digest: &Digest| digest.algorithm() == Algorithm::Md5;
+        let proves_md5 = |other: &Self| {
+            other.current.has_etag_like(&self.current)
+                && other.digests().is_some_and(|(expected, found)| is_md5(expected) && expected == found)
+        };
+        expected.certainty() != Certainty::Guessed
+            && (!is_md5(expected) || !self.found.ignores_md5() || all.iter().any(proves_md5))
+    }
+}
+
+/// The digest of the `current` object, if the file is of that version.
+fn expected_digest<'a>(found: &InspectedFile, current: &'a Object) -> Option<&'a Digest> {
     let is_same_version = (current.size, &current.etag) == (found.object.size, &found.object.etag);
-    let expected = current.digest.as_ref().filter(|_| is_same_version && current.size > 0);
-    let Scrub { corrupt, digest } = match found.scrub(model_dir, expected) {
-        Ok(scrub) => scrub,
-        Err(error) => return file.add_finding(Status::Different, error_chain(&error), "run verify again"),
-    };
-    let changed = corrupt.into_iter().map(|block| match block.read_error {
+    current.digest.as_ref().filter(|_| is_same_version && current.size > 0)
+}
+
+/// Reports changed blocks, and a checksum that is not that of the object. Marks a file that is wrong.
+fn check_content(file: &mut FileReport, one: &Scrubbed<'_>, all: &[Scrubbed<'_>], model_dir: &Path) {
+    let changed = one.scrub.corrupt.iter().map(|block| match &block.read_error {
         None => format!("bytes {} changed since they were loaded", block.range),
         Some(why) => format!("cannot read bytes {} from the disk: {why}", block.range),
     });
-    let mismatch = expected.zip(digest).and_then(|(expected, digest)| compare(file, expected, &digest));
+    let mismatch = one.digests().and_then(|(expected, found)| {
+        compare(file, expected, found).filter(|_| one.must_have(expected, all))
+    });
     let problems: Vec<String> = changed.chain(mismatch).collect();
-    let is_marked = !problems.is_empty() && found.mark_wrong(model_dir).is_ok();
+    let is_marked = !problems.is_empty() && one.found.mark_wrong(model_dir).is_ok();
     for what in problems {
         file.add_finding(Status::Different, what, if is_marked { ADVICE_MARKED } else { ADVICE_REFETCH });
     }

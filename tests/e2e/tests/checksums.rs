@@ -7,12 +7,13 @@ use std::process::Output;
 
 use anyhow::{Context, bail, ensure};
 use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, READER_HELD, REQUEST_STALLED, TIMEOUT, exit};
+use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, from_store, shards};
 use e2e::scratch::FileSystem;
 use e2e::syscall_breakpoint::{held_reads, tracer};
 use e2e::test_node::TestNode;
 use nix::sys::signal::{Signal, kill};
-use oss_server::Algorithm::{Crc32, Crc32c, Sha1, Sha256};
+use oss_server::Algorithm::{Crc32, Crc32c, Md5, Sha1, Sha256};
 use oss_server::{Config, Dialect, Fault, HubConfig, Object, Operation, Rule, synthetic};
 
 use crate::download::{MISSING, command, expect};
@@ -20,24 +21,30 @@ use crate::verify::{DIFFERENT, INCOMPLETE, verify};
 use crate::{MIB, reader_command};
 
 const MISMATCH: &str = "checksum_mismatched";
+const NO_MD5: &str = "etag_is_no_md5";
 const UNVERIFIED: &str = "not compared with a checksum";
 /// Size of the parts of an upload, which is no multiple of a block.
-const PART: Option<usize> = Some(1_500_000);
+const PART: &[usize] = &[1_500_000];
+/// Sizes of the parts of the weights. The first and the last one are as if all were equal.
+const UNEQUAL_PARTS: &[usize] = &[1_500_000, 1_100_000, 1_900_000];
 
 /// Gives an object its checksum.
 type Upload = fn(Object) -> io::Result<Object>;
 
-const KINDS: [(&str, Dialect, Upload); 11] = [
+const KINDS: [(&str, Dialect, Upload); 14] = [
     ("CRC-64/XZ", Dialect::Oss, Ok),
     ("CRC-64/NVME", Dialect::S3, Ok),
-    ("CRC32", Dialect::S3, |object| object.checksum(Crc32, None)),
+    ("CRC32", Dialect::S3, |object| object.checksum(Crc32, &[])),
     ("CRC32 by parts", Dialect::S3, |object| object.checksum(Crc32, PART)),
     ("CRC32C by parts", Dialect::S3, |object| object.checksum(Crc32c, PART)),
-    ("CRC32C of Google", Dialect::Google, |object| object.checksum(Crc32c, None)),
-    ("SHA-1", Dialect::S3, |object| object.checksum(Sha1, None)),
-    ("SHA-256", Dialect::S3, |object| object.checksum(Sha256, None)),
+    ("CRC32C of Google", Dialect::Google, |object| object.checksum(Crc32c, &[])),
+    ("SHA-1", Dialect::S3, |object| object.checksum(Sha1, &[])),
+    ("SHA-256", Dialect::S3, |object| object.checksum(Sha256, &[])),
     ("SHA-256 by parts", Dialect::S3, |object| object.checksum(Sha256, PART)),
-    ("MD5", Dialect::Ceph, Object::md5_etag),
+    ("CRC32 by unequal parts", Dialect::S3, |object| object.checksum(Crc32, UNEQUAL_PARTS)),
+    ("SHA-256 by growing parts", Dialect::S3, |object| object.checksum(Sha256, &[500, 1_000_000, 3_000_000])),
+    ("MD5 by unequal parts", Dialect::Ceph, |object| object.checksum(Md5, UNEQUAL_PARTS)),
+    ("MD5", Dialect::Ceph, |object| object.checksum(Md5, &[])),
     ("SHA-256 and git's SHA-1", Dialect::HuggingFace, Ok),
 ];
 
@@ -176,11 +183,131 @@ fn an_etag_that_is_no_md5_fails_nothing() -> anyhow::Result<()> {
         let site = node(FileSystem::Tmpfs, model(), Ok)?;
         for warnings in [1, 0] {
             let (log, last_line) = download(&site, exit::OK)?;
-            ensure!(log.matches("etag_is_no_md5").count() == warnings, "{log}");
+            ensure!(log.matches(NO_MD5).count() == warnings, "{log}");
             ensure!(last_line.contains(&format!("2 files were {UNVERIFIED}")), "{last_line}");
             expect(&verify(&site, &["--deep"])?, exit::OK)?;
         }
         site.verify_files()
+    })
+}
+
+#[test]
+fn a_denied_object_does_not_hold_up_a_file_whose_etag_is_no_md5() -> anyhow::Result<()> {
+    from_store(Dialect::Ceph, || {
+        let site = node(FileSystem::Tmpfs, model(), Ok)?;
+        let (weights, small) = (&site.origin().files()[0], &site.origin().files()[1]);
+        let denial = Rule::new(Fault::Error { status: 403, code: "AccessDenied".to_owned() });
+        site.origin().server().faults().add(denial.operation(Operation::Get).key(&small.key()));
+        download(&site, MISSING)?;
+        site.targets()[0].verify_file(weights.size)
+    })
+}
+
+/// The wrong file comes twice before any other one has shown that the ETags are MD5s.
+#[test]
+fn a_file_that_always_arrives_wrong_fails_if_the_other_etags_are_md5s() -> anyhow::Result<()> {
+    let uploads: [Upload; 2] = [|object| object.checksum(Md5, &[]), |object| object.checksum(Md5, PART)];
+    uploads.into_iter().try_for_each(|upload| {
+        from_store(Dialect::Ceph, || {
+            let site = node(FileSystem::Tmpfs, shards(3, 2 * MIB), upload)?;
+            let (server, files) = (site.origin().server(), site.origin().files());
+            server.faults().add(flip(&files[0], 77));
+            let stall = |file: &ModelFile| {
+                let stall = Rule::new(Fault::Stall { after: None, time: None });
+                server.faults().add(stall.operation(Operation::Get).key(&file.key()))
+            };
+            let stalls = [stall(&files[1]), stall(&files[2])];
+            let download =
+                site.agent().subcommand("download").arg(site.origin().path()).arg(site.model_dir());
+            let agent = download.option("--threads", "1").option("--connections", "8").spawn()?;
+            site.origin().wait_sent(2 * files[0].size, TIMEOUT)?;
+            stalls.into_iter().for_each(|stall| stall.remove());
+            let ended = agent.wait()?;
+            ended.expect_status(MISSING)?;
+            ended.expect_event("file_failed", &[&files[0].name, "has MD5"])?;
+            let targets = site.targets();
+            ensure!(
+                !targets[0].path().exists() && !ended.log_text().contains(NO_MD5),
+                "{}",
+                ended.log_text()
+            );
+            targets[1..].iter().try_for_each(|target| target.verify_file(2 * MIB))
+        })
+    })
+}
+
+/// The first load has a single file, so nothing shows that its ETag is an MD5.
+#[test]
+fn verify_finds_a_wrong_file_whose_etag_a_load_took_for_no_md5() -> anyhow::Result<()> {
+    from_store(Dialect::Ceph, || {
+        let site = node(FileSystem::Tmpfs, model(), |object| object.checksum(Md5, &[]))?;
+        let fault = site.origin().server().faults().add(flip(&site.origin().files()[0], 77));
+        expect(&command(site.origin(), &[], &site.model_dir())?.arg("--include=*.bin").output()?, exit::OK)?;
+        fault.remove();
+        download(&site, exit::OK)?;
+        let output = verify(&site, &["--deep"])?;
+        expect(&output, DIFFERENT)?;
+        ensure!(String::from_utf8_lossy(&output.stdout).contains("its MD5 is"), "{output:?}");
+        download(&site, exit::OK)?;
+        site.verify_files()
+    })
+}
+
+#[test]
+fn multipart_etags_are_compared_where_that_is_possible_and_refuse_no_right_file() -> anyhow::Result<()> {
+    const USUAL: usize = 5 << 20;
+    // The ETag of the small file is its MD5.
+    let cases: [(&str, Upload, bool); 3] = [
+        ("a usual size", |object| Ok(object.checksum(Md5, &[USUAL])?.without_parts()), true),
+        ("another size", |object| Ok(object.checksum(Md5, &[USUAL - 9])?.without_parts()), false),
+        (
+            "another formula",
+            |object| Ok(object.checksum(Md5, PART)?.etag(&"ab".repeat(16)).multipart(4)),
+            false,
+        ),
+    ];
+    cases.into_iter().try_for_each(|(name, upload, is_compared)| {
+        from_store(Dialect::Ceph, || {
+            let site = node(FileSystem::Tmpfs, model(), |object| object.checksum(Md5, &[]))?;
+            let weights = &site.origin().files()[0];
+            let object = upload(Object::synthetic(synthetic::seed_of(&weights.name), weights.size))?;
+            site.origin().server().put(&weights.key(), object);
+            let (log, last_line) = download(&site, exit::OK)?;
+            ensure!(
+                last_line.contains(&format!("1 file was {UNVERIFIED}")) != is_compared,
+                "{log}{last_line}"
+            );
+            expect(&verify(&site, &["--deep"])?, exit::OK)?;
+            site.verify_files()
+        })
+        .context(name)
+    })
+}
+
+/// No read of the file returns, so each thread that hashes it stays in its first one.
+#[test]
+fn the_parts_of_one_file_are_hashed_by_several_threads() -> anyhow::Result<()> {
+    from_store(Dialect::S3, || {
+        let site = node(FileSystem::Tmpfs, shards(1, 9 * MIB), |object| object.checksum(Sha256, PART))?;
+        let command = site.agent().wrapped_by(held_reads(site.targets()[0].path())?);
+        let mut agent = command.option("--threads", "3").spawn()?;
+        agent.wait_for(FILES_VISIBLE)?;
+        let pid = agent.process().pid()?;
+        eventually(|| {
+            let read =
+                |task: &fs::DirEntry, name| fs::read_to_string(task.path().join(name)).unwrap_or_default();
+            let is_hashing = |task: &fs::DirEntry| {
+                read(task, "comm").trim() == "ossc-hash"
+                    && read(task, "syscall").starts_with(&format!("{} ", libc::SYS_pread64))
+            };
+            let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten().filter(is_hashing).count();
+            ensure!(threads == 3, "{threads} threads hash the file");
+            Ok(())
+        })?;
+        kill(tracer(pid)?, Signal::SIGKILL)?;
+        let complete = agent.wait_for(ALL_COMPLETE)?;
+        ensure!(complete.line().contains("\"unverified\":0"), "{}", complete.line());
+        agent.terminate()?.expect_status(exit::OK)
     })
 }
 

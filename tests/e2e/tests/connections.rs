@@ -1,15 +1,17 @@
-//! Tests of connections: round trips of the start, and addresses that do not answer.
+//! Tests of connections: round trips of the start, look-ups of names, and addresses that do not answer.
 //!
 //! The tests of addresses have a network of their own. The resolver returns the addresses that do not answer first.
 
 use std::fs;
-use std::io::Read as _;
-use std::net::{Ipv4Addr, TcpListener};
+use std::io::{self, Read as _};
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::Command;
+use std::sync::mpsc::channel;
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::collector::Collector;
 use e2e::eventually::eventually;
 use e2e::origin::{from_store, shards};
@@ -36,12 +38,22 @@ const NETWORK: &str = "ip link set lo up
 
 /// Gives [`NAME`] these addresses, for this thread and the programs that it starts.
 fn set_addresses(site: &TestNode, addresses: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    unshare_mount_namespace()?;
-    let hosts = site.scratch_dir().join("hosts");
     let names = format!("{NAME} {}.{NAME}", site.origin().server().bucket());
-    fs::write(&hosts, addresses.map(|address| format!("{address} {names}\n")).collect::<String>())?;
-    let place = Path::new("/etc/hosts").canonicalize()?;
-    mount(Some(&hosts), &place, None::<&str>, MsFlags::MS_BIND, None::<&str>).context("replace the hosts")
+    replace_in_etc(
+        site,
+        "hosts",
+        &addresses.map(|address| format!("{address} {names}\n")).collect::<String>(),
+    )
+}
+
+/// Replaces a file of /etc, for this thread and the programs that it starts.
+fn replace_in_etc(site: &TestNode, name: &str, text: &str) -> anyhow::Result<()> {
+    unshare_mount_namespace()?;
+    let file = site.scratch_dir().join(name);
+    fs::write(&file, text)?;
+    let place = Path::new("/etc").join(name).canonicalize()?;
+    mount(Some(&file), &place, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+        .with_context(|| format!("replace {name}"))
 }
 
 #[test]
@@ -101,6 +113,71 @@ fn a_silent_address_is_left_alone_after_its_first_silence() -> anyhow::Result<()
     let requests = requests.count();
     ensure!((1..=3 * CONNECTIONS).contains(&requests), "the silent address got {requests} requests");
     Ok(())
+}
+
+/// Requests time out later than the test does, so only a second request to the other address ends the wait for the listing.
+#[test]
+fn the_listing_does_not_wait_for_a_silent_address() -> anyhow::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace, which needs root")?;
+    run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
+    let config = Config { listen: (Ipv4Addr::new(127, 0, 0, 2), 0).into(), ..Config::default() };
+    let site = TestNode::new(FileSystem::Ext4, config, shards(1, 1000))?;
+    let server = site.origin().server();
+    // The resolver prefers IPv6, so the listing goes here first.
+    let silent = TcpListener::bind((Ipv6Addr::LOCALHOST, server.address().port()))?;
+    set_addresses(&site, ["::1", "127.0.0.2"].map(str::to_owned).into_iter())?;
+    let agent = site.agent().env("OSS_ENDPOINT", server.endpoint().replace("127.0.0.2", NAME));
+    let agent = agent.option("--request-timeout", TIMEOUT.as_secs().to_string()).spawn()?;
+    agent.wait_for(FILES_VISIBLE)?;
+    agent.wait_for(ALL_COMPLETE)?;
+    agent.terminate()?.expect_status(exit::OK)?;
+    silent.set_nonblocking(true)?;
+    let mut requests =
+        silent.incoming().map_while(Result::ok).filter_map(|connection| io::read_to_string(connection).ok());
+    ensure!(requests.any(|request| request.contains("list-type")), "the silent address got no listing");
+    site.verify_files()
+}
+
+#[test]
+fn one_look_up_serves_many_connections() -> anyhow::Result<()> {
+    /// Type of a question for IPv4 addresses (RFC 1035, 3.2.2).
+    const TYPE_A: [u8; 2] = [0, 1];
+    unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace, which needs root")?;
+    run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
+    let site = TestNode::new(FileSystem::Tmpfs, Config::default(), shards(300, 10))?;
+    let server = site.origin().server();
+    server.faults().add(Rule::new(Fault::CloseAfter));
+    replace_in_etc(&site, "resolv.conf", "nameserver 127.0.0.1\n")?;
+    // The namespace has its own ports.
+    let (dns, (on_look_up, look_ups)) = (UdpSocket::bind("127.0.0.1:53")?, channel());
+    let name_server = std::thread::spawn(move || -> io::Result<()> {
+        let mut query = [0; 512];
+        // A header, a name, its type and its class. A shorter datagram ends the thread.
+        while let (length @ 17.., client) = dns.recv_from(&mut query)? {
+            let is_ipv4 = query[length - 4..length - 2] == TYPE_A;
+            let header = [0x81, 0x80, 0, 1, 0, u8::from(is_ipv4), 0, 0, 0, 0];
+            let record: &[u8] =
+                if is_ipv4 { &[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 127, 0, 0, 1] } else { &[] };
+            if is_ipv4 {
+                on_look_up.send(()).ok();
+            }
+            dns.send_to(&[&query[..2], &header, &query[12..length], record].concat(), client)?;
+        }
+        Ok(())
+    });
+    let began = Instant::now();
+    let agent = site.agent().env("OSS_ENDPOINT", server.endpoint().replace("127.0.0.1", NAME));
+    agent.arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    UdpSocket::bind("127.0.0.1:0")?.send_to(&[0], "127.0.0.1:53")?;
+    name_server.join().ok().context("the name server panicked")??;
+    // One for each second, and a few at the start.
+    let (look_ups, allowed) = (look_ups.iter().count() as u64, 1..=began.elapsed().as_secs() + 4);
+    let connections = server.log().connections();
+    ensure!(
+        connections > 300 && allowed.contains(&look_ups),
+        "{look_ups} look-ups for {connections} connections"
+    );
+    site.verify_files()
 }
 
 /// A request costs one round trip, and a new connection two more (TCP and TLS 1.3), unless it was opened while an earlier

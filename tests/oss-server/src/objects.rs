@@ -31,7 +31,7 @@ const ETAG_BYTES: usize = 16;
 ///
 /// The ETag is a hash of the content (bytes in memory), of path, size and time (files), or of seed and size (computed
 /// objects). So it is the same after a restart, and changes with the content. It looks like an MD5, but is
-/// none ([`Self::md5_etag`]).
+/// none ([`Self::checksum`]).
 #[derive(Debug, Clone)]
 pub struct Object {
     pub(crate) content: Content,
@@ -144,23 +144,24 @@ impl Object {
         self
     }
 
-    /// Sets the ETag to the MD5 of the content, and omits the checksum, as for an upload in one part without a checksum.
+    /// Gives the object this checksum of S3. With `part_sizes`, of which the last one repeats, it was uploaded in parts, and the
+    /// checksum is composite.
     ///
     /// # Errors
     /// If the file of the object cannot be read.
-    pub fn md5_etag(self) -> io::Result<Self> {
-        let md5 = self.content.hash(md5::Md5::new())?;
-        Ok(self.etag(&md5).without_crc64())
-    }
-
-    /// Gives the object this checksum of S3. With `part_size`, it was uploaded in parts, and the checksum is composite.
-    ///
-    /// # Errors
-    /// If the file of the object cannot be read.
-    pub fn checksum(self, algorithm: Algorithm, part_size: Option<usize>) -> io::Result<Self> {
-        let checksum = UploadChecksum::new(&self.content, algorithm, part_size)?;
+    pub fn checksum(mut self, algorithm: Algorithm, part_sizes: &[usize]) -> io::Result<Self> {
+        let checksum = UploadChecksum::new(&self.content, algorithm, part_sizes)?;
+        if let Some(etag) = checksum.etag() {
+            self = self.etag(&etag);
+        }
         let parts = u32::try_from(checksum.parts.len()).ok().filter(|parts| *parts > 0);
         Ok(parts.into_iter().fold(Self { checksum: Some(checksum), ..self }, Self::multipart).without_crc64())
+    }
+
+    /// Keeps only the ETag of [`Self::checksum`], and ignores `partNumber`, as SeaweedFS does.
+    #[must_use]
+    pub fn without_parts(self) -> Self {
+        Self { checksum: None, ..self }
     }
 
     /// Sets the time of the last change, which is truncated to seconds.

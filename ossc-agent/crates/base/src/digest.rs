@@ -59,14 +59,47 @@ pub struct Digest {
     algorithm: Algorithm,
     /// Big endian.
     value: Box<[u8]>,
-    part_size: Option<NonZeroU64>,
+    /// None for a digest of all bytes.
+    parts: Option<Box<Parts>>,
+}
+
+/// How well the parts of a composite checksum are known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Certainty {
+    /// Bytes with another digest are wrong.
+    Known,
+    /// The first and the last part suggest that all but the last are equal. The store can tell the others.
+    Inferred,
+    /// The store does not tell them, and several sizes give their number. Only an equal digest proves anything.
+    Guessed,
+}
+
+/// The parts of a composite checksum of S3, which is the digest of their digests.
+#[derive(Debug, Clone, Eq)]
+struct Parts {
+    sizes: PartSizes,
+    certainty: Certainty,
+}
+
+/// The certainty changes no value.
+impl PartialEq for Parts {
+    fn eq(&self, other: &Self) -> bool {
+        self.sizes == other.sizes
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum PartSizes {
+    /// Only the last part may be shorter.
+    Equal(NonZeroU64),
+    Unequal(Box<[u64]>),
 }
 
 impl Digest {
     /// The digest of all bytes; None if the value has another length than the algorithm gives.
     #[must_use]
     pub fn new(algorithm: Algorithm, value: &[u8]) -> Option<Self> {
-        (value.len() == algorithm.bytes()).then(|| Self { algorithm, value: value.into(), part_size: None })
+        (value.len() == algorithm.bytes()).then(|| Self { algorithm, value: value.into(), parts: None })
     }
 
     /// The same from hexadecimal digits in either case.
@@ -80,14 +113,26 @@ impl Digest {
     /// A CRC-64.
     #[must_use]
     pub fn from_crc64(polynomial: Polynomial, crc64: u64) -> Self {
-        Self { algorithm: Algorithm::Crc64(polynomial), value: crc64.to_be_bytes().into(), part_size: None }
+        Self { algorithm: Algorithm::Crc64(polynomial), value: crc64.to_be_bytes().into(), parts: None }
     }
 
-    /// The same value as a composite checksum of S3: the digest of the digests of all parts. Only the last part may be
-    /// shorter than `part_size`.
+    /// The same value as a composite checksum. Only the last part may be shorter than `part_size`.
     #[must_use]
-    pub fn by_parts(self, part_size: NonZeroU64) -> Self {
-        Self { part_size: Some(part_size), ..self }
+    pub fn by_parts(self, part_size: NonZeroU64, certainty: Certainty) -> Self {
+        Self { parts: Some(Box::new(Parts { sizes: PartSizes::Equal(part_size), certainty })), ..self }
+    }
+
+    /// The same value as a composite checksum of parts with exactly these sizes.
+    #[must_use]
+    pub fn by_part_sizes(self, sizes: &[u64]) -> Self {
+        let is_common = |first: &NonZeroU64| {
+            sizes.split_last().is_some_and(|(last, others)| {
+                (1..=first.get()).contains(last) && others.iter().all(|size| *size == first.get())
+            })
+        };
+        let common = sizes.first().copied().and_then(NonZeroU64::new).filter(is_common);
+        let sizes = common.map_or_else(|| PartSizes::Unequal(sizes.into()), PartSizes::Equal);
+        Self { parts: Some(Box::new(Parts { sizes, certainty: Certainty::Known })), ..self }
     }
 
     /// A digest of the same kind, with a value that its algorithm has given.
@@ -99,7 +144,7 @@ impl Digest {
     /// Whether the same bytes would give both digests the same value.
     #[must_use]
     pub fn is_comparable(&self, other: &Self) -> bool {
-        (self.algorithm, self.part_size) == (other.algorithm, other.part_size)
+        (self.algorithm, &self.parts) == (other.algorithm, &other.parts)
     }
 
     /// How it is calculated.
@@ -114,10 +159,42 @@ impl Digest {
         &self.value
     }
 
-    /// The size of the parts of a composite checksum.
+    /// Whether it is the digest of the digests of parts.
+    #[must_use]
+    pub fn is_composite(&self) -> bool {
+        self.parts.is_some()
+    }
+
+    /// How well its parts are known.
+    #[must_use]
+    pub fn certainty(&self) -> Certainty {
+        self.parts.as_ref().map_or(Certainty::Known, |parts| parts.certainty)
+    }
+
+    /// The size of the parts of a composite checksum, if all but the last are equal.
     #[must_use]
     pub fn part_size(&self) -> Option<NonZeroU64> {
-        self.part_size
+        match self.parts.as_ref()?.sizes {
+            PartSizes::Equal(size) => Some(size),
+            PartSizes::Unequal(_) => None,
+        }
+    }
+
+    /// The offset of each part in an object of `size` bytes. Without parts, the object is the only one.
+    #[must_use]
+    pub fn part_starts(&self, size: u64) -> Vec<u64> {
+        match self.parts.as_ref().map(|parts| &parts.sizes) {
+            None => vec![0],
+            Some(PartSizes::Equal(part)) => {
+                (0..size.div_ceil(part.get()).max(1)).map(|index| index * part.get()).collect()
+            }
+            Some(PartSizes::Unequal(sizes)) => {
+                let advance = |start: &mut u64, part: &u64| {
+                    Some(std::mem::replace(start, start.saturating_add(*part).min(size)))
+                };
+                sizes.iter().scan(0, advance).collect()
+            }
+        }
     }
 
     /// The value, if it is a CRC-64.
@@ -146,5 +223,23 @@ mod tests {
             assert_eq!(Digest::from_hex(Algorithm::Crc32, wrong), None, "{wrong}");
         }
         assert_eq!(Digest::from_crc64(Polynomial::Nvme, 7).crc64(), Some(7));
+    }
+
+    #[test]
+    fn listed_parts_are_equal_ones_if_only_the_last_is_shorter() {
+        let whole = Digest::from_hex(Algorithm::Crc32, "cbf43926").unwrap();
+        let equal = whole.clone().by_parts(NonZeroU64::new(7).unwrap(), Certainty::Inferred);
+        for (sizes, is_equal, starts) in [
+            ([7, 7, 7, 3], true, [0, 7, 14, 21]),
+            ([7, 5, 9, 3], false, [0, 7, 12, 21]),
+            ([7, 7, 7, 8], false, [0, 7, 14, 21]),
+            ([7, 7, 7, 0], false, [0, 7, 14, 21]),
+        ] {
+            let listed = whole.clone().by_part_sizes(&sizes);
+            assert_eq!(
+                (listed == equal, listed.part_starts(sizes.iter().sum())),
+                (is_equal, starts.to_vec())
+            );
+        }
     }
 }

@@ -22,7 +22,7 @@ mod units;
 pub use access::{Access, AccessKind};
 pub use backoff::{Backoff, ThrottleBackoff};
 pub use blocks::{BlockIndex, BlockSize, Extent, FileId, Layout};
-pub use digest::{Algorithm, Digest};
+pub use digest::{Algorithm, Certainty, Digest};
 pub use error_chain::error_chain;
 pub use json::Json;
 pub use lock::{ignore_poison, lock};

@@ -45,7 +45,18 @@ impl Object {
     /// Whether a digest of this kind can be combined from the checksums of the blocks. Any other needs the bytes in order.
     #[must_use]
     pub fn can_combine(&self, digest: &Digest) -> bool {
-        digest.algorithm() == Algorithm::Crc64(self.polynomial) && digest.part_size().is_none()
+        digest.algorithm() == Algorithm::Crc64(self.polynomial) && !digest.is_composite()
+    }
+
+    /// Whether one store has made both ETags in the same way, so that both are MD5s or neither is. The ETag of a multipart
+    /// upload ends in `-` and the number of parts, and several stores calculate only those in another way than AWS
+    /// (`useMultipartEtag` in rclone's S3 backend).
+    #[must_use]
+    pub fn has_etag_like(&self, other: &Self) -> bool {
+        // MinIO also ends random ETags in `-1`.
+        let form =
+            |object: &Self| (object.source, object.etag.0.contains('-'), object.etag.0.ends_with("-1\""));
+        form(self) == form(other)
     }
 
     /// A CRC-64 with the polynomial of the blocks, as a digest.

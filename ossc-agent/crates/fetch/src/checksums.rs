@@ -2,7 +2,7 @@
 //! for a HEAD, but never with a range. `worker` sends that HEAD beside the first range, so that the end of the load does not
 //! wait for it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use tokio::sync::Semaphore;
@@ -18,6 +18,9 @@ const MAX_REQUESTS: usize = 32;
 const UNKNOWN: u8 = 0;
 const ASKED: u8 = 1;
 const ANSWERED: u8 = 2;
+/// The file does not have a composite checksum whose parts were inferred, so the origin is to be asked for all of them.
+const DOUBTED: u8 = 3;
+const EXACT: u8 = 4;
 
 /// State of the checksum of each file.
 pub(super) struct Checksums {
@@ -25,18 +28,44 @@ pub(super) struct Checksums {
     requests: Semaphore,
     /// What the bytes of a file added up to when they were wrong.
     mismatches: Lock<HashMap<FileId, Digest>>,
+    /// Files with a wrong MD5, which wait until others show whether the ETags are MD5s.
+    pub(super) undecided: Lock<HashSet<FileId>>,
+    /// Files of which a block could not be fetched. The undecided ones do not wait for them.
+    pub(super) unavailable: Lock<HashSet<FileId>>,
 }
 
 impl Checksums {
     pub(super) fn new(files: usize) -> Self {
         let states = (0..files).map(|_| AtomicU8::new(UNKNOWN)).collect();
-        Self { states, requests: Semaphore::new(MAX_REQUESTS), mismatches: Lock::new(HashMap::new()) }
+        let [undecided, unavailable] = [(); 2].map(|()| Lock::new(HashSet::new()));
+        Self {
+            states,
+            requests: Semaphore::new(MAX_REQUESTS),
+            mismatches: Lock::new(HashMap::new()),
+            undecided,
+            unavailable,
+        }
     }
 
     /// Whether the file has its checksum, or the origin has said that it has none.
     pub(super) fn is_answered(&self, file: &File) -> bool {
-        let is_answered = |state: &AtomicU8| state.load(Ordering::Acquire) == ANSWERED;
-        file.has_object_digest() || self.states.get(file.id().index()).is_some_and(is_answered)
+        !self.is_doubted(file) && (file.has_object_digest() || self.state(file) >= ANSWERED)
+    }
+
+    /// Has the origin asked for all parts of the file's checksum. False if that was done before.
+    pub(super) fn doubt(&self, file: &File) -> bool {
+        self.advance(file, DOUBTED) < DOUBTED
+    }
+
+    /// Whether the answer to [`Self::doubt`] is missing.
+    pub(super) fn is_doubted(&self, file: &File) -> bool {
+        self.state(file) == DOUBTED
+    }
+
+    /// Records the answer to [`Self::doubt`].
+    pub(super) fn answer_exactly(&self, file: &File, digest: Option<&Digest>) {
+        digest.into_iter().for_each(|digest| file.set_exact_digest(digest));
+        self.advance(file, EXACT);
     }
 
     /// Takes the checksum from a response.
@@ -69,6 +98,15 @@ impl Checksums {
     /// Records the wrong checksum of a full file, and returns the one before it.
     pub(super) fn record_mismatch(&self, file: FileId, found: &Digest) -> Option<Digest> {
         self.mismatches.with(|mismatches| mismatches.insert(file, found.clone()))
+    }
+
+    /// Whether the file has had a wrong checksum.
+    pub(super) fn has_mismatched(&self, file: FileId) -> bool {
+        self.mismatches.with(|mismatches| mismatches.contains_key(&file))
+    }
+
+    fn state(&self, file: &File) -> u8 {
+        self.states.get(file.id().index()).map_or(ANSWERED, |state| state.load(Ordering::Acquire))
     }
 
     /// Returns the state before.

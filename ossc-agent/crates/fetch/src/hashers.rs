@@ -1,5 +1,6 @@
-//! Threads that calculate digests while files are loaded. They follow the first ready blocks of each file, whose bytes are in
-//! the page cache, and give way to connections and readers. `modeldir` has the digests; a CRC-64 needs no thread.
+//! Threads that calculate digests while files are loaded. They follow the ready blocks of each file, whose bytes are in the
+//! page cache, and give way to connections and readers. A file gets several of them if its digest allows it. `modeldir` has the
+//! digests; a CRC-64 needs no thread.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,6 +17,7 @@ use ossc_sys::{privileges, process};
 pub(super) struct Hashers {
     /// Only its pool of threads is used. `None` after the drop.
     pool: Option<Runtime>,
+    threads: usize,
     state: Arc<State>,
 }
 
@@ -29,7 +31,11 @@ struct State {
 
 #[derive(Default)]
 struct Job {
-    /// A block became ready since the thread has last looked.
+    /// Threads that work on the file, or will.
+    threads: usize,
+    /// The error of one of them.
+    error: Option<Error>,
+    /// A block became ready since a thread has last looked.
     has_new_blocks: bool,
     /// The task that finalizes the file.
     waiter: Option<oneshot::Sender<Result<(), Error>>>,
@@ -43,17 +49,23 @@ impl Hashers {
         };
         let mut pool = Builder::new_current_thread();
         pool.max_blocking_threads(threads).thread_name("ossc-hash").on_thread_start(on_start);
-        Ok(Self { pool: Some(pool.build()?), state: Arc::default() })
+        Ok(Self { pool: Some(pool.build()?), threads, state: Arc::default() })
     }
 
-    /// Hashes the blocks of a file up to the first one that is not ready. `waiter` learns when that is done.
+    /// Hashes the ready blocks of a file, as far as its digest allows. `waiter` learns when that is done.
     pub(super) fn follow(&self, file: &Arc<File>, waiter: Option<oneshot::Sender<Result<(), Error>>>) {
+        let Some(pool) = &self.pool else { return };
+        let max_threads = if file.hashes_in_parallel() { self.threads } else { 1 };
         let mut jobs = lock(&self.state.jobs);
-        let is_running = jobs.contains_key(&file.id());
         let job = jobs.entry(file.id()).or_default();
-        *job = Job { has_new_blocks: is_running, waiter: waiter.or(job.waiter.take()) };
+        // A new block is work for one more thread, and a full file for all.
+        let added =
+            max_threads.saturating_sub(job.threads).min(if waiter.is_some() { usize::MAX } else { 1 });
+        job.has_new_blocks = job.threads > 0;
+        job.threads += added;
+        job.waiter = waiter.or(job.waiter.take());
         drop(jobs);
-        if let Some(pool) = self.pool.as_ref().filter(|_| !is_running) {
+        for _ in 0..added {
             let (state, file) = (Arc::clone(&self.state), Arc::clone(file));
             pool.spawn_blocking(move || state.run(&file));
         }
@@ -91,13 +103,19 @@ impl State {
                 continue;
             }
             let mut jobs = lock(&self.jobs);
-            let has_new_blocks =
-                jobs.get_mut(&file.id()).is_some_and(|job| std::mem::take(&mut job.has_new_blocks));
-            if outcome.is_err() || !has_new_blocks {
-                // Without a waiter, the next block makes a thread try again.
-                let waiter = jobs.remove(&file.id()).and_then(|job| job.waiter);
-                return drop(waiter.map(|waiter| waiter.send(outcome.map(drop))));
+            let Some(job) = jobs.get_mut(&file.id()) else { return };
+            if outcome.is_ok() && std::mem::take(&mut job.has_new_blocks) {
+                continue;
             }
+            job.error = job.error.take().or(outcome.err());
+            job.threads -= 1;
+            // Without a waiter, the next block makes a thread try again.
+            if job.threads == 0
+                && let Some(Job { waiter: Some(waiter), error, .. }) = jobs.remove(&file.id())
+            {
+                waiter.send(error.map_or(Ok(()), Err)).ok();
+            }
+            return;
         }
     }
 }

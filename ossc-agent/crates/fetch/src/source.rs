@@ -54,6 +54,11 @@ pub(super) trait Source {
         Ok(self.get(object, ByteRange::new(0, 1)).await?.object_digest().cloned())
     }
 
+    /// The same with the sizes of all parts, which may take a request for each.
+    async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
+        self.object_digest(object).await
+    }
+
     /// Whether a range of this object comes without the checksum, which [`Self::object_digest`] may bring.
     fn needs_digest_request(&self, _object: &Object) -> bool {
         false
@@ -125,6 +130,10 @@ impl Source for ossc_origin::Connection {
 
     async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
         Self::object_digest(self, object).await.map_err(RequestError::from)
+    }
+
+    async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
+        Self::exact_digest(self, object).await.map_err(RequestError::from)
     }
 
     fn needs_digest_request(&self, object: &Object) -> bool {

@@ -414,6 +414,7 @@ impl FetchContext {
         cause: impl FnOnce(String, ByteRange) -> Cause,
     ) {
         let failure = FetchError::new(cause(file.object().key.clone(), transfer.failed_range()));
+        self.checksums.unavailable.with(|files| files.insert(file.id()));
         // Each new demand retries the block, and only its first failure is logged as an error.
         if self.queue.fail_extent(transfer.remaining(), &failure, self.retry_policy.retry_pause) {
             tracing::error!(

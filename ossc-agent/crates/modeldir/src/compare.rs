@@ -24,7 +24,7 @@ use super::ready_file::{Completion, Identity, ReadyRecord};
 use super::recover::{UnprovenFile, Validity, VersionRecords, is_same_version, validate};
 use super::rename::Directories;
 use super::state_dir::StateDir;
-use ossc_base::{BlockSize, ByteSize, Digest, ETag, Layout, Object, Polynomial, SourceId};
+use ossc_base::{BlockSize, ByteSize, Certainty, Digest, ETag, Layout, Object, Polynomial, SourceId};
 use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
@@ -325,6 +325,9 @@ impl UnidentifiedFile {
             Some(object) if object.size != entry.stat.size => "a file of another size than the object",
             Some(object) if object.digest.is_none() => {
                 "a file of unknown contents (the store has no checksum to compare with)"
+            }
+            Some(Object { digest: Some(digest), .. }) if digest.certainty() == Certainty::Guessed => {
+                "a file of unknown contents (the store does not tell the sizes of the object's parts)"
             }
             _ => "a file with other bytes than the object",
         })

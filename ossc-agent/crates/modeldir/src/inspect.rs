@@ -18,9 +18,9 @@ use super::object_path::{self, ObjectPath};
 use super::open::current_cache_epoch;
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{Validity, validate};
-use super::verifier::{self, Hasher, Piece};
+use super::verifier::{self, Piece};
 use super::{foreign_files, state_dir};
-use ossc_base::{Algorithm, ByteRange, Digest, Object};
+use ossc_base::{ByteRange, Digest, Object};
 use ossc_sys::file::{self, FileStat};
 
 /// The state of a model directory, compared with a listing.
@@ -221,6 +221,12 @@ impl InspectedFile {
         full.then(|| self.record.file_crc64())
     }
 
+    /// Whether its load has concluded that its ETag is no MD5.
+    #[must_use]
+    pub fn ignores_md5(&self) -> bool {
+        self.record.ignores_md5
+    }
+
     /// Number of its ready bytes.
     #[must_use]
     pub fn ready_bytes(&self) -> u64 {
@@ -257,13 +263,10 @@ impl InspectedFile {
             .map(|(block, crc64)| ((&file, self.record.layout.range_of(block), polynomial), crc64))
             .unzip();
         let crc64 = self.recorded_crc64();
-        let is_ignored = |digest: &Digest| self.record.ignores_md5 && digest.algorithm() == Algorithm::Md5;
-        let expected = expected.filter(|digest| crc64.is_some() && !is_ignored(digest));
+        let expected = expected.filter(|_| crc64.is_some());
         let in_order = expected.filter(|digest| !self.object.can_combine(digest));
-        let mut hasher = in_order.map(|digest| Hasher::new(digest, self.object.size));
-        let found = verifier::compute(&pieces, hasher.as_mut(), |_, _| ());
-        let combined = || expected.and(crc64).map(|crc64| self.object.digest_of(crc64));
-        let digest = hasher.map(Hasher::finish).or_else(combined);
+        let (found, digest) = verifier::compute(&pieces, in_order, |_, _| ());
+        let digest = digest.or_else(|| expected.and(crc64).map(|crc64| self.object.digest_of(crc64)));
         let corrupt = |(((_, range, _), expected), found): ((Piece<'_>, u64), std::io::Result<u64>)| {
             let read_error = match found {
                 Ok(crc64) if crc64 == expected => return None,

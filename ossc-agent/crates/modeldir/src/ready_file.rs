@@ -29,7 +29,9 @@ use serde::{Deserialize, Serialize};
 
 use super::crc_combine;
 use super::object_path::ObjectPath;
-use ossc_base::{Algorithm, BlockIndex, BlockSize, Digest, ETag, Layout, Object, Polynomial, SourceId};
+use ossc_base::{
+    Algorithm, BlockIndex, BlockSize, Certainty, Digest, ETag, Layout, Object, Polynomial, SourceId,
+};
 use ossc_sys::file::FileStat;
 
 const FORMAT: &str = "ossc-ready";
@@ -183,7 +185,11 @@ struct StoredDigest {
 }
 
 impl StoredDigest {
+    /// `None` for parts of unequal sizes, which the store is asked for again.
     fn of(digest: &Digest) -> Option<Self> {
+        if digest.is_composite() && digest.part_size().is_none() {
+            return None;
+        }
         let (name, _) = ALGORITHMS.iter().find(|(_, algorithm)| *algorithm == digest.algorithm())?;
         Some(Self { algorithm: (*name).to_owned(), value: digest.to_string(), part_size: digest.part_size() })
     }
@@ -191,7 +197,9 @@ impl StoredDigest {
     /// `None` for an algorithm of a later release.
     fn to_digest(&self) -> Option<Digest> {
         let (_, algorithm) = ALGORITHMS.iter().find(|(name, _)| *name == self.algorithm)?;
-        Some(self.part_size.into_iter().fold(Digest::from_hex(*algorithm, &self.value)?, Digest::by_parts))
+        // The record does not say how the size was found.
+        let by_parts = |digest: Digest, size| digest.by_parts(size, Certainty::Inferred);
+        Some(self.part_size.into_iter().fold(Digest::from_hex(*algorithm, &self.value)?, by_parts))
     }
 }
 

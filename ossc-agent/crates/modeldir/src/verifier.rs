@@ -1,15 +1,15 @@
 //! Computes the checksums of bytes on a disk.
 //!
-//! The CRC-64 of blocks is computed in parallel, because a single reader does not keep a fast disk busy. Any other digest
-//! takes the bytes of a file in order ([`Hasher`]). Used for the comparison at a start, for the later one, for `verify`, and
-//! for files that are being loaded.
+//! Several threads read a file, because a single reader does not keep a fast disk busy, unless its digest takes all bytes in
+//! order ([`Hasher`]). Used for the comparison at a start, for the later one, for `verify`, and for files that are being loaded.
 
 mod hasher;
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Mutex;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
@@ -17,15 +17,17 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 
 pub use self::hasher::Hasher;
-use ossc_base::{ByteRange, Digest, Polynomial};
+use ossc_base::{ByteRange, Digest, Polynomial, lock};
 use ossc_sys::crc64::Crc64;
 
 /// Bytes of one read: large enough for a disk, small enough for every thread to have its own buffer.
 const READ_SIZE: usize = 1 << 20;
 /// O_DIRECT needs buffers and offsets that are multiples of the disk's block size (open(2)), which is never larger.
 const ALIGNMENT: usize = 4096;
-/// Maximum number of threads for the CRC-64; a disk gains nothing from more.
+/// Maximum number of threads for one file; a disk gains nothing from more.
 const MAX_THREADS: usize = 8;
+/// Fewest pieces that a thread hashes in a row. A piece in which the range of the next thread begins is read twice.
+const MIN_PIECES_IN_A_ROW: u64 = 16;
 /// Most files that are hashed at the same time.
 const MAX_FILES: usize = 32;
 /// Smaller files say nothing about the speed of the disk.
@@ -43,30 +45,40 @@ pub fn digest_of(file: &File, expected: &Digest) -> io::Result<Digest> {
 }
 
 /// The checksum of each piece, in the same order. The pieces are started in this order, too, and `on_read` gets the index and the
-/// checksum of each as soon as it is known. With a `hasher`, one thread reads them all, and the hasher gets their bytes.
+/// checksum of each as soon as it is known. With `expected`, the pieces are all blocks of one file, whose digest of this kind is
+/// returned as well.
 pub(super) fn compute(
     pieces: &[Piece<'_>],
-    hasher: Option<&mut Hasher>,
+    expected: Option<&Digest>,
     on_read: impl Fn(usize, u64) + Sync,
-) -> Vec<io::Result<u64>> {
-    let next = AtomicUsize::new(0);
-    let read = |mut hasher: Option<&mut Hasher>| {
+) -> (Vec<io::Result<u64>>, Option<Digest>) {
+    let tasks = tasks(pieces, expected);
+    let threads =
+        std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS).min(tasks.len());
+    let (tasks, hashers) = (Mutex::new(tasks.into_iter()), Mutex::new(Vec::new()));
+    let work = || {
         let mut memory = vec![0; READ_SIZE + ALIGNMENT];
         let skip = memory.as_ptr().align_offset(ALIGNMENT);
         let buffer = memory.get_mut(skip..skip.saturating_add(READ_SIZE)).unwrap_or_default();
         let mut found = Vec::new();
         loop {
-            let at = next.fetch_add(1, Ordering::Relaxed);
-            let Some(piece) = pieces.get(at) else { return found };
-            let crc64 = piece_crc64(*piece, buffer, hasher.as_deref_mut());
-            found.push((at, crc64.inspect(|crc64| on_read(at, *crc64))));
+            let Some((own, mut hasher)) = lock(&tasks).next() else { return found };
+            if let (Some(hasher), Some(before)) = (&mut hasher, pieces.get(own.start.wrapping_sub(1)))
+                && hasher.missing().start() < before.1.end()
+            {
+                // The task before this one has that piece, and reports its error.
+                piece_crc64(*before, buffer, Some(hasher)).ok();
+            }
+            for (at, piece) in own.clone().zip(pieces.get(own).unwrap_or_default()) {
+                let crc64 = piece_crc64(*piece, buffer, hasher.as_mut());
+                found.push((at, crc64.inspect(|crc64| on_read(at, *crc64))));
+            }
+            lock(&hashers).extend(hasher);
         }
     };
-    let processors = || std::thread::available_parallelism().map_or(1, usize::from);
-    let threads = if hasher.is_some() { 1 } else { processors().min(MAX_THREADS) };
     let mut found = std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(|| read(None))).collect();
-        let mut found = read(hasher);
+        let others: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
+        let mut found = work();
         for other in others {
             // A thread that panicked has not read all its ranges, so the panic is propagated.
             found.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
@@ -74,19 +86,33 @@ pub(super) fn compute(
         found
     });
     found.sort_by_key(|(at, _)| *at);
-    found.into_iter().map(|(_, sum)| sum).collect()
+    let digest = Hasher::join(std::mem::take(&mut *lock(&hashers)));
+    (found.into_iter().map(|(_, sum)| sum).collect(), digest)
 }
 
-/// The checksum of a piece, read through `buffer`.
+/// The indices of the pieces that one thread reads in a row: a single one, or those that begin in the range of a hasher.
+fn tasks(pieces: &[Piece<'_>], expected: Option<&Digest>) -> Vec<(Range<usize>, Option<Hasher>)> {
+    let Some(expected) = expected else { return (0..pieces.len()).map(|at| (at..at + 1, None)).collect() };
+    let [block_bytes, size] =
+        [pieces.first(), pieces.last()].map(|piece| piece.map_or(0, |piece| piece.1.end()));
+    let first_from = |offset| pieces.partition_point(|(_, range, _)| range.start() < offset);
+    let task = |hasher: Hasher| {
+        (first_from(hasher.missing().start())..first_from(hasher.missing().end()), Some(hasher))
+    };
+    Hasher::split(expected, size, MIN_PIECES_IN_A_ROW * block_bytes).into_iter().map(task).collect()
+}
+
+/// The checksum of a piece, read through `buffer`. The hasher takes the bytes that it needs.
 pub(super) fn piece_crc64(
     (file, range, polynomial): Piece<'_>,
     buffer: &mut [u8],
     mut hasher: Option<&mut Hasher>,
 ) -> io::Result<u64> {
-    let mut crc64 = Crc64::new(polynomial);
+    let (mut crc64, mut offset) = (Crc64::new(polynomial), range.start());
     read(file, range, buffer, |bytes| {
         crc64.update(bytes);
-        hasher.iter_mut().for_each(|hasher| hasher.update(bytes));
+        hasher.iter_mut().for_each(|hasher| hasher.update_at(offset, bytes));
+        offset += bytes.len() as u64;
     })?;
     Ok(crc64.value())
 }
@@ -150,4 +176,31 @@ fn processor_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_THREAD);
     let micros = usage.map_or(0, |usage| (usage.user_time() + usage.system_time()).num_microseconds());
     Duration::from_micros(micros.unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use sha2::{Digest as _, Sha256};
+
+    use super::*;
+    use ossc_base::Algorithm;
+
+    #[test]
+    fn parts_that_begin_inside_blocks_are_hashed_by_several_tasks() {
+        let mut random = fastrand::Rng::with_seed(3);
+        let bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(1000).collect();
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&bytes, 0).unwrap();
+        let block = |index: u64| (&file, ByteRange::new(index * 10, index * 10 + 10), Polynomial::Xz);
+        let pieces: Vec<_> = (0..100).map(block).collect();
+        let crcs = |found: Vec<io::Result<u64>>| found.into_iter().map(Result::unwrap).collect::<Vec<_>>();
+        let parts = [0..165, 165..400, 400..433, 433..997, 997..1000];
+        let value = Sha256::digest(parts.clone().map(|part| Sha256::digest(&bytes[part])).concat());
+        let expected = Digest::new(Algorithm::Sha256, &value)
+            .unwrap()
+            .by_part_sizes(&parts.map(|part| part.len() as u64));
+        assert_eq!(tasks(&pieces, Some(&expected)).len(), 4);
+        let (found, digest) = compute(&pieces, Some(&expected), |_, _| ());
+        assert_eq!((crcs(found), digest), (crcs(compute(&pieces, None, |_, _| ()).0), Some(expected)));
+    }
 }

@@ -64,9 +64,9 @@ impl Client {
         self.sources.iter().for_each(|located| connect_ahead(located, connections));
     }
 
-    /// Current metadata of a listed object, with its digest if the source has one.
+    /// Current metadata of a listed object, with its digest if the source has one. May take a request for each part.
     pub async fn head(&self, object: &Object) -> Result<Object, Error> {
-        let current = source_of(&self.sources, object)?.source.head(object).await?;
+        let current = source_of(&self.sources, object)?.source.head_exactly(object).await?;
         Ok(Object { source: object.source, ..current })
     }
 

@@ -188,11 +188,13 @@ impl Connection {
                 body => Ok(body?.object_digest().cloned()),
             };
         }
-        let current = source.head(object).await?;
-        if current.etag != object.etag {
-            return Err(source.session().changed(object, &current.etag));
-        }
-        Ok(current.digest)
+        source.session().digest_if_unchanged(object, source.head(object).await?)
+    }
+
+    /// The same with the sizes of all parts, which may take a request for each.
+    pub async fn exact_digest(&self, object: &Object) -> Result<Option<Digest>, Error> {
+        let source = &source_of(&self.sources, object)?.source;
+        source.session().digest_if_unchanged(object, source.head_exactly(object).await?)
     }
 
     /// Asks for the current ETag by a HEAD if `error` is the refusal of an `If-Match`, which does not contain it. The

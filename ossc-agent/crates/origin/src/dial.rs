@@ -4,12 +4,13 @@
 //! Failures are plain I/O errors, and the callers add the object that the connection was for.
 
 mod pool;
+mod resolver;
 mod stream;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
@@ -17,6 +18,7 @@ use rustls::{CertificateError, InvalidMessage};
 use tokio::net::TcpStream;
 
 use self::pool::ConnectionPool;
+use self::resolver::Resolver;
 pub use self::stream::Stream;
 use super::address;
 use super::authority::Authority;
@@ -26,7 +28,7 @@ use super::request_observer::RequestObserver;
 use super::stream::MaybeTlsStream;
 use super::timeout::with_timeout;
 use super::tls_stream::TlsStream;
-use ossc_base::Nic;
+use ossc_base::{Nic, lock};
 use ossc_sys::socket::HappyEyeballs;
 
 /// Limit for each step of a dial: name lookup, TCP connect, proxy tunnel, TLS handshake (py SDK v2 `defaults.py`:
@@ -37,7 +39,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Dialer {
     tls: Option<Arc<rustls::ClientConfig>>,
-    addresses: HappyEyeballs,
+    resolver: Resolver,
+    pub(super) addresses: HappyEyeballs,
     /// Connections that were opened ahead, or whose control request has ended.
     pub(super) pool: ConnectionPool,
     /// [`Dialer::next_source`] returns these in turn.
@@ -58,6 +61,7 @@ impl Dialer {
     ) -> Self {
         Self {
             tls,
+            resolver: Resolver::default(),
             addresses: HappyEyeballs::default(),
             pool: ConnectionPool::default(),
             sources,
@@ -103,13 +107,24 @@ impl Dialer {
         hub: Option<&Authority>,
         source: Option<&Nic>,
     ) -> io::Result<Stream> {
+        self.connect_untried(to, hub, source, &Mutex::default()).await
+    }
+
+    /// The same to an address that is not in `tried`. Adds each address that takes the TCP connection.
+    pub(super) async fn connect_untried(
+        &self,
+        to: &Authority,
+        hub: Option<&Authority>,
+        source: Option<&Nic>,
+        tried: &Mutex<Vec<SocketAddr>>,
+    ) -> io::Result<Stream> {
         let name = to.proxy.as_ref().map_or_else(|| to.next_hop().0.to_owned(), ToString::to_string);
-        let mut found = resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
+        let mut found = self.resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
         let is_local = |found: &[SocketAddr]| found.iter().any(|address| address::is_local(address.ip()));
         if let Some(hub) = hub
             && to.proxy.is_none()
             && is_local(&found)
-            && (hub.proxy.is_some() || !is_local(&resolve(hub).await?))
+            && (hub.proxy.is_some() || !is_local(&self.resolve(hub).await?))
         {
             let reason = format!("{name}: the hub redirects to this machine or its metadata service");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
@@ -119,9 +134,11 @@ impl Dialer {
             (None, Some(source)) => format!("from source {source}: "),
             (None, None) => String::new(),
         };
+        found.retain(|address| !lock(tried).contains(address));
         loop {
             let connected = self.addresses.connect(&found, source, CONNECT_TIMEOUT).await;
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
+            lock(tried).push(remote.address());
             // A load balancer may complete the handshake for a server that is silent, so this is no answer yet.
             let is_answer = |_: &_| false;
             // On the heap, because the state of a handshake would make the future of each request large.
@@ -141,6 +158,11 @@ impl Dialer {
                 }
             }
         }
+    }
+
+    /// Addresses of the server, or of the proxy in front of it.
+    async fn resolve(&self, to: &Authority) -> io::Result<Vec<SocketAddr>> {
+        with_timeout(CONNECT_TIMEOUT, self.resolver.resolve(to.next_hop())).await
     }
 
     /// Opens the proxy tunnel and does the TLS handshake, if the server needs them.
@@ -169,11 +191,6 @@ impl Dialer {
         })?;
         Ok(Stream::new(MaybeTlsStream::Tls(Box::new(stream))))
     }
-}
-
-/// Addresses of the server, or of the proxy in front of it.
-async fn resolve(to: &Authority) -> io::Result<Vec<SocketAddr>> {
-    Ok(with_timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(to.next_hop())).await?.collect())
 }
 
 /// The same error with `context` in front.

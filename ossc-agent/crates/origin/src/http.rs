@@ -1,9 +1,15 @@
 //! Sends one small HTTP request and reads its whole response: listings, metadata, credentials. Each request is bounded in
 //! time and size, and leaves its connection in the dialer's pool for the next one. Object data does not come through here
 //! (see `connection`). Failures are plain I/O errors, and the callers add the object.
+//!
+//! An address may take a connection and never answer. So a GET or HEAD without a response is hedged: it is also sent to another
+//! address of the host, and the first response wins.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,11 +24,17 @@ use zeroize::Zeroizing;
 
 use super::authority::Authority;
 use super::dial::{Dialer, Stream};
+use super::future::BoxFuture;
 use super::headers::REQUEST_ID_HEADERS;
 use super::proxy::Proxy;
 use super::request_observer::{ObservedRequest, Operation, RequestInfo};
 use super::timeout::with_timeout;
 use super::user_agent::AGENT;
+use ossc_base::{Nic, lock};
+use ossc_sys::socket::Remote;
+
+/// Wait for a response before the first hedge. It doubles for each further one.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// A request to send.
 pub(super) struct Request<'a> {
@@ -75,30 +87,31 @@ impl Response {
 /// Sends `request` on an idle connection, or else on a new one, and reads the whole response.
 pub(super) async fn exchange(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::Result<Response> {
     let mut observed = dialer.observer.start(request.info);
+    let exchange = Exchange {
+        dialer,
+        request: &request,
+        source: dialer.next_source(),
+        max_body_bytes: limits.max_body_bytes,
+        tried: Mutex::default(),
+        has_head: AtomicBool::new(false),
+    };
     let work = async {
-        let (to, source) = (request.authority, dialer.next_source());
-        let mut idle = dialer.pool.take(to, source);
-        loop {
-            let (built, was_idle) = (build_request(&request)?, idle.is_some());
-            let stream = match idle.take() {
-                Some(stream) => stream,
-                None => dialer.connect_anew(to, None, source).await?,
-            };
-            observed.on_connected(stream.local_address(), source);
-            match round_trip(stream, built, limits.max_body_bytes).await {
-                Ok((head, body, kept)) => {
-                    kept.into_iter().for_each(|stream| dialer.pool.put(to, source, stream));
-                    return Ok((head, body));
-                }
-                // The server may just have closed the idle connection (RFC 9112, 9.3.1).
-                Err(error) if was_idle && error.kind() == io::ErrorKind::ConnectionAborted => {}
-                Err(error) => return Err(error),
+        tokio::select! {
+            biased;
+            received = exchange.first_attempt(&mut observed) => Ok((received?, None)),
+            (received, observed) = exchange.hedge(HEDGE_DELAY), if request.method.is_safe() => {
+                Ok((received, Some(observed)))
             }
         }
     };
     // On the heap, because the future of each request for bytes contains several of these.
     match with_timeout(limits.timeout, Box::pin(work)).await {
-        Ok((head, body)) => {
+        Ok((Received { head, body, address }, hedge)) => {
+            // Addresses that got the request later than the one that has answered were not slower.
+            let tried = lock(&exchange.tried);
+            let later = tried.iter().skip_while(|tried| Some(**tried) != address).skip(1);
+            later.for_each(|address| dialer.addresses.forget_silence(*address));
+            let observed = hedge.unwrap_or(observed);
             let mut response =
                 Response { status: head.status.as_u16(), headers: head.headers, body, observed };
             let request_id = response.request_id().map(str::to_owned);
@@ -111,6 +124,75 @@ pub(super) async fn exchange(dialer: &Dialer, request: Request<'_>, limits: Limi
             observed.record_error(&error);
             Err(error)
         }
+    }
+}
+
+/// The attempts of one request.
+struct Exchange<'a> {
+    dialer: &'a Dialer,
+    request: &'a Request<'a>,
+    source: Option<&'a Nic>,
+    max_body_bytes: usize,
+    /// Addresses of their connections, in order.
+    tried: Mutex<Vec<SocketAddr>>,
+    /// A response has begun.
+    has_head: AtomicBool,
+}
+
+/// A whole response, and the address that has sent it.
+struct Received {
+    head: Parts,
+    body: Zeroizing<Vec<u8>>,
+    address: Option<SocketAddr>,
+}
+
+impl Exchange<'_> {
+    async fn first_attempt(&self, observed: &mut ObservedRequest) -> io::Result<Received> {
+        let to = self.request.authority;
+        if let Some(idle) = self.dialer.pool.take(to, self.source) {
+            lock(&self.tried).extend(idle.remote.as_ref().map(Remote::address));
+            match self.send(idle, observed).await {
+                // The server may just have closed the idle connection (RFC 9112, 9.3.1).
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => lock(&self.tried).clear(),
+                result => return result,
+            }
+        }
+        self.send(self.dialer.connect_untried(to, None, self.source, &self.tried).await?, observed).await
+    }
+
+    /// Sends the request to another address after `delay`, and to further ones later. Ends only with a response; errors are
+    /// left to the first attempt.
+    fn hedge(&self, delay: Duration) -> BoxFuture<'_, (Received, ObservedRequest)> {
+        Box::pin(async move {
+            tokio::time::sleep(delay).await;
+            // The dialer itself passes over addresses that take no connection.
+            while lock(&self.tried).is_empty() || self.has_head.load(Ordering::Relaxed) {
+                tokio::time::sleep(delay).await;
+            }
+            let attempt = async {
+                let stream = self
+                    .dialer
+                    .connect_untried(self.request.authority, None, self.source, &self.tried)
+                    .await
+                    .ok()?;
+                let mut observed = self.dialer.observer.start(self.request.info);
+                let received =
+                    self.send(stream, &mut observed).await.inspect_err(|error| observed.record_error(error));
+                Some((received.ok()?, observed))
+            };
+            tokio::select! {
+                Some(won) = attempt => won,
+                won = self.hedge(delay * 2) => won,
+            }
+        })
+    }
+
+    async fn send(&self, stream: Stream, observed: &mut ObservedRequest) -> io::Result<Received> {
+        observed.on_connected(stream.local_address(), self.source);
+        let (request, address) = (build_request(self.request)?, stream.remote.as_ref().map(Remote::address));
+        let (head, body, kept) = round_trip(stream, request, self.max_body_bytes, &self.has_head).await?;
+        kept.into_iter().for_each(|stream| self.dialer.pool.put(self.request.authority, self.source, stream));
+        Ok(Received { head, body, address })
     }
 }
 
@@ -149,6 +231,7 @@ async fn round_trip(
     Stream { io, remote, .. }: Stream,
     request: HttpRequest<Full<Bytes>>,
     body_limit: usize,
+    has_head: &AtomicBool,
 ) -> io::Result<(Parts, Zeroizing<Vec<u8>>, Option<Stream>)> {
     let (mut sender, mut connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
@@ -160,6 +243,7 @@ async fn round_trip(
                 None => response.await,
             };
             let (head, body) = response.map_err(missing_response)?.into_parts();
+            has_head.store(true, Ordering::Relaxed);
             let body = Limited::new(body, body_limit).collect().await.map_err(io::Error::other)?.to_bytes();
             io::Result::Ok((head, Zeroizing::new(Vec::from(body))))
         });

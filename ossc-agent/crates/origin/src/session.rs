@@ -24,7 +24,7 @@ use super::request_observer::{Operation, RequestInfo};
 use super::retry::RetryState;
 use super::sign::{self, Header};
 use super::uri;
-use ossc_base::{ETag, Object, error_chain, lock, millis};
+use ossc_base::{Digest, ETag, Object, error_chain, lock, millis};
 
 /// Largest response body, bytes: 1000 keys of 1024 bytes, percent-encoded, with their metadata, are under 5 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -129,6 +129,19 @@ impl Session {
     pub(crate) fn changed(&self, object: &Object, found: &ETag) -> Error {
         let (expected, found) = (object.etag.to_string(), found.to_string());
         Error::Changed { target: self.object_url(&object.key), expected, found }
+    }
+
+    /// The digest of the `current` version, if that is the listed one.
+    pub(crate) fn digest_if_unchanged(
+        &self,
+        listed: &Object,
+        current: Object,
+    ) -> Result<Option<Digest>, Error> {
+        if current.etag == listed.etag {
+            Ok(current.digest)
+        } else {
+            Err(self.changed(listed, &current.etag))
+        }
     }
 
     /// Name of an object below the prefix. If the prefix is the key of the object itself: the last part of the key.

@@ -37,6 +37,11 @@ pub(crate) trait Source: Debug + Send + Sync {
         Box::pin(ready(Ok(object.clone())))
     }
 
+    /// The same without a digest whose parts are inferred, which may take a request for each part.
+    fn head_exactly<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
+        self.head(object)
+    }
+
     /// Headers of a GET. `is_whole`: it has no range.
     fn get_headers(&self, _is_whole: bool) -> Headers {
         &[]

@@ -47,7 +47,7 @@ fn each_store_has_its_own_headers_and_checksum() {
 #[test]
 fn a_composite_checksum_names_its_parts() {
     let server = server(Dialect::S3);
-    server.put("k", Object::bytes("123456789").checksum(Algorithm::Crc32, Some(4)).unwrap());
+    server.put("k", Object::bytes("123456789").checksum(Algorithm::Crc32, &[4]).unwrap());
     let mut client = Client::connect(&server);
     // Values of Python's zlib.
     for (query, status, length, checksum) in [

@@ -1,5 +1,7 @@
 //! Finalizes a full file: gets the checksum of its object, and compares. A file with wrong bytes is fetched again.
 
+mod md5_etags;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use crate::error::{BoxError, Cause, FetchError};
 use crate::retry::Retry;
 use crate::source::{RetryAction, Source};
 use crate::{Event, nic_balancer};
-use ossc_base::{Algorithm, Digest, FileId, error_chain};
+use ossc_base::{Algorithm, Certainty, Digest, FileId, error_chain};
 use ossc_modeldir::{File, FinalizeOutcome};
 
 /// Wait before the origin is asked again for a checksum that it did not return.
@@ -24,13 +26,16 @@ impl<S: Source + 'static> Worker<S> {
     async fn fetch_digest(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while !self.shared.checksums.is_answered(file) && file.layout().size() > 0 {
-            let error = match self.source.object_digest(file.object()).await {
-                Ok(digest) => {
-                    self.shared.checksums.answer(file, digest.as_ref());
-                    continue;
-                }
-                Err(error) => error,
+            let (checksums, object) = (&self.shared.checksums, file.object());
+            let answered = if checksums.is_doubted(file) {
+                self.source
+                    .exact_digest(object)
+                    .await
+                    .map(|digest| checksums.answer_exactly(file, digest.as_ref()))
+            } else {
+                self.source.object_digest(object).await.map(|digest| checksums.answer(file, digest.as_ref()))
             };
+            let Err(error) = answered else { continue };
             self.shared.last_failure.with(|last| *last = error_chain(&*error.cause));
             let wait = match error.action {
                 RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
@@ -133,58 +138,73 @@ fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxError) {
     shared.fail_file(file.id(), Cause::Finalize { key: file.object().key.clone(), source });
 }
 
-/// Fetches a file with a wrong checksum again, or fails it. False if the checksum is at fault, and the file can be finalized.
-async fn on_mismatch(shared: &FetchContext, file: &File, expected: Digest, found: Digest) -> bool {
-    let (id, algorithm) = (file.id(), found.algorithm());
-    let log = |blocks: Option<usize>, what: &str| {
-        tracing::error!(
-            event = "checksum_mismatched",
-            object = file.object().key,
-            expected = expected.crc64(),
-            found = found.crc64(),
-            expected_digest = %expected,
-            found_digest = %found,
-            blocks,
-            "{algorithm} is wrong; fetching {what}"
-        );
-    };
+/// Fetches a file with a wrong checksum again, or fails it, unless the checksum may be at fault. False if it is, and the file can
+/// be finalized.
+async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) -> bool {
+    let id = file.id();
+    if expected.certainty() == Certainty::Inferred && shared.checksums.doubt(file) {
+        shared.queue.retry_finalize(id);
+        return true;
+    }
     let suspects = match &shared.peers {
         Some(peers) => peers.suspect_blocks(id).await,
         None => Vec::new(),
     };
     if !suspects.is_empty() {
-        log(Some(suspects.len()), "the suspect blocks, which peers sent, again from the object store");
+        let what = "the suspect blocks, which peers sent, again from the object store";
+        log_mismatch(file, &expected, &found, Some(suspects.len()), what);
         shared.queue.invalidate(file, Some(&suspects));
         return true;
     }
     let earlier = shared.checksums.record_mismatch(id, &found);
-    if algorithm == Algorithm::Md5 && earlier.as_ref() == Some(&found) {
-        ignore_md5(shared, file);
-        return false;
+    let (is_first, is_repeated) = (earlier.is_none(), earlier.as_ref() == Some(&found));
+    if expected.certainty() == Certainty::Guessed {
+        if is_repeated {
+            md5_etags::ignore_guess(file);
+            return false;
+        }
+    } else if found.algorithm() == Algorithm::Md5
+        && (is_repeated || is_first && md5_etags::is_undecided(shared, file))
+    {
+        let (shared, file) = (Arc::clone(shared), Arc::clone(file));
+        tokio::task::spawn_local(async move {
+            if md5_etags::decide(&shared, &file).await {
+                refetch_or_fail(&shared, &file, expected, found, is_first);
+            } else {
+                shared.queue.retry_finalize(id);
+            }
+        });
+        return true;
     }
-    let key = file.object().key.clone();
+    refetch_or_fail(shared, file, expected, found, is_first);
+    true
+}
+
+/// Fetches a file again after its first mismatch, and fails it after the second one.
+fn refetch_or_fail(shared: &FetchContext, file: &File, expected: Digest, found: Digest, is_first: bool) {
+    let (id, key) = (file.id(), file.object().key.clone());
     let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
-    let has_failed = earlier.is_some() && shared.queue.fail_file(id, &failure);
+    let has_failed = !is_first && shared.queue.fail_file(id, &failure);
     shared.queue.invalidate(file, None);
     if has_failed {
         shared.report_failed_file(id, failure);
     } else {
-        log(None, "the whole file again");
+        log_mismatch(file, &expected, &found, None, "the whole file again");
     }
-    true
 }
 
-/// Compares no MD5 of the source of `file` any more. Nothing in S3 says that an ETag of 32 digits is an MD5.
-fn ignore_md5(shared: &FetchContext, file: &File) {
-    let of_source = shared.store.files().iter().filter(|other| other.object().source == file.object().source);
-    if of_source.map(|file| file.ignore_md5()).reduce(|is_first, _| is_first) == Some(true) {
-        tracing::warn!(
-            event = "etag_is_no_md5",
-            object = file.object().key,
-            "the object came twice with the same bytes, whose MD5 is not its ETag; files of this source that have no other \
-             checksum are not verified"
-        );
-    }
+fn log_mismatch(file: &File, expected: &Digest, found: &Digest, blocks: Option<usize>, what: &str) {
+    tracing::error!(
+        event = "checksum_mismatched",
+        object = file.object().key,
+        expected = expected.crc64(),
+        found = found.crc64(),
+        expected_digest = %expected,
+        found_digest = %found,
+        blocks,
+        "{} is wrong; fetching {what}",
+        found.algorithm()
+    );
 }
 
 /// Writes the ready file of a complete file, one at a time. After a failure, the next checkpoint writes it.

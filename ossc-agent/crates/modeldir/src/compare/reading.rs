@@ -15,7 +15,7 @@ use crate::ready_file::ReadyRecord;
 use crate::recover::{Validity, validate};
 use crate::rename::Directories;
 use crate::state_dir;
-use crate::verifier::{self, Hasher};
+use crate::verifier;
 use ossc_base::{BlockIndex, ByteSize, Digest, Layout, Object, Polynomial, lock};
 use ossc_sys::file::FileStat;
 
@@ -109,10 +109,9 @@ impl<'a> Reading<'a> {
         self.read(&others, None);
         verifier::hash_files(&in_order, |one| {
             let (file, progress) = one;
-            let mut hasher = file.digest.map(|expected| Hasher::new(expected, file.stat.size));
-            self.read(&[*one], hasher.as_mut());
+            let digest = self.read(&[*one], file.digest);
             let mut progress = lock(progress);
-            progress.digest = hasher.map(Hasher::finish);
+            progress.digest = digest;
             if progress.missing == 0 && file.stat.size >= MIN_RECORDED_FILE {
                 super::write_record(&self.directories.state, &file.record(&progress, self.cache_epoch));
             }
@@ -125,7 +124,8 @@ impl<'a> Reading<'a> {
         self.files.iter().map(found).collect()
     }
 
-    fn read(&self, files: &[&ReadFile<'a>], hasher: Option<&mut Hasher>) {
+    /// Returns the digest of the kind of `expected`, which is for a single file.
+    fn read(&self, files: &[&ReadFile<'a>], expected: Option<&Digest>) -> Option<Digest> {
         let blocks = Self::missing_blocks(files.iter().copied());
         let pieces = blocks
             .iter()
@@ -133,12 +133,13 @@ impl<'a> Reading<'a> {
         let on_read = |piece: usize, crc64| {
             blocks.get(piece).into_iter().for_each(|(file, block)| self.add(file, *block, crc64));
         };
-        let outcomes = verifier::compute(&pieces.collect::<Vec<_>>(), hasher, on_read);
+        let (outcomes, digest) = verifier::compute(&pieces.collect::<Vec<_>>(), expected, on_read);
         for (((_, progress), _), outcome) in blocks.iter().zip(outcomes) {
             if let Err(error) = outcome {
                 lock(progress).error = Some(error);
             }
         }
+        digest
     }
 
     fn add(&self, (file, progress): &ReadFile<'_>, block: BlockIndex, crc64: u64) {

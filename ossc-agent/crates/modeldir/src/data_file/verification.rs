@@ -1,9 +1,10 @@
 //! Verifies a file that is being loaded against the checksums of its object.
 //!
-//! A CRC-64 is combined from those of the blocks. Any other digest needs the bytes in order, so `fetch` has it follow the load
+//! A CRC-64 is combined from those of the blocks. Any other digest needs the bytes, so `fetch` has it follow the load
 //! ([`File::hash_next_block`]) while the bytes are in the page cache. Bytes that have passed once are known by their CRC-64
 //! from then on: they are not hashed again after an eviction, or in a copy.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 
@@ -12,7 +13,7 @@ use super::parts::READ_SIZE;
 use crate::error::Error;
 use crate::ready_file::{Completion, ReadyRecord};
 use crate::verifier::{self, Hasher};
-use ossc_base::{Algorithm, BlockIndex, Digest, lock};
+use ossc_base::{Algorithm, BlockIndex, ByteRange, Digest, lock};
 
 /// [`File::finalize`] hashes a file up to this size itself, in about 2 ms with MD5.
 const MAX_INLINE_HASH: u64 = 1 << 20;
@@ -42,19 +43,27 @@ pub(super) struct Verification {
     crc64: OnceLock<u64>,
     /// The object's digest of any other kind.
     digest: OnceLock<Digest>,
+    /// Replaces that digest, whose parts were inferred.
+    exact_digest: OnceLock<Digest>,
     /// The CRC-64 of bytes that were verified.
     verified_crc64: OnceLock<u64>,
     ignores_md5: AtomicBool,
     progress: Mutex<Option<Box<Progress>>>,
 }
 
-/// The digest of the first blocks of one generation.
+/// The digest of the blocks that were ready so far.
 #[derive(Debug)]
 struct Progress {
-    generation: u32,
-    blocks: u32,
-    hasher: Hasher,
+    epoch: Epoch,
+    /// Hashers that lack bytes, and that no thread uses.
+    waiting: VecDeque<Hasher>,
+    finished: Vec<Hasher>,
+    /// Number of all hashers.
+    count: usize,
 }
+
+/// The generation of the blocks, and whether the digest is the exact one. A change of either makes a [`Progress`] useless.
+type Epoch = (u32, bool);
 
 impl Verification {
     fn expected_crc64(&self) -> Option<u64> {
@@ -66,7 +75,8 @@ impl Verification {
     }
 
     fn digest(&self) -> Option<&Digest> {
-        self.digest.get().filter(|digest| digest.algorithm() != Algorithm::Md5 || !self.ignores_md5())
+        let digest = self.exact_digest.get().or(self.digest.get());
+        digest.filter(|digest| digest.algorithm() != Algorithm::Md5 || !self.ignores_md5())
     }
 }
 
@@ -77,6 +87,23 @@ impl File {
             Some(crc64) => _ = self.verification.crc64.get_or_init(|| crc64),
             None => _ = self.verification.digest.get_or_init(|| digest.clone()),
         }
+    }
+
+    /// Replaces a composite checksum whose parts were inferred. Only the first call counts.
+    pub fn set_exact_digest(&self, digest: &Digest) {
+        self.verification.exact_digest.get_or_init(|| digest.clone());
+    }
+
+    /// The MD5 that the file is compared with, or was.
+    #[must_use]
+    pub fn md5(&self) -> Option<&Digest> {
+        self.verification.digest().filter(|digest| digest.algorithm() == Algorithm::Md5)
+    }
+
+    /// Whether the file has had the MD5 of its object.
+    #[must_use]
+    pub fn has_matched_md5(&self) -> bool {
+        self.md5().is_some() && self.verification.verified_crc64.get().is_some() && self.layout.size() > 0
     }
 
     /// Whether the source has given a digest of the object.
@@ -91,7 +118,7 @@ impl File {
         self.verification.digest().cloned().or_else(crc64)
     }
 
-    /// Compares no MD5, because the ETags of the source are none. Returns whether that is new.
+    /// Compares no MD5, because the ETag is none. Returns whether that is new.
     pub fn ignore_md5(&self) -> bool {
         !self.verification.ignores_md5.swap(true, Ordering::Relaxed)
     }
@@ -101,6 +128,7 @@ impl File {
         let (from, to) = (&other.verification, &self.verification);
         from.crc64.get().into_iter().for_each(|crc64| _ = to.crc64.set(*crc64));
         from.digest.get().into_iter().for_each(|digest| self.set_object_digest(digest));
+        from.exact_digest.get().into_iter().for_each(|digest| self.set_exact_digest(digest));
         from.verified_crc64.get().into_iter().for_each(|crc64| _ = to.verified_crc64.set(*crc64));
         to.ignores_md5.fetch_or(from.ignores_md5(), Ordering::Relaxed);
     }
@@ -135,35 +163,58 @@ impl File {
         self.pending_digest().is_some() && self.layout.size() > MAX_INLINE_HASH
     }
 
-    /// Adds the next block to the digest; false if that block is not ready, or nothing is left to do. Keeps neither writers
-    /// nor readers waiting.
-    pub fn hash_next_block(&self) -> Result<bool, Error> {
-        let Some(expected) = self.pending_digest() else { return Ok(false) };
-        let mut known = lock(&self.verification.progress);
-        // An invalidation changes the generation and the ready blocks one after the other. It locks all blocks, so any one will do.
-        let writing = self.blocks.lock_shared(BlockIndex(0));
-        let generation = self.generation();
-        let mut progress = known.take().filter(|known| known.generation == generation).unwrap_or_else(|| {
-            Box::new(Progress { generation, blocks: 0, hasher: Hasher::new(expected, self.layout.size()) })
-        });
-        let block = BlockIndex(progress.blocks);
-        let is_ready = self.blocks.ready.is_ready(block);
-        drop(writing);
-        if is_ready {
-            let (range, hash) = (self.layout.range_of(block), |bytes: &[u8]| progress.hasher.update(bytes));
-            let read = verifier::read(&self.handle, range, &mut vec![0; READ_SIZE], hash);
-            read.map_err(Error::io("read", &self.path))?;
-            progress.blocks += 1;
-        }
-        *known = Some(progress);
-        Ok(is_ready)
+    /// Whether several threads can be useful in [`Self::hash_next_block`].
+    #[must_use]
+    pub fn hashes_in_parallel(&self) -> bool {
+        self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.layout.size()))
     }
 
-    /// The digest of all blocks, if it is calculated. Does not wait for a thread that calculates it.
+    /// Adds the next bytes of a ready block to the digest; false if none is ready that no other thread hashes, or nothing is left
+    /// to do. Keeps neither writers nor readers waiting.
+    pub fn hash_next_block(&self) -> Result<bool, Error> {
+        let Some((epoch, mut hasher, range)) = self.take_hasher() else { return Ok(false) };
+        let read = verifier::read(&self.handle, range, &mut vec![0; READ_SIZE], |bytes| hasher.update(bytes));
+        if let Some(progress) =
+            lock(&self.verification.progress).as_mut().filter(|known| known.epoch == epoch)
+        {
+            if hasher.missing().is_empty() {
+                progress.finished.push(hasher);
+            } else {
+                progress.waiting.push_front(hasher);
+            }
+        }
+        read.map(|()| true).map_err(Error::io("read", &self.path))
+    }
+
+    /// A hasher whose next bytes are ready, and these bytes up to the end of their block.
+    fn take_hasher(&self) -> Option<(Epoch, Hasher, ByteRange)> {
+        self.pending_digest()?;
+        // An invalidation changes the generation and the ready blocks one after the other. It locks all blocks, so any one will do.
+        let _writing = self.blocks.lock_shared(BlockIndex(0));
+        let mut known = lock(&self.verification.progress);
+        let (epoch, expected) = (self.epoch(), self.pending_digest()?);
+        known.take_if(|known| known.epoch != epoch);
+        let Progress { waiting, .. } = &mut **known.get_or_insert_with(|| {
+            let waiting = VecDeque::from(Hasher::split(expected, self.layout.size(), MAX_INLINE_HASH));
+            Box::new(Progress { epoch, count: waiting.len(), waiting, finished: Vec::new() })
+        });
+        let block_of = |hasher: &Hasher| BlockIndex(self.layout.blocks_of(hasher.missing()).start);
+        let hasher = waiting
+            .remove(waiting.iter().position(|hasher| self.blocks.ready.is_ready(block_of(hasher)))?)?;
+        let (missing, block) = (hasher.missing(), self.layout.range_of(block_of(&hasher)));
+        Some((epoch, hasher, ByteRange::new(missing.start(), missing.end().min(block.end()))))
+    }
+
+    fn epoch(&self) -> Epoch {
+        (self.generation(), self.verification.exact_digest.get().is_some())
+    }
+
+    /// The digest of all blocks, if it is calculated.
     fn take_digest(&self) -> Option<Digest> {
-        let end = (self.generation(), self.layout.block_count());
-        let mut known = self.verification.progress.try_lock().ok()?;
-        known.take_if(|known| (known.generation, known.blocks) == end).map(|known| known.hasher.finish())
+        let is_finished =
+            |known: &mut Box<Progress>| known.epoch == self.epoch() && known.finished.len() == known.count;
+        let progress = lock(&self.verification.progress).take_if(is_finished)?;
+        Hasher::join(progress.finished)
     }
 
     /// Compares the checksums of all blocks with those of the object, and marks the file as complete if they agree. After a

@@ -130,7 +130,9 @@ proptest! {
 fn digests_of_every_kind_and_findings_are_kept() {
     for ((_, algorithm), part_size) in ALGORITHMS.into_iter().flat_map(|row| [(row, 0), (row, 8 << 20)]) {
         let whole = Digest::new(algorithm, &vec![0xab; algorithm.bytes()]).unwrap();
-        let digest = NonZeroU64::new(part_size).into_iter().fold(whole, Digest::by_parts);
+        let digest = NonZeroU64::new(part_size)
+            .into_iter()
+            .fold(whole, |digest, size| digest.by_parts(size, Certainty::Known));
         let object = Object { digest: Some(digest), ..record().object };
         let record = ReadyRecord { object, is_wrong: part_size == 0, ignores_md5: part_size > 0, ..record() };
         assert_eq!(ReadyRecord::decode(&record.encode().unwrap(), 0), Ok(record));

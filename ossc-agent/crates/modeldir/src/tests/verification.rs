@@ -48,6 +48,31 @@ fn the_digest_follows_the_first_ready_blocks_and_begins_again_after_an_invalidat
     assert_eq!((hash(file), file.finalize().unwrap()), (0, FinalizeOutcome::Verified));
 }
 
+#[test]
+fn each_part_of_a_composite_checksum_is_hashed_as_soon_as_it_is_ready() {
+    let (source, object) = loaded_without_digest();
+    let bytes = fs::read(source.path("a")).unwrap();
+    // The second part begins inside the second block.
+    let (first, second) = bytes.split_at(bytes.len() / 2);
+    let value = Sha256::digest([first, second].map(Sha256::digest).concat());
+    let digest = |first: usize| {
+        Digest::new(Algorithm::Sha256, &value)
+            .unwrap()
+            .by_part_sizes(&[first, bytes.len() - first].map(|size| size as u64))
+    };
+    let scratch = Scratch::new(Kind::Tmpfs);
+    let store = scratch.open(&[Object { digest: Some(digest(first.len() + 1)), ..object }]);
+    let file = &store.files()[0];
+    (1..3).for_each(|block| fill_block(file, block));
+    assert_eq!(hash(file), 2);
+    fill_block(file, 0);
+    assert_eq!(hash(file), 2);
+    assert!(matches!(file.finalize().unwrap(), FinalizeOutcome::Mismatch { .. }));
+    assert!(file.hash_next_block().unwrap());
+    file.set_exact_digest(&digest(first.len()));
+    assert_eq!((hash(file), file.finalize().unwrap()), (4, FinalizeOutcome::Verified));
+}
+
 /// Releases did not compare the hashes of hubs.
 #[test]
 fn a_file_that_was_completed_without_its_digest_is_kept_unread_and_stays_unverified() {

@@ -1,37 +1,49 @@
-//! Calculates a digest of any kind from the bytes of a file, in order. Pure.
+//! Calculates a digest of any kind from the bytes of a file. Pure.
+//!
+//! A file consists of segments, each of which takes its bytes in order: the parts of a composite checksum, stretches of a CRC32,
+//! which can be combined, or else the whole file. Several threads can hash different segments ([`Hasher::split`]).
 
 use std::fmt;
-use std::num::NonZeroU64;
+use std::ops::Range;
+use std::sync::Arc;
 
 use crc_fast::CrcAlgorithm;
 use md5::Md5;
-use sha1::Sha1;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
+use sha1::{Digest as _, Sha1};
 
-use ossc_base::{Algorithm, Digest};
+use ossc_base::{Algorithm, ByteRange, Digest};
 use ossc_sys::crc64::Crc64;
 
-/// A digest while it is calculated.
-#[derive(Clone)]
+/// Bytes of a segment of a CRC32. Combining two takes as long as hashing some megabytes.
+const CRC32_SEGMENT: u64 = 64 << 20;
+
+/// A digest, or some adjacent segments of it, while it is calculated.
 pub struct Hasher {
-    expected: Digest,
-    /// Of all bytes, or of the current part of a composite checksum.
-    part: State,
-    /// Bytes in that part.
-    filled: u64,
-    /// Of the digests of the parts before it.
-    parts: State,
-    /// Of all bytes, beside a composite CRC: some servers do not say which of the two they have.
-    whole: Option<State>,
+    segments: Arc<Segments>,
+    /// Indices of the segments that are not finished.
+    todo: Range<usize>,
+    /// Offset of the next byte.
+    position: u64,
+    /// Of the current segment, once it has bytes.
+    state: Option<Box<State>>,
+    /// Of the finished segments.
+    values: Vec<Vec<u8>>,
 }
 
-#[derive(Clone)]
+/// The division of a file for a digest.
+struct Segments {
+    expected: Digest,
+    starts: Vec<u64>,
+    size: u64,
+}
+
 enum State {
     Crc32(crc_fast::Digest),
     Crc64(Crc64),
     Md5(Md5),
     Sha1(Sha1),
-    Sha256(Sha256),
+    Sha256(Context),
 }
 
 impl State {
@@ -42,7 +54,7 @@ impl State {
             Algorithm::Crc64(polynomial) => Self::Crc64(Crc64::new(polynomial)),
             Algorithm::Md5 => Self::Md5(Md5::new()),
             Algorithm::Sha1 | Algorithm::GitSha1 => Self::Sha1(Sha1::new()),
-            Algorithm::Sha256 => Self::Sha256(Sha256::new()),
+            Algorithm::Sha256 => Self::Sha256(Context::new(&SHA256)),
         }
     }
 
@@ -63,8 +75,58 @@ impl State {
             Self::Crc64(state) => state.value().to_be_bytes().to_vec(),
             Self::Md5(state) => state.finalize().to_vec(),
             Self::Sha1(state) => state.finalize().to_vec(),
-            Self::Sha256(state) => state.finalize().to_vec(),
+            Self::Sha256(state) => state.finish().as_ref().to_vec(),
         }
+    }
+}
+
+impl Segments {
+    /// Offset of a segment; the size of the file for the one after the last.
+    fn start(&self, index: usize) -> u64 {
+        self.starts.get(index).copied().unwrap_or(self.size)
+    }
+
+    fn begin(&self) -> Box<State> {
+        let mut state = Box::new(State::new(self.expected.algorithm()));
+        if self.expected.algorithm() == Algorithm::GitSha1 {
+            // git-scm.com "Git Internals - Git Objects".
+            state.update(format!("blob {}\0", self.size).as_bytes());
+        }
+        state
+    }
+
+    /// The digest of the file, from the values of all segments.
+    fn combine(&self, values: &[Vec<u8>]) -> Digest {
+        let whole_crc32 = || {
+            let algorithm = crc32_algorithm(self.expected.algorithm())?;
+            let append = |crc, (index, value): (usize, &Vec<u8>)| {
+                let value = value.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+                crc_fast::checksum_combine(algorithm, crc, value, self.start(index + 1) - self.start(index))
+            };
+            Some(values.iter().enumerate().fold(0, append).to_be_bytes()[size_of::<u32>()..].to_vec())
+        };
+        let value = if self.expected.is_composite() {
+            let mut parts = State::new(self.expected.algorithm());
+            values.iter().for_each(|value| parts.update(value));
+            let (composite, expected) = (parts.finish(), self.expected.value());
+            // Some servers do not say whether a CRC is composite.
+            (composite != expected)
+                .then(whole_crc32)
+                .flatten()
+                .filter(|whole| whole == expected)
+                .unwrap_or(composite)
+        } else {
+            whole_crc32().unwrap_or_else(|| values.concat())
+        };
+        self.expected.clone().with_value(value)
+    }
+}
+
+fn crc32_algorithm(algorithm: Algorithm) -> Option<CrcAlgorithm> {
+    match algorithm {
+        Algorithm::Crc32 => Some(CrcAlgorithm::Crc32IsoHdlc),
+        Algorithm::Crc32c => Some(CrcAlgorithm::Crc32Iscsi),
+        _ => None,
     }
 }
 
@@ -72,51 +134,94 @@ impl Hasher {
     /// Begins a digest of the kind of `expected`, for a file of `size` bytes.
     #[must_use]
     pub fn new(expected: &Digest, size: u64) -> Self {
-        let algorithm = expected.algorithm();
-        let (mut part, parts) = (State::new(algorithm), State::new(algorithm));
-        if algorithm == Algorithm::GitSha1 {
-            // git-scm.com "Git Internals - Git Objects".
-            part.update(format!("blob {size}\0").as_bytes());
-        }
-        let is_ambiguous = expected.part_size().is_some() && matches!(part, State::Crc32(_));
-        Self { expected: expected.clone(), whole: is_ambiguous.then(|| part.clone()), part, filled: 0, parts }
+        let starts = if expected.is_composite() || !Self::is_divisible(expected, size) {
+            expected.part_starts(size)
+        } else {
+            (0..size.div_ceil(CRC32_SEGMENT)).map(|index| index * CRC32_SEGMENT).collect()
+        };
+        let all = 0..starts.len();
+        Self::of_segments(Arc::new(Segments { expected: expected.clone(), starts, size }), all)
     }
 
-    /// Adds the next bytes.
-    pub fn update(&mut self, mut bytes: &[u8]) {
-        self.whole.iter_mut().for_each(|whole| whole.update(bytes));
-        let part_size = self.expected.part_size().map_or(u64::MAX, NonZeroU64::get);
-        while !bytes.is_empty() {
-            if self.filled == part_size {
-                let full = std::mem::replace(&mut self.part, State::new(self.expected.algorithm()));
-                self.parts.update(&full.finish());
-                self.filled = 0;
+    fn of_segments(segments: Arc<Segments>, todo: Range<usize>) -> Self {
+        Self { position: segments.start(todo.start), segments, todo, state: None, values: Vec::new() }
+    }
+
+    /// Whether such a digest of `size` bytes may have several segments.
+    pub(crate) fn is_divisible(expected: &Digest, size: u64) -> bool {
+        expected.is_composite() || crc32_algorithm(expected.algorithm()).is_some() && size > CRC32_SEGMENT
+    }
+
+    /// Begins a digest as hashers of adjacent ranges. All but the last have at least `min_bytes`, and none is empty unless the file is.
+    pub(crate) fn split(expected: &Digest, size: u64, min_bytes: u64) -> Vec<Self> {
+        let Self { segments, todo: all, .. } = Self::new(expected, size);
+        let (mut hashers, mut first) = (Vec::new(), 0);
+        for next in 1..all.end {
+            if segments.start(next) - segments.start(first) >= min_bytes.max(1) && segments.start(next) < size
+            {
+                hashers.push(Self::of_segments(Arc::clone(&segments), first..next));
+                first = next;
             }
-            let room = usize::try_from(part_size - self.filled).unwrap_or(usize::MAX);
+        }
+        hashers.push(Self::of_segments(segments, first..all.end));
+        hashers
+    }
+
+    /// [`Self::finish`] for all hashers of [`Self::split`], in any order.
+    pub(crate) fn join(mut hashers: Vec<Self>) -> Option<Digest> {
+        hashers.sort_by_key(|hasher| hasher.todo.end);
+        let segments = Arc::clone(&hashers.first()?.segments);
+        Some(segments.combine(&hashers.into_iter().flat_map(Self::into_values).collect::<Vec<_>>()))
+    }
+
+    /// The bytes that it still needs.
+    pub(crate) fn missing(&self) -> ByteRange {
+        ByteRange::new(self.position, self.segments.start(self.todo.end))
+    }
+
+    /// Adds the next bytes, and ignores those after its last one.
+    pub fn update(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() && !self.todo.is_empty() {
+            let end = self.segments.start(self.todo.start + 1);
+            let room = usize::try_from(end - self.position).unwrap_or(usize::MAX);
             let (now, later) = bytes.split_at(room.min(bytes.len()));
-            self.part.update(now);
-            self.filled += now.len() as u64;
+            self.state.get_or_insert_with(|| self.segments.begin()).update(now);
+            self.position += now.len() as u64;
+            if self.position == end {
+                self.finish_segment();
+            }
             bytes = later;
         }
+    }
+
+    /// Adds those of the bytes at `offset` that are the next ones.
+    pub(crate) fn update_at(&mut self, offset: u64, bytes: &[u8]) {
+        let known = self.position.checked_sub(offset).and_then(|known| usize::try_from(known).ok());
+        self.update(known.and_then(|known| bytes.get(known..)).unwrap_or_default());
+    }
+
+    fn finish_segment(&mut self) {
+        self.values.push(self.state.take().unwrap_or_else(|| self.segments.begin()).finish());
+        self.todo.start += 1;
+    }
+
+    fn into_values(mut self) -> Vec<Vec<u8>> {
+        while !self.todo.is_empty() {
+            self.finish_segment();
+        }
+        self.values
     }
 
     /// The digest of the bytes, which equals the expected one if they are right.
     #[must_use]
     pub fn finish(self) -> Digest {
-        let Self { expected, part, mut parts, whole, .. } = self;
-        let mut value = part.finish();
-        if expected.part_size().is_some() {
-            parts.update(&value);
-            let whole = whole.map(State::finish).filter(|whole| whole == expected.value());
-            value = whole.unwrap_or_else(|| parts.finish());
-        }
-        expected.with_value(value)
+        Arc::clone(&self.segments).combine(&self.into_values())
     }
 }
 
 impl fmt::Debug for Hasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hasher").field("expected", &self.expected).finish_non_exhaustive()
+        f.debug_struct("Hasher").field("missing", &self.missing()).finish_non_exhaustive()
     }
 }
 
@@ -129,22 +234,32 @@ mod tests {
     #[test]
     fn digests_are_those_of_other_programs_in_pieces_of_any_size() {
         let bytes = b"123456789";
-        for (algorithm, part_size, value) in [
-            (Algorithm::Crc64(Polynomial::Nvme), 0, "ae8b14860a799888"),
-            (Algorithm::Crc32, 0, "cbf43926"),
-            (Algorithm::Crc32, 4, "faf128e9"),
-            (Algorithm::Crc32, 3, "04409c0d"),
-            (Algorithm::Crc32, 9, "ee4c6550"),
-            (Algorithm::Crc32, 4, "cbf43926"),
-            (Algorithm::Crc32c, 0, "e3069283"),
-            (Algorithm::Md5, 0, "25f9e794323b453885f5181f1b624d0b"),
-            (Algorithm::Sha1, 0, "f7c3bc1d808e04732adf679965ccc34ca7ae3441"),
-            (Algorithm::GitSha1, 0, "e2e107ac61ac259b87c544f6e7a4eb03422c6c21"),
-            (Algorithm::Sha256, 0, "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"),
-            (Algorithm::Sha256, 4, "456b4905101d610f58eab1132f26b924c91aa7c7c00c9a396e24ac741590e741"),
+        for (algorithm, parts, value) in [
+            (Algorithm::Crc64(Polynomial::Nvme), [].as_slice(), "ae8b14860a799888"),
+            (Algorithm::Crc32, &[], "cbf43926"),
+            (Algorithm::Crc32, &[4, 4, 1], "faf128e9"),
+            (Algorithm::Crc32, &[3, 3, 3], "04409c0d"),
+            (Algorithm::Crc32, &[9], "ee4c6550"),
+            (Algorithm::Crc32, &[4, 4, 1], "cbf43926"),
+            (Algorithm::Crc32c, &[], "e3069283"),
+            (Algorithm::Md5, &[], "25f9e794323b453885f5181f1b624d0b"),
+            (Algorithm::Sha1, &[], "f7c3bc1d808e04732adf679965ccc34ca7ae3441"),
+            (Algorithm::GitSha1, &[], "e2e107ac61ac259b87c544f6e7a4eb03422c6c21"),
+            (Algorithm::Sha256, &[], "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"),
+            (
+                Algorithm::Sha256,
+                &[4, 4, 1],
+                "456b4905101d610f58eab1132f26b924c91aa7c7c00c9a396e24ac741590e741",
+            ),
+            (
+                Algorithm::Sha256,
+                &[3, 1, 4, 1],
+                "01e9c1f85497fc21018139963fc90aba775042bc68e509c119b7f1f8f3da55fd",
+            ),
+            (Algorithm::Crc32, &[2, 0, 7, 0], "19719071"),
         ] {
             let whole = Digest::from_hex(algorithm, value).unwrap();
-            let expected = NonZeroU64::new(part_size).map_or(whole.clone(), |size| whole.by_parts(size));
+            let expected = if parts.is_empty() { whole } else { whole.by_part_sizes(parts) };
             for piece in 1..=bytes.len() {
                 let hash = |bytes: &[u8]| {
                     let mut hasher = Hasher::new(&expected, 9);
@@ -153,7 +268,25 @@ mod tests {
                 };
                 assert_eq!(hash(bytes), expected, "{piece} bytes at a time");
                 assert_ne!(hash(b"123456788"), expected);
+                let mut hashers = Hasher::split(&expected, 9, piece as u64);
+                hashers.reverse();
+                hashers.iter_mut().for_each(|hasher| hasher.update_at(0, bytes));
+                assert_eq!(Hasher::join(hashers).as_ref(), Some(&expected), "ranges of {piece} bytes");
             }
+        }
+    }
+
+    #[test]
+    fn the_crc32_of_a_large_file_is_combined_from_its_segments() {
+        let mut bytes = vec![0; usize::try_from(2 * CRC32_SEGMENT + 5).unwrap()];
+        bytes.iter_mut().step_by(10_000_019).zip(1..).for_each(|(byte, value)| *byte = value);
+        for algorithm in [Algorithm::Crc32, Algorithm::Crc32c] {
+            let crc = crc_fast::checksum(crc32_algorithm(algorithm).unwrap(), &bytes);
+            let expected = Digest::new(algorithm, &crc.to_be_bytes()[4..]).unwrap();
+            let mut hashers = Hasher::split(&expected, bytes.len() as u64, 1);
+            assert_eq!(hashers.len(), 3);
+            hashers.iter_mut().for_each(|hasher| hasher.update_at(0, &bytes));
+            assert_eq!(Hasher::join(hashers), Some(expected));
         }
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod container;
 pub(crate) mod endpoint;
 mod google;
 mod ini;
+mod parts;
 mod process;
 pub(crate) mod profile;
 mod settings;

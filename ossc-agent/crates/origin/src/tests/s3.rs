@@ -228,23 +228,31 @@ async fn errors_name_the_store_and_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_composite_checksum_gets_the_size_of_its_parts_if_they_are_equal() {
-    for (first, last, wanted) in [(8, 4, Some(8)), (7, 4, None), (20, 20, None)] {
+async fn a_composite_checksum_gets_the_sizes_of_its_parts() {
+    // Offsets of the parts for a load and with all requests, and the number of requests for a load.
+    let (equal, none) = (Some(vec![0, 7, 14, 21]), None);
+    for (sizes, for_load, exact, requests) in [
+        ([7, 7, 7, 3], &equal, &equal, 3),
+        ([7, 5, 9, 3], &equal, &Some(vec![0, 7, 12, 21]), 3),
+        ([5, 6, 6, 7], &Some(vec![0, 5, 11, 17]), &Some(vec![0, 5, 11, 17]), 5),
+        ([5, 6, 6, 6], &none, &none, 5),
+        ([24; 4], &none, &none, 3),
+    ] {
         let server = MockServer::start(move |seen| {
-            let (status, size) = if has(seen, "partNumber=1 ") {
-                (206, first)
-            } else if has(seen, "partNumber=3 ") {
-                (206, last)
-            } else {
-                (200, 20)
-            };
-            let object = "ETag: \"ab-3\"\r\nLast-Modified: Fri, 02 Jan 2026 03:04:05 GMT\r\nx-amz-checksum-crc32: y/Q5Jg==-3";
+            let part = (1..).zip(sizes).find(|(number, _)| has(seen, &format!("partNumber={number} ")));
+            let (status, size) = part.map_or((200, 24), |(_, size)| (206, size));
+            let object = format!(
+                "ETag: {ETAG}\r\nLast-Modified: Fri, 02 Jan 2026 03:04:05 GMT\r\nx-amz-checksum-crc32: y/Q5Jg==-4"
+            );
             MockResponse::Send(
                 format!("HTTP/1.1 {status} X\r\n{object}\r\nContent-Length: {size}\r\n\r\n").into_bytes(),
             )
         });
-        let digest = Client::new(s3(&server)).unwrap().head(&object(20)).await.unwrap().digest;
-        assert_eq!(digest.map(|digest| digest.part_size().unwrap().get()), wanted, "{first} {last}");
+        let client = Client::new(s3(&server)).unwrap();
+        let starts = |digest: Option<ossc_base::Digest>| digest.map(|digest| digest.part_starts(24));
+        let digest = client.connection(None).object_digest(&object(24)).await.unwrap();
+        assert_eq!((&starts(digest), server.request_lines().len()), (for_load, requests), "{sizes:?}");
+        assert_eq!(&starts(client.head(&object(24)).await.unwrap().digest), exact, "{sizes:?}");
     }
 }
 

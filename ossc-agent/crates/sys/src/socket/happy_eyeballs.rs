@@ -173,6 +173,11 @@ impl HappyEyeballs {
         Err(failure(&order, failures, limit))
     }
 
+    /// Forgets that an address has left a request unanswered, because the request was given up for no fault of the address.
+    pub fn forget_silence(&self, address: SocketAddr) {
+        lock(&self.outcomes.0).retain(|known, (outcome, _)| *known != address || *outcome != Outcome::Silent);
+    }
+
     /// The addresses that `source` can reach: first those that work and their family, last the unreachable and the silent
     /// ones. Otherwise the families alternate, beginning with the one that the resolver prefers.
     fn order(&self, addresses: &[SocketAddr], source: Option<&Nic>) -> Vec<SocketAddr> {

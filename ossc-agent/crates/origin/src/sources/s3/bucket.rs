@@ -1,6 +1,5 @@
 //! A bucket of a store that speaks S3: its signatures, its region and its checksums.
 
-use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
@@ -9,8 +8,9 @@ use bytes::Bytes;
 use hyper::Method;
 use zeroize::Zeroizing;
 
-use super::checksums::{Offered, offered};
+use super::checksums::{Offered, md5_of_rclone, offered};
 use super::endpoint::resolve;
+use super::parts::{self, Ask, PartRequests};
 use super::stores::DEFAULT_REGION;
 use crate::address::is_host_name;
 use crate::config::Config;
@@ -30,12 +30,10 @@ use crate::source::{HeaderLookup, Source};
 use crate::sources::bucket::head::{self, crc64_xz};
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
-use ossc_base::{Algorithm, Digest, Object, Polynomial};
+use ossc_base::{Digest, Object, Polynomial};
 
 /// Asks for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).
 const CHECKSUM_MODE: Headers = &[("x-amz-checksum-mode", "ENABLED")];
-/// Size of the parts that the `aws` command and boto3 upload (`multipart_chunksize`). SeaweedFS does not tell it.
-const USUAL_PART_BYTES: u64 = 8 << 20;
 /// Largest response that the region is read from, bytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
@@ -49,6 +47,7 @@ struct S3Bucket {
     session: Arc<Session>,
     /// The store has not refused `CHECKSUM_MODE`.
     asks_for_checksum: Arc<AtomicBool>,
+    parts: PartRequests,
 }
 
 pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
@@ -67,7 +66,8 @@ pub(crate) fn at(
 ) -> Result<Box<dyn Source>, Error> {
     let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme).into();
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
-    Ok(Box::new(S3Bucket { session: session.into(), asks_for_checksum }))
+    let session = Arc::new(session);
+    Ok(Box::new(S3Bucket { parts: PartRequests::new(Arc::clone(&session)), session, asks_for_checksum }))
 }
 
 impl Signer for S3Signer {
@@ -106,6 +106,10 @@ impl Source for S3Bucket {
         Box::pin(async { Ok(self.stat(&object.key).await?.object) })
     }
 
+    fn head_exactly<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
+        Box::pin(async { Ok(self.describe(&object.key, Ask::All).await?.object) })
+    }
+
     fn get_headers(&self, is_whole: bool) -> Headers {
         if is_whole && self.asks_for_checksum.load(Ordering::Relaxed) { CHECKSUM_MODE } else { &[] }
     }
@@ -139,30 +143,7 @@ impl Bucket for S3Bucket {
     }
 
     async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
-        let headers = self.get_headers(true);
-        let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
-        if !headers.is_empty() && has_status(&response, &[400]) {
-            response = self.session.request(Method::HEAD, key, &[], &[]).await;
-            self.asks_for_checksum.fetch_and(response.is_err(), Ordering::Relaxed);
-        }
-        let response = response?;
-        let mut found = head::parse(&self.session, key, &response)?;
-        let offered = match self.needs_digest_request() {
-            true => offered(&|name| response.header(name)),
-            false => crc64_xz(&|name| response.header(name)).map(Offered::Whole),
-        };
-        found.object.digest = match offered {
-            Some(Offered::Whole(digest)) => Some(digest),
-            Some(Offered::Composite(digest, parts)) => {
-                // A wrong guess costs an MD5 one more fetch, but would fail the file with any other checksum.
-                let fits = digest.algorithm() == Algorithm::Md5
-                    && found.object.size.div_ceil(USUAL_PART_BYTES) == u64::from(parts);
-                let guess = NonZeroU64::new(USUAL_PART_BYTES).filter(|_| fits);
-                self.part_size(&found.object, parts).await.or(guess).map(|size| digest.by_parts(size))
-            }
-            None => None,
-        };
-        Ok(found)
+        self.describe(key, Ask::FirstAndLast).await
     }
 
     async fn first_stat(&self, key: &str) -> Result<ListedObject, Error> {
@@ -180,25 +161,30 @@ impl Bucket for S3Bucket {
 }
 
 impl S3Bucket {
-    /// The size of the parts of an object, by those of the first and the last one. None if the store does not tell them, or if
-    /// the other parts cannot all be as large as the first.
-    async fn part_size(&self, object: &Object, parts: u32) -> Option<NonZeroU64> {
-        if parts == 1 {
-            return NonZeroU64::new(object.size);
+    /// Sends a HEAD, and more of them for the parts of a composite checksum.
+    async fn describe(&self, key: &str, ask: Ask) -> Result<ListedObject, Error> {
+        let headers = self.get_headers(true);
+        let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
+        if !headers.is_empty() && has_status(&response, &[400]) {
+            response = self.session.request(Method::HEAD, key, &[], &[]).await;
+            self.asks_for_checksum.fetch_and(response.is_err(), Ordering::Relaxed);
         }
-        let size_of = |number: u32| async move {
-            let number = number.to_string();
-            let response = self
-                .session
-                .request(Method::HEAD, &object.key, &[("partNumber", &number)], &[])
-                .await
-                .ok()?;
-            response.header("content-length")?.parse::<u64>().ok()
+        let response = response?;
+        let mut found = head::parse(&self.session, key, &response)?;
+        let offered = match self.needs_digest_request() {
+            true => offered(&|name| response.header(name)),
+            false => crc64_xz(&|name| response.header(name)).map(Offered::Whole),
         };
-        let (first, last) = tokio::join!(size_of(1), size_of(parts));
-        let (first, last) = first.zip(last).filter(|(first, last)| (1..=*first).contains(last))?;
-        let size = first.checked_mul(u64::from(parts - 1))?.checked_add(last)?;
-        NonZeroU64::new(first).filter(|_| size == object.size)
+        found.object.digest = match offered {
+            Some(Offered::Whole(digest)) => Some(digest),
+            Some(Offered::Composite(digest, count)) => {
+                let told = self.parts.ask(&found.object, &digest, count, ask).await;
+                told.or_else(|| md5_of_rclone(&|name| response.header(name)))
+                    .or_else(|| parts::guess(digest, found.object.size, count))
+            }
+            None => None,
+        };
+        Ok(found)
     }
 }
 

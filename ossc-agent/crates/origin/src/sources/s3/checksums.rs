@@ -64,6 +64,11 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     HEADERS.into_iter().find_map(of_s3).or_else(|| of_google().map(Offered::Whole)).or_else(md5)
 }
 
+/// The MD5 of all bytes that rclone adds to a multipart upload (rclone.org/s3 "Hashes").
+pub(super) fn md5_of_rclone(header: HeaderLookup<'_>) -> Option<Digest> {
+    decode(Algorithm::Md5, header("x-amz-meta-md5chksum")?)
+}
+
 fn decode(algorithm: Algorithm, base64: &str) -> Option<Digest> {
     Digest::new(algorithm, &STANDARD.decode(base64).ok()?)
 }

@@ -1,0 +1,98 @@
+//! Decides whether a file with another MD5 than its ETag is wrong.
+//!
+//! Nothing in S3 says that an ETag of 32 digits is an MD5. If a file comes twice with the same bytes and another MD5, either the
+//! path or the disk of the store changes it each time, or the store has other ETags. The other files of the source tell: one that
+//! has its ETag as its MD5 proves the former.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::context::FetchContext;
+use crate::progress::FileState;
+use ossc_base::{ByteRange, Certainty};
+use ossc_modeldir::File;
+
+/// If so many of the smallest other files have a wrong MD5 as well, the ETags are none.
+const SAMPLE_FILES: usize = 3;
+/// Interval at which these files are checked while they load.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The files whose ETags were made in the same way as that of `file`, including itself.
+fn alike<'a>(shared: &'a FetchContext, file: &'a File) -> impl Iterator<Item = &'a Arc<File>> {
+    shared.store.files().iter().filter(|other| other.object().has_etag_like(file.object()))
+}
+
+/// Whether another file waits in [`decide`]. Then `file` is not worth a second fetch yet.
+pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
+    shared.checksums.undecided.with(|undecided| {
+        undecided
+            .iter()
+            .filter_map(|id| shared.store.file(*id))
+            .any(|other| other.object().has_etag_like(file.object()))
+    })
+}
+
+/// Waits until other files show whether the ETag of `file` is an MD5. If it is none, no such ETag is compared any more.
+pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
+    let mut others: Vec<_> =
+        alike(shared, file).filter(|other| other.id() != file.id() && other.layout().size() > 0).collect();
+    others.sort_by_key(|other| other.layout().size());
+    shared.checksums.undecided.with(|undecided| undecided.insert(file.id()));
+    let mut planned = Vec::new();
+    let is_md5 = loop {
+        let states = shared.queue.file_states();
+        let sample = others.iter().filter(|other| can_tell(shared, other, &states)).take(SAMPLE_FILES);
+        let loading: Vec<_> = sample.filter(|other| !shared.checksums.has_mismatched(other.id())).collect();
+        // Afterwards, because a file that has just matched is not in the sample.
+        if others.iter().any(|other| other.has_matched_md5()) {
+            break true;
+        }
+        if loading.is_empty() {
+            ignore_all(shared, file);
+            break false;
+        }
+        for other in loading {
+            if !planned.contains(&other.id()) {
+                planned.push(other.id());
+                shared.queue.plan(other.id(), ByteRange::new(0, other.layout().size()));
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    shared.checksums.undecided.with(|undecided| undecided.remove(&file.id()));
+    is_md5
+}
+
+/// Whether a file is being loaded, and has or may get an MD5 to be compared with.
+fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
+    let may_have_md5 = file.md5().map_or_else(
+        || !shared.checksums.is_answered(file),
+        |md5| md5.certainty() != Certainty::Guessed || !shared.checksums.has_mismatched(file.id()),
+    );
+    may_have_md5
+        && !file.is_complete()
+        && matches!(states.get(file.id().index()), Some(FileState::Loading))
+        && !shared.checksums.unavailable.with(|files| files.contains(&file.id()))
+}
+
+fn ignore_all(shared: &FetchContext, file: &File) {
+    if alike(shared, file).map(|file| file.ignore_md5()).reduce(|is_first, _| is_first) == Some(true) {
+        tracing::warn!(
+            event = "etag_is_no_md5",
+            object = file.object().key,
+            "the object came twice with the same bytes, whose MD5 is not its ETag, and no other file has its ETag as its MD5; \
+             files of this source that have no other checksum are not verified"
+        );
+    }
+}
+
+/// Gives up the MD5 of a file whose part size was guessed.
+pub(super) fn ignore_guess(file: &File) {
+    file.ignore_md5();
+    tracing::warn!(
+        event = "etag_is_no_md5",
+        object = file.object().key,
+        "the object came twice with the same bytes, whose MD5 by parts of a usual size is not its ETag; the store does not tell \
+         the size of the parts, so the file is not verified"
+    );
+}

@@ -1,0 +1,139 @@
+//! Resolves host names, with one look-up for many connections.
+//!
+//! Each call of getaddrinfo(3) takes a thread, and in a pod of Kubernetes (`ndots:5`) some ten queries. It does not tell how long
+//! its answer is valid, so an answer is kept for a short time only. Stores spread their clients by changing the answer, so a
+//! burst of connections asks again as long as that brings other addresses.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use ossc_base::lock;
+
+/// How long an answer is used. No record that may be cached has a shorter time to live (RFC 1035, 3.2.1).
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// Connections for each address of an answer, unless the one before it was the same.
+const CONNECTIONS_PER_ADDRESS: usize = 32;
+
+/// The latest answers. Threads with their own runtimes share it.
+#[derive(Debug, Default)]
+pub(super) struct Resolver(Mutex<HashMap<(String, u16), Arc<Latest>>>);
+
+/// The latest answer for one host. It is locked during a look-up, so that other connections wait for that one.
+type Latest = tokio::sync::Mutex<Option<Answer>>;
+
+#[derive(Debug)]
+struct Answer {
+    addresses: Result<Vec<SocketAddr>, Arc<io::Error>>,
+    at: Instant,
+    /// Further connections that may use it.
+    uses_left: usize,
+}
+
+impl Resolver {
+    /// The addresses of a host, for one connection.
+    pub(super) async fn resolve(&self, host: (&str, u16)) -> io::Result<Vec<SocketAddr>> {
+        self.resolve_with(host, async { Ok(tokio::net::lookup_host(host).await?.collect()) }).await
+    }
+
+    async fn resolve_with(
+        &self,
+        host: (&str, u16),
+        look_up: impl Future<Output = io::Result<Vec<SocketAddr>>>,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let (asked_at, latest) = (Instant::now(), self.latest(host));
+        let mut latest = latest.lock().await;
+        let is_usable = |answer: &Answer| match answer.addresses {
+            Ok(_) => answer.at + MAX_AGE > asked_at && answer.uses_left > 0,
+            // A failure counts only for the connections that have waited for it.
+            Err(_) => answer.at > asked_at,
+        };
+        let answer = match &mut *latest {
+            Some(answer) if is_usable(answer) => answer,
+            latest => {
+                let addresses = look_up.await.map_err(Arc::new);
+                let found = addresses.as_deref().unwrap_or_default();
+                let before = latest.as_ref().and_then(|answer| answer.addresses.as_ref().ok());
+                let is_same =
+                    before.is_some_and(|before| found.iter().all(|address| before.contains(address)));
+                let uses_left = if is_same { usize::MAX } else { CONNECTIONS_PER_ADDRESS * found.len() };
+                latest.insert(Answer { addresses, at: Instant::now(), uses_left })
+            }
+        };
+        answer.uses_left = answer.uses_left.saturating_sub(1);
+        answer.addresses.clone().map_err(|error| io::Error::new(error.kind(), error))
+    }
+
+    fn latest(&self, (name, port): (&str, u16)) -> Arc<Latest> {
+        let (mut hosts, host) = (lock(&self.0), (name.to_owned(), port));
+        if !hosts.contains_key(&host) {
+            // A hub may name any number of servers.
+            let is_recent = |answer: &Answer| answer.at.elapsed() < MAX_AGE;
+            hosts.retain(|_, latest| {
+                Arc::strong_count(latest) > 1
+                    || latest.try_lock().is_ok_and(|latest| latest.as_ref().is_some_and(is_recent))
+            });
+        }
+        Arc::clone(hosts.entry(host).or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::atomic::{AtomicU8, Ordering};
+
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    /// The answer to the look-up with this number, as the last byte of one address.
+    type Records = fn(u8) -> io::Result<u8>;
+
+    /// Resolves a name for so many connections at once. Returns the number of look-ups, and the last bytes of the addresses.
+    async fn burst(
+        resolver: &Arc<Resolver>,
+        connections: usize,
+        records: Records,
+    ) -> (u8, BTreeSet<Option<u8>>) {
+        let (count, mut tasks) = (Arc::new(AtomicU8::new(0)), JoinSet::new());
+        for _ in 0..connections {
+            let (resolver, count) = (Arc::clone(resolver), Arc::clone(&count));
+            tasks.spawn(async move {
+                let look_up = async {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    Ok(vec![([10, 0, 0, records(count.fetch_add(1, Ordering::Relaxed))?], 80).into()])
+                };
+                match resolver.resolve_with(("store", 80), look_up).await.ok()?[..] {
+                    [SocketAddr::V4(address)] => Some(address.ip().octets()[3]),
+                    _ => None,
+                }
+            });
+        }
+        let found = tasks.join_all().await.into_iter().collect();
+        (count.load(Ordering::Relaxed), found)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_asks_again_only_while_the_answer_changes() {
+        assert_eq!(burst(&Arc::default(), 1000, |_| Ok(7)).await, (2, [Some(7)].into()));
+        assert_eq!(burst(&Arc::default(), 128, Ok).await, (4, (0..4).map(Some).collect()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_expires_and_a_failure_is_not_kept() {
+        let resolver = Arc::default();
+        assert_eq!(
+            burst(&resolver, 100, |_| Err(io::Error::other("no such name"))).await,
+            (1, [None].into())
+        );
+        assert_eq!(burst(&resolver, 1, |_| Ok(1)).await, (1, [Some(1)].into()));
+        assert_eq!(burst(&resolver, 1, |_| Ok(2)).await, (0, [Some(1)].into()));
+        tokio::time::sleep(MAX_AGE).await;
+        assert_eq!(burst(&resolver, 1, |_| Ok(2)).await, (1, [Some(2)].into()));
+    }
+}

@@ -1,0 +1,129 @@
+//! Finds the sizes of the parts of a multipart upload, for its composite checksum.
+//!
+//! A HEAD with `partNumber` tells the size of one part (docs.aws.amazon.com "HeadObject"). Nearly all programs upload equal parts,
+//! so a load asks for the first and the last one, and for the others only if its file has another checksum. Some stores, such as
+//! SeaweedFS, ignore the parameter.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use hyper::Method;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::session::Session;
+use ossc_base::{Algorithm, Certainty, Digest, Object};
+
+/// Most parts of an upload (docs.aws.amazon.com "Amazon S3 multipart upload limits").
+const MAX_PARTS: u32 = 10_000;
+/// Most concurrent requests for the parts between first and last, for all objects of a bucket.
+const MAX_REQUESTS: usize = 32;
+const MIB: u64 = 1 << 20;
+const MEGABYTE: u64 = 1_000_000;
+/// Default part sizes of the `aws` command and boto3, mc, s5cmd, s3cmd, and rclone.
+const USUAL_SIZES: [u64; 5] = [8 * MIB, 16 * MIB, 50 * MIB, 15 * MIB, 5 * MIB];
+
+/// The parts to ask for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ask {
+    /// And the others, if these two show that the parts are unequal.
+    FirstAndLast,
+    All,
+}
+
+/// Asks a bucket for the sizes of parts.
+#[derive(Debug, Clone)]
+pub(super) struct PartRequests {
+    session: Arc<Session>,
+    permits: Arc<Semaphore>,
+}
+
+impl PartRequests {
+    pub(super) fn new(session: Arc<Session>) -> Self {
+        Self { session, permits: Arc::new(Semaphore::new(MAX_REQUESTS)) }
+    }
+
+    /// The composite checksum `digest` with the sizes of its `count` parts. None if the store does not tell them.
+    pub(super) async fn ask(&self, object: &Object, digest: &Digest, count: u32, ask: Ask) -> Option<Digest> {
+        if count == 1 {
+            return Some(digest.clone().by_part_sizes(&[object.size]));
+        }
+        if count > MAX_PARTS {
+            return None;
+        }
+        let (first, last) = tokio::join!(self.size_of(&object.key, 1), self.size_of(&object.key, count));
+        let (first, last) = (first.filter(|first| *first < object.size)?, last?);
+        let may_be_equal = count > 2
+            && (1..=first).contains(&last)
+            && first.checked_mul(u64::from(count - 1)) == Some(object.size - last);
+        let inferred = NonZeroU64::new(first).filter(|_| may_be_equal);
+        let inferred = inferred.map(|size| digest.clone().by_parts(size, Certainty::Inferred));
+        if inferred.is_some() && ask == Ask::FirstAndLast {
+            return inferred;
+        }
+        let Some(between) = self.sizes_between(&object.key, count).await else { return inferred };
+        let sizes = [&[first], between.as_slice(), &[last]].concat();
+        let sum = sizes.iter().try_fold(0_u64, |sum, size| sum.checked_add(*size));
+        (sum == Some(object.size)).then(|| digest.clone().by_part_sizes(&sizes)).or(inferred)
+    }
+
+    /// The sizes of all parts but the first and the last one.
+    async fn sizes_between(&self, key: &str, count: u32) -> Option<Vec<u64>> {
+        let (mut requests, mut sizes) = (JoinSet::new(), Vec::new());
+        for number in 2..count {
+            let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+            while let Some(size) = requests.try_join_next() {
+                sizes.push(size.ok()??);
+            }
+            let (this, key) = (self.clone(), key.to_owned());
+            requests.spawn(async move {
+                let _permit = permit;
+                Some((number, this.size_of(&key, number).await?))
+            });
+        }
+        while let Some(size) = requests.join_next().await {
+            sizes.push(size.ok()??);
+        }
+        sizes.sort_unstable();
+        Some(sizes.into_iter().map(|(_, size)| size).collect())
+    }
+
+    async fn size_of(&self, key: &str, number: u32) -> Option<u64> {
+        let number = number.to_string();
+        let response = self.session.request(Method::HEAD, key, &[("partNumber", &number)], &[]).await.ok()?;
+        response.header("content-length")?.parse().ok()
+    }
+}
+
+/// The composite checksum `digest` with a usual size that divides `size` bytes into `count` parts. The size counts as known if
+/// no other whole number of MiB or MB does. Only for an MD5: a wrong guess costs it one more fetch, but would fail the file
+/// with any other checksum.
+pub(super) fn guess(digest: Digest, size: u64, count: u32) -> Option<Digest> {
+    let fits = |part: &u64| size.div_ceil(*part) == u64::from(count);
+    let part = USUAL_SIZES.into_iter().find(fits).filter(|_| digest.algorithm() == Algorithm::Md5)?;
+    let nearest = [part - MIB, part + MIB, part - part % MEGABYTE, part.next_multiple_of(MEGABYTE)];
+    let certainty = if nearest.iter().any(fits) { Certainty::Guessed } else { Certainty::Known };
+    Some(digest.by_parts(NonZeroU64::new(part)?, certainty))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_usual_size_is_known_if_no_other_round_size_gives_as_many_parts() {
+        for (algorithm, size_mib, count, wanted) in [
+            (Algorithm::Md5, 20, 3, Some((8, Certainty::Guessed))),
+            (Algorithm::Md5, 4800, 600, Some((8, Certainty::Known))),
+            (Algorithm::Md5, 4800, 320, Some((15, Certainty::Known))),
+            (Algorithm::Md5, 120, 3, Some((50, Certainty::Guessed))),
+            (Algorithm::Md5, 4800, 480, None),
+            (Algorithm::Crc32, 4800, 600, None),
+        ] {
+            let digest = Digest::new(algorithm, &vec![0; algorithm.bytes()]).unwrap();
+            let found = guess(digest, size_mib * MIB, count);
+            let found = found.map(|digest| (digest.part_size().unwrap().get() / MIB, digest.certainty()));
+            assert_eq!(found, wanted, "{size_mib} MiB in {count} parts");
+        }
+    }
+}
