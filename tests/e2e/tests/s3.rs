@@ -3,6 +3,7 @@
 //! Most of them are tests of other modules, whose bucket is in S3 here. The others cover what only S3 has: regions, and the
 //! differences between the stores (`oss_server::Dialect`). `sources` has the tests with two stores.
 
+mod gateways;
 mod servers;
 mod settings;
 mod sources;

@@ -70,8 +70,9 @@ impl Object {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SourceId(pub u16);
 
-/// An entity tag as on the wire, quotes included. Opaque: compared byte for byte (RFC 9110 8.8.3), except that the letter
-/// case of a hexadecimal tag does not matter: some servers list upper case and answer lower case.
+/// An entity tag as on the wire, quotes included. Opaque: compared byte for byte, without the mark of a weak tag, which
+/// proxies add (weak comparison, RFC 9110 8.8.3.2). The letter case of a hexadecimal tag does not matter: some servers list upper
+/// case and answer lower case.
 #[derive(Debug, Clone, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct ETag(String);
@@ -92,13 +93,20 @@ impl ETag {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Whether it is weak. No `If-Match` succeeds with such a tag (RFC 9110 13.1.1).
+    #[must_use]
+    pub fn is_weak(&self) -> bool {
+        self.0.starts_with("W/")
+    }
 }
 
 impl PartialEq for ETag {
     fn eq(&self, other: &Self) -> bool {
+        let [this, other] = [self, other].map(|tag| tag.0.trim_start_matches("W/"));
         let is_hexadecimal =
-            || self.0.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'"' | b'-'));
-        self.0 == other.0 || self.0.eq_ignore_ascii_case(&other.0) && is_hexadecimal()
+            || this.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'"' | b'-'));
+        this == other || this.eq_ignore_ascii_case(other) && is_hexadecimal()
     }
 }
 
@@ -118,7 +126,8 @@ mod tests {
             ("\"5B3C-26\"", "5b3c-26", true),
             ("5B3C-26", "5b3c-27", false),
             ("v1", "V1", false),
-            ("W/\"ab\"", "W/\"AB\"", false),
+            ("W/\"v1\"", "W/\"V1\"", false),
+            ("W/\"v1\"", "v1", true),
         ] {
             assert_eq!(ETag::new(one) == ETag::new(other), is_same, "{one} {other}");
         }

@@ -241,7 +241,12 @@ mod tests {
             (ossc_origin::Error::ShortBody { target: target(), missing: 1 }, RetryAction::TryAgain),
             (ossc_origin::Error::Stalled { target: target(), bytes: 0, seconds: 20 }, RetryAction::TryAgain),
             (
-                ossc_origin::Error::Changed { target: target(), expected: "a".into(), found: "b".into() },
+                ossc_origin::Error::Changed {
+                    target: target(),
+                    expected: "a".into(),
+                    found: "b".into(),
+                    advice: "",
+                },
                 RetryAction::GiveUpFile,
             ),
             (ossc_origin::Error::Range { target: target(), start: 0, end: 2, size: 1 }, RetryAction::GiveUp),

@@ -198,7 +198,7 @@ impl Connection {
     }
 
     /// Asks for the current ETag by a HEAD if `error` is the refusal of an `If-Match`, which does not contain it. The
-    /// error then names both versions. If it is the same version, but in another letter case than in the listing, the
+    /// error then names both versions. If it is the same version, but weak or in another letter case, the
     /// next attempt sends it as the server writes it.
     async fn recover_etag(&mut self, get: &Get<'_>, error: Error) -> Result<(), Error> {
         if error.service().is_none_or(|service| service.status != 412) {
@@ -206,7 +206,7 @@ impl Connection {
         }
         let Ok(current) = get.source.head(get.object).await else { return Err(error) };
         if current.etag != get.object.etag {
-            return Err(get.session.changed(get.object, &current.etag));
+            return Err(get.session.changed(get.object, &current));
         }
         if self.signed_head.as_ref().is_none_or(|sent| sent.etag.as_str() == current.etag.as_str()) {
             return Err(error);

@@ -15,6 +15,7 @@ pub use self::credentials::CredentialsError;
 pub use self::service::ServiceError;
 pub(super) use self::service::{ErrorResponse, sanitize_for_log};
 use super::proxy;
+use ossc_base::ETag;
 
 /// Failure of a request or of the client's set-up.
 #[derive(Debug, thiserror::Error)]
@@ -66,8 +67,8 @@ pub enum Error {
     #[error("{target}: the server ignores the header Range")]
     NoRanges { target: String },
     /// The object is not the version that was listed.
-    #[error("{target}: object replaced during the load: expected ETag {expected}, found {found}")]
-    Changed { target: String, expected: String, found: String },
+    #[error("{target}: object replaced during the load: expected ETag {expected}, found {found}{advice}")]
+    Changed { target: String, expected: String, found: String, advice: &'static str },
     /// A range that is empty or extends beyond the object.
     #[error("{target}: range {start}..{end} is not inside the object of {size} bytes")]
     Range { target: String, start: u64, end: u64, size: u64 },
@@ -90,6 +91,22 @@ impl Error {
 
     pub(super) fn protocol(target: &str, reason: impl Into<String>) -> Self {
         Self::Protocol { target: target.to_owned(), reason: reason.into() }
+    }
+
+    /// The error for an object whose response has another ETag. `looks_same`: size and time are those of the listing.
+    pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, looks_same: bool) -> Self {
+        let advice = if looks_same {
+            "; its size and time are unchanged, so if each start ends like this, the store or a cache in front of it sends other \
+             ETags than it lists: set --endpoint to the store itself"
+        } else {
+            ""
+        };
+        Self::Changed {
+            target: target.to_owned(),
+            expected: expected.to_string(),
+            found: found.to_string(),
+            advice,
+        }
     }
 
     /// Whether the same request may succeed later, as in the SDKs (`retry/error_retryable`): transport errors, short

@@ -1,5 +1,7 @@
 //! Response headers that several kinds of source send, and the check of an ETag.
 
+use std::time::SystemTime;
+
 use ossc_base::ETag;
 
 /// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS and Google Cloud Storage.
@@ -20,6 +22,11 @@ pub(crate) const RETRY_HEADERS: [&str; 2] = ["retry-after", "ratelimit"];
 pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
 /// Largest object that OSS stores, 48.8 TB (help.aliyun.com "limits"); a larger size means a broken response.
 pub(crate) const MAX_OBJECT_BYTES: u64 = 48_800_000_000_000;
+
+/// Whether the time in a listing is that of a `Last-Modified`, which has no fraction of a second.
+pub(crate) fn is_same_second(listed: SystemTime, header: SystemTime) -> bool {
+    listed.duration_since(header).is_ok_and(|fraction| fraction.as_secs() == 0)
+}
 
 /// The ETag, if it can be sent back in a header.
 pub(crate) fn parse_etag(raw: &str) -> Option<ETag> {

@@ -12,6 +12,7 @@ mod address;
 mod api_client;
 mod audit;
 mod authority;
+mod aws_domains;
 mod body;
 mod buffer_pool;
 mod chunked;

@@ -202,8 +202,15 @@ impl ResponseHead {
         if let (Some(expected), Some(found)) = (expected, &etag)
             && found != expected
         {
-            let (expected, found) = (expected.to_string(), found.to_string());
-            return Err(Error::Changed { target: target.to_owned(), expected, found });
+            let modified = self.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
+            let size = self
+                .content_range
+                .as_deref()
+                .map_or(self.content_length, |range| range.rsplit('/').next()?.parse().ok());
+            let looks_same = pin.is_none()
+                && size == Some(object.size)
+                && modified.is_some_and(|modified| headers::is_same_second(object.modified, modified));
+            return Err(Error::changed(target, expected, found, looks_same));
         }
         let range = if is_whole { ByteRange::new(0, object.size) } else { range };
         let expected = format!("bytes {}-{}/{}", range.start(), range.end() - 1, object.size);

@@ -17,14 +17,14 @@ use super::credentials::keys::Credentials;
 use super::dial::Dialer;
 use super::endpoint::Endpoint;
 use super::error::{Error, ErrorResponse, ServiceError, sanitize_for_log};
-use super::headers::{EC_HEADERS, REGION_HEADER, RETRY_HEADERS};
+use super::headers::{EC_HEADERS, REGION_HEADER, RETRY_HEADERS, is_same_second};
 use super::http::{self, Limits, Response};
 use super::proxy::Proxy;
 use super::request_observer::{Operation, RequestInfo};
 use super::retry::RetryState;
 use super::sign::{self, Header};
 use super::uri;
-use ossc_base::{Digest, ETag, Object, error_chain, lock, millis};
+use ossc_base::{Digest, Object, error_chain, lock, millis};
 
 /// Largest response body, bytes: 1000 keys of 1024 bytes, percent-encoded, with their metadata, are under 5 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -126,9 +126,9 @@ impl Session {
     }
 
     /// The error for an object that has another ETag now.
-    pub(crate) fn changed(&self, object: &Object, found: &ETag) -> Error {
-        let (expected, found) = (object.etag.to_string(), found.to_string());
-        Error::Changed { target: self.object_url(&object.key), expected, found }
+    pub(crate) fn changed(&self, listed: &Object, current: &Object) -> Error {
+        let looks_same = listed.size == current.size && is_same_second(listed.modified, current.modified);
+        Error::changed(&self.object_url(&listed.key), &listed.etag, &current.etag, looks_same)
     }
 
     /// The digest of the `current` version, if that is the listed one.
@@ -137,11 +137,7 @@ impl Session {
         listed: &Object,
         current: Object,
     ) -> Result<Option<Digest>, Error> {
-        if current.etag == listed.etag {
-            Ok(current.digest)
-        } else {
-            Err(self.changed(listed, &current.etag))
-        }
+        if current.etag == listed.etag { Ok(current.digest) } else { Err(self.changed(listed, &current)) }
     }
 
     /// Name of an object below the prefix. If the prefix is the key of the object itself: the last part of the key.
@@ -268,7 +264,13 @@ impl Session {
             proxy: self.endpoint.authority().forward_proxy(),
             body: &response.body,
         };
-        let error = self.service_error(operation, &url, &error_response, credentials.is_some());
+        let mut error = self.service_error(operation, &url, &error_response, credentials.is_some());
+        let is_to_https =
+            response.header("location").is_some_and(|location| location.starts_with("https://"));
+        if is_to_https && (300..400).contains(&response.status) && !self.endpoint.authority().tls {
+            error.message = "the server redirects to https".to_owned();
+            error.wrong_settings.push("write https:// instead of http:// in the endpoint".to_owned());
+        }
         Err(response.observed.fail(Error::Service(Box::new(error))))
     }
 }

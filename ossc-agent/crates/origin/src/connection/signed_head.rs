@@ -59,8 +59,10 @@ impl SignedHead {
             Some(route) => (&route.server, Cow::Borrowed(route.target())),
             None => (client.endpoint.authority(), client.endpoint.path(&object.key).into()),
         };
-        // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file.
-        let if_match = if route.is_some() { String::new() } else { format!("if-match: {etag}\r\n") };
+        // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file. The
+        // ETag of the response is checked in any case.
+        let if_match =
+            if route.is_some() || etag.is_weak() { String::new() } else { format!("if-match: {etag}\r\n") };
         let (path, host) = (to.request_target(&path), to.host_header());
         let mut text = Zeroizing::new(format!(
             "GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: {AGENT}\r\naccept-encoding: identity\r\n{if_match}"

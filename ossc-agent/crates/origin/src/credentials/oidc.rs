@@ -16,6 +16,7 @@ use zeroize::Zeroizing;
 use super::document::CredentialsDocument;
 use super::keys::Credentials;
 use crate::authority::Authority;
+use crate::aws_domains::aws_domain;
 use crate::clock::ServerClock;
 use crate::dial::Dialer;
 use crate::error::{CredentialsError, sanitize_for_log};
@@ -87,8 +88,7 @@ impl Oidc {
     #[must_use]
     pub fn aws_sts_url(region: Option<&str>) -> String {
         match region {
-            Some(region) if region.starts_with("cn-") => format!("https://sts.{region}.amazonaws.com.cn"),
-            Some(region) => format!("https://sts.{region}.amazonaws.com"),
+            Some(region) => format!("https://sts.{region}{}", aws_domain(region)),
             None => "https://sts.amazonaws.com".to_owned(),
         }
     }

@@ -19,6 +19,10 @@ const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
 /// all other headers the link's own (help.aliyun.com "HeadObject"), so its checksum proves nothing.
 pub(crate) const SYMLINK: &str = "Symlink";
 
+/// What a server has sent that is no store.
+pub(super) const WEB_PAGE: &str = "a web page: the endpoint may be that of a web console. Set it to host and port of the store's API \
+                                   (MinIO has its console at port 9001, and its API at 9000)";
+
 /// Whether an object must be restored before it can be read. This depends on its storage class, and on `x-oss-restore`
 /// or `RestoreInfo`, which exist after a restore was requested. S3 reads GLACIER_IR at once.
 pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
@@ -37,6 +41,11 @@ pub(crate) fn crc64_xz(header: HeaderLookup<'_>) -> Option<Digest> {
 /// The object that a response describes, without a digest. For a symbolic link: its target.
 pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result<ListedObject, Error> {
     let missing = |name| Error::protocol(&session.object_url(key), format!("no usable {name}"));
+    if response.header("etag").is_none()
+        && response.header("content-type").is_some_and(|kind| kind.starts_with("text/html"))
+    {
+        return Err(session.bad_listing(key, &format!("the response is not an object, but {WEB_PAGE}")));
+    }
     let size = response.header("content-length").and_then(|text| text.parse().ok());
     let modified = response.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
     let object = Object {

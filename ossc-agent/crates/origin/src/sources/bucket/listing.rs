@@ -68,10 +68,28 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
                 %error,
                 "the path names no readable object; listing it as a folder"
             );
-            list_folder(bucket, &folder, filter).await
+            let below = list_folder(bucket, &folder, filter).await?;
+            // Some caches in front of a store refuse each HEAD.
+            if error.status == 403
+                && below.0.is_empty()
+                && let Some(one) = list_one(bucket, prefix).await
+            {
+                return Ok((resolve_symlinks(bucket, vec![one]).await?, Vec::new()));
+            }
+            Ok(below)
         }
         Err(error) => Err(error),
     }
+}
+
+/// The object with this key, if a listing shows it. It comes before all others whose keys begin so.
+async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
+    let session = bucket.bucket_session();
+    let query = [("list-type", "2"), ("max-keys", "1"), ("prefix", key)];
+    let response = session.request(Method::GET, "", &query, &[]).await.ok()?;
+    let folder = key.strip_suffix(session.name(key))?;
+    let page = parse(&response.body, folder, B::PAGING, session.endpoint.provider.polynomial).ok()?;
+    page.objects.into_iter().find(|one| one.object.key == key)
 }
 
 async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection, Error> {

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use super::head;
+use super::head::{self, WEB_PAGE};
 use crate::error::sanitize_for_log;
 use crate::headers::{MAX_OBJECT_BYTES, parse_etag};
 use crate::list::listed::ListedObject;
@@ -82,7 +82,13 @@ pub(crate) fn parse(body: &[u8], base: &str, paging: Paging, polynomial: Polynom
 fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomial) -> Result<Page, String> {
     let text = std::str::from_utf8(body).map_err(|_| "the response is not UTF-8")?;
     let document: ListBucketResult =
-        quick_xml::de::from_str(text).map_err(|error| format!("the response is not a listing: {error}"))?;
+        quick_xml::de::from_str(&keep_carriage_returns(text)).map_err(|error| {
+            if text.to_ascii_lowercase().contains("<html") {
+                format!("the response is not a listing, but {WEB_PAGE}")
+            } else {
+                format!("the response is not a listing: {error}")
+            }
+        })?;
     let encoded = document.encoding_type.as_deref() == Some("url");
     let decode = |text: &str| -> Result<String, String> {
         if !encoded {
@@ -107,6 +113,21 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
         objects.extend((!object.name.is_empty()).then_some(ListedObject { object, is_symlink, is_archived }));
     }
     Ok(Page { objects, next })
+}
+
+/// Escapes the carriage returns in keys, such as that of macOS's `Icon\r`. Garage sends them as they are, and a parser would
+/// turn them into line feeds (XML 1.0, 2.11).
+fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
+    if !text.contains('\r') {
+        return text.into();
+    }
+    let escape = |piece: &str| match piece.split_once("</Key>") {
+        Some((key, rest)) if !key.contains("<![CDATA[") => {
+            format!("{}</Key>{rest}", key.replace('\r', "&#13;"))
+        }
+        _ => piece.to_owned(),
+    };
+    text.split_inclusive("<Key>").map(escape).collect()
 }
 
 impl Entry {
@@ -156,9 +177,11 @@ mod tests {
 
     #[test]
     fn listing_decodes_keys_only_with_encoding_type_url() {
-        for (encoding, key, name) in
-            [(URL, "m%2Fa%2Bb%20c.gguf", "a+b c.gguf"), ("", "m/a%20b&amp;.gguf", "a%20b&.gguf")]
-        {
+        for (encoding, key, name) in [
+            (URL, "m%2Fa%2Bb%20c.gguf", "a+b c.gguf"),
+            ("", "m/a%20b&amp;.gguf", "a%20b&.gguf"),
+            ("\r\n", "m/Icon\r", "Icon\r"),
+        ] {
             let page = parse(page(encoding, LAST, &entry(key, "77")).as_bytes(), "m/").unwrap();
             let object = &page.objects[0].object;
             assert_eq!((object.name.as_str(), object.size, object.etag.as_str()), (name, 77, "\"5B3C-26\""));

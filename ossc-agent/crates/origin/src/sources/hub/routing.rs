@@ -257,7 +257,12 @@ impl<A: Api> Shared<A> {
         let Some(listed) = listed.filter(|_| response.status == 200) else { return Ok(()) };
         let found = Sha256::digest(&*response.body);
         if *found != *listed.value() {
-            return Err(self.session().changed(object, &ETag::new(&hex(&found))));
+            return Err(Error::changed(
+                &self.session().object_url(&object.key),
+                &object.etag,
+                &ETag::new(&hex(&found)),
+                false,
+            ));
         }
         if let Some(etag) = response.header("etag").and_then(parse_etag) {
             lock(&self.pins).entry(object.key.clone()).or_default().get_or_init(|| etag);
@@ -272,7 +277,7 @@ impl<A: Api> Shared<A> {
         let found =
             found.and_then(parse_etag).filter(|etag| etag.as_str().len() == object.etag.as_str().len());
         if let Some(found) = found.filter(|found| *found != object.etag) {
-            return Err(self.session().changed(object, &found));
+            return Err(Error::changed(&self.session().object_url(&object.key), &object.etag, &found, false));
         }
         let size = response.header("x-linked-size").and_then(|size| size.parse::<u64>().ok());
         match size.filter(|size| *size != object.size) {

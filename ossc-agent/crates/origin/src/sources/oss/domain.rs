@@ -74,11 +74,11 @@ pub(crate) fn region_id(text: &str) -> Option<String> {
     let name = text.strip_prefix("oss-").unwrap_or(&text);
     let id =
         ENDPOINT_SUFFIXES.iter().find_map(|way| name.strip_suffix(way)).unwrap_or(name).replace('_', "-");
-    // Region ids begin with a two-letter country or group code; this excludes `accelerate`.
+    // Region ids begin with a two-letter country or group code, or with `eusc` at AWS; this excludes `accelerate`.
     let bytes = id.as_bytes();
     let is_region = bytes.len() > 3
         && bytes[..2].iter().all(u8::is_ascii_lowercase)
-        && bytes[2] == b'-'
+        && (bytes[2] == b'-' || id.starts_with("eusc-"))
         && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-');
     is_region.then_some(id)
 }

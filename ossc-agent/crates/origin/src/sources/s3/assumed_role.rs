@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 
 use super::stores::DEFAULT_REGION;
 use crate::authority::Authority;
+use crate::aws_domains::AWS_DOMAINS;
 use crate::clock::ServerClock;
 use crate::credentials::keys::Credentials;
 use crate::credentials::oidc::{DURATION_SECONDS, Sts, StsRequest};
@@ -79,7 +80,7 @@ impl AssumedRole {
 
     /// The region to sign for: that of the address if it is one of AWS, which accepts no other, else that of the profile.
     fn signing_region(&self, host: &str) -> String {
-        let is_aws = host.contains(".amazonaws.com");
+        let is_aws = AWS_DOMAINS.iter().any(|domain| host.contains(domain));
         let region = if is_aws { host.split('.').find_map(region_id) } else { self.region.clone() };
         region.unwrap_or_else(|| DEFAULT_REGION.to_owned())
     }
@@ -101,6 +102,7 @@ mod tests {
         for (host, region) in [
             ("sts.amazonaws.com", "us-east-1"),
             ("sts.cn-north-1.amazonaws.com.cn", "cn-north-1"),
+            ("sts.eusc-de-east-1.amazonaws.eu", "eusc-de-east-1"),
             ("vpce-0a-1b.sts.us-east-2.vpce.amazonaws.com", "us-east-2"),
             ("my-sts.example", "eu-west-1"),
         ] {

@@ -16,7 +16,7 @@ use crate::address::is_host_name;
 use crate::config::Config;
 use crate::credentials::keys::Credentials;
 use crate::endpoint::Endpoint;
-use crate::error::Error;
+use crate::error::{Error, ServiceError};
 use crate::future::BoxFuture;
 use crate::headers::REGION_HEADER;
 use crate::http::{self, Limits};
@@ -86,6 +86,13 @@ impl Signer for S3Signer {
             Some(token) => Ok(vec![("authorization", Zeroizing::new(format!("Bearer {token}")))]),
             None => v4::sign(&v4::S3, request, region.unwrap_or(DEFAULT_REGION), credentials, now),
         }
+    }
+
+    fn wrong_settings(&self, _: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
+        let is_refused = !is_signed && matches!(error.status, 401 | 403) && !error.is_from_proxy();
+        let advice =
+            "the request was anonymous: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE";
+        is_refused.then(|| advice.to_owned()).into_iter().collect()
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) enum Offered {
 
 /// For the response to a HEAD, or to a GET without a range.
 pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
-    let etag = header("etag")?.trim_matches('"');
+    let etag = header("etag")?.trim_start_matches("W/").trim_matches('"');
     let parts_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
     let of_s3 = |(name, algorithm): (&str, Algorithm)| {
         let value = header(name)?;

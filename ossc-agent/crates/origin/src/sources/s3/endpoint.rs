@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use super::stores::{DEFAULT_REGION, Store};
 use crate::address::is_host_name;
 use crate::authority::Authority;
+use crate::aws_domains::{aws_domain, strip_aws_domain};
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
 use crate::sources::bucket::url::check_name;
@@ -63,15 +64,15 @@ pub(crate) fn resolve(
 
 /// The host of a service of AWS in a region; without one, that for buckets of unknown regions.
 pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
-    let dot_cn = if region.is_some_and(|region| region.starts_with("cn-")) { ".cn" } else { "" };
+    let domain = aws_domain(region.unwrap_or_default());
     let region = region.or((service != "s3").then_some(DEFAULT_REGION));
     let region = region.map(|region| format!(".{region}")).unwrap_or_default();
-    format!("{service}{region}.amazonaws.com{dot_cn}")
+    format!("{service}{region}{domain}")
 }
 
 /// The same endpoint in another region, if it is an ordinary one of AWS.
 fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
-    let name = host.strip_suffix(".cn").unwrap_or(host).strip_suffix(".amazonaws.com")?;
+    let name = strip_aws_domain(host)?;
     let service = name
         .rsplit_once('.')
         .filter(|(_, last)| region_id(last).is_some())
@@ -104,6 +105,7 @@ mod tests {
             ("http://host/s3/", "buck", None, None, "host", "/s3/buck/k"),
             ("http://host/s3/buck", "buck", None, None, "host", "/s3/buck/k"),
             ("", "buck", None, Some("cn-north-1"), "buck.s3.cn-north-1.amazonaws.com.cn", "/k"),
+            ("", "buck", None, Some("eusc-de-east-1"), "buck.s3.eusc-de-east-1.amazonaws.eu", "/k"),
             ("http://minio", "minio", None, None, "minio", "/minio/k"),
             ("https://minio.example", "buck", Some(VirtualHost), None, "buck.minio.example", "/k"),
             ("https://cdn.example", "buck", Some(Cname), None, "cdn.example", "/k"),
@@ -137,6 +139,8 @@ mod tests {
         let fips = resolve("s3-fips.dualstack.us-east-1.amazonaws.com", "buck", None, None).unwrap();
         assert!(fips.set_region("us-west-2"));
         assert_eq!(host(&fips), "buck.s3-fips.dualstack.us-west-2.amazonaws.com");
+        let sovereign = resolve("s3.eusc-de-east-1.amazonaws.eu", "buck", None, None).unwrap();
+        assert_eq!(sovereign.region(), Some("eusc-de-east-1"));
         let own = resolve("http://minio.example", "buck", None, None).unwrap();
         assert!(own.set_region("home"));
         assert_eq!(host(&own), "minio.example");

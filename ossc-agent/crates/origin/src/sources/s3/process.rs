@@ -7,6 +7,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use nix::unistd::{Uid, User, geteuid};
 use zeroize::Zeroizing;
@@ -17,6 +18,8 @@ use ossc_base::lock;
 
 /// Most bytes that a program may print.
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
+/// Time after which the log says that a program has not ended. The `aws` command needs about a second to start.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// Writes the output of each command, a NUL, and its status on a line. It runs in the background, so that it is no child that the
 /// agent would wait for.
 const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
@@ -44,8 +47,20 @@ impl UserShell {
             *lock(&this.0) = Some(shell).filter(|_| user != geteuid());
             Ok(printed)
         };
-        let (output, status) =
-            tokio::task::spawn_blocking(run).await.map_err(io::Error::other).flatten().map_err(fail)?;
+        let mut running = tokio::task::spawn_blocking(run);
+        let ended = match tokio::time::timeout(REPORT_AFTER, &mut running).await {
+            Ok(ended) => ended,
+            Err(_) => {
+                // Without the command, whose arguments may be secrets.
+                tracing::warn!(
+                    event = "credential_process_waiting",
+                    "waiting for the credential_process of the AWS profile, or for the `aws` command; it may be asking for a login \
+                     or a password"
+                );
+                running.await
+            }
+        };
+        let (output, status) = ended.map_err(io::Error::other).flatten().map_err(fail)?;
         let document: CredentialsDocument = serde_json::from_slice(&output)
             .map_err(|_| format!("credential_process printed no JSON with keys (exit status: {status})"))?;
         Ok(document.into_credentials()?)

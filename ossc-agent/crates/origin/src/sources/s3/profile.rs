@@ -33,8 +33,8 @@ const MAX_ROLES: usize = 5;
 /// Write permission of group and others (inode(7)).
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// Keys that say where the keys of a profile come from.
-const SOURCE_KEYS: [&str; 5] =
-    ["aws_access_key_id", "credential_process", "role_arn", "sso_session", "sso_start_url"];
+const SOURCE_KEYS: [&str; 6] =
+    ["aws_access_key_id", "credential_process", "login_session", "role_arn", "sso_session", "sso_start_url"];
 
 /// A profile, and the files that may have it.
 #[derive(Debug, Clone, Default)]
@@ -83,6 +83,8 @@ enum ProfileKeys {
     Source(CredentialSource),
     /// A command, and the user who has chosen it.
     Process(Zeroizing<String>, Uid),
+    /// The same for the command that prints the keys of `aws login`.
+    Login(String, Uid),
     /// With the command that renews the login, if a user can be trusted with it.
     Sso(SsoRole, Option<(String, Uid)>),
 }
@@ -180,6 +182,12 @@ impl CredentialProvider for AwsProfile {
                     .await?
                     .ok_or_else(|| fail("its source has no keys".to_owned()))?,
                 ProfileKeys::Process(command, user) => self.shell.run(&command, user).await.map_err(fail)?,
+                ProfileKeys::Login(command, user) => self.shell.run(&command, user).await.map_err(|_| {
+                    fail(
+                        "the login has expired, or the `aws` command is not in the PATH: run `aws login`"
+                            .to_owned(),
+                    )
+                })?,
                 ProfileKeys::Sso(role, renewal) => {
                     let expired =
                         || fail("the login is missing or has expired: run `aws sso login`".to_owned());
@@ -277,10 +285,18 @@ impl AwsProfile {
         if let Some(command) = section.get_secret("credential_process") {
             return Ok(ProfileKeys::Process(command, section.author()?));
         }
+        // The `aws` command renews the tokens of a login, and stores the next ones in its cache.
+        let command = format!(
+            "aws configure export-credentials --profile '{}' 2>/dev/null",
+            section.name.replace('\'', r"'\''")
+        );
+        if section.get("login_session").is_some() {
+            return Ok(ProfileKeys::Login(command, section.author()?));
+        }
         let Some(login) = section.get("sso_session").or_else(|| section.get("sso_start_url")) else {
             return Err(match section.exists() {
                 true => {
-                    "it has no aws_access_key_id, credential_process, sso_session, or role_arn with a source"
+                    "it has no aws_access_key_id, credential_process, login_session, sso_session, or role_arn with a source"
                 }
                 false => "there is no such profile",
             }
@@ -301,11 +317,6 @@ impl AwsProfile {
             account_id: required("sso_account_id")?,
             role_name: required("sso_role_name")?,
         };
-        // The `aws` command renews the access token, and stores the next refresh token in its cache.
-        let command = format!(
-            "aws configure export-credentials --profile '{}' 2>/dev/null",
-            section.name.replace('\'', r"'\''")
-        );
         Ok(ProfileKeys::Sso(role, section.author().ok().map(|user| (command, user))))
     }
 }

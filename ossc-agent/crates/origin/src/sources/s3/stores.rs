@@ -1,5 +1,6 @@
 //! Stores that speak S3: their domains, regions, checksums and error codes.
 
+use crate::aws_domains::AWS_DOMAINS;
 use crate::provider::{Provider, Reaction, Row};
 use crate::sources::oss::domain::region_id;
 use crate::{address, uri};
@@ -55,7 +56,7 @@ const fn named(name: &'static str) -> Provider {
 
 /// The first one is AWS, and the last one stands for all others.
 static STORES: [Store; 9] = [
-    Store { domains: &[".amazonaws.com", ".amazonaws.com.cn"], is_virtual_host: true, ..ANY },
+    Store { domains: &AWS_DOMAINS, is_virtual_host: true, ..ANY },
     // cloud.google.com "Interoperability with other storage providers"
     Store {
         provider: Provider { scheme: "gs", ..named("Google Cloud Storage") },
@@ -148,7 +149,7 @@ impl Store {
 
     /// Whether it is S3 of AWS.
     pub(super) fn is_aws(&self) -> bool {
-        self.domains.contains(&".amazonaws.com")
+        self.domains == AWS_DOMAINS
     }
 
     /// Whether the endpoint belongs to a provider that is known by its domain.

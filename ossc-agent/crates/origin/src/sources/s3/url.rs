@@ -2,6 +2,7 @@
 
 use super::endpoint::check_bucket;
 use super::stores::GOOGLE_ENDPOINT;
+use crate::aws_domains::strip_aws_domain;
 use crate::location::{Location, Parsed, WebAddress};
 use crate::sources::bucket::url::{after_scheme, checked};
 
@@ -50,7 +51,7 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
         let (prefix, region) =
             (address.parameter("prefix")?.unwrap_or_default(), address.parameter("region")?);
         Ok(Some(Location { prefix, region, ..Location::in_bucket(bucket.trim_end_matches('/')) }))
-    } else if let Some(labels) = host.strip_suffix(".cn").unwrap_or(host).strip_suffix(".amazonaws.com") {
+    } else if let Some(labels) = strip_aws_domain(host) {
         in_aws(labels, &address.object_path()?).map(Some).ok_or("the host name is not one of S3")
     } else if host == "console.cloud.google.com" {
         let path = address.object_path()?;

@@ -1,0 +1,22 @@
+//! Domains of the partitions of AWS (`dnsSuffix` in botocore's partitions.json). Pure.
+
+const STANDARD: &str = ".amazonaws.com";
+const CHINA: &str = ".amazonaws.com.cn";
+const EUROPEAN_SOVEREIGN_CLOUD: &str = ".amazonaws.eu";
+
+/// All of them, with a leading dot.
+pub(crate) const AWS_DOMAINS: [&str; 3] = [STANDARD, CHINA, EUROPEAN_SOVEREIGN_CLOUD];
+
+/// The domain of a region, with a leading dot.
+pub(crate) fn aws_domain(region: &str) -> &'static str {
+    match region.split('-').next() {
+        Some("cn") => CHINA,
+        Some("eusc") => EUROPEAN_SOVEREIGN_CLOUD,
+        _ => STANDARD,
+    }
+}
+
+/// The labels before the domain, if the host is one of AWS.
+pub(crate) fn strip_aws_domain(host: &str) -> Option<&str> {
+    AWS_DOMAINS.iter().find_map(|domain| host.strip_suffix(domain))
+}
