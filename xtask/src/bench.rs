@@ -88,7 +88,7 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm"])]
     reads: bool,
     /// Instead, download over emulated paths with delay, a queue and loss; a COLUMN is then a path, such as gigabit, slow or
-    /// loss-1-short. A run of all paths and tools writes docs/bench/tcp.md
+    /// loss-1-short
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
     tcp: bool,
     /// With --tcp, measure this build of the agent, and build no release; may be repeated
@@ -167,9 +167,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         setup::slow_disk()?;
         (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))
     } else if args.tcp {
-        let is_whole =
-            args.columns.is_empty() && args.tool.is_empty() && args.agent.is_empty() && !args.quick;
-        (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))
+        (None, tcp::report(args, &machine, scratch.path()))
     } else {
         (None, comparison::report(args, &load, scratch.path()))
     };

@@ -1,4 +1,4 @@
-//! Tests of connections: round trips of the start, look-ups of names, and addresses that do not answer.
+//! Tests of connections: round trips of the start, name look-ups, and silent addresses.
 //!
 //! The tests of addresses have a network of their own. The resolver returns the addresses that do not answer first.
 

@@ -1,4 +1,4 @@
-//! Tests of loads over the kernel's TCP on a path with delay, a queue and loss.
+//! Tests of loads over TCP on a path with delay, a queue and loss.
 //!
 //! The other tests of distant stores have a server that sleeps, so they meet neither slow start nor retransmissions.
 

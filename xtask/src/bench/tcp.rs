@@ -1,7 +1,7 @@
 //! Bench: downloads over the kernel's TCP, on paths with delay, a queue and loss.
 //!
 //! Beside the time, it reports what a tool does to the path: how many packets the path drops, and how many connections
-//! the tool opens. `test_network::path` emulates the paths. The report of a whole run is docs/bench/tcp.md.
+//! the tool opens. `test_network::path` emulates the paths.
 
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -101,8 +101,8 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
     };
     let rounds = args.rounds.map_or(if args.quick { 1 } else { MIN_ROUNDS }, |rounds| rounds as usize);
     let mut text = format!(
-        "# Downloads over TCP with delay, a queue and loss\n\nWritten by `cargo xtask bench --tcp`.\n\n{machine}\n\
-         Each tool has its defaults, and downloads into memory over a new [emulated path](../../tests/network/src/path.rs). The \
+        "# Downloads over TCP with delay, a queue and loss\n\nMeasured by `cargo xtask bench --tcp`.\n\n{machine}\n\
+         Each tool has its defaults, and downloads into memory over a new emulated path. The \
          tools take turns. Rounds: {rounds}; each figure is their median. The share of the link is the time that the bottleneck \
          needs for the files' bytes, divided by the tool's time. Dropped packets include those that are lost at random.\n"
     );
