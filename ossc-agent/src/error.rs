@@ -38,6 +38,18 @@ pub enum Error {
          with --exclude, and start again (the files loaded so far are kept)"
     )]
     Missing { missing: usize, all: usize, files: String },
+    /// The files of the source are loaded, but are not a whole checkpoint.
+    #[error(
+        "{url} is not a whole model: {missing}; start again when the upload has ended, or leave that file out with --exclude (the \
+         files loaded so far are kept)"
+    )]
+    MissingShards { url: String, missing: String },
+    /// The source has a part of a checkpoint, which must not replace the loaded one.
+    #[error(
+        "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or leave that \
+         file out with --exclude", model_dir.display()
+    )]
+    IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
     /// Only root or the other user can continue the load.
     #[error(
         "another user's load into {} has ended before it was complete; `ossc-agent run --sudo` continues it",

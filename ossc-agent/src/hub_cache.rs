@@ -146,6 +146,13 @@ fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Er
     withdraw().map_err(failed(cache))
 }
 
+/// Removes files from the snapshot of a commit, in this order.
+fn remove_from_snapshot(cache: &HubCache, commit: &str, names: &[&str]) -> Result<(), Error> {
+    let snapshot = paths::snapshot(cache, commit);
+    let remove = |folder: Folder| names.iter().try_for_each(|name| folder.remove(&snapshot.join(name)));
+    Folder::enter(cache).and_then(remove).map_err(failed(cache))
+}
+
 /// Removes all links into the model directory, so that the clients fetch these files themselves.
 pub(crate) fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
     let unlink =

@@ -1,4 +1,4 @@
-//! ossc-agent as a library: the load, the agent, `run`, the doctor, the CSI driver and the command line.
+//! ossc-agent as a library: load, agent, `run`, doctor, CSI driver and command line.
 //! The lower parts are crates of their own, in `ossc-agent/crates` (docs/developers/architecture.md).
 
 // These macros panic if the output cannot be written (`cli::message`).

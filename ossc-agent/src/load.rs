@@ -9,6 +9,8 @@ pub(crate) mod listing;
 pub(crate) mod other_users;
 mod peer_bridge;
 mod pending_files;
+mod publisher;
+pub(crate) mod shards;
 
 use std::fs;
 use std::sync::Arc;
@@ -22,12 +24,13 @@ use tokio::sync::oneshot;
 pub(crate) use self::destination::Destination;
 pub(crate) use self::listing::Listing;
 pub(crate) use self::pending_files::PendingFiles;
+use self::shards::ShardCheck;
 use crate::error::Error;
 use crate::hub_cache::HubFiles;
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
-use ossc_modeldir::{StartOptions, Store};
+use ossc_modeldir::{Location, StartOptions, Store};
 use ossc_origin::{AuditLog, Client, Observers};
 use ossc_peer::Peers;
 
@@ -47,6 +50,13 @@ pub(crate) fn connect(config: &Config, observers: Observers) -> Result<Client, E
     Ok(Client::for_sources(config.sources.iter(), observers)?)
 }
 
+/// The places of all sources of the model.
+fn locations(config: &Config) -> Vec<Location> {
+    let of =
+        |source: &ossc_origin::Config| Location { bucket: source.bucket_id(), prefix: source.prefix.clone() };
+    config.sources.iter().map(of).collect()
+}
+
 /// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
 /// must ask the service manager for more time.
 pub(crate) async fn lay_out(
@@ -61,10 +71,17 @@ pub(crate) async fn lay_out(
     if required_descriptors(&listing.objects, config.store.block_size) > limit {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
+    let shards = ShardCheck::of(config, destination, &listing);
     let start = destination.start_options(&listing, start)?;
     let Listing { objects, excluded, is_recorded, hub } = listing;
     let keep_edited = start.keep_edited || is_recorded;
-    let start = StartOptions { excluded, keep_edited, is_offline: is_recorded, ..start };
+    let start = StartOptions {
+        excluded,
+        keep_edited,
+        is_offline: is_recorded,
+        locations: locations(config),
+        ..start
+    };
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.store };
     let (sender, opened) = oneshot::channel();
     let open = move || drop(sender.send(Store::open_with(&files, objects, start)));
@@ -73,13 +90,14 @@ pub(crate) async fn lay_out(
     let panicked = |_| std::io::Error::other("the thread panicked");
     let store = opened.await.map_err(panicked).map_err(ossc_sys::Error::context("lay out the files"))??;
     log_store_report(store.report(), started);
-    Ok(Layout { store: Arc::new(store), destination: destination.clone(), hub })
+    Ok(Layout { store: Arc::new(store), destination: destination.clone(), shards, hub })
 }
 
 /// Files that are laid out. The new ones are hidden.
 pub(crate) struct Layout {
     pub(crate) store: Arc<Store>,
     destination: Destination,
+    shards: ShardCheck,
     hub: Option<HubFiles>,
 }
 
@@ -122,7 +140,7 @@ impl Layout {
     }
 
     fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load, Error> {
-        let Self { store, destination, hub } = self;
+        let Self { store, destination, shards, hub } = self;
         let peers = match (options.peers != PeerUse::Off)
             .then(|| peer_bridge::start(config, &store, options.audit))
         {
@@ -143,7 +161,7 @@ impl Layout {
         if let Some(hub) = &hub {
             hub.withdraw(&store)?;
         }
-        Ok(Load { store, destination, fetcher, peers, pending, events, sender, hub })
+        Ok(Load { store, destination, fetcher, peers, pending, events, sender, shards, hub })
     }
 }
 
@@ -157,6 +175,8 @@ pub(crate) struct Load {
     pub(crate) pending: PendingFiles,
     pub(crate) events: UnboundedReceiver<Event>,
     pub(crate) sender: UnboundedSender<Event>,
+    /// To be run when every file is complete.
+    pub(crate) shards: ShardCheck,
     hub: Option<HubFiles>,
 }
 
@@ -217,7 +237,16 @@ fn log_store_report(report: &ossc_modeldir::OpenReport, started: Instant) {
         tracing::warn!(
             event = "file_unlisted",
             file = %name,
-            "file belongs to no object of the model; it is hidden, and removed when all files are complete"
+            "file belongs to no object of the model; it goes when the new version becomes visible"
+        );
+    }
+    // Objects that are downloaded one by one belong together.
+    let is_model = report.new.files + report.resumed.files + report.complete.files > 1;
+    for name in report.of_other_urls.iter().filter(|name| is_model && shards::is_weights(name)) {
+        tracing::warn!(
+            event = "other_file_kept",
+            file = %name,
+            "file was not loaded from this URL, and stays; if it belongs to another model or version, remove it, or engines may read it"
         );
     }
     for name in &report.edited {

@@ -8,7 +8,7 @@ use super::{Error, service, volume};
 use crate::load::listing::{
     add_checksums, complete_listing, initial_connections, list, pinned_listing, recorded_listing,
 };
-use crate::load::{Destination, Listing};
+use crate::load::{Destination, Listing, shards};
 use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_sys::systemd;
@@ -18,11 +18,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval of the log lines of a service that waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Finds the objects of the model.
+/// Finds the objects of the model. `is_takeover`: a keeper holds the readers of an unfinished load.
 pub(super) async fn find_objects(
     config: &Config,
     destination: &Destination,
     client: &ossc_origin::Client,
+    is_takeover: bool,
 ) -> Result<Listing, Error> {
     if config.offline {
         // The store detects which files are complete.
@@ -34,9 +35,14 @@ pub(super) async fn find_objects(
     let is_service = service::is_service(config);
     let mut wait = NetworkWait::default();
     loop {
-        let error = match list_for_load(config, destination, client).await {
+        let error = match list_for_load(config, destination, client, is_takeover).await {
             Ok(listing) => return Ok(listing),
             Err(Error::Oss(error)) if error.is_retryable() => error,
+            Err(error @ Error::IncompleteUpdate { .. })
+                if !config.exit_when_complete || !config.command.is_empty() =>
+            {
+                return shards::keep_loaded_version(config, destination, error);
+            }
             Err(error) => return Err(error),
         };
         if (is_service || config.copy_dir.is_some() || !matches!(destination, Destination::Directory(_)))
@@ -83,11 +89,16 @@ async fn list_for_load(
     config: &Config,
     destination: &Destination,
     client: &ossc_origin::Client,
+    is_takeover: bool,
 ) -> Result<Listing, Error> {
     let started = Instant::now();
     let listed = list(config, client, initial_connections(config)).await;
     let mut listing = volume::keep_version(config, listed)?;
     listing.log(destination, started);
+    // An unfinished load has no whole model to lose, and opening its files would wait for a gate.
+    if !is_takeover {
+        shards::check_update(config, destination, client, &listing, false).await?;
+    }
     add_checksums(client, destination.model_dir(), &mut listing.objects).await?;
     Ok(listing)
 }

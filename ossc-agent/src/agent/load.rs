@@ -94,6 +94,8 @@ struct Load<'a> {
     persist: Interval,
     /// When the last file became complete.
     complete_at: Option<Instant>,
+    /// Why the complete files are not a whole model.
+    missing_shards: Option<Error>,
     /// When files that the cache of a hub has lose their names in the model directory.
     unstage_at: Option<Instant>,
     /// When to restart the agent, because an object changed in the object store.
@@ -195,6 +197,7 @@ impl<'a> Load<'a> {
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,
+            missing_shards: None,
             unstage_at: None,
             restart_at: None,
             next_keeper_at: None,
@@ -242,7 +245,7 @@ impl<'a> Load<'a> {
             return None;
         }
         if self.is_finished() {
-            return Some(Exit::Ended(Outcome::Complete));
+            return Some(self.missing_shards.take().map_or(Exit::Ended(Outcome::Complete), Exit::Failed));
         }
         self.parts.pending.completion_error().map(Exit::Failed)
     }

@@ -11,6 +11,7 @@ use super::comparison::Comparison;
 use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
+use crate::load::shards::ShardCheck;
 use crate::load::{Destination, PendingFiles};
 use ossc_fetch::Fetcher;
 use ossc_modeldir::Store;
@@ -25,6 +26,7 @@ pub(super) struct LoadParts {
     pub(super) destination: Destination,
     /// Files that the fetcher will report as complete or failed.
     pub(super) pending: PendingFiles,
+    pub(super) shards: ShardCheck,
     pub(super) fetcher: Fetcher,
     pub(super) peers: Option<Peers>,
     pub(super) learner: Arc<AccessLearner>,

@@ -48,8 +48,12 @@ pub(super) async fn prepare(
     let (spans, audit) = (observers.spans.clone(), observers.audit.clone());
     let client = load::connect(config, observers)?;
     let requests = client.metrics();
-    let listing =
-        with_span(spans.as_ref(), "list", listing::find_objects(config, destination, &client)).await?;
+    let listing = with_span(
+        spans.as_ref(),
+        "list",
+        listing::find_objects(config, destination, &client, inherited.is_some()),
+    )
+    .await?;
     let probes = observe::start(config);
     let (is_recorded, excluded) = (listing.is_recorded, listing.excluded.clone());
     let (layout, order) = tokio::join!(
@@ -79,7 +83,7 @@ pub(super) async fn prepare(
         let protection = publish(config, &load.store, &load.fetcher, &learner, inherited)?;
         load.show_gated()?;
         let downloaded = load.open_other_files();
-        let Load { store, destination, fetcher, peers, pending, events, sender, .. } = load;
+        let Load { store, destination, fetcher, peers, pending, events, sender, shards, .. } = load;
         if let Some(peers) = &peers {
             shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
         }
@@ -93,6 +97,7 @@ pub(super) async fn prepare(
             store,
             destination,
             pending,
+            shards,
             fetcher,
             peers,
             learner,

@@ -125,7 +125,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
         | Error::HubCache { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
         Error::Gate(_) => 5,
-        Error::Missing { .. } => 10,
+        Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,
         Error::Command { .. } => 127,
         Error::Peer(_) => 2,
         Error::Fetch(_) | Error::Keeper(_) | Error::System(_) => 1,

@@ -3,6 +3,7 @@
 //! `choice` leaves out what the engine does not read. Files that the cache has are not loaded again, and identical ones once.
 //! `listing` calls this, and `verify`, `download` and the doctor as well.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::File;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use super::{Contents, Index, Listed, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache};
-use ossc_modeldir::{Condition, Store};
+use ossc_modeldir::{Condition, FileRole, Store};
 
 /// What the cache of a hub's clients shows of a load.
 #[derive(Debug)]
@@ -198,6 +199,22 @@ impl HubFiles {
         }
         super::remove_replaced(&self.cache, store, &self.linked)?;
         super::withdraw(&self.cache, &self.commit, &objects_of(store))
+    }
+
+    /// Names of the hidden files of the store of which the snapshot has an earlier version. ModelScope has one snapshot for all commits of
+    /// a branch.
+    pub(crate) fn outdated<'a>(&self, store: &'a Store) -> Vec<&'a str> {
+        let hidden =
+            store.files().iter().filter(|file| self.cache.hub == Hub::ModelScope && !file.is_visible());
+        let snapshot = self.snapshot_dir();
+        hidden.map(|file| file.object().name.as_str()).filter(|name| snapshot.join(name).exists()).collect()
+    }
+
+    /// Removes these earlier versions.
+    pub(crate) fn remove_outdated(&self, store: &Store) -> Result<(), Error> {
+        let mut names = self.outdated(store);
+        names.sort_by_key(|name| Reverse(FileRole::of(name)));
+        super::remove_from_snapshot(&self.cache, &self.commit, &names)
     }
 
     /// Shows all files of the store, which are visible, in the cache. The incomplete ones are behind a gate.

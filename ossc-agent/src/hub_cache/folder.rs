@@ -5,10 +5,12 @@
 
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
+use std::sync::LazyLock;
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat2};
@@ -304,9 +306,10 @@ pub(super) fn is_privileged() -> bool {
     geteuid().is_root() || privileges::has(Capability::CAP_CHOWN)
 }
 
-/// Name of an entry until it replaces another. Clients do not look at it.
+/// Name of an entry until it replaces another. Clients do not look at it. Processes of other containers and nodes have the same id.
 fn temporary_name() -> String {
-    format!(".ossc-new-{}", std::process::id())
+    static RANDOM: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()));
+    format!(".ossc-new-{:016x}", *RANDOM)
 }
 
 fn change_owner(entry: &File, user: Option<Uid>, group: Option<Gid>) -> io::Result<()> {

@@ -183,10 +183,9 @@ pub(crate) fn prepare(
     let staging = Staging::lock(&cache.model_dir(), root, ossc_modeldir::LOCK_TIMEOUT)?;
     let (records, mut linked) = (staging.records()?, HashSet::new());
     settle(&folder, cache, &records).map_err(failed(cache))?;
-    for record in &records {
-        if is_needless(record) {
-            staging.discard(record)?;
-        } else if to_link(record).is_some_and(|file| staging.link(record, &file).is_ok()) {
+    staging.discard(records.iter().filter(|record| is_needless(record)))?;
+    for record in records.iter().filter(|record| !is_needless(record)) {
+        if to_link(record).is_some_and(|file| staging.link(record, &file).is_ok()) {
             linked.insert(record.object().name.clone());
         }
     }

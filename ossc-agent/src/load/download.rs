@@ -1,22 +1,25 @@
 //! A load without gate and keeper, which any user may run.
 //!
-//! A file gets its name only when it is complete and its checksum is right. An agent that is started later for the same directory
+//! A file gets its name only when it is complete and its checksum is right (`publisher`). An agent that is started later for the same directory
 //! continues with these files.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing};
+use super::publisher::Publisher;
+use super::shards::{self, ShardCheck};
+use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing, other_users};
 use crate::error::Error;
 use crate::hub_cache::HubFiles;
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::Config;
 use ossc_fetch::FileCounts;
-use ossc_modeldir::{Completeness, Condition, File, InspectedFile, StartOptions};
+use ossc_modeldir::{Completeness, Condition, File, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
 use ossc_status::{LoadProgress, ProgressReporter};
 
@@ -89,9 +92,8 @@ pub(crate) async fn download(
         Some(Ok(Start::Running(running))) => running.run(observer, &demanded, config).await,
         ended => {
             destination.finish(None);
-            let ended = ended
-                .transpose()
-                .map_err(|error| super::other_users::explain(error, destination.model_dir()));
+            let ended =
+                ended.transpose().map_err(|error| other_users::explain(error, destination.model_dir()));
             ended.map(|_| Download::default())
         }
     }
@@ -173,7 +175,7 @@ async fn start(
     };
     // Another user may have loaded them, so this works without the lock and without a write.
     let unverified = match destination {
-        Destination::Directory(model_dir) => unverified_if_complete(config, model_dir, &listing.objects),
+        Destination::Directory(model_dir) => unverified_if_complete(config, model_dir, &listing),
         _ => listing.objects.is_empty().then_some(0),
     };
     if let Some(unverified) = unverified {
@@ -181,10 +183,12 @@ async fn start(
             destination.finish(None);
         }
         listing.hub.iter().try_for_each(|hub| hub.show(&[]))?;
+        ShardCheck::of(config, destination, &listing).run(None)?;
         let model_dir = visible_dir(destination, listing.hub.as_ref());
         let download = Download { is_complete: true, model_dir, progress: whole, unverified };
         return Ok(Start::Complete(download, listing.objects));
     }
+    shards::check_update(config, destination, &client, &listing, true).await?;
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
     let start = StartOptions { is_download: true, ..StartOptions::default() };
     let layout = super::lay_out(config, destination, listing, start, started).await?;
@@ -204,17 +208,38 @@ fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
     name.map_or_else(|| if is_object { "." } else { bucket }.into(), PathBuf::from)
 }
 
-/// The number of unverified files, if every object has its complete file under its name, and with `--fsync` also on the disk.
-fn unverified_if_complete(config: &Config, model_dir: &Path, objects: &[Object]) -> Option<usize> {
-    let found = ossc_modeldir::inspect(model_dir, config.key_prefix(), objects.to_vec()).ok()?;
+/// The number of unverified files, if every object has its complete file under its name, with `--fsync` also on the disk, and nothing is
+/// left of an earlier version.
+fn unverified_if_complete(config: &Config, model_dir: &Path, listing: &Listing) -> Option<usize> {
+    let found = ossc_modeldir::inspect(model_dir, config.key_prefix(), listing.objects.clone()).ok()?;
     let count = |(object, file): (Object, Result<InspectedFile, _>)| {
         let file = file.ok()?;
         let Completeness::Complete { verified, durable } = file.state else { return None };
         let is_current = (file.object.size, &file.object.etag) == (object.size, &object.etag);
-        ((durable || !config.sync_at_exit) && is_current && file.path.exists())
+        ((durable || !config.sync_at_exit) && is_current && file.is_visible())
             .then_some(usize::from(!verified && object.size > 0))
     };
-    found.files.into_iter().map(count).sum()
+    let unverified = found.files.into_iter().map(count).sum::<Option<usize>>()?;
+    let listed: HashSet<&str> =
+        listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
+    let locations = super::locations(config);
+    let is_gone =
+        |file: &LoadedFile| !listed.contains(file.object().name.as_str()) && file.is_from(&locations);
+    let has_gone = ossc_modeldir::loaded_files(model_dir).ok()?.iter().any(is_gone);
+    (!has_gone && !other_users::has_own_leftovers(model_dir)).then_some(unverified)
+}
+
+/// Passes a complete file on, and tells the observer which files programs find.
+fn publish(
+    publisher: &mut Publisher,
+    load: &Load,
+    file: &Arc<File>,
+    observer: &mut impl DownloadObserver,
+) -> Result<(), Error> {
+    for file in publisher.add(load, file)? {
+        observer.completed(file.object());
+    }
+    Ok(())
 }
 
 /// A download whose files are laid out.
@@ -257,14 +282,13 @@ impl RunningDownload {
         if result.is_err() && config.is_load_optional() && !config.is_command_offline {
             // The hub's client fetches these files next, and needs their space.
             let staging = self.load.store.staging();
-            let records = staging.records()?;
-            records
-                .iter()
-                .filter(|record| !record.is_complete())
-                .try_for_each(|record| staging.discard(record))?;
+            staging.discard(staging.records()?.iter().filter(|record| !record.is_complete()))?;
         }
         let is_complete = result?;
         saved?;
+        if is_complete {
+            self.load.shards.run(Some(&self.load.store))?;
+        }
         if is_complete && self.load.destination.moves_files() {
             progress = LoadProgress { fetched: progress.fetched, ..self.whole };
         }
@@ -287,7 +311,10 @@ impl RunningDownload {
         observer: &mut impl DownloadObserver,
         reporter: &mut ProgressReporter,
     ) -> Result<bool, Error> {
-        self.load.pending.others().try_for_each(|file| self.publish(file, observer))?;
+        let mut publisher = Publisher::new(&self.load);
+        for file in self.load.pending.others() {
+            publish(&mut publisher, &self.load, file, observer)?;
+        }
         self.load.fetcher.start_background();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -302,7 +329,9 @@ impl RunningDownload {
                     None => return Ok(false),
                 },
                 Some(event) = self.load.events.recv() => {
-                    self.load.pending.on_event(event).iter().try_for_each(|file| self.publish(file, observer))?;
+                    if let Some(file) = self.load.pending.on_event(event) {
+                        publish(&mut publisher, &self.load, &file, observer)?;
+                    }
                 }
                 _ = tick.tick() => {
                     reporter.update(&self.progress());
@@ -310,20 +339,12 @@ impl RunningDownload {
                 }
             }
         }
-        // Nothing can fail any more that would undo the start.
-        self.load.store.publish_all()?;
-        self.load.hub.iter().try_for_each(|hub| hub.show(self.load.store.files()))?;
-        Ok(true)
-    }
-
-    /// Gives a complete file its name.
-    fn publish(&self, file: &File, observer: &mut impl DownloadObserver) -> Result<(), Error> {
-        self.load.store.publish(file.id())?;
-        if let Some(hub) = &self.load.hub {
-            hub.show_file(file)?;
+        if self.sync && publisher.is_update() {
+            // Otherwise a power loss could leave neither version.
+            self.load.store.persist()?;
         }
-        observer.completed(file.object());
-        Ok(())
+        publisher.finish(&self.load)?;
+        Ok(true)
     }
 
     /// Fetches these files before all others, in this order.

@@ -1,10 +1,10 @@
-//! Examines the load of another user, whose state directory is closed.
+//! Examines a load by what every user can see of its closed state directory.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use nix::unistd::geteuid;
+use nix::unistd::{AccessFlags, eaccess, geteuid};
 
 use crate::error::Error;
 use ossc_modeldir::{STATE_DIR, UsageLock};
@@ -23,6 +23,14 @@ pub(crate) fn is_abandoned(model_dir: &Path) -> bool {
 pub(crate) fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     fs::metadata(&state).is_ok_and(|state| state.uid() != geteuid().as_raw()) && fs::read_dir(state).is_err()
+}
+
+/// Whether a load of this user was killed before it had removed its hidden files, and this process could do that.
+pub(super) fn has_own_leftovers(model_dir: &Path) -> bool {
+    let state = model_dir.join(STATE_DIR);
+    is_abandoned(model_dir)
+        && fs::metadata(&state).is_ok_and(|state| state.uid() == geteuid().as_raw())
+        && eaccess(&state, AccessFlags::W_OK).is_ok()
 }
 
 /// Replaces the error of a download that the closed state directory of an abandoned load has caused.

@@ -2,6 +2,7 @@
 //!
 //! An agent shows all files at once, so the program can start. Another download shows them one by one, so this one waits for it.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -11,12 +12,16 @@ use crate::agent::{Outcome, Way};
 use crate::error::Error;
 use crate::load::download::{DownloadObserver, DownloadOptions, download};
 use crate::load::other_users::is_loaded_by_other_user;
+use crate::load::{self, Destination, listing, shards};
 use ossc_base::{ByteSize, Object};
 use ossc_config::Config;
 use ossc_modeldir::Error as DirError;
+use ossc_origin::Observers;
 
 /// Interval of looks at the other load.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the question for a newer version may delay a program whose files are there.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns when a program can read the model: it is downloaded, or an agent serves it. `advice` ends the line that announces a
 /// download.
@@ -43,14 +48,26 @@ async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Res
     let mut listed = Listed { advice: Some(advice), objects: Vec::new() };
     loop {
         if is_served(config).await? {
+            if !config.is_load_optional() {
+                warn_if_outdated(config, list(config).await);
+            }
             Way::announce_other_load(&url);
             return Ok(());
         }
         match download(config, options, &mut listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
+                warn_if_outdated(config, listed.objects);
                 Way::announce_other_load(&url);
                 return Ok(());
+            }
+            // The program reports the shards that it needs, as it does behind a gate.
+            Err(error @ Error::MissingShards { .. }) => {
+                tracing::warn!(event = "shards_missing", "{error}");
+                return Ok(());
+            }
+            Err(error @ Error::IncompleteUpdate { .. }) => {
+                return shards::keep_loaded_version(config, &Destination::of(config), error).map(drop);
             }
             Err(Error::Store(DirError::Busy { .. })) => {}
             Err(error) => return Err(error),
@@ -72,6 +89,37 @@ async fn is_served(config: &Config) -> Result<bool, Error> {
             Err(DirError::Busy { path: path.clone(), pid: Some(status.agent.pid) }.into())
         }
         status => Ok(status.is_ok()),
+    }
+}
+
+/// The objects that the source has. Empty if it does not tell soon: the other agent may have keys or a route that this process lacks.
+async fn list(config: &Config) -> Vec<Object> {
+    let list = async { listing::list(config, &load::connect(config, Observers::default())?, 0..=0).await };
+    let listed = tokio::time::timeout(LIST_TIMEOUT, list).await;
+    listed.ok().and_then(Result::ok).map(|listing| listing.objects).unwrap_or_default()
+}
+
+/// Tells the user if the other agent serves another version than that of these objects. It cannot switch while its program runs.
+fn warn_if_outdated(config: &Config, objects: Vec<Object>) {
+    let model_dir = &config.store.model_dir;
+    let recorded = ossc_modeldir::recorded_objects(model_dir).ok();
+    let versions: Option<HashMap<_, _>> =
+        recorded.map(|objects| objects.into_iter().map(|it| (it.name, it.etag)).collect());
+    let is_outdated = |object: &Object| match &versions {
+        Some(versions) => versions.get(&object.name) != Some(&object.etag),
+        // The records of another user are closed. A file has the time of its object, or a later one while it is written.
+        None => fs::metadata(model_dir.join(&object.name))
+            .and_then(|file| file.modified())
+            .is_ok_and(|time| time < object.modified),
+    };
+    if let Some(object) = objects.into_iter().filter(|object| !object.name.ends_with('/')).find(is_outdated) {
+        tracing::warn!(
+            event = "served_version_outdated",
+            file = %object.name,
+            "{} has changed since the other ossc-agent loaded it, so the program reads the earlier version; for the new one, stop that \
+             agent first, or give another --model-dir",
+            config.urls()
+        );
     }
 }
 

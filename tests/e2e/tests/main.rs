@@ -78,6 +78,7 @@ mod status;
 mod terminal;
 mod tls;
 mod traces;
+mod updates;
 mod verify;
 mod warm;
 mod ways_in;

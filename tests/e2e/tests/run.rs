@@ -5,6 +5,7 @@ mod differential;
 mod llama;
 mod machine;
 mod offline;
+mod shared_cache;
 mod sudo;
 
 use std::fs;

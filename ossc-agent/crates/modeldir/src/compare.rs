@@ -191,6 +191,7 @@ impl FileChecksums {
         let completion = Completion { modified: stat.modified.into(), verified, durable: false };
         ReadyRecord {
             object,
+            bucket: None,
             name: name.clone(),
             layout: self.layout,
             cache_epoch: cache_epoch.to_owned(),

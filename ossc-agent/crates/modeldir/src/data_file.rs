@@ -72,6 +72,7 @@ pub enum ExternalChange {
 pub struct File {
     id: FileId,
     object: Object,
+    bucket: Option<String>,
     name: ObjectPath,
     path: PathBuf,
     layout: Layout,
@@ -110,6 +111,7 @@ struct DiskState {
 pub(super) struct Parts {
     pub(super) id: FileId,
     pub(super) object: Object,
+    pub(super) bucket: Option<String>,
     pub(super) name: ObjectPath,
     pub(super) layout: Layout,
     pub(super) handle: fs::File,
@@ -123,13 +125,25 @@ pub(super) struct Parts {
 impl File {
     /// A file without ready blocks.
     pub(super) fn new(parts: Parts) -> Self {
-        let Parts { id, object, name, layout, handle, stat, visible, former, directories, cache_epoch } =
-            parts;
+        let Parts {
+            id,
+            object,
+            bucket,
+            name,
+            layout,
+            handle,
+            stat,
+            visible,
+            former,
+            directories,
+            cache_epoch,
+        } = parts;
         let file = Self {
             id,
             path: directories.model.path_of(&name),
             verification: Verification::default(),
             object,
+            bucket,
             name,
             layout,
             handle,
@@ -175,10 +189,16 @@ impl File {
         &self.path
     }
 
+    /// Whether the file has its visible name.
+    #[must_use]
+    pub fn is_visible(&self) -> bool {
+        self.visible.load(Ordering::Acquire)
+    }
+
     /// How another program has changed the file since it became visible. Never waits for a lock.
     #[must_use]
     pub fn external_change(&self) -> Option<ExternalChange> {
-        if !self.visible.load(Ordering::Acquire) {
+        if !self.is_visible() {
             return None;
         }
         let found = fs::symlink_metadata(&self.path);

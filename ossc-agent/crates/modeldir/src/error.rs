@@ -50,6 +50,25 @@ pub enum Error {
         need: u64,
         have: u64,
     },
+    /// The new version fits only in the space of files whose removal would not free it.
+    #[error(
+        "not enough space for the new version in {path:?}: {} needed, {} free, and removing the old version would not free {name:?}, \
+         which a program has open or which has another hard link; stop that program, or free other space. The old version is \
+         unchanged", ByteSize(*need), ByteSize(*have)
+    )]
+    SpaceInUse {
+        path: PathBuf,
+        /// One of these files.
+        name: String,
+        need: u64,
+        have: u64,
+    },
+    /// Another process fills the directory although this one has its lock.
+    #[error(
+        "another process has replaced {path:?} while it was loaded; the lock of the model directory was removed, or does not reach that \
+         process. Start the load again when the other one has ended"
+    )]
+    Displaced { path: PathBuf },
     /// The missing bytes do not fit, and the files are in memory.
     #[error(
         "not enough memory for the model in {path:?}: {} needed, {} free; leave out objects (--exclude), enlarge the \

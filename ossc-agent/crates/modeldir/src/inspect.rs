@@ -15,7 +15,6 @@ use nix::sys::stat::Mode;
 use super::error::Error;
 use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath};
-use super::open::current_cache_epoch;
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{Validity, validate};
 use super::verifier::{self, Piece};
@@ -119,8 +118,7 @@ pub struct CorruptBlock {
 /// Compares the model directory with a listing. Reports unlisted files only if their keys begin with `prefix`.
 pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<Inspection, Error> {
     let model = ModelDir::open_existing(model_dir)?;
-    let boot_id = file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?;
-    let cache_epoch = current_cache_epoch(&model, &boot_id)?;
+    let cache_epoch = model.cache_epoch()?;
     let mut records = state_dir::read_unlocked(&model)?;
     let tree = object_path::check(objects, model.path_len())?;
     let mut files = Vec::with_capacity(tree.files.len());
@@ -161,7 +159,7 @@ fn inspect_file(
         Err(error) => return Err(error),
     };
     let hidden = state_dir::find_data_unlocked(model, name)?;
-    let candidates = [(visible, name.as_path().to_owned()), (hidden, state_dir::hidden_path(name))];
+    let candidates = [(visible, name.as_path().to_owned()), (hidden, state_dir::hidden_path(model, name))];
     let mut reason = foreign_file(model, name)?.unwrap_or(InvalidReason::FileMissing);
     for (entry, relative_path) in candidates {
         let Some(entry) = entry.filter(|entry| entry.is_ours) else { continue };
@@ -225,6 +223,12 @@ impl InspectedFile {
     #[must_use]
     pub fn ignores_md5(&self) -> bool {
         self.record.ignores_md5
+    }
+
+    /// Whether it has its visible name. If not, an earlier version may have that name.
+    #[must_use]
+    pub fn is_visible(&self) -> bool {
+        self.relative_path == self.record.name.as_path()
     }
 
     /// Number of its ready bytes.

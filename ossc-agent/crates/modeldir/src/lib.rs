@@ -22,6 +22,7 @@ mod control_socket;
 mod crc_combine;
 mod data_file;
 mod error;
+mod file_role;
 mod foreign_files;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/store.rs"]
@@ -29,6 +30,7 @@ pub mod fuzzing;
 mod inherited_fds;
 mod inspect;
 mod journal;
+mod loaded;
 mod model_dir;
 pub mod model_link;
 pub mod modelscope_index;
@@ -53,6 +55,7 @@ mod tests;
 mod usage_lock;
 mod verifier;
 
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::os::fd::AsFd;
@@ -69,7 +72,9 @@ pub use config::Config;
 pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
 pub use data_file::{EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
 pub use error::Error;
+pub use file_role::FileRole;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
+pub use loaded::{LoadedFile, Location, loaded_files};
 pub use model_dir::check_mount;
 pub use object_path::STATE_DIR;
 pub use open::{StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with, recorded_objects};
@@ -114,6 +119,8 @@ pub struct Store {
     pending: Mutex<PendingStart>,
     /// Whether files of earlier versions may exist.
     has_earlier: AtomicBool,
+    /// Hashes of names outside of the load whose earlier version is still the visible one.
+    kept_earlier: HashSet<String>,
     is_sync_cancelled: AtomicBool,
 }
 

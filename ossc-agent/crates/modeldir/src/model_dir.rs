@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crc_fast::{CrcAlgorithm, checksum};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, fchmod, mkdirat};
@@ -34,6 +35,8 @@ pub(super) struct ModelDir {
     path: PathBuf,
     file_system: FileSystem,
     own_files: Arc<OwnFiles>,
+    /// See [`Self::data_suffix`].
+    data_suffix: String,
 }
 
 /// A file or directory that was found under a name.
@@ -87,7 +90,46 @@ impl ModelDir {
 
     fn of_root(root: File, path: PathBuf) -> Result<Self, Error> {
         let file_system = FileSystem::of(&root).map_err(Error::io("examine", &path))?;
-        Ok(Self { root: Arc::new(root), path, file_system, own_files: Arc::default() })
+        let mut model = Self {
+            root: Arc::new(root),
+            path,
+            file_system,
+            own_files: Arc::default(),
+            data_suffix: String::new(),
+        };
+        if !model.is_local() {
+            model.data_suffix =
+                format!(".{:016x}", checksum(CrcAlgorithm::Crc64Xz, model.cache_epoch()?.as_bytes()));
+        }
+        Ok(model)
+    }
+
+    /// The cache epoch: the boot and the mount in which unsynced bytes stay in the page cache.
+    pub(super) fn cache_epoch(&self) -> Result<Arc<str>, Error> {
+        self.cache_epoch_in(&file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?)
+    }
+
+    /// The same for a given boot.
+    pub(super) fn cache_epoch_in(&self, boot_id: &str) -> Result<Arc<str>, Error> {
+        let device = file::device_instance(&self.root).map_err(Error::io("examine", &self.path))?;
+        Ok(Arc::from(format!("{boot_id} {device}")))
+    }
+
+    /// Whether the file system is known to belong to this machine alone, so that a lock keeps every other process out.
+    pub(super) fn is_local(&self) -> bool {
+        !matches!(self.file_system, FileSystem::Other(_))
+    }
+
+    /// Whether a refused lease means that a file is open. NFS and SMB also refuse it unless their server has delegated the file
+    /// (`nfs4_add_lease` and `cifs_setlease` in the kernel).
+    pub(super) fn has_local_leases(&self) -> bool {
+        !matches!(self.file_system, FileSystem::Other("nfs" | "smb" | "cifs"))
+    }
+
+    /// What follows the hash in the name of a hidden data file. On a file system that other nodes may share, each cache epoch has its own
+    /// names, because locks may hold only within a node (Lustre's `localflock`, FUSE). So no load publishes the file of another.
+    pub(super) fn data_suffix(&self) -> &str {
+        &self.data_suffix
     }
 
     /// Its absolute path.

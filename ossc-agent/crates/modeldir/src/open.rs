@@ -17,6 +17,7 @@ use super::config::Config;
 use super::data_file::{File, Parts};
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
+use super::loaded::Location;
 use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath, STATE_DIR};
 use super::publish::PendingStart;
@@ -52,8 +53,10 @@ pub struct StartOptions {
     pub excluded: Vec<Object>,
     /// The objects come from the ready files of earlier loads instead of a listing, so no file counts as unlisted.
     pub is_offline: bool,
-    /// Each file is published when it is complete, so no reader waits for bytes. Any user may do that, on any file
-    /// system. Files of other objects stay as they are.
+    /// Where the objects are, by their `SourceId`. Empty if that is not known.
+    pub locations: Vec<Location>,
+    /// Only complete files are published, so no reader waits for bytes. Any user may do that, on any file system. Files that were not
+    /// loaded from `locations` stay as they are.
     pub is_download: bool,
     /// Large files that are most likely complete, but were made or changed by another program, are left to
     /// [`File::compare`], so that the start does not wait for that.
@@ -67,6 +70,7 @@ pub struct StartOptions {
 struct PlannedFile {
     name: ObjectPath,
     object: Object,
+    bucket: Option<String>,
     layout: Layout,
     plan: FilePlan,
     keeps_mode: bool,
@@ -85,6 +89,7 @@ pub(super) fn open(
         keep_edited,
         excluded,
         is_offline,
+        locations,
         is_download,
         may_compare_later,
         is_staging,
@@ -99,7 +104,7 @@ pub(super) fn open(
 
     let mut rollback = Rollback::default();
     let model = ModelDir::open(&config.model_dir, directory, is_download, &mut rollback)?;
-    let cache_epoch = current_cache_epoch(&model, boot_id)?;
+    let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
     let records = state.read_records(model.path_len())?;
     for (path, reason) in &records.damaged {
@@ -114,6 +119,9 @@ pub(super) fn open(
     let damaged =
         records.damaged.iter().filter_map(|(path, _)| path.file_name()?.to_str().map(str::to_owned));
     let damaged: Vec<String> = damaged.filter(|hash| !listed.contains(hash)).collect();
+    for record in records.by_hash.values().filter(|record| record.cache_epoch == *cache_epoch) {
+        state.claim_data(&record.name)?;
+    }
     let mut inherited = InheritedFds::new(inherited, &model)?;
     let directories = Arc::new(Directories { model, state });
     let excluded: HashMap<String, String> = excluded.into_iter().map(|it| (it.name, it.key)).collect();
@@ -123,12 +131,13 @@ pub(super) fn open(
         keep_edited,
         may_compare_later,
         excluded_keys: &excluded,
+        scope: if is_offline || is_download && is_staging {
+            Some(&[])
+        } else {
+            is_download.then_some(&locations)
+        },
     };
     let mut start_plan = start_plan::plan_start(&directories, tree.files, records, &inherited, options)?;
-    if is_offline || is_download {
-        start_plan.unlisted.clear();
-        start_plan.stale_records.clear();
-    }
     if is_staging {
         let names =
             excluded.keys().filter_map(|name| ObjectPath::new(name, directories.model.path_len()).ok());
@@ -147,11 +156,13 @@ pub(super) fn open(
     let mut unlisted: Vec<_> = start_plan.unlisted.iter().map(|it| it.name.as_str().to_owned()).collect();
     unlisted.sort();
     let excluded = start_plan.excluded.iter().map(|name| name.as_str().to_owned()).collect();
+    reclaim::free_space(&directories, &mut start_plan, &mut unused, needed, &inherited)?;
     let mut report = OpenReport { unlisted, excluded, ..OpenReport::default() };
-    let StartPlan { plans, unlisted, excluded, mut stale_records } = {
-        reclaim::free_space(&directories, &mut start_plan, &mut unused, needed)?;
-        start_plan
-    };
+    let StartPlan { plans, unlisted, excluded, mut stale_records, of_other_urls, kept_earlier } = start_plan;
+    if is_download && !is_staging {
+        report.of_other_urls = of_other_urls;
+        report.of_other_urls.sort();
+    }
     stale_records.extend(damaged);
 
     for (hash, _) in &unused.in_place {
@@ -168,8 +179,19 @@ pub(super) fn open(
         }
         let keeps_mode =
             matches!(plan, FilePlan::Compare(_)) || is_staging && matches!(plan, FilePlan::Keep { .. });
-        let item =
-            PlannedFile { layout: block_layout(&object, &plan, block_size)?, name, object, plan, keeps_mode };
+        let bucket = match (locations.get(usize::from(object.source.0)).filter(|_| !is_offline), &plan) {
+            (Some(location), _) => Some(location.bucket.clone()),
+            (None, FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. }) => record.bucket.clone(),
+            (None, _) => None,
+        };
+        let item = PlannedFile {
+            layout: block_layout(&object, &plan, block_size)?,
+            name,
+            object,
+            bucket,
+            plan,
+            keeps_mode,
+        };
         let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
         files.push(Arc::new(apply_plan(
             item,
@@ -181,8 +203,11 @@ pub(super) fn open(
         )?));
     }
     let excluded: HashSet<String> = excluded.iter().map(ObjectPath::hash).collect();
+    let gone = unlisted.iter().map(|file| file.name.hash()).chain(stale_records.iter().cloned());
+    let own: HashSet<String> = gone.chain(listed).collect();
+    let is_unused = |hash: &str| if is_download { own.contains(hash) } else { !excluded.contains(hash) };
     let unused = unused.other_objects.into_iter().map(|(name, _)| name);
-    let unused = unused.filter(|name| !is_download && !excluded.contains(name)).collect();
+    let unused = unused.filter(|name| is_unused(state_dir::hash_of(name))).collect();
     let pending = Mutex::new(PendingStart {
         unlisted,
         stale_records,
@@ -196,6 +221,7 @@ pub(super) fn open(
         directories,
         pending,
         has_earlier: AtomicBool::new(!is_offline),
+        kept_earlier,
         is_sync_cancelled: AtomicBool::new(false),
     })
 }
@@ -219,13 +245,12 @@ pub fn hide_incomplete_with(
     timeout: Duration,
     remove_link: impl FnOnce(&std::fs::File),
 ) -> Result<(), Error> {
-    let boot_id = file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?;
     let mut rollback = Rollback::default();
     if !model_dir.join(STATE_DIR).exists() {
         return Ok(());
     }
     let model = ModelDir::open_existing(model_dir)?;
-    let cache_epoch = current_cache_epoch(&model, &boot_id)?;
+    let cache_epoch = model.cache_epoch()?;
     let state = StateDir::open(&model, timeout, &mut rollback)?;
     rollback.disarm();
     let Records { by_hash, mut earlier, damaged, .. } = state.read_records(model.path_len())?;
@@ -253,12 +278,6 @@ pub fn hide_incomplete_with(
     }
     outcome?;
     directories.state.share()
-}
-
-/// The cache epoch: the boot and the mount in which unsynced bytes stay in the page cache.
-pub(super) fn current_cache_epoch(model: &ModelDir, boot_id: &str) -> Result<Arc<str>, Error> {
-    let device = file::device_instance(model.root()).map_err(Error::io("examine", model.path()))?;
-    Ok(Arc::from(format!("{boot_id} {device}")))
 }
 
 /// The objects that the ready files of a model directory describe, in name order, without those that the last listing
@@ -310,15 +329,16 @@ fn apply_plan(
     inherited: &mut InheritedFds,
     rollback: &mut Rollback,
 ) -> Result<File, Error> {
-    let PlannedFile { name, object, layout, plan, keeps_mode } = item;
+    let PlannedFile { name, object, bucket, layout, plan, keeps_mode } = item;
     if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
-        let (earlier, current) = (earlier_name(&name.hash()), name.hash());
+        let (earlier, current) = (earlier_name(&name.hash()), directories.state.data_name(&name));
         directories.state.rename_data(&earlier, &current)?;
         let directories = Arc::clone(directories);
         rollback
             .push(move || directories.state.rename_data(&current, &earlier).map_err(std::io::Error::other));
     }
-    let (handle, visible, former) = match &plan {
+    let former = plan.former();
+    let (handle, visible) = match &plan {
         FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. } => {
             let visible = matches!(
                 plan,
@@ -330,16 +350,14 @@ fn apply_plan(
                 None if visible => directories.model.open_read_write(&name)?,
                 None => directories.state.open_data(&name)?,
             };
-            (handle, visible, None)
+            (handle, visible)
         }
-        FilePlan::New { former, .. } => {
-            (create_data_file(directories, &name, object.size, rollback)?, false, *former)
-        }
+        FilePlan::New { .. } => (create_data_file(directories, &name, object.size, rollback)?, false),
         FilePlan::Compare(unproven) => match inherited.take(unproven.stat.ino) {
-            Some(handle) => (handle, true, None),
-            None => (directories.model.open_read_write(&name)?, true, None),
+            Some(handle) => (handle, true),
+            None => (directories.model.open_read_write(&name)?, true),
         },
-        FilePlan::KeepEdited => (directories.model.open_read_write(&name)?, true, None),
+        FilePlan::KeepEdited => (directories.model.open_read_write(&name)?, true),
     };
     if !visible {
         directories.model.make_directories(&name, false, rollback)?;
@@ -354,6 +372,7 @@ fn apply_plan(
     let file = File::new(Parts {
         id,
         object,
+        bucket,
         name: name.clone(),
         layout,
         handle,

@@ -1,5 +1,7 @@
-//! Makes the model visible, or rolls back a failed start. Files that are not part of the model are hidden first, then
-//! the new files get their visible names.
+//! Makes the model visible, or rolls back a failed start.
+//!
+//! The files of the old version lose their names before those of the new one get theirs. So the directory never has files of both, also
+//! after a kill at any step. Only an index is exchanged in one step, because it makes an engine miss the shards that are absent.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -7,6 +9,7 @@ use std::sync::{Arc, MutexGuard};
 
 use super::Store;
 use super::error::Error;
+use super::file_role::FileRole;
 use super::placeholder;
 use super::rollback::{Rollback, UndoStep};
 use super::start_plan::UnlistedFile;
@@ -42,18 +45,26 @@ impl Store {
             std::mem::replace(&mut *pending, PendingStart { undo_steps: steps, ..PendingStart::default() })
         };
         let state = &self.directories.state;
-        for UnlistedFile { name, former, record } in unlisted {
-            if let Some(record) = record.filter(|_| !former.is_edited) {
-                state.write_earlier(&record)?;
-                let (directories, hash) = (Arc::clone(&self.directories), name.hash());
-                let remove = move || directories.state.remove_earlier_record(&hash).map_err(io::Error::other);
-                self.pending().undo_steps.push(Box::new(remove));
+        let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
+        hidden.sort_by_cached_key(|file| FileRole::of(&file.object().name));
+        let with_role = |role| hidden.iter().filter(move |file| FileRole::of(&file.object().name) == role);
+        let withdraw_unlisted = |role| {
+            let mut files = unlisted.iter().filter(|file| FileRole::of(file.name.as_str()) == role);
+            files.try_for_each(|file| self.withdraw_unlisted(file))
+        };
+        // A single file is exchanged, so that its name never is missing.
+        let is_single = hidden.len() + unlisted.len() == 1;
+        for role in [FileRole::Configuration, FileRole::Data] {
+            for file in with_role(role).filter(|_| !is_single) {
+                let undo = file.withdraw_former()?;
+                self.pending().undo_steps.extend(undo);
             }
-            let undo = self.directories.unpublish(&name, former)?;
-            self.pending().undo_steps.push(undo);
-            stale_records.push(name.hash());
+            withdraw_unlisted(role)?;
         }
-        self.files.iter().try_for_each(|file| self.publish(file.id()))?;
+        with_role(FileRole::Index).try_for_each(|file| self.publish(file.id()))?;
+        withdraw_unlisted(FileRole::Index)?;
+        hidden.iter().try_for_each(|file| self.publish(file.id()))?;
+        stale_records.extend(unlisted.iter().map(|file| file.name.hash()));
         self.pending().undo_steps.clear();
         placeholder::remove_all(&self.directories.model);
         // The model is visible, and leftover files do no harm.
@@ -68,6 +79,25 @@ impl Store {
             );
         }
         Ok(())
+    }
+
+    fn withdraw_unlisted(&self, UnlistedFile { name, former, record }: &UnlistedFile) -> Result<(), Error> {
+        if let Some(record) = record.as_ref().filter(|_| !former.is_edited) {
+            self.directories.state.write_earlier(record)?;
+            let (directories, hash) = (Arc::clone(&self.directories), name.hash());
+            let remove = move || directories.state.remove_earlier_record(&hash).map_err(io::Error::other);
+            self.pending().undo_steps.push(Box::new(remove));
+        }
+        let undo = self.directories.withdraw(name, *former)?;
+        self.pending().undo_steps.extend(undo);
+        Ok(())
+    }
+
+    /// Whether [`Self::publish_all`] takes a name from a file of an earlier version.
+    #[must_use]
+    pub fn is_update(&self) -> bool {
+        let has_unlisted = !self.pending().unlisted.is_empty();
+        has_unlisted || self.files.iter().any(|file| file.has_former())
     }
 
     /// Makes one file visible under its name. The caller has marked it for the gate, or it is complete. Does nothing if
@@ -99,7 +129,7 @@ impl Store {
         }
         if self.has_earlier.load(Ordering::Acquire) {
             self.has_earlier.store(false, Ordering::Release);
-            let files = self.directories.state.remove_all_earlier()?;
+            let files = self.directories.state.remove_all_earlier(&self.kept_earlier)?;
             if files > 0 {
                 tracing::info!(
                     event = "earlier_versions_removed",

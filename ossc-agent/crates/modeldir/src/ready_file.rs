@@ -57,6 +57,8 @@ const ALGORITHMS: [(&str, Algorithm); 8] = [
 pub(super) struct ReadyRecord {
     /// The object at the version that the data file is filled from.
     pub(super) object: Object,
+    /// See [`Location::bucket`](crate::Location::bucket). The ready files of some releases have none.
+    pub(super) bucket: Option<String>,
     /// Its checked name.
     pub(super) name: ObjectPath,
     pub(super) layout: Layout,
@@ -174,6 +176,8 @@ struct Header {
     wrong: bool,
     #[serde(default, skip_serializing_if = "Not::not")]
     no_md5: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    bucket: Option<String>,
 }
 
 /// A digest that cannot be combined from the checksums of the blocks.
@@ -245,6 +249,7 @@ impl ReadyRecord {
             digest: self.object.digest_in_order().and_then(StoredDigest::of),
             wrong: self.is_wrong,
             no_md5: self.ignores_md5,
+            bucket: self.bucket.clone(),
         })?;
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
@@ -367,6 +372,7 @@ impl ReadyRecord {
                 source: SourceId::default(),
             },
             layout,
+            bucket: header.bucket,
             cache_epoch: header.era,
             identity: header.identity,
             completion: header.sealed,

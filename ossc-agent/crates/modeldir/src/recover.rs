@@ -60,11 +60,11 @@ pub(super) struct UnprovenFile {
     pub(super) loaded: Option<ReadyRecord>,
 }
 
-/// What to do for one object.
+/// What to do for one object. `former` is the file that is visible until this one is published.
 #[derive(Debug)]
 pub(super) enum FilePlan {
     /// The complete file is used as it is, without I/O.
-    Keep { record: ReadyRecord, location: FileLocation },
+    Keep { record: ReadyRecord, location: FileLocation, former: Option<VisibleFile> },
     /// An incomplete file is resumed.
     Resume {
         record: ReadyRecord,
@@ -72,18 +72,34 @@ pub(super) enum FilePlan {
         missing: u64,
         /// Whether it has its visible name, because a keeper has held its readers without a break.
         visible: bool,
+        former: Option<VisibleFile>,
     },
     /// The visible file is most likely the object, and is compared with it later.
     Compare(Box<UnprovenFile>),
     /// No file can be used, and a new one is created.
     New {
-        /// The file that is visible until this one is published.
         former: Option<VisibleFile>,
         /// The existing ready files.
         known: Box<VersionRecords>,
     },
     /// An edited file stays as it is, on request.
     KeepEdited,
+}
+
+impl FilePlan {
+    pub(super) fn former(&self) -> Option<VisibleFile> {
+        match self {
+            Self::Keep { former, .. } | Self::Resume { former, .. } | Self::New { former, .. } => *former,
+            Self::Compare(_) | Self::KeepEdited => None,
+        }
+    }
+
+    /// Notes that the former file is removed, unless it was edited.
+    pub(super) fn forget_former(&mut self) {
+        if let Self::Keep { former, .. } | Self::Resume { former, .. } | Self::New { former, .. } = self {
+            former.take_if(|former| !former.is_edited);
+        }
+    }
 }
 
 /// The plan for one object, or what it still needs.
@@ -187,7 +203,7 @@ pub(super) fn hide_incomplete(
         directories.model.remove(name)?;
         placeholder::create(&directories.model, &*directories.model.parent_of(name)?, name);
     } else {
-        directories.state.remove_data(&name.hash())?;
+        directories.state.remove_data(&directories.state.data_name(name))?;
         directories.hide(name, entry.stat.ino)?;
     }
     Ok(true)
@@ -225,7 +241,6 @@ pub(super) fn plan_file(
     inherited: &InheritedFds,
 ) -> Result<PlanOutcome, Error> {
     let ExpectedFile { name, cache_epoch, .. } = *expected;
-    let missing = |stat: &FileStat| stat.size.saturating_sub(stat.allocated);
     // Obstacles are reported below.
     let found = directories.model.find(name);
     if matches!(found, Ok(None)) && known.all_records().next().is_none() {
@@ -236,7 +251,12 @@ pub(super) fn plan_file(
     if let Some(entry) = guarded
         && let Some(record) = known.current.take_if(|record| expected.is_resumable(record, &entry.stat))
     {
-        return Ok(decided(FilePlan::Resume { record, missing: missing(&entry.stat), visible: true }));
+        return Ok(decided(FilePlan::Resume {
+            record,
+            missing: missing(&entry.stat),
+            visible: true,
+            former: None,
+        }));
     }
     hide_incomplete(directories, name, &known, cache_epoch, inherited)?;
     if let Some(entry) = directories.model.find(name)? {
@@ -258,33 +278,54 @@ pub(super) fn plan_file(
             Some((Validity::Complete, record))
                 if is_same_version(record, expected.object) || has_same_checksum(record, expected.object) =>
             {
-                decided(FilePlan::Keep { record: record.clone(), location: FileLocation::Visible })
+                // The current ready file is that of an update which the source has taken back.
+                let is_unlisted = record.is_unlisted || known.current.as_ref() != Some(record);
+                let record = ReadyRecord { is_unlisted, ..record.clone() };
+                decided(FilePlan::Keep { record, location: FileLocation::Visible, former: None })
             }
             Some((Validity::Complete, record)) if checksum_kind_differs(record, expected.object) => {
                 PlanOutcome::NeedsComparison(Box::new(known), entry)
             }
             Some((Validity::Complete, _)) => {
                 let former = Some(VisibleFile { identity: Identity::of(&entry.stat), is_edited: false });
-                decided(FilePlan::New { former, known: Box::new(known) })
+                decided(plan_hidden(directories, expected, known, former)?)
             }
             _ => PlanOutcome::NeedsComparison(Box::new(known), entry),
         });
     }
-    if let Some(entry) = directories.state.find_data(name)?.filter(|entry| entry.is_ours) {
+    plan_hidden(directories, expected, known, None).map(decided)
+}
+
+/// Decides what to do for an object whose name is free, or is that of `former`. An interrupted update has left hidden files, too.
+pub(super) fn plan_hidden(
+    directories: &Directories,
+    expected: &ExpectedFile<'_>,
+    mut known: VersionRecords,
+    former: Option<VisibleFile>,
+) -> Result<FilePlan, Error> {
+    if let Some(entry) = directories.state.find_data(expected.name)?.filter(|entry| entry.is_ours) {
         let stat = &entry.stat;
         if let Some(record) = known.current.take_if(|record| expected.is_complete(record, stat)) {
-            return Ok(decided(FilePlan::Keep { record, location: FileLocation::Hidden }));
+            return Ok(FilePlan::Keep { record, location: FileLocation::Hidden, former });
         }
         if let Some(record) = known.current.take_if(|record| expected.is_resumable(record, stat)) {
-            return Ok(decided(FilePlan::Resume { record, missing: missing(stat), visible: false }));
+            return Ok(FilePlan::Resume { record, missing: missing(stat), visible: false, former });
         }
     }
-    if let Some(entry) = directories.state.find_earlier(name)?.filter(|entry| entry.is_ours)
+    if former.is_none()
+        && let Some(entry) = directories.state.find_earlier(expected.name)?.filter(|entry| entry.is_ours)
         && let Some(record) = known.earlier.take_if(|record| expected.is_complete(record, &entry.stat))
     {
-        return Ok(decided(FilePlan::Keep { record, location: FileLocation::Earlier }));
+        // The mark has it written as the current ready file.
+        let record = ReadyRecord { is_unlisted: true, ..record };
+        return Ok(FilePlan::Keep { record, location: FileLocation::Earlier, former });
     }
-    Ok(decided(FilePlan::New { former: None, known: Box::new(known) }))
+    Ok(FilePlan::New { former, known: Box::new(known) })
+}
+
+/// Bytes of a file that have no space allocated yet.
+fn missing(stat: &FileStat) -> u64 {
+    stat.size.saturating_sub(stat.allocated)
 }
 
 /// Whether a visible file has a hole: bytes that were never written, or were freed. A complete file has none.

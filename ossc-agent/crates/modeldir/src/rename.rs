@@ -48,7 +48,7 @@ impl Directories {
         former: Option<VisibleFile>,
     ) -> Result<Option<UndoStep>, Error> {
         let parent = self.model.parent_of(name)?;
-        let (hidden, path) = (name.hash(), self.model.path_of(name));
+        let (hidden, path) = (self.state.data_name(name), self.model.path_of(name));
         let incoming = self.state.incoming();
         let rename = |flags| renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags);
         let mut renamed = rename(RenameFlags::RENAME_NOREPLACE);
@@ -94,18 +94,37 @@ impl Directories {
         Ok(self.model.find(name)?.is_some_and(|entry| Identity::of(&entry.stat) == former.identity))
     }
 
-    /// Hides a file that is not part of the model. The returned step makes it visible again.
-    pub(super) fn unpublish(
+    /// Takes its name from a complete file that is not part of the model, and keeps it as [`Self::keep_backup`] does. The returned step
+    /// makes it visible again. Does nothing if `former` has lost the name already.
+    pub(super) fn withdraw(
         self: &Arc<Self>,
         name: &ObjectPath,
         former: VisibleFile,
-    ) -> Result<UndoStep, Error> {
-        let undo = self.keep_backup(name, &self.model.parent_of(name)?, former)?;
-        // A start that was killed may have left a file of another version under the hidden name.
-        self.state.remove_data(&name.hash())?;
-        self.hide(name, former.identity.ino)?;
-        self.state.remove_data(&name.hash())?;
-        Ok(undo)
+    ) -> Result<Option<UndoStep>, Error> {
+        if !self.is_still_visible(name, former)? {
+            return Ok(None);
+        }
+        let (parent, path) = (self.model.parent_of(name)?, self.model.path_of(name));
+        if former.is_edited {
+            let undo = self.keep_backup(name, &parent, former)?;
+            return self.model.remove(name).map(|()| Some(undo));
+        }
+        let (_closed, leaf) = (self.state.close()?, earlier_name(&name.hash()));
+        self.state.remove_data(&leaf)?;
+        renameat2(&*parent, name.file_name(), self.state.incoming(), leaf.as_str(), RenameFlags::empty())
+            .map_err(Error::io("hide", &path))?;
+        let (directories, visible_name) = (Arc::clone(self), name.clone());
+        let restore = move || {
+            let (incoming, flags) = (directories.state.incoming(), RenameFlags::RENAME_NOREPLACE);
+            placeholder::remove(&parent, visible_name.file_name());
+            Ok(renameat2(incoming, leaf.as_str(), &*parent, visible_name.file_name(), flags)?)
+        };
+        // Elsewhere a rename may change the inode number.
+        let is_other = |moved: Entry| self.model.is_local() && Identity::of(&moved.stat) != former.identity;
+        if self.state.find_earlier(name)?.is_some_and(is_other) {
+            return restore().map(|()| None).map_err(Error::io::<std::io::Error>("move back", &path));
+        }
+        Ok(Some(Box::new(restore)))
     }
 
     /// Links a visible file to a second name: beside it if it was edited, otherwise among the hidden files until the
@@ -161,7 +180,8 @@ impl Directories {
         }
         let _closed = self.state.close()?;
         let parent = self.model.parent_of(name)?;
-        let (incoming, hidden, path) = (self.state.incoming(), name.hash(), self.model.path_of(name));
+        let (incoming, hidden, path) =
+            (self.state.incoming(), self.state.data_name(name), self.model.path_of(name));
         let flags = RenameFlags::RENAME_NOREPLACE;
         renameat2(&*parent, name.file_name(), incoming, hidden.as_str(), flags)
             .map_err(Error::io("hide", &path))?;

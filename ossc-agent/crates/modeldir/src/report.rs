@@ -15,12 +15,13 @@ pub struct OpenReport {
     /// Files that are visible and still have to be compared with their objects.
     pub unproven: FileCount,
     /// Names of complete files whose object has changed: replaced when the new version is published.
-    /// They are counted in `new`, too.
     pub replaced: Vec<String>,
     /// Names of complete files whose object is not listed: hidden when the model becomes visible.
     pub unlisted: Vec<String>,
     /// Names of files that earlier loads have made and that patterns leave out of this one; they stay as they are.
     pub excluded: Vec<String>,
+    /// Names of visible files that were loaded from another URL, or from an unknown one; a download leaves them as they are.
+    pub of_other_urls: Vec<String>,
     /// Names of edited files that stay as they are.
     pub edited: Vec<String>,
 }
@@ -47,13 +48,11 @@ impl OpenReport {
             FilePlan::Keep { .. } => self.complete.add(object.size),
             FilePlan::Resume { record, .. } => self.resumed.add(record.ready_bytes()),
             FilePlan::Compare(_) => self.unproven.add(object.size),
-            FilePlan::New { former, .. } => {
-                self.new.add(object.size);
-                if former.is_some_and(|former| !former.is_edited) {
-                    self.replaced.push(object.name.clone());
-                }
-            }
+            FilePlan::New { .. } => self.new.add(object.size),
             FilePlan::KeepEdited => self.edited.push(object.name.clone()),
+        }
+        if plan.former().is_some_and(|former| !former.is_edited) {
+            self.replaced.push(object.name.clone());
         }
     }
 }

@@ -3,6 +3,7 @@
 //! The cache of a hub's clients is such a place. A moved file keeps its inode, so its ready file still describes it, and a later
 //! start can use it again under its name in the model directory. `agent` decides where files go.
 
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -16,7 +17,6 @@ use nix::unistd::linkat;
 use super::Store;
 use super::error::Error;
 use super::model_dir::ModelDir;
-use super::open::current_cache_epoch;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
@@ -59,8 +59,7 @@ pub fn file_records(model_dir: &Path) -> Result<Vec<FileRecord>, Error> {
 }
 
 fn records_of(model: &ModelDir) -> Result<Vec<FileRecord>, Error> {
-    let boot_id = file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?;
-    let cache_epoch = current_cache_epoch(model, &boot_id)?;
+    let cache_epoch = model.cache_epoch()?;
     let wrap =
         |record: ReadyRecord| FileRecord { is_of_this_epoch: record.cache_epoch == *cache_epoch, record };
     Ok(state_dir::read_unlocked(model)?.by_hash.into_values().map(wrap).collect())
@@ -151,14 +150,20 @@ impl Staging {
         Ok(())
     }
 
-    /// Removes a ready file together with its hidden data file, unless a visible file has its name.
-    pub fn discard(&self, record: &FileRecord) -> Result<(), Error> {
-        let (Directories { model, state }, name) = (&*self.0, &record.record.name);
-        if model.find(name)?.is_some() {
-            return Ok(());
+    /// Removes ready files together with the hidden data files of their names, unless a visible file has the name.
+    pub fn discard<'a>(&self, records: impl IntoIterator<Item = &'a FileRecord>) -> Result<(), Error> {
+        let (Directories { model, state }, mut hashes) = (&*self.0, HashSet::new());
+        for FileRecord { record, .. } in records {
+            if model.find(&record.name)?.is_none() {
+                hashes.insert(record.name.hash());
+            }
         }
-        state.remove_data(&name.hash())?;
-        state.remove_record(&name.hash())
+        for (name, _) in state.list_data()? {
+            if hashes.contains(state_dir::hash_of(&name)) && !state_dir::is_earlier(&name) {
+                state.remove_data(&name)?;
+            }
+        }
+        hashes.iter().try_for_each(|hash| state.remove_record(hash))
     }
 
     /// Lets other users read the ready files, unless a file is hidden.

@@ -2,12 +2,13 @@
 //!
 //! `open` calls this with the listing. The only change on disk is that incomplete files without a gate are hidden.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use super::compare::{self, CompareOutcome, UnidentifiedFile};
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
+use super::loaded::Location;
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::ready_file::{Identity, ReadyRecord};
@@ -30,6 +31,10 @@ pub(super) struct StartPlan {
     pub(super) excluded: Vec<ObjectPath>,
     /// Hashes of names whose ready files describe no existing file.
     pub(super) stale_records: Vec<String>,
+    /// Visible files that stay because they were not loaded from the same place.
+    pub(super) of_other_urls: Vec<String>,
+    /// Hashes of names that stay, and whose visible file is the earlier version.
+    pub(super) kept_earlier: HashSet<String>,
 }
 
 /// A complete file that an agent made and that is not part of the model.
@@ -52,6 +57,8 @@ pub(super) struct PlanOptions<'a> {
     pub(super) may_compare_later: bool,
     /// Keys of the objects that patterns leave out, by their names.
     pub(super) excluded_keys: &'a HashMap<String, String>,
+    /// Files that are not listed go only if they were loaded from one of these places; None = all go.
+    pub(super) scope: Option<&'a [Location]>,
 }
 
 /// Examines every name that is listed or has a ready file.
@@ -62,7 +69,8 @@ pub(super) fn plan_start(
     inherited: &InheritedFds,
     options: PlanOptions<'_>,
 ) -> Result<StartPlan, Error> {
-    let PlanOptions { block_size, cache_epoch, keep_edited, may_compare_later, excluded_keys } = options;
+    let PlanOptions { block_size, cache_epoch, keep_edited, may_compare_later, excluded_keys, scope } =
+        options;
     let compared = std::mem::take(&mut records.compared);
     let mut known = |hash: &str| VersionRecords {
         current: records.by_hash.remove(hash),
@@ -76,11 +84,22 @@ pub(super) fn plan_start(
     for (hash, record) in records.by_hash {
         let (name, earlier) = (record.name.clone(), records.earlier.remove(&hash));
         let is_excluded = excluded_keys.get(name.as_str()) == Some(&record.object.key);
+        let is_in_scope = scope.is_none_or(|scope| scope.iter().any(|location| location.has_made(&record)));
         let known = VersionRecords { current: Some(record), earlier };
         recover::hide_incomplete(directories, &name, &known, cache_epoch, inherited)?;
         let entry = directories.model.find(&name).ok().flatten();
-        if is_excluded && stays_as_it_is(directories, &name, &known, entry.as_ref(), cache_epoch)? {
-            start_plan.excluded.push(name);
+        let stays_excluded =
+            is_excluded && stays_as_it_is(directories, &name, &known, entry.as_ref(), cache_epoch)?;
+        if stays_excluded || !is_in_scope {
+            let visible = entry.map(|entry| Identity::of(&entry.stat));
+            if known.earlier.is_some_and(|earlier| Some(earlier.identity) == visible) {
+                start_plan.kept_earlier.insert(hash);
+            }
+            if stays_excluded {
+                start_plan.excluded.push(name);
+            } else if visible.is_some() {
+                start_plan.of_other_urls.push(name.as_str().to_owned());
+            }
             continue;
         }
         let Some(entry) = entry.filter(|entry| entry.is_ours) else {
@@ -89,9 +108,9 @@ pub(super) fn plan_start(
         };
         let is_complete =
             |record: &&ReadyRecord| validate(record, &entry.stat, cache_epoch) == Validity::Complete;
-        if known.for_inode(&entry.stat).filter(is_complete).is_some() {
+        if let Some(record) = known.for_inode(&entry.stat).filter(is_complete).cloned() {
             let former = VisibleFile { identity: Identity::of(&entry.stat), is_edited: false };
-            start_plan.unlisted.push(UnlistedFile { name, former, record: known.current });
+            start_plan.unlisted.push(UnlistedFile { name, former, record: Some(record) });
         } else {
             unidentified.push(UnidentifiedFile { name, object: None, known, entry, block_size });
         }
@@ -130,16 +149,17 @@ pub(super) fn plan_start(
         let is_listed = object.is_some();
         let plan = match outcome {
             CompareOutcome::ListedObject(record) => {
-                FilePlan::Keep { record: *record, location: FileLocation::Visible }
+                FilePlan::Keep { record: *record, location: FileLocation::Visible, former: None }
             }
             CompareOutcome::Edited if keep_edited => FilePlan::KeepEdited,
             CompareOutcome::EarlierVersion | CompareOutcome::Edited => {
                 let former = former(matches!(outcome, CompareOutcome::Edited));
-                if !is_listed {
+                let Some(object) = &object else {
                     start_plan.unlisted.push(UnlistedFile { name, former, record: known.current });
                     continue;
-                }
-                FilePlan::New { former: Some(former), known: Box::new(known) }
+                };
+                let expected = ExpectedFile { name: &name, object, block_size, cache_epoch };
+                recover::plan_hidden(directories, &expected, known, Some(former))?
             }
             CompareOutcome::Foreign(what) => {
                 obstacles.push((directories.model.path_of(&name), what));

@@ -8,6 +8,7 @@
 
 mod access;
 mod adopt;
+mod incoming;
 mod lock;
 mod wrong_mark;
 
@@ -27,7 +28,7 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
 
 use super::error::Error;
-use super::model_dir::{Entry, ModelDir, open_read_write, path_only_flags};
+use super::model_dir::ModelDir;
 use super::object_path::{ObjectPath, STATE_DIR};
 use super::own_files::OwnFiles;
 use super::ready_file::ReadyRecord;
@@ -36,6 +37,7 @@ use super::usage_lock::UsageLock;
 use ossc_sys::file::{self, FileStat};
 
 use access::{Access, SHARED_FILE_MODE};
+pub(super) use incoming::{find_data_unlocked, hash_of, hidden_path};
 pub(super) use lock::LOCK_TIMEOUT;
 use lock::Lock;
 use wrong_mark::WRONG_SUFFIX;
@@ -70,6 +72,8 @@ pub(super) struct StateDir {
     ready: Arc<File>,
     access: Arc<Access>,
     own_files: Arc<OwnFiles>,
+    /// See [`ModelDir::data_suffix`].
+    data_suffix: String,
     /// Released when the last reference is dropped.
     _lock: Arc<Lock>,
     _usage: Option<UsageLock>,
@@ -119,8 +123,8 @@ impl StateDir {
             let access = Arc::clone(&access);
             rollback.push(move || access.share());
         }
-        let own_files = Arc::clone(model.own_files());
-        Ok(Self { path, incoming, ready, access, own_files, _lock: lock, _usage: usage })
+        let (own_files, data_suffix) = (Arc::clone(model.own_files()), model.data_suffix().to_owned());
+        Ok(Self { path, incoming, ready, access, own_files, data_suffix, _lock: lock, _usage: usage })
     }
 
     /// Lets other users read the directory, unless it has a hidden file.
@@ -236,96 +240,6 @@ impl StateDir {
         remove_if_exists(&self.ready, name)
             .map_err(Error::io("remove", &self.path.join(READY_DIR).join(name)))
     }
-
-    /// The hidden data file of a name, if there is one.
-    pub(super) fn find_data(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
-        self.find_hidden(name, &name.hash())
-    }
-
-    fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>, Error> {
-        Entry::find(&self.incoming, Path::new(hash), name, &self.own_files)
-            .map_err(Error::io("examine", &self.data_path(hash)))
-    }
-
-    /// The hidden data file of an earlier version.
-    pub(super) fn find_earlier(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
-        self.find_hidden(name, &earlier_name(&name.hash()))
-    }
-
-    /// Renames a hidden data file. The new name must be free.
-    pub(super) fn rename_data(&self, from: &str, to: &str) -> Result<(), Error> {
-        renameat2(&*self.incoming, from, &*self.incoming, to, RenameFlags::RENAME_NOREPLACE)
-            .map_err(Error::io("rename", &self.data_path(from)))
-    }
-
-    /// Removes the ready file of an earlier version, if there is one.
-    pub(super) fn remove_earlier_record(&self, hash: &str) -> Result<(), Error> {
-        self.remove_ready(&earlier_name(hash))
-    }
-
-    /// Removes all earlier versions, and returns the number of their data files.
-    pub(super) fn remove_all_earlier(&self) -> Result<usize, Error> {
-        let list = |dir| file_names(dir).map_err(Error::io("list", &self.path));
-        let data = list(&self.incoming)?.into_iter().filter(|name| name.ends_with(EARLIER_SUFFIX)).count();
-        for name in list(&self.ready)?.into_iter().chain(list(&self.incoming)?) {
-            if let Some(hash) = name.strip_suffix(EARLIER_SUFFIX) {
-                self.remove_data(&name)?;
-                self.remove_earlier_record(hash)?;
-            }
-        }
-        Ok(data)
-    }
-
-    /// Opens the hidden data file of a name for reading and writing.
-    pub(super) fn open_data(&self, name: &ObjectPath) -> Result<File, Error> {
-        let hash = name.hash();
-        open_read_write(&self.incoming, Path::new(&hash)).map_err(Error::io("open", &self.data_path(&hash)))
-    }
-
-    /// Creates the hidden data file of a name, which must not exist. The file is empty and read-only for its readers.
-    pub(super) fn create_data(&self, name: &ObjectPath, rollback: &mut Rollback) -> Result<File, Error> {
-        let hash = name.hash();
-        let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL;
-        let file = file::open_beneath(self.incoming.as_fd(), Path::new(&hash), flags, DATA_MODE)
-            .map_err(Error::io("create", &self.data_path(&hash)))?;
-        let incoming = Arc::clone(&self.incoming);
-        rollback.push(move || remove_if_exists(&incoming, &hash));
-        Ok(file)
-    }
-
-    /// Removes a hidden data file, if there is one.
-    pub(super) fn remove_data(&self, hash: &str) -> Result<(), Error> {
-        remove_if_exists(&self.incoming, hash).map_err(Error::io("remove", &self.data_path(hash)))
-    }
-
-    /// Every hidden data file: its file name and the bytes it occupies.
-    pub(super) fn list_data(&self) -> Result<Vec<(String, u64)>, Error> {
-        let path = self.path.join(INCOMING_DIR);
-        let list = || -> io::Result<Vec<(String, u64)>> {
-            let names = file_names(&self.incoming)?;
-            let size = |name: &String| {
-                let found = file::open_beneath(
-                    self.incoming.as_fd(),
-                    Path::new(name),
-                    path_only_flags(),
-                    Mode::empty(),
-                )?;
-                Ok(FileStat::of(&found)?.allocated)
-            };
-            names.into_iter().map(|name| size(&name).map(|bytes| (name, bytes))).collect()
-        };
-        list().map_err(Error::io("list", &path))
-    }
-
-    /// The directory of hidden data files.
-    pub(super) fn incoming(&self) -> &File {
-        &self.incoming
-    }
-
-    /// The path of a hidden data file, for messages.
-    pub(super) fn data_path(&self, hash: &str) -> PathBuf {
-        self.path.join(INCOMING_DIR).join(hash)
-    }
 }
 
 /// Reads the ready files of a model directory without its lock; empty if it has none.
@@ -348,18 +262,6 @@ fn open_ready(model: &ModelDir) -> io::Result<File> {
 pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<ReadyRecord> {
     let ready = open_ready(model).ok()?;
     read_record(&ready, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
-}
-
-/// Finds the hidden data file of a name without the lock.
-pub(super) fn find_data_unlocked(model: &ModelDir, name: &ObjectPath) -> Result<Option<Entry>, Error> {
-    let relative = hidden_path(name);
-    Entry::find(model.root(), &relative, name, model.own_files())
-        .map_err(Error::io("examine", &model.path().join(relative)))
-}
-
-/// Path of the hidden data file of a name, below the model directory.
-pub(super) fn hidden_path(name: &ObjectPath) -> PathBuf {
-    Path::new(STATE_DIR).join(INCOMING_DIR).join(name.hash())
 }
 
 fn read_records(

@@ -3,6 +3,7 @@
 
 mod comparison;
 mod disks;
+mod downloads;
 mod errors;
 mod interleaving;
 mod kept;

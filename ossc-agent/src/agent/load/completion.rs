@@ -58,7 +58,13 @@ impl Load<'_> {
         if !self.is_complete() {
             return;
         }
-        self.complete_at.get_or_insert_with(Instant::now);
+        if self.complete_at.is_none() {
+            self.complete_at = Some(Instant::now());
+            self.missing_shards = self.parts.shards.run(Some(&self.parts.store)).err();
+            if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.is_download()) {
+                tracing::warn!(event = "shards_missing", "{error}");
+            }
+        }
         let progress = self.progress();
         self.reporter.update(&progress);
         self.reporter.finish();

@@ -5,6 +5,7 @@
 //! `Store` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation. A
 //! disk error that reports lost bytes overrides every ready bit: no block of that file is ready any more.
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -78,8 +79,10 @@ impl File {
             self.complete.store(true, Ordering::Release);
         }
         let now = self.to_record(disk.completion);
-        let is_known =
-            now.object == record.object && now.completion == record.completion && !record.is_unlisted;
+        let is_known = now.object == record.object
+            && now.bucket == record.bucket
+            && now.completion == record.completion
+            && !record.is_unlisted;
         // A file that was identified by its checksum has no valid ready file yet. Its record is never durable.
         let is_new = record.completion.is_some_and(|completion| !completion.durable);
         self.record.set_dirty(!is_known || is_new);
@@ -100,6 +103,10 @@ impl File {
         if self.visible.load(Ordering::Acquire) {
             return Ok(None);
         }
+        // Its hidden name would be that of the other process's file, which may have holes.
+        if self.directories.model.is_local() && self.handle.metadata().is_ok_and(|about| about.nlink() == 0) {
+            return Err(Error::Displaced { path: self.path.clone() });
+        }
         if disk.completion.is_none() {
             self.set_modified()?;
         }
@@ -111,6 +118,17 @@ impl File {
             directories.hide(&name, ino).map_err(std::io::Error::other)?;
             restore_former.map_or(Ok(()), |restore| restore())
         })))
+    }
+
+    /// Whether another file has its visible name until it is published.
+    pub(crate) fn has_former(&self) -> bool {
+        self.lock().former.is_some()
+    }
+
+    /// Hides the file that has its visible name. The returned step shows that file again.
+    pub(crate) fn withdraw_former(&self) -> Result<Option<UndoStep>, Error> {
+        let former = self.lock().former;
+        former.map_or(Ok(None), |former| self.directories.withdraw(&self.name, former))
     }
 
     /// Hides the file, unless it is complete.
@@ -289,6 +307,7 @@ impl File {
                 source: SourceId::default(),
                 ..self.object.clone()
             },
+            bucket: self.bucket.clone(),
             name: self.name.clone(),
             layout: self.layout,
             cache_epoch: self.cache_epoch.to_string(),

@@ -70,8 +70,8 @@ impl Model {
             End::PowerLoss => !self.recorded_completed || !(self.durable || was_visible),
             End::Changed => true,
         };
-        // A new version that was never published starts from the beginning, and the old one stays until then.
-        if is_lost || self.old_visible {
+        // A new version that was never published is resumed, and the old one stays until it is.
+        if is_lost {
             let is_replaced = matches!(end, End::Changed) && self.recorded_completed && was_visible;
             *self = Self { old_visible: self.old_visible || is_replaced, ..Self::default() };
         }

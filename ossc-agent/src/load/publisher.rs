@@ -1,0 +1,77 @@
+//! Decides when the complete files of a download get their names.
+//!
+//! An update shows nothing until all of its files are complete, so programs find the old version until then. A first load shows each
+//! file at once, but in a directory only after the indexes: an engine that finds shards without their index takes them for the model.
+
+use std::sync::Arc;
+
+use super::{Destination, Load};
+use crate::error::Error;
+use ossc_modeldir::{File, FileRole};
+
+/// The complete files that wait for their names.
+pub(super) struct Publisher {
+    /// Files that become visible before all others, and are not yet.
+    first: Vec<Arc<File>>,
+    waiting: Vec<Arc<File>>,
+    is_update: bool,
+}
+
+impl Publisher {
+    /// Also has the indexes fetched first.
+    pub(super) fn new(load: &Load) -> Self {
+        let (mut first, waiting) = (Vec::new(), Vec::new());
+        let is_update = if let Destination::Directory(_) = load.destination {
+            let (visible, hidden): (Vec<_>, Vec<_>) =
+                load.store.files().iter().partition(|file| file.is_visible());
+            let is_index = |file: &&Arc<File>| FileRole::of(&file.object().name) == FileRole::Index;
+            first.extend(hidden.into_iter().filter(is_index).cloned());
+            // A further index may turn engines away from the weights that are there.
+            load.store.is_update() || !first.is_empty() && !visible.iter().all(is_index)
+        } else {
+            load.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.store).is_empty())
+        };
+        for index in &first {
+            load.fetcher.plan_first(index.id());
+        }
+        Self { first, waiting, is_update }
+    }
+
+    /// Whether the files replace an earlier version.
+    pub(super) fn is_update(&self) -> bool {
+        self.is_update
+    }
+
+    /// Takes a complete file. Returns the files that programs find from now on.
+    pub(super) fn add(&mut self, load: &Load, file: &Arc<File>) -> Result<Vec<Arc<File>>, Error> {
+        self.waiting.push(Arc::clone(file));
+        self.first.retain(|index| index.id() != file.id());
+        if self.is_update || !self.first.is_empty() { Ok(Vec::new()) } else { self.show_waiting(load) }
+    }
+
+    /// Switches to the new version, whose files are all complete.
+    pub(super) fn finish(&mut self, load: &Load) -> Result<(), Error> {
+        if self.is_update {
+            // After a kill, the next download completes the switch without a request for bytes.
+            load.store.flush_records()?;
+        }
+        if let Some(hub) = load.hub.as_ref().filter(|_| self.is_update) {
+            hub.remove_outdated(&load.store)?;
+            self.show_waiting(load)?;
+        }
+        load.store.publish_all()?;
+        load.hub.as_ref().map_or(Ok(()), |hub| hub.show(load.store.files()))
+    }
+
+    fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>, Error> {
+        let mut files = std::mem::take(&mut self.waiting);
+        files.sort_by_key(|file| FileRole::of(&file.object().name));
+        for file in &files {
+            load.store.publish(file.id())?;
+            if let Some(hub) = &load.hub {
+                hub.show_file(file)?;
+            }
+        }
+        Ok(files)
+    }
+}

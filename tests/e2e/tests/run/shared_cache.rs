@@ -1,0 +1,89 @@
+//! Tests of a directory that several nodes fill, whose locks hold only within a node.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
+use e2e::eventually::eventually;
+use e2e::scratch::{run, unmount};
+use e2e::user;
+use nix::sys::signal::{Signal, kill};
+
+use super::machine::{Machine, SHARDS, WEIGHT_BYTES, expect_way};
+use super::{VLLM, expect_model};
+
+/// Starts a command of the user as on another node: with another boot id, and with lock files of its own.
+fn on_other_node(machine: &Machine, start: AgentCommand, locks: &[&Path]) -> anyhow::Result<Agent> {
+    run(Command::new("rm").arg("-r").args(locks))?;
+    let boot_id = machine.site.scratch_dir().join("boot_id");
+    fs::write(&boot_id, "00000000-0000-4000-8000-000000000002\n")?;
+    let script = format!("mount --bind {} /proc/sys/kernel/random/boot_id && exec \"$@\"", boot_id.display());
+    start
+        .wrapped_by([&["unshare", "--mount", "sh", "-c", &script, "sh"][..], &user::SETPRIV].concat())
+        .spawn()
+}
+
+#[test]
+fn engines_read_right_bytes_while_another_node_loads_the_same_blobs() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    // As a share does, it has a type that the agent does not know to be local.
+    run(Command::new("mount").args(["-t", "ramfs", "-o", "mode=777", "ramfs"]).arg(machine.home()))?;
+    let (first_go, second_go) = ["go1", "go2"].map(|name| machine.site.scratch_dir().join(name)).into();
+    let start =
+        |go: &Path| machine.run().option("--reader-timeout", "3600").env("WAIT_FOR", go).command(VLLM);
+    let faults = machine.site.origin().server().faults();
+    let second_stall = faults.add(Machine::stall(SHARDS[1]));
+    let first = start(&first_go).spawn()?;
+    expect_way(&first, "locks")?;
+    ensure!(second_stall.wait_held(1, TIMEOUT), "no request");
+    let folder = machine.cache().join("models--org--name");
+    eventually(|| {
+        let snapshot = fs::read_dir(folder.join("snapshots"))?.next().context("no snapshot")??;
+        ensure!(fs::read_dir(snapshot.path())?.count() == 3, "the other files are not complete");
+        Ok(())
+    })?;
+    // The second node lays out the same shard, and receives nothing of it before the first one is done.
+    let locks = [folder.join("ossc/.ossc/lock"), machine.cache().join(".locks")];
+    let mut second = on_other_node(&machine, start(&second_go), &[&locks[0], &locks[1]])?;
+    second.wait_for("files_laid_out")?;
+    let launcher = second.process().pid()?;
+    let downloader = machine.processes(&format!("downloader:{launcher}\0"))?;
+    ensure!(downloader.len() == 1, "{downloader:?}");
+    kill(downloader[0], Signal::SIGSTOP)?;
+    second_stall.remove();
+    let is_end =
+        |line: &e2e::events::Event| line.name() == "download_completed" || line.str_field("way") == "alone";
+    let ended = first.log().wait_for("the end of the download", TIMEOUT, is_end);
+    kill(downloader[0], Signal::SIGCONT)?;
+    ensure!(ended?.name() == "download_completed", "the first node has lost its download");
+    [first_go, second_go].iter().try_for_each(|go| fs::write(go, ""))?;
+    let (first, second) = (first.wait()?, second.wait()?);
+    ensure!(first.output == second.output, "{}\nis not\n{}", first.output, second.output);
+    expect_model(&machine, &first)?;
+    unmount(&machine.home())
+}
+
+#[test]
+fn a_download_whose_file_another_one_has_replaced_publishes_no_holes() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let (site, dir) = (&machine.site, machine.site.model_dir());
+    let download = machine.run().subcommand("download").arg(site.origin().path()).arg(&dir);
+    let stall = site.origin().server().faults().add(Machine::stall("*.bin"));
+    let first = download.spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    let mut second = on_other_node(&machine, download, &[&dir.join(".ossc/lock")])?;
+    second.wait_for("files_laid_out")?;
+    second.process().signal(Signal::SIGSTOP)?;
+    stall.remove();
+    let first = first.wait()?;
+    for target in site.targets().iter().filter(|target| target.path().exists()) {
+        target.verify_file(WEIGHT_BYTES)?;
+    }
+    first.expect_status(exit::LOCAL)?;
+    ensure!(first.log_text().contains("another process has replaced"), "{}", first.log_text());
+    second.process().signal(Signal::SIGCONT)?;
+    second.wait()?.expect_status(exit::OK)?;
+    site.verify_files()
+}
