@@ -33,13 +33,14 @@ const fn needs(program: &'static str, package: &'static str, purpose: &'static s
     Dependency { program, package, purpose }
 }
 
-const TEST_DEPENDENCIES: [Dependency; 13] = [
+const TEST_DEPENDENCIES: [Dependency; 14] = [
     needs("cc", "gcc", "links all programs and compiles the C code of ring"),
     needs("mkfs.ext4", "e2fsprogs", "ext4 for the reader tests"),
     needs("mkfs.xfs", "xfsprogs", "xfs for the reader tests"),
     needs("mkfs.btrfs", "btrfs-progs", "btrfs for the reader tests"),
     needs("losetup", "mount", "loop devices for these file systems"),
     needs("ip", "iproute2", "network namespaces and shaped links"),
+    needs("nft", "nftables", "drops connections as a full NAT does"),
     needs("strace", "strace", "records the system calls of readers"),
     needs("curl", "curl", "sends plain HTTP requests"),
     needs("bsdtar", "libarchive-tools", "an archiver that searches for holes"),

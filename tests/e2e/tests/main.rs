@@ -9,6 +9,7 @@ mod boot;
 mod checksums;
 mod command;
 mod comparison;
+mod congestion;
 mod connections;
 mod container;
 mod crash_storm;

@@ -16,6 +16,7 @@ mod palette;
 mod polynomial;
 mod priority;
 mod range;
+mod tcp_sample;
 pub mod text;
 mod units;
 
@@ -34,4 +35,5 @@ pub use palette::with_palette;
 pub use polynomial::Polynomial;
 pub use priority::Priority;
 pub use range::ByteRange;
+pub use tcp_sample::TcpSample;
 pub use units::{ByteSize, millis};

@@ -1,13 +1,15 @@
 //! Number of connections of a load, and the role of each. All threads report their requests here, and the controller of
 //! `flow` decides by them. `worker_threads` starts a task for each connection that has had a role.
 
-use std::cell::Cell;
+mod request_meter;
+
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
+pub(super) use self::request_meter::RequestMeter;
 use super::sync::Lock;
 use ossc_flow::ConnectionController;
 
@@ -16,8 +18,6 @@ const SPARE: u32 = 24;
 /// At most one in this many of the maximum is reserved for spare connections. The other spare ones exist while the limit leaves
 /// room for them.
 const SPARE_RATIO: u32 = 32;
-/// How long a request counts its bytes by itself, so that the lock of the controller is taken rarely.
-const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What a connection may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +48,8 @@ pub(super) struct Connections {
     max: u32,
     /// Open connections that have a request.
     busy: AtomicU32,
+    /// Signals that a request has reported to the controller.
+    measured: Notify,
 }
 
 /// The controller for at most `max` connections, the spare ones included.
@@ -66,7 +68,8 @@ impl Connections {
         let initial = controller.limit();
         let unreserved = SPARE - (max - reserved(max).start);
         let limit = watch::Sender::new(Limit { active: initial, peak: initial, is_paused, unreserved });
-        Self { controller: Lock::new(controller), limit, initial, max, busy: AtomicU32::new(0) }
+        let (busy, measured) = (AtomicU32::new(0), Notify::new());
+        Self { controller: Lock::new(controller), limit, initial, max, busy, measured }
     }
 
     /// Reads the controller, or reports to it.
@@ -85,6 +88,17 @@ impl Connections {
             });
         }
         result
+    }
+
+    /// Reports that so many dials have no answer after a timeout, `is_repeated` if one of them was tried again.
+    pub(super) fn on_unanswered_dials(&self, count: u32, is_repeated: bool) {
+        let busy = self.busy.load(Ordering::Relaxed);
+        self.with(|controller| controller.on_unanswered_dials(count, is_repeated, busy, Instant::now()));
+    }
+
+    /// Waits until the controller has a measurement that is newer than the last call. For one task.
+    pub(super) async fn measured(&self) {
+        self.measured.notified().await;
     }
 
     /// Ends a pause, in which all connections are inactive.
@@ -153,56 +167,6 @@ impl Limit {
         } else {
             Role::Inactive
         }
-    }
-}
-
-/// Measures one request for the controller.
-pub(super) struct RequestMeter<'a> {
-    connections: &'a Connections,
-    is_open: bool,
-    /// Bytes that are not reported yet, and since when they have arrived.
-    unreported: Cell<(u64, Instant)>,
-}
-
-impl<'a> RequestMeter<'a> {
-    /// For a request that is sent now.
-    pub(super) fn start(connections: &'a Connections, is_new_connection: bool) -> Self {
-        connections.busy.fetch_add(u32::from(!is_new_connection), Ordering::Relaxed);
-        Self { connections, is_open: !is_new_connection, unreported: Cell::new((0, Instant::now())) }
-    }
-
-    /// Records that the head of the response has arrived.
-    pub(super) fn on_response(&mut self) {
-        let now = Instant::now();
-        let (_, sent_at) = self.unreported.replace((0, now));
-        let is_new_connection = !std::mem::replace(&mut self.is_open, true);
-        self.connections.busy.fetch_add(u32::from(is_new_connection), Ordering::Relaxed);
-        self.connections.with(|controller| controller.on_response(now - sent_at, is_new_connection));
-    }
-
-    /// Records bytes of the body.
-    pub(super) fn on_bytes(&self, bytes: u64, now: Instant) {
-        let (before, since) = self.unreported.get();
-        self.unreported.set((before + bytes, since));
-        if now >= since + REPORT_INTERVAL {
-            self.report(now);
-        }
-    }
-
-    fn report(&self, now: Instant) {
-        let (bytes, since) = self.unreported.get();
-        if bytes > 0 {
-            self.unreported.set((0, now));
-            let busy = self.connections.busy.load(Ordering::Relaxed);
-            self.connections.with(|controller| controller.on_bytes(bytes, now - since, since, busy, now));
-        }
-    }
-}
-
-impl Drop for RequestMeter<'_> {
-    fn drop(&mut self) {
-        self.report(Instant::now());
-        self.connections.busy.fetch_sub(u32::from(self.is_open), Ordering::Relaxed);
     }
 }
 

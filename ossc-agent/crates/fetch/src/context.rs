@@ -31,8 +31,8 @@ use ossc_sys::process;
 
 /// Connections take at most one in this many of the free descriptors. The gate leaves them as many.
 const DESCRIPTOR_RATIO: u64 = 8;
-/// How often the policy for parts is checked for the readers that wait.
-const POLICY_INTERVAL: Duration = Duration::from_millis(500);
+/// Shortest time between two checks of the policy for parts, each of which searches the files.
+const POLICY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// State that all connections share.
 pub(super) struct FetchContext {
@@ -163,16 +163,20 @@ impl FetchContext {
                 self.queue.request_parts_of_readers(policy);
             }
             tokio::time::sleep(POLICY_INTERVAL).await;
+            self.connections.measured().await;
         }
     }
 
     /// Size of the parts of the last blocks of the load. `None` if whole blocks do. With several NICs they stay whole,
     /// because parts do not move to a faster one.
     pub(super) fn last_part_bytes(&self, file: &File) -> Option<u64> {
-        if self.has_copy || self.peers.is_some() || self.nics.has_several() {
-            return None;
-        }
-        self.connections.with(|path| request_size::last_part_bytes(path, file.layout().block_size()))
+        let block = file.layout().block_size();
+        self.may_split().then(|| self.connections.with(|path| request_size::last_part_bytes(path, block)))?
+    }
+
+    /// Whether blocks may be fetched in parts that no reader waits for.
+    pub(super) fn may_split(&self) -> bool {
+        !self.has_copy && self.queue.has_no_peers() && !self.nics.has_several()
     }
 
     /// Lets the readers of a file continue whose bytes have arrived before the rest of their blocks.

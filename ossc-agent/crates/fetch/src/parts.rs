@@ -4,7 +4,8 @@
 //! A missing block is split. The slices that readers wait for go first, over several connections if they are many, and the
 //! rest follows. Slices that are already a part of a longer request are requested a second time (hedging), within a budget.
 //!
-//! The last blocks of a load are also split if they take long, so that all connections work until the end.
+//! The last blocks of a load are also split if they take long, so that all connections work until the end, and so is
+//! the rest of a block whose request was preempted.
 
 use std::time::Duration;
 
@@ -24,6 +25,11 @@ const MIN_PART_BYTES: u64 = 512 << 10;
 const HEDGE_BURST: u64 = 16 << 20;
 /// One byte in this many may be hedged in the long run.
 const HEDGE_RATIO: u64 = 100;
+
+/// Failed parts of one of the last blocks that are requested again.
+const MAX_RETRIES: u32 = 4;
+/// Blocks that parts may fail to complete before no request is preempted.
+const MAX_FAILURES: u32 = 8;
 
 /// Adjacent slices of a block, fetched with one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,6 +95,7 @@ struct SplitBlock {
     is_last: bool,
     /// Parts in flight.
     running: u32,
+    retries: u32,
 }
 
 /// All blocks with parts, in the order of their first readers.
@@ -97,8 +104,8 @@ pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
     /// Bytes of the budget for hedging that are used.
     hedged: u64,
-    /// The parts of a block have not completed it. No last block is split from then on, because parts have no retries.
-    has_failed: bool,
+    /// Blocks that their parts have not completed. No last block is split after the first of them.
+    failures: u32,
     /// Blocks that peers are sending. Their bytes are written before they are checked, so they get no parts.
     from_peers: Vec<(FileId, BlockIndex)>,
 }
@@ -149,7 +156,7 @@ impl Parts {
     ) -> Option<Part> {
         let (file, block) = (extent.file, BlockIndex(extent.blocks.start));
         let is_last = extent.blocks.len() == 1 && scheduler.is_last_round();
-        if !is_last || self.has_failed || self.position(file, block).is_some() {
+        if !is_last || self.failures > 0 || self.position(file, block).is_some() {
             return None;
         }
         let mut split = SplitBlock::new((file, block, scheduler.layout(file)?), part_bytes);
@@ -158,6 +165,29 @@ impl Parts {
         let part = split.take(false, part_bytes);
         self.blocks.push(split);
         Some(part)
+    }
+
+    /// Whether [`Self::split_rest`] is allowed.
+    pub(super) fn may_split_rest(&self) -> bool {
+        self.failures < MAX_FAILURES
+    }
+
+    /// Queues the slices of a block in flight from the offset `from` on, in parts of `part_bytes`. Its request has ended there.
+    /// False if no part is left that could complete the block.
+    pub(super) fn split_rest(
+        &mut self,
+        block: (FileId, BlockIndex, Layout),
+        from: u64,
+        part_bytes: u64,
+    ) -> bool {
+        let known = self.position(block.0, block.1).map(|at| self.blocks.remove(at));
+        let mut split = known.unwrap_or_else(|| SplitBlock::new(block, part_bytes));
+        split.claim();
+        split.rest &= split.layout.slices_of(split.block, ByteRange::new(from, split.layout.size()));
+        (split.is_last, split.part_bytes) = (true, part_bytes);
+        let has_parts = !split.is_idle();
+        self.blocks.extend(has_parts.then_some(split));
+        has_parts
     }
 
     /// Gives a block no new parts, because a peer begins to send it. Returns whether it is free of parts.
@@ -196,6 +226,17 @@ impl Parts {
         Some(split.take(false, bytes))
     }
 
+    /// Queues a failed part again, before its [`Self::end`]. False if its block has no retries left.
+    pub(super) fn retry(&mut self, part: &Part) -> bool {
+        let split = self.position(part.file, part.block).and_then(|at| self.blocks.get_mut(at));
+        let Some(split) = split.filter(|split| split.is_last && split.retries < MAX_RETRIES) else {
+            return false;
+        };
+        split.retries += 1;
+        split.rest |= split.layout.slices_of(part.block, part.range);
+        true
+    }
+
     /// Records the end of a part. After a failure, no more parts of its block are handed out. True if the block was claimed
     /// and will not become ready by parts.
     pub(super) fn end(&mut self, part: &Part, is_complete: bool) -> bool {
@@ -206,7 +247,7 @@ impl Parts {
             (split.awaited, split.rest) = (0, 0);
         }
         let is_missing = split.is_idle() && self.blocks.remove(at).is_claimed;
-        self.has_failed |= is_missing;
+        self.failures = self.failures.saturating_add(u32::from(is_missing));
         is_missing
     }
 
@@ -229,7 +270,19 @@ impl Parts {
 impl SplitBlock {
     fn new((file, block, layout): (FileId, BlockIndex, Layout), part_bytes: u64) -> Self {
         let (is_claimed, is_last, asked, awaited, rest, running) = (false, false, 0, 0, 0, 0);
-        Self { file, block, layout, is_claimed, asked, awaited, rest, part_bytes, is_last, running }
+        Self {
+            file,
+            block,
+            layout,
+            is_claimed,
+            asked,
+            awaited,
+            rest,
+            part_bytes,
+            is_last,
+            running,
+            retries: 0,
+        }
     }
 
     /// Takes on all slices of the block.

@@ -26,12 +26,20 @@ const LAST_PART_TIME: (Duration, u32) = (Duration::from_millis(500), 6);
 
 /// Size of the parts of the last blocks of a load. `None` if a block takes less than two parts. Otherwise the load would end
 /// with some connections that need seconds for their blocks, while the others are idle.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
 pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> Option<u64> {
-    let time = LAST_PART_TIME.0.max(path.latency().saturating_mul(LAST_PART_TIME.1));
-    let parts = block.bytes() / ((path.speed()? * time.as_secs_f64()) as u64).max(Layout::SLICE_BYTES);
-    (parts >= 2 && block > BlockSize::MIN_AUTOMATIC)
+    let parts = block.bytes() / part_bytes(path, path.speed()?);
+    // On a full link, the other connections of a small load get what an idle one leaves.
+    (parts >= 2 && (block > BlockSize::MIN_AUTOMATIC || path.is_lossy()))
         .then(|| block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
+}
+
+/// Bytes that a connection of this speed takes as a part that no reader waits for.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+pub(super) fn part_bytes(path: &ConnectionController, speed: f64) -> u64 {
+    let time = LAST_PART_TIME.0.max(path.latency().saturating_mul(LAST_PART_TIME.1));
+    // With loss, the speed of a connection falls for seconds after its slow start.
+    let time = if path.is_lossy() { time / 2 } else { time };
+    ((speed * time.as_secs_f64()) as u64).max(Layout::SLICE_BYTES)
 }
 
 /// Conditions under which a request is a straggler and continues through another NIC. A limit that all NICs share slows

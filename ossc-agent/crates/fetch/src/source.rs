@@ -5,7 +5,8 @@
 use std::error::Error;
 
 use super::file_sink::FileSink;
-use ossc_base::{ByteRange, Digest, Object, Priority};
+use ossc_base::{ByteRange, Digest, Object, Priority, TcpSample};
+use ossc_origin::PendingDials;
 
 /// Reaction to a failed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,11 @@ pub(super) trait Source {
         false
     }
 
+    /// The dials of all connections to the origin of an object.
+    fn pending_dials(&self, _object: &Object) -> Option<PendingDials> {
+        None
+    }
+
     /// Sends a ranged GET once. Returns when the head of the response has arrived and matches the request.
     async fn get<'a>(&'a mut self, object: &Object, range: ByteRange)
     -> Result<Self::Body<'a>, RequestError>;
@@ -75,6 +81,11 @@ pub(super) trait Body {
     /// Whether the origin has no checksum if the response has none.
     fn has_checksums(&self) -> bool {
         false
+    }
+
+    /// What TCP has received since the last sample of the connection.
+    fn tcp_sample(&mut self) -> Option<TcpSample> {
+        None
     }
 
     /// Announces that no call will ask for more bytes at once.
@@ -120,6 +131,10 @@ impl Source for ossc_origin::Connection {
         Self::open(self, object).await
     }
 
+    fn pending_dials(&self, object: &Object) -> Option<PendingDials> {
+        Self::pending_dials(self, object)
+    }
+
     async fn get<'a>(
         &'a mut self,
         object: &Object,
@@ -148,6 +163,10 @@ impl Body for ossc_origin::Body<'_> {
 
     fn has_checksums(&self) -> bool {
         Self::has_checksums(self)
+    }
+
+    fn tcp_sample(&mut self) -> Option<TcpSample> {
+        Self::tcp_sample(self)
     }
 
     fn limit_pieces(&mut self, bytes: usize) {

@@ -136,6 +136,11 @@ impl StallDetector {
         });
     }
 
+    /// Records bytes of a request whose waits are not tracked.
+    pub(super) fn record_progress(&self) {
+        self.partial_progress.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Starts to track a wait.
     pub(super) fn track(&self, kind: WaitKind, timeout: Timeout) -> PendingWait<'_> {
         let stats = match kind {

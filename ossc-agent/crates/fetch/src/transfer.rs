@@ -4,6 +4,7 @@
 //! decides whether to retry.
 
 mod error;
+mod preemption;
 
 use std::error::Error;
 use std::pin::pin;
@@ -79,6 +80,8 @@ pub(super) struct Transfer<'a> {
     consecutive_stalls: u32,
     /// No byte has arrived since the last request failed, which may have been that of another transfer.
     is_failing: bool,
+    /// Number of the connection, if the request may be preempted.
+    connection: Option<u32>,
 }
 
 impl<'a> Transfer<'a> {
@@ -100,6 +103,7 @@ impl<'a> Transfer<'a> {
             latency: Duration::ZERO,
             consecutive_stalls: 0,
             is_failing: true,
+            connection: None,
         }
     }
 
@@ -131,6 +135,7 @@ impl<'a> Transfer<'a> {
         let response_timeout = stall_detector.timeout(self.consecutive_stalls, is_new_connection);
         let mut body = {
             let mut wait = stall_detector.track(WaitKind::Response, response_timeout);
+            let dials = is_new_connection.then(|| source.pending_dials(self.file.object())).flatten();
             let mut response = pin!(source.get(self.file.object(), self.remaining_range()));
             loop {
                 if let Ok(response) = timeout(response_timeout.duration, &mut response).await {
@@ -139,12 +144,15 @@ impl<'a> Transfer<'a> {
                     break body;
                 }
                 let silent = nics.has_no_rx_since(nic, sent_at);
+                if let Some(dials) = dials.as_ref().filter(|_| !silent) {
+                    self.check_dial(dials.count(), sent_at.elapsed())?;
+                }
                 if wait.is_stalled(false, silent) {
                     return Err(TransferError::Stalled { silent });
                 }
             }
         };
-        meter.on_response();
+        meter.on_response(&mut body);
         self.latency = sent_at.elapsed();
         nics.on_bytes(nic, 0, Instant::now());
         if !is_new_connection {
@@ -185,6 +193,7 @@ impl<'a> Transfer<'a> {
             self.consecutive_stalls = 0;
             if self.position < self.end {
                 self.check_speed(request, self.position)?;
+                self.check_preemption(request)?;
                 // On a thread that is slower than the link, this task would always have bytes, and run until its request ends.
                 if self.shared.queue.has_part_demand() {
                     tokio::task::yield_now().await;
@@ -358,18 +367,21 @@ impl<'a> Transfer<'a> {
         let mut wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
         let (mut buffered, mut last_progress) = (body.received().len(), Instant::now());
         loop {
-            if let Ok(received) = timeout(request.timeout.duration, receive(body)).await {
+            let arrived = request.meter.arrived();
+            if let Some(received) = request.meter.wait(body, &mut receive, request.timeout.duration).await {
                 let received = received?;
                 wait.complete();
                 return Ok(received);
             }
             let before = std::mem::replace(&mut buffered, body.buffered());
-            if buffered > before {
+            // Bytes behind a lost segment are progress, too: a new connection would fetch them again.
+            let has_progress = buffered > before || request.meter.arrived() > arrived;
+            if has_progress {
                 self.count_bytes(sender, 0);
                 last_progress = Instant::now();
             }
             let silent = self.shared.nics.has_no_rx_since(request.nic, last_progress);
-            if wait.is_stalled(buffered > before, silent) {
+            if wait.is_stalled(has_progress, silent) {
                 return Err(TransferError::Stalled { silent });
             }
             self.check_speed(request, self.position + buffered as u64)?;

@@ -141,6 +141,10 @@ impl<S: Source + 'static> Worker<S> {
                     nics.release(self.nic);
                 }
             }
+            if role == Role::Inactive && !std::mem::replace(&mut self.is_new_connection, true) {
+                // A NAT or the store may have room for only so many.
+                self.source = (self.connector)(self.nic);
+            }
             // All connections of a thread write to the same file, because they never write at the same time.
             let slot = || (self.thread % write_slots.parallel_files()) as usize;
             if is_active {
@@ -205,7 +209,7 @@ impl<S: Source + 'static> Worker<S> {
         if let Some(part) = last_part {
             return self.fetch_part(part).await;
         }
-        let mut transfer = Transfer::new(&shared, file, extent);
+        let mut transfer = Transfer::new(&shared, file, extent).preemptible(self.number);
         // Peers may wait for these blocks as long as the lease is held.
         let _lease = match fetch_from_peers(&shared, file, &mut transfer, priority, &mut self.phase).await {
             PeerFetch::ReadOrigin(lease) => lease,
@@ -243,6 +247,7 @@ impl<S: Source + 'static> Worker<S> {
             }
             let error = match result {
                 Ok(_) => return,
+                Err(TransferError::Preempted) => return self.connect(self.nic),
                 Err(TransferError::Source(error)) => error,
                 Err(TransferError::Moved { nic }) => {
                     let (object, range) = (&file.object().key, transfer.failed_range());

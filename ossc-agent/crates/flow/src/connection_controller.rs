@@ -3,16 +3,23 @@
 //! The latency and the speed of a body are measured apart, so that a measurement takes 100 ms however long the requests are.
 //! The controller adds connections while the throughput grows with them. When it does not, the link is full, and some
 //! more connections remain than fill it: they use the link while others wait for a response. Later probes, with more and
-//! with fewer connections in turn, follow a path that changes. Throttling reduces the number. It does no I/O and reads no
-//! clock. `fetch` reports the requests, and its `simulation` runs the controller over many paths.
+//! with fewer connections in turn, follow a path that changes. Throttling reduces the number. Where a round trip
+//! takes milliseconds, `congestion` sees a full link or a lossy path sooner, and has precedence. The controller does no I/O and
+//! reads no clock. `fetch` reports the requests, and its `simulation` runs the controller over many paths.
 
+mod congestion;
 mod measurement;
+mod round;
+#[cfg(test)]
+mod tcp_simulation;
 #[cfg(test)]
 mod tests;
 
 use std::time::{Duration, Instant};
 
+use self::congestion::{Advice, CongestionDetector};
 use self::measurement::{Latency, Sample, Window};
+use ossc_base::TcpSample;
 
 /// Connections at the start, unless there are more threads. A near store needs no more.
 const INITIAL_LIMIT: u32 = 8;
@@ -53,10 +60,19 @@ const MIN_SPEED: f64 = 65_536.0;
 const MIN_REQUEST_TIME: Duration = Duration::from_millis(100);
 /// Duration of a request in latencies, and its maximum. Longer ones would blur the order in which blocks arrive.
 const REQUEST_TIME: (u32, Duration) = (6, Duration::from_secs(2));
+/// The same on a path with loss, where a connection is also idle while the last segments of a response are sent again.
+const LOSSY_REQUEST_TIME: (u32, Duration) = (16, Duration::from_secs(2));
 /// The same if all connections together do not fill the link, so that each latency is lost.
 const LONG_REQUEST_TIME: (u32, Duration) = (100, Duration::from_secs(20));
 /// With a lower maximum of connections, requests are never that long, because readers wait for their end.
 const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
+
+/// One in this many connections may be preempted after each round with a queue.
+const PREEMPTION_RATIO: u32 = 10;
+/// A NAT or firewall limits the connections if one in this many of the limit gets no answer. Loss hits far fewer.
+const UNANSWERED_RATIO: u32 = 8;
+/// Time from such a limit to the next probe, which meets it again.
+const CONNECTION_LIMIT_HOLD: Duration = Duration::from_secs(10);
 
 /// Controller for the connections of one load.
 #[derive(Debug)]
@@ -67,6 +83,7 @@ pub struct ConnectionController {
     phase: Phase,
     window: Option<Window>,
     latency: Latency,
+    congestion: CongestionDetector,
     /// Bytes and seconds of recent bodies; older ones count less.
     recent: (f64, f64),
     /// Moving average of the size of requests.
@@ -79,6 +96,10 @@ pub struct ConnectionController {
     is_link_full: bool,
     was_throttled: bool,
     last_reduced: Option<Instant>,
+    /// End of the pause in growth after the store or the network has refused connections or requests.
+    no_growth_until: Option<Instant>,
+    /// See [`Self::take_preemption`].
+    preemptions: u32,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -99,9 +120,8 @@ enum Probe {
 }
 
 impl ConnectionController {
-    /// How long the first response may take before [`Self::on_late_first_response`] is due: three latencies, for TCP, TLS and
-    /// the request, of a store in the same data center.
-    pub const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(25);
+    /// How long the first response may take before [`Self::on_late_first_response`] is due.
+    pub const FIRST_RESPONSE_TIMEOUT: Duration = measurement::FIRST_RESPONSE_TIMEOUT;
 
     /// Controller for up to `max` connections on `threads` threads.
     #[must_use]
@@ -114,6 +134,7 @@ impl ConnectionController {
             phase: Phase::Steady { until: None, next: Probe::First },
             window: None,
             latency: Latency::default(),
+            congestion: CongestionDetector::default(),
             recent: (0.0, 0.0),
             request_bytes: 0.0,
             remaining: 0,
@@ -121,6 +142,8 @@ impl ConnectionController {
             is_link_full: false,
             was_throttled: false,
             last_reduced: None,
+            no_growth_until: None,
+            preemptions: 0,
         }
     }
 
@@ -148,6 +171,36 @@ impl ConnectionController {
         self.latency.may_be_distant()
     }
 
+    /// The round trip of TCP, if it is long enough for [`Self::on_tcp_sample`] to tell anything.
+    #[must_use]
+    pub fn rtt(&self) -> Option<Duration> {
+        self.congestion.rtt()
+    }
+
+    /// The same with the present queueing delay.
+    #[must_use]
+    pub fn loaded_rtt(&self) -> Duration {
+        self.rtt().unwrap_or_default() + self.congestion.queue()
+    }
+
+    /// Bytes per second of a link in front of which the connections keep a queue. `None` if they do not.
+    #[must_use]
+    pub fn congested_rate(&self) -> Option<f64> {
+        self.congestion.congested_rate()
+    }
+
+    /// Whether the link is known to have no queue.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.congestion.has_room()
+    }
+
+    /// Whether the path loses packets although its link is not full.
+    #[must_use]
+    pub fn is_lossy(&self) -> bool {
+        self.congestion.is_lossy()
+    }
+
     /// Bytes per second of one body; `None` before the first bytes.
     #[must_use]
     pub fn speed(&self) -> Option<f64> {
@@ -167,7 +220,11 @@ impl ConnectionController {
     #[must_use]
     pub fn request_time(&self) -> Duration {
         let is_long = self.limit == self.max && self.max >= MIN_LIMIT_FOR_LONG_REQUESTS && !self.is_link_full;
-        let (latencies, longest) = if is_long { LONG_REQUEST_TIME } else { REQUEST_TIME };
+        let (latencies, longest) = match (is_long, self.congestion.has_slow_tails()) {
+            (true, _) => LONG_REQUEST_TIME,
+            (false, true) => LOSSY_REQUEST_TIME,
+            (false, false) => REQUEST_TIME,
+        };
         self.latency().saturating_mul(latencies).clamp(MIN_REQUEST_TIME, longest)
     }
 
@@ -227,6 +284,46 @@ impl ConnectionController {
         }
     }
 
+    /// Records what TCP has received on one connection. `busy` is as for [`Self::on_bytes`].
+    pub fn on_tcp_sample(&mut self, sample: TcpSample, busy: u32, now: Instant) {
+        match self.congestion.record(sample, busy, self.limit, now) {
+            None => {}
+            Some(Advice::Wait) => self.window = None,
+            Some(Advice::Use(limit)) if limit > self.limit && !self.may_grow(now) => {
+                self.congestion.on_limited()
+            }
+            Some(Advice::Use(limit)) => self.settle(limit, Probe::More, now),
+            Some(Advice::Shed(limit)) => {
+                (self.is_link_full, self.is_presumed_distant) = (true, false);
+                self.preemptions = busy.div_ceil(PREEMPTION_RATIO);
+                self.settle(limit.max(self.initial).min(self.limit), Probe::More, now);
+            }
+        }
+    }
+
+    /// Whether a shed connection may end its request at once. Only some may in each round, so that the others can take over
+    /// their share of the link.
+    pub fn take_preemption(&mut self) -> bool {
+        let had_some = self.preemptions > 0;
+        self.preemptions = self.preemptions.saturating_sub(1);
+        had_some
+    }
+
+    fn may_grow(&self, now: Instant) -> bool {
+        self.limit < self.max && self.no_growth_until.is_none_or(|until| now >= until)
+    }
+
+    /// Records that `count` dials have no answer after a timeout, `is_repeated` if one of them was tried again. That shows a NAT or
+    /// firewall which takes no more connections than the `busy` ones. Some of these are left to readers and other requests.
+    pub fn on_unanswered_dials(&mut self, count: u32, is_repeated: bool, busy: u32, now: Instant) {
+        let is_limited = count > 0 && is_repeated || count > self.limit / UNANSWERED_RATIO;
+        // After a reduction, the shed connections keep their places until their requests end.
+        let is_known = self.no_growth_until.is_some_and(|until| now < until);
+        if is_limited && !is_known && (self.initial..self.limit).contains(&busy) {
+            self.back_off((busy - busy / UNANSWERED_RATIO).max(self.initial), CONNECTION_LIMIT_HOLD, now);
+        }
+    }
+
     /// Reduces the limit, because the store throttles requests. It grows in small steps from then on.
     pub fn on_throttled(&mut self, now: Instant) {
         self.was_throttled = true;
@@ -243,10 +340,15 @@ impl ConnectionController {
     fn reduce(&mut self, min: u32, now: Instant) {
         // Many connections fail at the same time, which reduces the limit only once.
         if self.last_reduced.is_none_or(|last| last + LONG_WINDOW <= now) {
-            (self.last_reduced, self.is_presumed_distant) = (Some(now), false);
-            let phase = Phase::Steady { until: Some(now + PROBE_INTERVAL), next: Probe::More };
-            self.enter((self.limit * 3 / 4).max(min), phase);
+            self.back_off((self.limit * 3 / 4).max(min), PROBE_INTERVAL, now);
         }
+    }
+
+    fn back_off(&mut self, limit: u32, pause: Duration, now: Instant) {
+        (self.last_reduced, self.is_presumed_distant) = (Some(now), false);
+        self.no_growth_until = self.no_growth_until.max(Some(now + pause));
+        self.congestion.on_limited();
+        self.enter(limit, Phase::Steady { until: self.no_growth_until, next: Probe::More });
     }
 
     /// Chooses the next limit after a measurement.
@@ -301,11 +403,12 @@ impl ConnectionController {
     }
 
     /// Factor by which the connections grow at once. It is 2 unless steps take long, much is left to load, and connections
-    /// are so fast that a reader can bear to share the link with more.
+    /// are so fast that a reader can bear to share the link with more. Loss may be that of a full link.
     fn step(&self, sample: Sample) -> f64 {
         let by_latency = 2.0 + self.latency().div_duration_f64(STEP_LATENCY).powi(2);
         let by_load = self.seconds_left(sample) / STEP_LOAD_TIME.as_secs_f64();
-        by_latency.min(by_load).min(sample.speed / (2.0 * MIN_SPEED)).max(2.0)
+        let by_loss = if self.congestion.has_loss() { 2.0 } else { f64::MAX };
+        by_latency.min(by_load).min(by_loss).min(sample.speed / (2.0 * MIN_SPEED)).max(2.0)
     }
 
     fn seconds_left(&self, sample: Sample) -> f64 {
@@ -315,7 +418,7 @@ impl ConnectionController {
     /// Tries `step` times as many connections. Without a gain, `kept` times as many remain.
     fn grow(&mut self, base: Sample, step: f64, kept: f64, now: Instant) {
         let limit = f64::from(self.limit);
-        if base.speed < MIN_SPEED {
+        if base.speed < MIN_SPEED && !self.is_lossy() {
             return self.settle((self.limit / 2).max(self.initial).min(self.limit), Probe::More, now);
         }
         // The load would be over before new connections are open.
@@ -330,7 +433,7 @@ impl ConnectionController {
 
     fn settle(&mut self, limit: u32, next: Probe, now: Instant) {
         let interval = self.latency().saturating_mul(PROBE_INTERVAL_LATENCIES);
-        let until = Some(now + interval.clamp(PROBE_INTERVAL, 6 * PROBE_INTERVAL));
+        let until = Some(now + interval.clamp(PROBE_INTERVAL, 6 * PROBE_INTERVAL)).max(self.no_growth_until);
         self.enter(limit, Phase::Steady { until, next });
     }
 

@@ -19,7 +19,7 @@ use super::piece_buffer::PieceBuffer;
 use super::request_observer::ObservedRequest;
 use super::response::ResponseHead;
 use super::sink::Sink;
-use ossc_base::Digest;
+use ossc_base::{Digest, TcpSample};
 
 /// Longest wait for the end of the chunks.
 const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
@@ -53,6 +53,8 @@ pub struct Body<'a> {
     /// Bytes that were not received yet.
     remaining: u64,
     min_rate: MinRateCheck,
+    /// Start of the wait for the next bytes, which goes on if its future is dropped.
+    waiting_since: Option<Instant>,
     /// None after the request has ended.
     observed: Option<ObservedRequest>,
 }
@@ -89,6 +91,7 @@ impl<'a> Body<'a> {
             remaining: length,
             pieces: PieceBuffer::default(),
             min_rate: MinRateCheck::new(request_timeout * 3 / 2),
+            waiting_since: None,
             observed: Some(observed),
         }
     }
@@ -184,9 +187,13 @@ impl Body<'_> {
         self.pieces.received()
     }
 
+    /// What TCP has received since the last sample of the connection. `None` after the end of the body.
+    pub fn tcp_sample(&mut self) -> Option<TcpSample> {
+        self.stream.as_mut()?.sample()
+    }
+
     /// Receives at most `wanted` bytes into the buffer.
     async fn receive(&mut self, wanted: usize) -> Result<(), Error> {
-        let started_at = Instant::now();
         self.wait_readable(wanted).await?;
         let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
         let received = match &mut self.chunks {
@@ -195,7 +202,7 @@ impl Body<'_> {
             }
             None => timeout(self.request_timeout, self.pieces.receive(stream, wanted)).await,
         };
-        self.record(received, started_at).map(|_| ())
+        self.record(received).map(|_| ())
     }
 
     async fn try_receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, Error> {
@@ -203,25 +210,22 @@ impl Body<'_> {
         if max == 0 {
             return Ok(0);
         }
-        let started_at = Instant::now();
         self.wait_readable(max).await?;
         let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
         let received = timeout(self.request_timeout, stream.receive_into(sink, max)).await;
-        self.record(received, started_at)
+        self.record(received)
     }
 
     async fn wait_readable(&mut self, bytes: usize) -> Result<(), Error> {
+        self.waiting_since.get_or_insert_with(Instant::now);
         let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
         let waited = stream.wait_readable(bytes).await;
         waited.map_err(|error| Error::transport(&self.target, "receiving the body", error))
     }
 
-    /// Records received bytes that were waited for since `started_at`, and returns their number.
-    fn record(
-        &mut self,
-        received: Result<io::Result<usize>, Elapsed>,
-        started_at: Instant,
-    ) -> Result<usize, Error> {
+    /// Records received bytes, and returns their number.
+    fn record(&mut self, received: Result<io::Result<usize>, Elapsed>) -> Result<usize, Error> {
+        let waited = self.waiting_since.take().map_or(Duration::ZERO, |since| since.elapsed());
         let count = match received {
             Ok(Ok(0)) => return Err(self.short_body()),
             Ok(Ok(count)) => count,
@@ -232,7 +236,7 @@ impl Body<'_> {
         if let Some(observed) = &mut self.observed {
             observed.on_bytes(count as u64);
         }
-        match self.min_rate.record(count as u64, started_at.elapsed()) {
+        match self.min_rate.record(count as u64, waited) {
             Some(bytes) => Err(self.stalled(bytes, self.min_rate.window)),
             None => Ok(count),
         }

@@ -17,8 +17,8 @@ use super::retry::RetryState;
 use ossc_base::{ByteRange, Nic, Object, SourceId};
 use ossc_telemetry::metrics;
 
-/// A store whose listing takes longer counts as distant. Those in the same data centre list a model in a few milliseconds.
-pub const DISTANT_FROM: Duration = Duration::from_millis(25);
+/// A store whose listing takes longer gets its connections ahead, because the controller will take it for distant.
+pub const DISTANT_FROM: Duration = ossc_flow::ConnectionController::FIRST_RESPONSE_TIMEOUT;
 
 /// Most bytes that [`Client::read`] takes from a response at a time.
 const READ_BYTES: usize = 256 << 10;

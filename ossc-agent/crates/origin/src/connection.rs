@@ -21,7 +21,7 @@ use super::authority::Authority;
 use super::body::{Body, Response};
 use super::chunked::ChunkedDecoder;
 use super::credentials::keys::Credentials;
-use super::dial::Stream;
+use super::dial::{PendingDials, Stream};
 use super::error::Error;
 use super::located::{Sources, source_of};
 use super::request_observer::{Operation, RequestInfo};
@@ -108,6 +108,12 @@ impl Connection {
     /// then drops the bytes before the range, and does not fail with [`Error::NoRanges`].
     pub fn accept_whole_object(&mut self) {
         self.accepts_whole = true;
+    }
+
+    /// The dials of all connections to the source of an object.
+    #[must_use]
+    pub fn pending_dials(&self, object: &Object) -> Option<PendingDials> {
+        Some(source_of(&self.sources, object).ok()?.source.session().dialer.pending.clone())
     }
 
     /// Sets the priority and the attempt number, from 1, of the next request, for the audit log.

@@ -3,6 +3,7 @@
 //! (`connection`). An idle connection of `pool` saves these round trips. Threads with their own runtimes share one dialer.
 //! Failures are plain I/O errors, and the callers add the object that the connection was for.
 
+mod pending;
 mod pool;
 mod resolver;
 mod stream;
@@ -17,6 +18,7 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, InvalidMessage};
 use tokio::net::TcpStream;
 
+pub use self::pending::PendingDials;
 use self::pool::ConnectionPool;
 use self::resolver::Resolver;
 pub use self::stream::Stream;
@@ -43,6 +45,7 @@ pub(super) struct Dialer {
     pub(super) addresses: HappyEyeballs,
     /// Connections that were opened ahead, or whose control request has ended.
     pub(super) pool: ConnectionPool,
+    pub(super) pending: PendingDials,
     /// [`Dialer::next_source`] returns these in turn.
     sources: Vec<Nic>,
     next_source: AtomicUsize,
@@ -64,6 +67,7 @@ impl Dialer {
             resolver: Resolver::default(),
             addresses: HappyEyeballs::default(),
             pool: ConnectionPool::default(),
+            pending: PendingDials::default(),
             sources,
             next_source: AtomicUsize::new(0),
             proxies: ProxyVariables::default(),
@@ -136,7 +140,7 @@ impl Dialer {
         };
         found.retain(|address| !lock(tried).contains(address));
         loop {
-            let connected = self.addresses.connect(&found, source, CONNECT_TIMEOUT).await;
+            let connected = self.pending.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)).await;
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
             lock(tried).push(remote.address());
             // A load balancer may complete the handshake for a server that is silent, so this is no answer yet.

@@ -69,7 +69,7 @@ pub use self::credentials::instance_role::{InstanceRole, MetadataService};
 pub use self::credentials::keys::Credentials;
 pub use self::credentials::oidc::Oidc;
 pub use self::credentials::source::{CredentialSource, SharedProvider};
-pub use self::dial::Stream;
+pub use self::dial::{PendingDials, Stream};
 pub use self::endpoint::AddressingStyle;
 pub use self::error::{CredentialsError, Error, ServiceError};
 pub use self::list::listed::Listing;

@@ -3,6 +3,7 @@
 //! caller adds the name of the NIC.
 
 mod happy_eyeballs;
+mod tcp_info;
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -14,6 +15,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 pub use happy_eyeballs::{HappyEyeballs, Remote};
 use ossc_base::Nic;
+pub use tcp_info::TcpSampler;
 
 /// Length of an int socket option.
 const INT_LEN: libc::socklen_t = 4;

@@ -146,6 +146,26 @@ impl Queue {
         Some(part)
     }
 
+    /// Whether active connections are idle because all missing blocks are in flight.
+    pub(crate) fn has_idle_connections(&self) -> bool {
+        self.idle.active.load(Ordering::SeqCst) > 0 && self.is_endgame()
+    }
+
+    /// Whether [`Self::give_back_from`] is allowed.
+    pub(crate) fn may_split_rest(&self) -> bool {
+        self.state.with(|state| state.parts.may_split_rest())
+    }
+
+    /// Returns an extent whose first block has its slices before `offset`. The rest of that block is fetched in parts.
+    pub(crate) fn give_back_from(&self, extent: &Extent, offset: u64, part_bytes: u64) {
+        let (file, block) = (extent.file, BlockIndex(extent.blocks.start));
+        let has_parts = self.state.with(|state| {
+            let layout = state.scheduler.layout(file).filter(|_| state.scheduler.is_in_flight(file, block));
+            layout.is_some_and(|layout| state.parts.split_rest((file, block, layout), offset, part_bytes))
+        });
+        self.give_back(&Extent { file, blocks: block.0 + u32::from(has_parts)..extent.blocks.end });
+    }
+
     /// Waits for a part that a reader waits for. For spare connections. Cancel safe.
     pub(crate) async fn next_awaited_part(&self, is_open: bool) -> Part {
         let _idle = is_open.then(|| Idle::new(self, &self.idle.spare));
@@ -166,6 +186,11 @@ impl Queue {
             })
         };
         self.part_signal.wait_until(next).await
+    }
+
+    /// Queues a failed part of one of the last blocks again, before [`Self::end_part`]. False if that is not allowed.
+    pub(crate) fn retry_part(&self, part: &Part) -> bool {
+        self.state.with(|state| state.parts.retry(part))
     }
 
     /// Records the end of a part. A block that its parts have not completed is fetched as any other.

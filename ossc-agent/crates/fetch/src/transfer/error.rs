@@ -17,6 +17,8 @@ pub(crate) enum TransferError {
     Moved {
         nic: usize,
     },
+    /// The request has ended early, and its rest is in the queue again.
+    Preempted,
     Write(ossc_modeldir::Error),
 }
 

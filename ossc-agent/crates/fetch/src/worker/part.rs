@@ -1,12 +1,14 @@
-//! Fetches a part of a block (`parts`). It has one try: after a failure, the whole block is fetched as any other, with all
+//! Fetches a part of a block (`parts`). It has one try, or a few on a lossy path. After that, the whole block is fetched as any other, with all
 //! retries and reports.
 
 use std::error::Error;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
 use super::Worker;
+use crate::connections::RequestMeter;
 use crate::context::ShutdownPhase;
 use crate::parts::Part;
 use crate::source::{Body, RequestError, RetryAction, Source};
@@ -47,13 +49,20 @@ impl<S: Source + 'static> Worker<S> {
                 object = file.object().key,
                 range = %part.range,
                 cause = error_chain(&*error.cause),
-                "request for a part of a block failed; its readers wait for the whole block"
+                "request for a part of a block failed"
             );
             if error.action == RetryAction::SlowDown {
                 shared.on_throttled();
             }
         }
-        shared.queue.end_part(&part, result.is_ok());
+        // On a lossy path, some of many connections always stall, and a whole block takes long.
+        let is_retried = result.as_ref().is_err_and(|error| error.action == RetryAction::TryAgain)
+            && shared.connections.with(|path| path.is_lossy())
+            && shared.queue.retry_part(&part);
+        shared.queue.end_part(&part, result.is_ok() || is_retried);
+        if is_retried {
+            shared.queue.wake();
+        }
     }
 
     async fn receive_part(&mut self, file: &File, part: &Part) -> Result<(), RequestError> {
@@ -61,7 +70,13 @@ impl<S: Source + 'static> Worker<S> {
         let limit = shared.stall_detector.timeout(0, true).duration.saturating_mul(STALL_TIMEOUTS);
         let (generation, chunks) = (file.generation(), shared.buffers.acquire(false));
         self.source.set_purpose(Priority::Demand, 1);
+        // From a near store, a part is in the kernel's buffer before it is timed.
+        let is_measured = !part.is_awaited && shared.connections.with(|path| path.rtt().is_some());
+        let mut meter = is_measured.then(|| RequestMeter::start(&shared.connections, self.is_new_connection));
         let mut body = timeout(limit, self.source.get(file.object(), part.range)).await.map_err(failed)??;
+        if let Some(meter) = &mut meter {
+            meter.on_response(&mut body);
+        }
         shared.checksums.on_response(file, &body);
         body.limit_pieces(usize::try_from(Layout::SLICE_BYTES).unwrap_or(usize::MAX));
         let (start, mut offset) = (part.range.start(), part.range.start());
@@ -70,21 +85,44 @@ impl<S: Source + 'static> Worker<S> {
                 (Layout::SLICE_BYTES - offset % Layout::SLICE_BYTES).min(part.range.end() - offset);
             let mut max = usize::try_from(to_slice_end).unwrap_or(usize::MAX);
             if !chunks.has_buffer() {
-                timeout(limit, body.fill_some(max)).await.map_err(failed)??;
+                wait(&mut body, async |body| body.fill_some(max).await, meter.as_ref(), limit).await?;
                 max = body.received().len().clamp(1, max);
             }
             shared.rate_limiter.acquire(max as u64, || part.is_awaited).await;
             shared.origin_rate_limiter.acquire(max as u64, || part.is_awaited).await;
-            let bytes = timeout(limit, body.next(max)).await.map_err(failed)??;
+            wait(&mut body, async |body| body.fill(max).await, meter.as_ref(), limit).await?;
+            let bytes = body.next(max).await?;
             let bytes = bytes.ok_or_else(|| failed("the response body ended too early"))?;
             if file.write_part(generation, start, offset, bytes).map_err(failed)? {
                 shared.queue.block_ready(part.file, part.block);
                 shared.on_block_ready(file);
             }
             offset += bytes.len() as u64;
+            if let Some(meter) = &meter {
+                meter.on_bytes(bytes.len() as u64, Instant::now());
+                shared.stall_detector.record_progress();
+            }
             shared.release_readers_of_parts(file);
         }
         Ok(())
+    }
+}
+
+/// Waits until `receive` has taken bytes of a body. Fails after `limit`, unless the meter has seen bytes arrive meanwhile.
+async fn wait<B: Body>(
+    body: &mut B,
+    mut receive: impl AsyncFnMut(&mut B) -> Result<(), RequestError>,
+    meter: Option<&RequestMeter<'_>>,
+    limit: Duration,
+) -> Result<(), RequestError> {
+    let Some(meter) = meter else { return timeout(limit, receive(body)).await.map_err(failed)? };
+    loop {
+        let arrived = meter.arrived();
+        match meter.wait(body, &mut receive, limit).await {
+            Some(received) => return received,
+            None if meter.arrived() == arrived => return Err(failed("the response body has stalled")),
+            None => {}
+        }
     }
 }
 

@@ -1,11 +1,16 @@
 //! Measurements of a path: its latency, and the speed of bodies. `connection_controller` decides by them.
+//!
+//! This file defines for all crates when a store is near or distant.
 
 use std::time::{Duration, Instant};
 
 /// A store is near if a response takes less. One on the same machine or switch answers within a millisecond.
-const NEAR: Duration = Duration::from_millis(5);
+pub(super) const NEAR: Duration = Duration::from_millis(5);
 /// A store is distant if no response takes less. From this latency on, requests are longer than those to a near one.
 const DISTANT: Duration = Duration::from_millis(20);
+/// A store is presumed distant if the first response or the listing takes longer: three latencies, for TCP, TLS and the request,
+/// of a store in the same data center.
+pub(super) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(25);
 /// Responses on open connections that show whether the store is distant, or what the latency of a window is.
 const MIN_RESPONSES: u32 = 8;
 /// Round trips of the first request of a connection: TCP, TLS 1.3 and the request itself.

@@ -111,3 +111,19 @@ fn requests_are_long_against_the_latency() {
     path.controller.on_response(Duration::from_secs(60), false);
     assert!(path.controller.latency() < Duration::from_millis(150), "one response of the slow tail");
 }
+
+#[test]
+fn many_unanswered_dials_reduce_the_limit_once_and_a_lost_syn_does_not() {
+    let mut path = Path::new(128, 0);
+    path.run(3, MB, || f64::MAX);
+    path.controller.on_unanswered_dials(5, false, 123, path.now);
+    path.controller.on_unanswered_dials(0, true, 100, path.now);
+    assert_eq!(path.controller.limit(), 128);
+    path.controller.on_unanswered_dials(64, false, 64, path.now);
+    assert_eq!(path.run(5, MB, || f64::MAX), [56]);
+    path.controller.on_unanswered_dials(8, true, 48, path.now);
+    assert_eq!(path.run(4, MB, || f64::MAX), [56]);
+    assert_eq!(path.run(4, MB, || f64::MAX), [56, 98, 128], "the NAT is gone");
+    path.controller.on_unanswered_dials(1, true, 120, path.now);
+    assert_eq!(path.controller.limit(), 105);
+}

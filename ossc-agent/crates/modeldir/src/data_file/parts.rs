@@ -21,7 +21,9 @@ impl File {
         }
         // Before the write, which may fail after some bytes.
         ready.set_slices(block, 0);
-        self.write(offset, bytes)?;
+        if !bytes.is_empty() {
+            self.write(offset, bytes)?;
+        }
         let end = offset + bytes.len() as u64;
         let end = if end == layout.size() { end } else { end - end % Layout::SLICE_BYTES };
         let slices = ready.slices(block).unwrap_or(0) | layout.slices_of(block, ByteRange::new(start, end));
@@ -31,6 +33,12 @@ impl File {
         }
         self.commit(block, self.read_crc64(block).map_err(Error::io("read", &self.path))?);
         Ok(true)
+    }
+
+    /// Keeps the slices that a request for the whole block has written before `end`, so that parts can complete the block.
+    /// True if they were all that the block lacked.
+    pub fn keep_slices(&self, generation: u32, end: u64) -> Result<bool, Error> {
+        self.write_part(generation, self.layout.range_of(self.block_at(end)).start(), end, &[])
     }
 
     /// Checksum of the bytes that the file has in a block.

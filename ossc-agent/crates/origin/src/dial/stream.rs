@@ -15,7 +15,8 @@ use tokio::time::timeout;
 
 use crate::sink::Sink;
 use crate::stream::MaybeTlsStream;
-use ossc_sys::socket::Remote;
+use ossc_base::TcpSample;
+use ossc_sys::socket::{Remote, TcpSampler};
 
 /// Smallest low watermark (SO_RCVLOWAT) that is worth its system call, bytes. For less, any byte ends the wait.
 const MIN_LOW_WATERMARK: usize = 128 << 10;
@@ -35,13 +36,15 @@ pub struct Stream {
     unread_bytes: usize,
     /// Highest known fill of the kernel's receive buffer, which therefore has room for as much.
     max_unread_bytes: usize,
+    sampler: TcpSampler,
 }
 
 impl Stream {
     /// A new connection.
     #[must_use]
     pub fn new(io: MaybeTlsStream) -> Self {
-        Self { io, remote: None, received: BytesMut::new(), unread_bytes: 0, max_unread_bytes: 0 }
+        let (received, sampler) = (BytesMut::new(), TcpSampler::default());
+        Self { io, remote: None, received, unread_bytes: 0, max_unread_bytes: 0, sampler }
     }
 
     /// Whether a kept-alive connection can be used again. It is useless if the other end closed it or sent bytes without a
@@ -114,6 +117,11 @@ impl Stream {
     fn buffered(&self) -> usize {
         let tls = if let MaybeTlsStream::Tls(stream) = &self.io { stream.buffered() } else { 0 };
         self.received.len() + tls
+    }
+
+    /// What TCP has received since the last sample.
+    pub(crate) fn sample(&mut self) -> Option<TcpSample> {
+        self.sampler.sample(self.io.socket()).ok()
     }
 
     /// Local address of the connection.

@@ -1,0 +1,296 @@
+//! Tells a full link from a lossy path by queueing delay and packet loss.
+//!
+//! | queue | loss | path | advice |
+//! |---|---|---|---|
+//! | yes | yes, or the queue is longer than the round trip | the link is full | shed the connections that only fill the queue, as TCP Vegas does with its window |
+//! | no | yes | loss limits each connection | add connections |
+//! | no | no | the store limits each connection | none: the probes of the controller decide |
+//!
+//! Pauses of a sender, jitter and the traffic of others look like a queue, and a policer looks like loss. So the throughput
+//! checks each change: shed connections return if it falls, and added ones remain only if it rises.
+
+use std::time::{Duration, Instant};
+
+use super::count;
+use super::measurement::NEAR;
+use super::round::{Round, Signals, median_rate};
+use ossc_base::TcpSample;
+
+/// Duration of a round in round trips, and its minimum.
+const ROUND: (u32, Duration) = (2, Duration::from_millis(150));
+/// Rounds of which the median counts. BBR pauses for one or two of them every 10 s (`bbr_min_rtt_win_sec`).
+const MEDIAN_ROUNDS: usize = 5;
+/// Rounds in which a queue that comes and goes is waited for, as it does after the losses of slow start.
+const START_ROUNDS: u32 = 10;
+/// How long the result of a check holds, in rounds.
+const HOLD_ROUNDS: u32 = 40;
+/// Share of the limit that must have a request for a round to tell the throughput of that limit.
+const BUSY: f64 = 0.8;
+/// Share of the bytes that a standing queue delays. Under heavy loss the second one is enough, because the queue empties
+/// whenever the senders recover.
+const STANDING_QUEUE: (f64, f64) = (0.8, 0.6);
+/// With a smaller share of delayed bytes, the link has room.
+const EMPTY_QUEUE: f64 = 0.25;
+/// A queue that is longer than this and than the round trip needs no loss to be believed (bufferbloat).
+const LONG_QUEUE: Duration = Duration::from_millis(50);
+/// Share of the bytes that arrive out of order on a path with loss.
+const LOSS: f64 = 0.04;
+/// The same if loss limits a connection: Reno's window is 1.22/√p segments (Mathis et al., 1997), so this is p = 0.4 %.
+const STEADY_LOSS: f64 = 0.08;
+/// The same if most responses lose a segment in their last round trips.
+const SLOW_TAILS: f64 = 0.15;
+/// The same under overload, where each connection loses a segment in each round trip. BBR does not yield to such loss, so the
+/// queue understates the excess.
+const HEAVY_LOSS: f64 = 0.6;
+/// Most connections that remain after a round with a queue, as a share; and the same under heavy loss.
+const MAX_KEPT: (f64, f64) = (0.8, 0.5);
+/// Connections that are kept for each one that the link is known to need.
+const HEADROOM: f64 = 1.1;
+/// Smallest ratio of the link to an earlier throughput by which that one has left room.
+const MIN_ROOM: f64 = 1.12;
+/// Ratio of the throughputs of two rounds while connections are in slow start.
+const SLOW_START_GAIN: f64 = 1.2;
+/// Below this share of the best throughput, a queue is not that of the load's own connections.
+const MIN_UTILIZATION: f64 = 0.85;
+/// Below this share of the best throughput, connections are added if there is no queue.
+const TARGET_UTILIZATION: f64 = 0.95;
+/// Smallest and largest step of growth. The gain of a smaller one is lost in noise.
+const STEP: (f64, f64) = (1.5, 3.0);
+/// Share of their possible gain that added connections must bring to remain, and to be followed by more.
+const GAIN: (f64, f64) = (0.1, 0.55);
+
+/// What the controller is to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Advice {
+    /// The link is full. Keep this many connections.
+    Shed(u32),
+    /// Use this many connections.
+    Use(u32),
+    /// A measurement of the throughput would be void.
+    Wait,
+}
+
+/// The state before connections were added.
+#[derive(Debug, Clone, Copy)]
+struct Baseline {
+    limit: u32,
+    /// Bytes per second of all connections, and of one.
+    rate: f64,
+    connection_rate: f64,
+    /// Hardly any segment was lost, so the store has limited each connection, and none can take over the share of another.
+    is_store_limited: bool,
+    /// The round up to which the baseline holds.
+    until: u32,
+}
+
+/// State of the path of one load.
+#[derive(Debug, Default)]
+pub(super) struct CongestionDetector {
+    /// Of all connections.
+    min_rtt: Option<Duration>,
+    round: Option<Round>,
+    /// The last rounds, the latest last.
+    history: Vec<Signals>,
+    /// Number of all rounds, by which the holds are timed.
+    rounds: u32,
+    /// The limit, and for how many rounds its connections have been busy.
+    same_limit: (u32, usize),
+    /// Best throughput, in bytes per second.
+    capacity: f64,
+    baseline: Option<Baseline>,
+    /// Added connections are not judged yet.
+    is_on_trial: bool,
+    is_full: bool,
+    /// The bottleneck has shown its queue. So later queues count without loss, and the link has room without one.
+    was_full: bool,
+    /// Added connections have brought little without a standing queue, as with a policer or a small buffer.
+    has_plateau: bool,
+    /// Loss has come without a queue.
+    is_lossy: bool,
+    /// Rounds up to which queues are ignored, and up to which no connections are added.
+    ignores_queue_until: u32,
+    no_growth_until: u32,
+}
+
+impl CongestionDetector {
+    /// The round trip, if it is long enough for the signals to be read. `None` for a near store or proxy.
+    pub(super) fn rtt(&self) -> Option<Duration> {
+        self.min_rtt.filter(|rtt| *rtt >= NEAR)
+    }
+
+    /// The queueing delay of the last round.
+    pub(super) fn queue(&self) -> Duration {
+        self.history.last().and_then(|last| Duration::try_from_secs_f64(last.queue).ok()).unwrap_or_default()
+    }
+
+    /// Bytes per second, if the last round had a standing queue of the load's connections.
+    pub(super) fn congested_rate(&self) -> Option<f64> {
+        self.history.last().filter(|_| self.is_full).map(|last| last.rate)
+    }
+
+    /// Whether the last round had no queue, or only a delay that has never come with loss.
+    pub(super) fn has_room(&self) -> bool {
+        let is_harmless = |last: &Signals| !self.was_full && last.out_of_order < LOSS;
+        self.history.last().is_some_and(|last| last.queued < EMPTY_QUEUE || is_harmless(last))
+    }
+
+    pub(super) fn is_lossy(&self) -> bool {
+        self.is_lossy
+    }
+
+    /// Whether one of the last rounds had loss.
+    pub(super) fn has_loss(&self) -> bool {
+        self.history.iter().any(|round| round.out_of_order >= LOSS)
+    }
+
+    /// Whether responses take further round trips for their last segments.
+    pub(super) fn has_slow_tails(&self) -> bool {
+        self.history.last().is_some_and(|last| last.out_of_order >= SLOW_TAILS)
+    }
+
+    /// Records a sample. `busy` connections have a request. `None` if the controller's probes are to decide.
+    pub(super) fn record(
+        &mut self,
+        sample: TcpSample,
+        busy: u32,
+        limit: u32,
+        now: Instant,
+    ) -> Option<Advice> {
+        self.min_rtt = Some(self.min_rtt.map_or(sample.min_rtt, |rtt| rtt.min(sample.min_rtt)));
+        let duration = (self.rtt()? * ROUND.0 + self.queue()).max(ROUND.1);
+        let round = self.round.get_or_insert_with(|| Round::new(now));
+        round.add(sample, busy);
+        let Some(signals) = round.signals(duration, now) else {
+            return (self.is_on_trial || self.steady_rounds().is_none()).then_some(Advice::Wait);
+        };
+        self.round = Some(Round::new(now));
+        self.add_round(signals, limit);
+        let advice = self.advise(signals, limit);
+        tracing::debug!(event = "path_measured", ?signals, limit, ?advice, "the path was measured");
+        advice
+    }
+
+    /// Forgets the best throughput and a trial, because the connections for them cannot be had.
+    pub(super) fn on_limited(&mut self) {
+        (self.capacity, self.baseline, self.is_on_trial) = (0.0, None, false);
+    }
+
+    fn add_round(&mut self, signals: Signals, limit: u32) {
+        if let Some(rounds @ [.., before, last]) = self.steady_rounds().filter(|_| limit > self.same_limit.0)
+        {
+            let is_store_limited = before.out_of_order.max(last.out_of_order) < SLOW_TAILS;
+            let until =
+                self.rounds.saturating_add(if is_store_limited { 5 * HOLD_ROUNDS } else { HOLD_ROUNDS });
+            let rate = median_rate(rounds).min(last.rate);
+            let connection_rate = rate / last.connections.max(1.0);
+            self.baseline =
+                Some(Baseline { limit: self.same_limit.0, rate, connection_rate, is_store_limited, until });
+            self.is_on_trial = true;
+        }
+        self.rounds = self.rounds.saturating_add(1);
+        self.history.drain(..self.history.len().saturating_sub(MEDIAN_ROUNDS - 1));
+        self.history.push(signals);
+        let rounds = if self.same_limit.0 == limit { self.same_limit.1.saturating_add(1) } else { 1 };
+        self.same_limit = (limit, if signals.connections >= BUSY * f64::from(limit) { rounds } else { 0 });
+        let has_loss = signals.out_of_order >= LOSS;
+        let standing = if signals.out_of_order >= HEAVY_LOSS { STANDING_QUEUE.1 } else { STANDING_QUEUE.0 };
+        let is_long = signals.queue >= signals.rtt.max(LONG_QUEUE.as_secs_f64());
+        self.is_full = signals.queued >= standing
+            && self.rounds >= self.ignores_queue_until
+            && (has_loss || is_long || self.was_full);
+        self.was_full |= self.is_full;
+        self.is_lossy |= self.has_steady_loss() && signals.queued < EMPTY_QUEUE && !self.was_full;
+    }
+
+    /// Whether each of the last three rounds had loss, and not only the one in which slow start ended.
+    fn has_steady_loss(&self) -> bool {
+        self.history
+            .last_chunk::<3>()
+            .is_some_and(|rounds| rounds.iter().all(|round| round.out_of_order >= STEADY_LOSS))
+    }
+
+    /// The rounds of the present limit, if they are three or more and slow start is over.
+    fn steady_rounds(&self) -> Option<&[Signals]> {
+        let rounds = self.history.get(self.history.len().saturating_sub(self.same_limit.1)..)?;
+        let [.., _, before, last] = rounds else { return None };
+        (last.rate < before.rate * SLOW_START_GAIN).then_some(rounds)
+    }
+
+    /// Whether the queue stands and this many rounds had heavy loss.
+    fn is_overloaded(&self, rounds: usize) -> bool {
+        self.is_full && self.history.iter().rev().take(rounds).all(|round| round.out_of_order >= HEAVY_LOSS)
+    }
+
+    fn advise(&mut self, last: Signals, limit: u32) -> Option<Advice> {
+        // The link may have become slower.
+        let best = if self.is_overloaded(MEDIAN_ROUNDS) { 0.0 } else { self.capacity };
+        self.capacity = median_rate(&self.history).max(best);
+        let steady = self.steady_rounds().map(median_rate);
+        let is_utilized = steady.unwrap_or(0.0).max(last.rate) >= self.capacity * MIN_UTILIZATION;
+        if self.is_full && is_utilized {
+            return self.shed(last, limit);
+        }
+        let Some(rate) = steady else { return Some(Advice::Wait) };
+        let queued = self.history.iter().rev().take(3).map(|round| round.queued).sum::<f64>() / 3.0;
+        let has_queue = queued.max(last.queued) >= EMPTY_QUEUE;
+        if let Some(limit) = self.judge_trial(rate, limit) {
+            return Some(Advice::Use(limit));
+        }
+        let to_capacity = (self.capacity / rate).clamp(STEP.0, STEP.1);
+        let step = if self.is_full && !self.is_overloaded(1) {
+            (self.ignores_queue_until, self.was_full) = (self.rounds.saturating_add(HOLD_ROUNDS), false);
+            to_capacity
+        } else if has_queue {
+            return (self.rounds < START_ROUNDS && self.has_slow_tails()).then_some(Advice::Wait);
+        } else if !is_utilized && (self.was_full || self.has_plateau) {
+            to_capacity
+        } else if self.rounds < self.no_growth_until {
+            return None;
+        } else if self.was_full && rate.max(last.rate) < self.capacity * TARGET_UTILIZATION {
+            STEP.0
+        } else if self.has_steady_loss() && !self.was_full && !self.has_plateau {
+            STEP.1
+        } else {
+            return None;
+        };
+        Some(Advice::Use(count(f64::from(limit) * step)))
+    }
+
+    /// Ends the trial of added connections. Returns the limit before them if they have brought nothing.
+    fn judge_trial(&mut self, rate: f64, limit: u32) -> Option<u32> {
+        let before =
+            self.baseline.filter(|before| std::mem::take(&mut self.is_on_trial) && before.limit < limit)?;
+        let gain = (rate / before.rate - 1.0) / (f64::from(limit) / f64::from(before.limit) - 1.0);
+        self.has_plateau |= gain < GAIN.1;
+        if gain >= GAIN.0 {
+            return None;
+        }
+        self.on_limited();
+        (self.no_growth_until, self.ignores_queue_until) = (self.rounds.saturating_add(HOLD_ROUNDS), 0);
+        Some(before.limit)
+    }
+
+    /// Keeps the share of the connections whose bytes are on the wire, and not in the queue. Where fewer connections have
+    /// left room, it keeps as many as fill the link at their speed.
+    fn shed(&mut self, last: Signals, limit: u32) -> Option<Advice> {
+        let has_loss = last.out_of_order >= LOSS;
+        if self.same_limit.1 == 0 && !has_loss {
+            // Added connections may still bring more, if the queue is only the pauses of a sender.
+            return Some(Advice::Wait);
+        }
+        self.is_on_trial = false;
+        // On a lossy path, the slow start of added connections is enough for one round of heavy loss.
+        let is_overloaded = self.is_overloaded(if self.is_lossy { 3 } else { 1 });
+        let link = self.capacity.max(last.rate);
+        let floor = self
+            .baseline
+            .filter(|before| self.rounds < before.until && link >= before.rate * MIN_ROOM)
+            .filter(|before| before.is_store_limited || !is_overloaded)
+            .map_or(0, |before| count(link / before.connection_rate * HEADROOM));
+        let kept =
+            (last.rtt / (last.rtt + last.queue)).min(if is_overloaded { MAX_KEPT.1 } else { MAX_KEPT.0 });
+        // By the busy connections, because those above the limit still finish their requests.
+        let needed = count(last.connections * kept).max(floor);
+        (floor < limit || has_loss).then_some(Advice::Shed(needed.min(limit)))
+    }
+}

@@ -1,0 +1,72 @@
+//! Adds up the TCP samples of all connections over some round trips, for `congestion`.
+
+use std::time::{Duration, Instant};
+
+use ossc_base::TcpSample;
+
+/// Smallest delay that counts as a queue. TCP timestamps, by which a receiver measures, have a resolution of 1 ms (`TCP_TS_HZ`).
+const MIN_QUEUE: Duration = Duration::from_millis(4);
+/// The same as a fraction of the round trip.
+const MIN_QUEUE_DIVISOR: u32 = 25;
+
+/// A round in progress.
+#[derive(Debug)]
+pub(super) struct Round {
+    began: Instant,
+    bytes: f64,
+    /// Sums that are weighted by bytes.
+    sums: Signals,
+}
+
+/// Averages over the bytes of a round.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Signals {
+    /// Bytes per second of all connections.
+    pub(super) rate: f64,
+    /// Seconds of a round trip without a queue, and in the queue.
+    pub(super) rtt: f64,
+    pub(super) queue: f64,
+    /// Shares of the bytes that have waited in a queue, and that arrived out of order.
+    pub(super) queued: f64,
+    pub(super) out_of_order: f64,
+    /// Connections with a request.
+    pub(super) connections: f64,
+}
+
+impl Round {
+    pub(super) fn new(began: Instant) -> Self {
+        Self { began, bytes: 0.0, sums: Signals::default() }
+    }
+
+    pub(super) fn add(&mut self, sample: TcpSample, busy: u32) {
+        let (bytes, sums) = (sample.bytes as f64, &mut self.sums);
+        self.bytes += bytes;
+        sums.rtt += sample.min_rtt.as_secs_f64() * bytes;
+        sums.queue += sample.queueing_delay.as_secs_f64() * bytes;
+        if sample.queueing_delay >= MIN_QUEUE.max(sample.min_rtt / MIN_QUEUE_DIVISOR) {
+            sums.queued += bytes;
+        }
+        sums.out_of_order += sample.out_of_order_bytes as f64;
+        sums.connections += f64::from(busy) * bytes;
+    }
+
+    /// The result, if the round has lasted for `duration` and has bytes.
+    pub(super) fn signals(&self, duration: Duration, now: Instant) -> Option<Signals> {
+        let (elapsed, bytes, sums) = (now.saturating_duration_since(self.began), self.bytes, self.sums);
+        (elapsed >= duration && bytes > 0.0).then(|| Signals {
+            rate: bytes / elapsed.as_secs_f64(),
+            rtt: sums.rtt / bytes,
+            queue: sums.queue / bytes,
+            queued: sums.queued / bytes,
+            out_of_order: sums.out_of_order / bytes,
+            connections: sums.connections / bytes,
+        })
+    }
+}
+
+/// The median throughput of some rounds; of an even number, the lower one.
+pub(super) fn median_rate(rounds: &[Signals]) -> f64 {
+    let mut values: Vec<f64> = rounds.iter().map(|round| round.rate).collect();
+    values.sort_by(f64::total_cmp);
+    values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
+}
