@@ -1,4 +1,4 @@
-//! Tests of how much a simulated cluster reads from the origin at a time, over one path and over a path for each node.
+//! Tests of a simulated cluster's concurrency, over one path and over one for each node.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Limit for the reads from the origin that all nodes of a cluster have in flight. Pure; part of [`PeerScheduler`].
+//! Limits the reads from the origin that a whole cluster has in flight. Pure; part of [`PeerScheduler`].
 //!
 //! The connection controller of each node decides how many blocks it reads at a time. It sees only its own throughput. On a
 //! path that the nodes share, that grows with each connection, at the cost of the others, and all would open ever more. So

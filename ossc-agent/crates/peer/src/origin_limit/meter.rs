@@ -1,4 +1,4 @@
-//! Measures the reads and the throughput of this node from the origin, over a sliding window. Pure.
+//! Measures this node's reads and throughput from the origin, over a sliding window. Pure.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

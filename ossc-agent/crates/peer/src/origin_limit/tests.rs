@@ -1,4 +1,4 @@
-//! Tests of the cluster's limit for reads from the origin, and of the measurements behind it.
+//! Tests of the cluster's limit for reads from the origin, and of its measurements.
 
 use super::*;
 
