@@ -129,11 +129,15 @@ impl Run<'_> {
             let (sample, _agent) = loading.join().ok().context("the wait for the agent panicked")?;
             return Ok(Timing { seconds: sample?.seconds, max_rss });
         }
-        self.download(tool, |_| {})
+        self.download(tool, |_| Ok(()))
     }
 
     /// Times a download. Meanwhile it calls `on_poll` every few milliseconds, with the time since the start.
-    pub(super) fn download(&self, tool: Tool, mut on_poll: impl FnMut(Duration)) -> Result<Timing> {
+    pub(super) fn download(
+        &self,
+        tool: Tool,
+        mut on_poll: impl FnMut(Duration) -> Result<()>,
+    ) -> Result<Timing> {
         let (mut command, began) = (self.transfer(tool)?, Instant::now());
         // A terminal would slow down tools that report each file.
         let log = self.work.join("log");
@@ -146,7 +150,7 @@ impl Run<'_> {
                     .with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
                 return Ok(Timing { seconds: began.elapsed().as_secs_f64(), max_rss });
             }
-            on_poll(began.elapsed());
+            on_poll(began.elapsed())?;
             sleep(POLL);
         }
     }

@@ -3,6 +3,7 @@
 //! Beside the time, it reports what a tool does to the path: how many packets the path drops, and how many connections
 //! the tool opens. `test_network::path` emulates the paths.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -28,6 +29,8 @@ use crate::setup;
 const FILES: u32 = 4;
 /// Time after the start of a tool at which its connections are counted.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
+/// Another tool is stopped, and left out of later rounds, when it has taken this many times as long as the agent. It might take hours.
+const MAX_SLOWDOWN: f64 = 2.0;
 const TOOLS: [Tool; 4] = [Tool::AgentDownload, Tool::S5cmd, Tool::Crt, Tool::HfTransfer];
 
 /// A path and a model.
@@ -75,6 +78,19 @@ struct Download {
     settled_connections: Option<usize>,
 }
 
+/// A download that was stopped after so many seconds.
+#[derive(Debug, Clone, Copy)]
+struct TooSlow(f64);
+
+impl fmt::Display for TooSlow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "more than {:.0}", self.0.floor())
+    }
+}
+
+/// The downloads of a contender, or the text that stands for them after a failure.
+type Downloads = Result<Vec<Download>, String>;
+
 /// What all downloads share.
 struct Bench {
     reader: Reader,
@@ -104,37 +120,41 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
         "# Downloads over TCP with delay, a queue and loss\n\nMeasured by `cargo xtask bench --tcp`.\n\n{machine}\n\
          Each tool has its defaults, and downloads into memory over a new emulated path. The \
          tools take turns. Rounds: {rounds}; each figure is their median. The share of the link is the time that the bottleneck \
-         needs for the files' bytes, divided by the tool's time. Dropped packets include those that are lost at random.\n"
+         needs for the files' bytes, divided by the tool's time. Dropped packets include those that are lost at random. \
+         A tool is stopped when it has taken {MAX_SLOWDOWN} times as long as the agent.\n"
     );
     for case in cases(&args.columns)? {
         let file_bytes = (case.file_mib << 20) / if args.quick { QUICK_DIVISOR } else { 1 };
         let workload = Workload { files: FILES, file_bytes, connections: 0 };
-        // `None` after a failure.
-        let mut results = vec![Some(Vec::new()); contenders.len()];
+        let mut results: Vec<Downloads> = vec![Ok(Vec::new()); contenders.len()];
+        let mut agent_seconds = None;
         for round in 0..rounds {
             for turn in turns(round, contenders.len()) {
-                let (contender, Some(downloads)) = (&contenders[turn], &mut results[turn]) else { continue };
+                let (contender, Ok(downloads)) = (&contenders[turn], &mut results[turn]) else { continue };
                 let name = format!("{}, round {}, {}", case.name, round + 1, contender.name);
                 let shape = Shape { seed: round as u64, ..case.shape };
+                let is_agent = contender.tool == Tool::AgentDownload;
+                let limit =
+                    agent_seconds.filter(|_| !is_agent).map_or(f64::MAX, |seconds| seconds * MAX_SLOWDOWN);
                 // Each download has its own thread, because it changes the network namespace of the thread.
-                let run = || bench.download(contender, shape, workload);
+                let run = || bench.download(contender, shape, workload, limit);
                 match thread::scope(|scope| scope.spawn(run).join())
                     .map_err(|_| anyhow!("{name} panicked"))?
                 {
                     Ok(download) => {
                         eprintln!("{name}: {download:.3?}");
+                        agent_seconds = if is_agent { Some(download.seconds) } else { agent_seconds };
                         downloads.push(download);
                     }
                     Err(error) => {
                         eprintln!("{name} failed: {error:#}");
-                        results[turn] = None;
+                        results[turn] =
+                            Err(error.downcast_ref().map_or("failed".to_owned(), TooSlow::to_string));
                     }
                 }
             }
         }
-        let rows = contenders.iter().zip(&results);
-        let rows =
-            rows.map(|(contender, result)| (contender.name.as_str(), result.as_deref().unwrap_or_default()));
+        let rows = contenders.iter().map(|contender| contender.name.as_str()).zip(&results);
         text += &table(case, workload, rows);
     }
     Ok(text)
@@ -160,8 +180,14 @@ fn contenders(args: &Args) -> Result<Vec<Contender>> {
 }
 
 impl Bench {
-    /// Downloads the model over a new path, about which the kernel has cached no metrics.
-    fn download(&self, contender: &Contender, shape: Shape, workload: Workload) -> Result<Download> {
+    /// Downloads the model over a new path, about which the kernel has cached no metrics. `limit` is in seconds.
+    fn download(
+        &self,
+        contender: &Contender,
+        shape: Shape,
+        workload: Workload,
+        limit: f64,
+    ) -> Result<Download> {
         let path = EmulatedPath::new(shape)?;
         let settings = Settings {
             synthetic: workload.objects(),
@@ -187,6 +213,8 @@ impl Bench {
             if elapsed >= SETTLED_AFTER {
                 settled_connections.get_or_insert_with(|| path.counters().connections);
             }
+            ensure!(elapsed.as_secs_f64() < limit, TooSlow(limit));
+            Ok(())
         })?;
         let counters = path.counters();
         let files: Vec<_> = files.iter().map(|file| run.model_dir().join(file)).collect();
@@ -201,15 +229,19 @@ impl Bench {
     }
 }
 
-/// The section of a case. A contender without downloads has failed.
+/// The section of a case.
 fn table<'a>(
     case: &Case,
     workload: Workload,
-    rows: impl Iterator<Item = (&'a str, &'a [Download])>,
+    rows: impl Iterator<Item = (&'a str, &'a Downloads)>,
 ) -> String {
     let Shape { rtt, mbit, queue, loss, sender, mtu, .. } = case.shape;
     let link_seconds = case.shape.transmission_time(workload.bytes()).as_secs_f64();
-    let row = |(name, downloads): (&str, &[Download])| {
+    let row = |(name, downloads): (&str, &Downloads)| {
+        let downloads = match downloads {
+            Ok(downloads) => downloads,
+            Err(text) => return format!("| {name} | {text} | - | - | - | - |\n"),
+        };
         let figure = |decimals: usize, value: &dyn Fn(&Download) -> Option<f64>| {
             let median = median(&sorted(downloads.iter().filter_map(value)));
             if median.is_nan() { "-".to_owned() } else { format!("{median:.decimals$}") }
@@ -248,17 +280,17 @@ mod tests {
             peak_connections,
             settled_connections,
         };
-        let long = [
+        let long = vec![
             download(10.0, 0.01, 30, Some(9)),
             download(16.0, 0.2, 90, Some(70)),
             download(9.0, 0.02, 8, Some(8)),
         ];
-        let rows: [(_, &[_]); 3] =
-            [("long", &long), ("short", &[download(4.0, 0.0, 4, None)]), ("broken", &[])];
+        let short = vec![download(4.0, 0.0, 4, None)];
+        let rows = [("long", &Ok(long)), ("short", &Ok(short)), ("slow", &Err(TooSlow(20.9).to_string()))];
         let workload = Workload { files: 4, file_bytes: 250_000_000, connections: 0 };
         let text = table(&CASES[0], workload, rows.into_iter());
         let rows = "| long | 10.0 (9.0-16.0) | 0.80 | 2.0 | 30 | 9 |\n| short | 4.0 | 2.00 | 0.0 | 4 | - |\n\
-                    | broken | failed | - | - | - | - |\n";
+                    | slow | more than 20 | - | - | - | - |\n";
         assert!(text.contains("The link alone needs 8.0 s.") && text.ends_with(rows), "{text}");
     }
 }
