@@ -141,6 +141,9 @@ impl Dialer {
         found.retain(|address| !lock(tried).contains(address));
         loop {
             let connected = self.pending.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)).await;
+            if connected.is_err() {
+                self.resolver.forget(to.next_hop());
+            }
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
             lock(tried).push(remote.address());
             // A load balancer may complete the handshake for a server that is silent, so this is no answer yet.

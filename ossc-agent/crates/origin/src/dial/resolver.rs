@@ -40,6 +40,14 @@ impl Resolver {
         self.resolve_with(host, async { Ok(tokio::net::lookup_host(host).await?.collect()) }).await
     }
 
+    /// Drops the answer for a host, because none of its addresses takes connections. The server may have moved.
+    pub(super) fn forget(&self, host: (&str, u16)) {
+        // A look-up that holds the lock brings a new answer anyway.
+        if let Ok(mut latest) = self.latest(host).try_lock() {
+            *latest = None;
+        }
+    }
+
     async fn resolve_with(
         &self,
         host: (&str, u16),
