@@ -148,9 +148,9 @@ fn a_container_is_stopped_while_its_agent_is_dead() -> anyhow::Result<()> {
 #[test]
 fn a_command_that_does_not_end_leaves_no_zeros_to_other_readers() -> anyhow::Result<()> {
     let site = slow_site()?;
-    let ignore = ["sh", "-c", "trap '' TERM; sleep 1000"];
+    let ignore = ["sh", "-c", "trap '' TERM; echo trapped; sleep 1000"];
     let mut agent = in_container(&site, FIRST_PROCESSES[0]).command(ignore).spawn()?;
-    agent.wait_for("command_started")?;
+    agent.output().wait_for("the trap", TIMEOUT, |event| event.line() == "trapped")?;
     let reader = held_reader(&site, &agent)?;
     let first = child(agent.process().pid()?, FIRST_PROCESSES[0])?;
     ensure!(!stop(&mut agent, first, EVICTION)?, "the command ended");
