@@ -152,7 +152,11 @@ impl<S: Source + 'static> Worker<S> {
                     self.shared.store.files().first().map_or(0, |file| file.layout().block_size().bytes());
                 let bytes = connections
                     .with(|path| self.request_sizer.next_request_bytes(path, block, fastrand::f64()));
-                return queue.next(bytes, slot, has_no_peers).await;
+                tokio::select! {
+                    biased;
+                    work = queue.next(bytes, slot, has_no_peers) => return work,
+                    () = connections.role_changed(number, role) => continue,
+                }
             }
             let takes_parts =
                 role == Role::Spare && !connections.with(|path| path.is_backing_off(Instant::now()));

@@ -67,8 +67,10 @@ const LONG_REQUEST_TIME: (u32, Duration) = (100, Duration::from_secs(20));
 /// With a lower maximum of connections, requests are never that long, because readers wait for their end.
 const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
 
-/// One in this many connections may be preempted after each round with a queue.
-const PREEMPTION_RATIO: u32 = 10;
+/// Fewest connections that a full link keeps. They use it while one of them waits for a response or recovers from a loss.
+const MIN_CONGESTED_LIMIT: u32 = 4;
+/// One in this many connections may be preempted after each round with a queue, and after each one of overload.
+const PREEMPTION_RATIO: (u32, u32) = (10, 4);
 /// A NAT or firewall limits the connections if one in this many of the limit gets no answer. Loss hits far fewer.
 const UNANSWERED_RATIO: u32 = 8;
 /// Time from such a limit to the next probe, which meets it again.
@@ -295,8 +297,10 @@ impl ConnectionController {
             Some(Advice::Use(limit)) => self.settle(limit, Probe::More, now),
             Some(Advice::Shed(limit)) => {
                 (self.is_link_full, self.is_presumed_distant) = (true, false);
-                self.preemptions = busy.div_ceil(PREEMPTION_RATIO);
-                self.settle(limit.max(self.initial).min(self.limit), Probe::More, now);
+                let is_overloaded = self.congestion.is_overloaded(2);
+                self.preemptions =
+                    busy.div_ceil(if is_overloaded { PREEMPTION_RATIO.1 } else { PREEMPTION_RATIO.0 });
+                self.settle(limit.max(MIN_CONGESTED_LIMIT).min(self.limit), Probe::More, now);
             }
         }
     }

@@ -15,7 +15,7 @@ use ossc_flow::ConnectionController;
 
 /// Shortest rest of a request that is preempted, and the same in round trips.
 const MIN_TIME_LEFT: (Duration, u32) = (Duration::from_secs(1), 15);
-/// Round trips that a load must still take for its connections to be shed at once, which costs about one.
+/// Round trips that a load must still take for its initial connections to be shed at once, which costs about one.
 const MIN_LOAD_LEFT: u32 = 50;
 /// Time by which a lost SYN has been sent again and answered: the first timeout is 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
@@ -81,8 +81,10 @@ impl Transfer<'_> {
         }
         let part_bytes = match congested_rate {
             Some(rate) => {
+                let is_long =
+                    || shared.queue.missing_bytes() >= bytes_in(rate, rtt.saturating_mul(MIN_LOAD_LEFT));
                 let is_shed = shared.connections.role(number) != Role::Active
-                    && shared.queue.missing_bytes() >= bytes_in(rate, rtt.saturating_mul(MIN_LOAD_LEFT))
+                    && (shared.connections.is_surplus(number) || is_long())
                     && shared.connections.with(ConnectionController::take_preemption);
                 is_shed.then_some(self.layout.block_size().bytes())?
             }

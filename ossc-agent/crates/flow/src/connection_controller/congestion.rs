@@ -1,5 +1,7 @@
 //! Tells a full link from a lossy path by queueing delay and packet loss.
 //!
+//! The signals of each round give one of three results:
+//!
 //! | queue | loss | path | advice |
 //! |---|---|---|---|
 //! | yes | yes, or the queue is longer than the round trip | the link is full | shed the connections that only fill the queue, as TCP Vegas does with its window |
@@ -217,7 +219,7 @@ impl CongestionDetector {
     }
 
     /// Whether the queue stands and this many rounds had heavy loss.
-    fn is_overloaded(&self, rounds: usize) -> bool {
+    pub(super) fn is_overloaded(&self, rounds: usize) -> bool {
         self.is_full && self.history.iter().rev().take(rounds).all(|round| round.out_of_order >= HEAVY_LOSS)
     }
 

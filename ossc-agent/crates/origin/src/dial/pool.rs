@@ -14,6 +14,10 @@ use ossc_sys::socket::Remote;
 
 /// How long a connection stays in the pool. S3 ends those without a request after 20 s ("RequestTimeout").
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
+/// After this time, a connection stays only if it is one of the latest `KEPT`. A load takes those that it needs at its start, and
+/// the others would occupy places in a NAT.
+const SURPLUS_IDLE_TIME: Duration = Duration::from_secs(4);
+const KEPT: usize = 2;
 
 /// Idle connections, the latest last. There are no more than were opened ahead or were in use at the same time.
 #[derive(Default)]
@@ -29,12 +33,22 @@ struct IdleConnection {
 impl ConnectionPool {
     /// Keeps a connection on which no response is outstanding. A task of the calling runtime closes it in time.
     pub(crate) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream) {
-        let until = Instant::now() + MAX_IDLE_TIME;
-        lock(&self.0).push(IdleConnection { to: to.clone(), source: source.cloned(), stream, until });
+        let mut idle = lock(&self.0);
+        // Under the lock, so that the connections are in the order of their times.
+        let now = Instant::now();
+        let until = now + MAX_IDLE_TIME;
+        idle.push(IdleConnection { to: to.clone(), source: source.cloned(), stream, until });
+        drop(idle);
         let pool = Arc::downgrade(&self.0);
         tokio::spawn(async move {
-            tokio::time::sleep_until(until).await;
-            pool.upgrade().iter().for_each(|pool| lock(pool).retain(|idle| idle.until > until));
+            for (at, kept) in [(now + SURPLUS_IDLE_TIME, KEPT), (until, 0)] {
+                tokio::time::sleep_until(at).await;
+                let Some(pool) = pool.upgrade() else { return };
+                let mut pool = lock(&pool);
+                let expired = pool.iter().take_while(|idle| idle.until <= until).count();
+                let closed = expired.min(pool.len().saturating_sub(kept));
+                pool.drain(..closed);
+            }
         });
     }
 
@@ -94,7 +108,12 @@ mod tests {
         pool.put(&to, None, latest);
         assert_eq!(pool.take(&to, None).unwrap().local_address(), Some(accepted[1].1));
 
+        for _ in 0..2 * KEPT {
+            dialer.connect_ahead(&to).await;
+        }
         tokio::time::pause();
+        tokio::time::sleep(2 * SURPLUS_IDLE_TIME).await;
+        assert_eq!(lock(&pool.0).len(), KEPT);
         tokio::time::sleep(2 * MAX_IDLE_TIME).await;
         assert!(lock(&pool.0).is_empty());
     }
