@@ -112,11 +112,6 @@ impl Connections {
         (if limit.is_paused { 0 } else { limit.active }, self.max)
     }
 
-    /// The highest number of active connections so far.
-    pub(super) fn peak(&self) -> u32 {
-        self.limit.borrow().peak
-    }
-
     /// The connections that are always spare.
     pub(super) fn reserved(&self) -> Range<u32> {
         reserved(self.max)

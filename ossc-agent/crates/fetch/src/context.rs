@@ -141,12 +141,11 @@ impl FetchContext {
 
     /// How readers of this file get their bytes in parts. `None` if whole blocks do.
     pub(super) fn part_policy(&self, file: &File) -> Option<PartPolicy> {
-        let peak_connections = self.connections.peak();
         let path = self.connections.with(|path| PathEstimate {
             is_distant: path.is_distant() || self.has_early_readers && path.may_be_distant(),
             latency: path.latency(),
             speed: path.speed(),
-            peak_connections,
+            is_presumed_distant: path.is_presumed_distant(),
         });
         PartPolicy::new(file.layout().block_size(), path).filter(|_| !self.has_copy)
     }

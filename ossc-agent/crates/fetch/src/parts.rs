@@ -16,9 +16,6 @@ use ossc_base::{BlockIndex, BlockSize, ByteRange, Extent, FileId, Layout};
 const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
 /// A block of up to 2 MiB that a near store sends within this time is not hedged, so that its bytes are fetched once.
 const MAX_SMALL_BLOCK_TIME: Duration = Duration::from_secs(1);
-/// From this many connections on, a reader of a small block would wait long for its share of a slow link. With fewer, whole
-/// blocks are better: a restart fetches the parts of an incomplete block again.
-const MANY_CONNECTIONS: u32 = 32;
 /// Smallest size of the parts into which a long read is divided.
 const MIN_PART_BYTES: u64 = 512 << 10;
 /// Most bytes that may be hedged in a row. One read takes at most a quarter of what is left, so that short ones find some.
@@ -57,8 +54,8 @@ pub(super) struct PathEstimate {
     pub(super) latency: Duration,
     /// Bytes per second of one connection; `None` before the first bytes.
     pub(super) speed: Option<f64>,
-    /// The highest number of active connections so far.
-    pub(super) peak_connections: u32,
+    /// The first response was late, and no quick one has followed.
+    pub(super) is_presumed_distant: bool,
 }
 
 impl PartPolicy {
@@ -69,7 +66,7 @@ impl PartPolicy {
         let is_slow = bytes_in(MAX_BLOCK_TIME).is_none_or(|bytes| bytes < block.bytes());
         let is_very_slow = bytes_in(MAX_SMALL_BLOCK_TIME).is_some_and(|bytes| bytes < block.bytes());
         let may_hedge = path.is_distant || is_very_slow || is_slow && block > BlockSize::MIN_AUTOMATIC;
-        let has_parts = may_hedge || is_slow && path.peak_connections >= MANY_CONNECTIONS;
+        let has_parts = may_hedge || is_slow && path.is_presumed_distant;
         let part_bytes = MIN_PART_BYTES.max(bytes_in(path.latency).unwrap_or(0));
         has_parts.then_some(Self { part_bytes, may_hedge })
     }
@@ -329,20 +326,20 @@ mod tests {
     fn the_time_of_a_block_decides_on_parts_and_hedging() {
         let (small, large) = (BlockSize::MIN_AUTOMATIC, BlockSize::MAX);
         let (whole, parts, hedging) = (None, Some(false), Some(true));
-        for (block, is_distant, peak_connections, speed, expected) in [
-            (small, false, 32, Some(50e6), whole),
-            (small, false, 32, Some(40e6), parts),
-            (small, false, 32, Some(2.2e6), parts),
-            (small, false, 32, None, parts),
-            (small, false, 8, None, whole),
-            (small, false, 8, Some(2.2e6), whole),
-            (small, false, 8, Some(2e6), hedging),
-            (small, true, 8, Some(1e9), hedging),
-            (large, false, 8, Some(350e6), whole),
-            (large, false, 8, Some(320e6), hedging),
-            (large, false, 8, None, hedging),
+        for (block, is_distant, is_presumed_distant, speed, expected) in [
+            (small, false, true, Some(50e6), whole),
+            (small, false, true, Some(40e6), parts),
+            (small, false, true, Some(2.2e6), parts),
+            (small, false, true, None, parts),
+            (small, false, false, None, whole),
+            (small, false, false, Some(2.2e6), whole),
+            (small, false, false, Some(2e6), hedging),
+            (small, true, false, Some(1e9), hedging),
+            (large, false, false, Some(350e6), whole),
+            (large, false, false, Some(320e6), hedging),
+            (large, false, false, None, hedging),
         ] {
-            let path = PathEstimate { is_distant, speed, peak_connections, ..PathEstimate::default() };
+            let path = PathEstimate { is_distant, speed, is_presumed_distant, ..PathEstimate::default() };
             let may_hedge = PartPolicy::new(block, path).map(|policy| policy.may_hedge);
             assert_eq!(may_hedge, expected, "{block:?} {path:?}");
         }

@@ -55,6 +55,8 @@ const SMALL_STEP: f64 = 1.25;
 /// Bytes per second of a connection below which more are never tried: less than the lowest limit that OSS lets a user set
 /// for a request (`x-oss-traffic-limit`, 100 KiB/s).
 const MIN_SPEED: f64 = 65_536.0;
+/// Bytes or seconds of bodies from which their speed counts. The time of a tiny body is that of this machine, not of the path.
+const MIN_SAMPLE: (f64, f64) = (65_536.0, 0.5);
 /// Shortest duration of a request. At 100 Gbit/s with 32 MiB each, some 400 requests per second are sent, far below the
 /// limit of OSS: 10 000 for an account (2 000 for sequential keys).
 const MIN_REQUEST_TIME: Duration = Duration::from_millis(100);
@@ -167,6 +169,12 @@ impl ConnectionController {
         self.latency.is_distant()
     }
 
+    /// Whether the first response was late, and no quick one has followed. This is known sooner than [`Self::is_distant`].
+    #[must_use]
+    pub fn is_presumed_distant(&self) -> bool {
+        self.is_presumed_distant
+    }
+
     /// Whether no response has been quick so far. That is also the case while this machine is very busy.
     #[must_use]
     pub fn may_be_distant(&self) -> bool {
@@ -203,10 +211,11 @@ impl ConnectionController {
         self.congestion.is_lossy()
     }
 
-    /// Bytes per second of one body; `None` before the first bytes.
+    /// Bytes per second of one body; `None` until enough bytes have arrived.
     #[must_use]
     pub fn speed(&self) -> Option<f64> {
-        (self.recent.1 > 0.0).then(|| self.recent.0 / self.recent.1)
+        let (bytes, seconds) = self.recent;
+        (seconds > 0.0 && (bytes >= MIN_SAMPLE.0 || seconds >= MIN_SAMPLE.1)).then(|| bytes / seconds)
     }
 
     /// The same for a connection that is added now, if it has to share the link with the others.

@@ -127,3 +127,12 @@ fn many_unanswered_dials_reduce_the_limit_once_and_a_lost_syn_does_not() {
     path.controller.on_unanswered_dials(1, true, 120, path.now);
     assert_eq!(path.controller.limit(), 105);
 }
+
+#[test]
+fn a_tiny_body_tells_no_speed() {
+    let (mut controller, now) = (ConnectionController::new(64, 2), Instant::now());
+    controller.on_bytes(77, Duration::from_micros(100), now, 1, now);
+    assert_eq!(controller.speed(), None);
+    controller.on_bytes(1 << 20, Duration::from_millis(10), now, 1, now);
+    assert!(controller.speed() > Some(100e6), "{controller:?}");
+}
