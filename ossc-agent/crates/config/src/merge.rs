@@ -170,7 +170,10 @@ impl Layers<'_> {
             })
             .collect();
         for (_, key, text) in &variables {
-            set(&mut all, key, Json::String((*text).to_owned().into()));
+            let value = Json::String((*text).to_owned().into());
+            // As a list of one, so that a comma in a comment does not divide it.
+            let has_comments = *key == "peers.seeds" && text.contains('#');
+            set(&mut all, key, if has_comments { Json::Array(vec![value]) } else { value });
         }
         let flags = if is_in_first { self.flags.clone() } else { without_store(self.flags) };
         for name in flags.given("") {

@@ -28,7 +28,7 @@ pub struct PeerFlags {
 
     /// Addresses of other nodes, HOST:PORT, comma-separated; a name may have many addresses, and this node may be among
     /// them [JSON: peers.seeds]
-    #[arg(id = "peers_seeds", long = "peers", value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(id = "peers_seeds", long = "peers", value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
 
     /// How other nodes are found [JSON: peers.discovery] [default: gossip]
@@ -265,6 +265,7 @@ mod tests {
             "[[::1]:1 node-b:2]",
             "- '[::1]:1'\n- node-b:2",
             "# rack 1\n[::1]:1 # first\n#old:3\nnode-b:2",
+            "# retired: old:3, old:4\n[::1]:1 # first, of two\nnode-b:2",
             "http://[::1]:1/ http://node-b:2",
         ] {
             assert_eq!(seeds_of(text).unwrap(), ["[::1]:1", "node-b:2"], "{text}");
