@@ -16,7 +16,7 @@ use super::nic_balancer::NicBalancer;
 use super::parts::{PartPolicy, PathEstimate};
 use super::peer_source;
 use super::queue::Queue;
-use super::rate_limit::{ClusterRateLimiter, RateLimiter};
+use super::rate_limit::{ClusterRateLimiter, RateLimiter, max_reads};
 use super::request_size;
 use super::retry::RetryPolicy;
 use super::scheduler::BlockScheduler;
@@ -46,6 +46,8 @@ pub(super) struct FetchContext {
     pub(super) min_shares: u32,
     /// Number of connections that are active for peers, besides those for the object store.
     pub(super) peer_slots: u32,
+    /// Most reads from the object store among peers, by the rate limit of the cluster.
+    pub(super) max_origin_reads: u32,
     /// Permits to keep a whole block from a peer in memory.
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
@@ -107,6 +109,9 @@ impl FetchContext {
         let limit = process::raise_nofile_limit().unwrap_or(0);
         let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);
         let by_descriptors = u32::try_from(free / DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
+        let block = store.files().iter().map(|file| file.layout().block_size().bytes()).max();
+        let by_rate =
+            config.origin_max_rate.zip(block).map_or(u32::MAX, |(rate, block)| max_reads(rate, block));
         let max = config.max_connections.get().min(by_descriptors.max(connections.get()));
         Self {
             checksums: Checksums::new(store.files().len()),
@@ -121,6 +126,7 @@ impl FetchContext {
             connections: Connections::new(max, config.threads.get(), config.is_paused),
             min_shares: connections.get(),
             peer_slots: if peers.is_some() { config.peer_slots() } else { 0 },
+            max_origin_reads: by_rate,
             block_buffers: Semaphore::new(peer_source::BLOCK_BUFFERS),
             has_begun: AtomicBool::new(false),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),

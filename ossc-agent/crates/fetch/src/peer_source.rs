@@ -141,7 +141,7 @@ impl FetchContext {
         self.queue.set_connections(active.max(self.min_shares));
         if let Some(peers) = &self.peers {
             let left_by_peers = self.connections.reserved().start.saturating_sub(self.peer_slots);
-            peers.set_origin_slots(active.min(left_by_peers).max(1));
+            peers.set_origin_slots(active.min(left_by_peers).min(self.max_origin_reads).max(1));
             self.queue.wake();
         }
     }

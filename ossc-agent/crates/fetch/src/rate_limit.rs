@@ -107,6 +107,17 @@ impl ClusterRateLimiter {
     }
 }
 
+/// Most requests at a time, for blocks of this size, under a limit in bytes per second. The store fills the socket of each request
+/// whatever the limit is, so all of them together hold no more than it allows in some seconds.
+pub(super) fn max_reads(bytes_per_second: NonZeroU64, block_bytes: u64) -> u32 {
+    const SECONDS: u64 = 4;
+    /// About the largest receive window by default (`tcp_rmem`, tcp(7)).
+    const WINDOW_BYTES: u64 = 4 << 20;
+    const MIN_READS: u32 = 4;
+    let reads = bytes_per_second.get().saturating_mul(SECONDS) / block_bytes.clamp(1, WINDOW_BYTES);
+    u32::try_from(reads).unwrap_or(u32::MAX).max(MIN_READS)
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
