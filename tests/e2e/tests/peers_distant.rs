@@ -76,3 +76,17 @@ fn a_page_arrives_before_its_block_whichever_node_owns_that() -> anyhow::Result<
     agents.into_iter().try_for_each(|agent| agent.terminate()?.expect_status(exit::OK))?;
     cluster.nodes().try_for_each(|node| cluster.verify_files(node))
 }
+
+#[test]
+fn a_node_does_not_wait_for_a_peer_that_gets_nothing_from_the_store() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config { rate: 20_000_000, ..Config::default() }, shards(2, 32 * MIB))?;
+    let agent = |node| cluster.agent(node).option("--block-size", "256K").option("--peers-discovery", "list");
+    // It answers its peer as a healthy node does, and would need hours for its half.
+    let straggler = agent(1).option("--origin-max-rate", "1K").spawn()?;
+    straggler.wait_for(FILES_VISIBLE)?;
+    let healthy = agent(0).spawn()?;
+    healthy.wait_for("peer_straggles")?;
+    healthy.wait_for(ALL_COMPLETE)?;
+    cluster.verify_files(0)?;
+    [straggler, healthy].into_iter().try_for_each(|agent| agent.interrupt()?.expect_status(exit::OK))
+}

@@ -142,6 +142,13 @@ impl PeerScheduler {
         if *outcome == RequestOutcome::NotHere {
             self.files.set_available(at, node, false);
         }
+        if *outcome == RequestOutcome::NotYet && self.stragglers.on_not_yet(node, bytes, lookup.began, now) {
+            tracing::info!(
+                event = "peer_straggles",
+                node = %self.name(node),
+                "a peer reads from the store far more slowly than this node, or not at all; other nodes read its blocks"
+            );
+        }
         self.ownership.expire();
         self.nodes[node].on_answer(outcome, bytes, now)
     }

@@ -37,6 +37,7 @@ pub mod scheduler;
 mod server;
 mod smart_ban;
 mod stats;
+mod straggler;
 mod stream;
 #[cfg(test)]
 mod tests;

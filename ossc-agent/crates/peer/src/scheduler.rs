@@ -22,6 +22,7 @@ use super::id::{Name, ObjectId};
 use super::origin_limit::{OriginLimit, OriginMeter, OriginReport};
 use super::placement::Ranks;
 use super::stats::PeerStats;
+use super::straggler::StragglerDetector;
 use ossc_base::{BlockIndex, FileId, Layout};
 
 /// Time after which a block that no peer delivers may be read from the origin, within the budget. It is eight times the
@@ -50,6 +51,7 @@ pub struct PeerScheduler {
     pub(super) budget: OriginFallbackBudget,
     pub(super) origin_limit: OriginLimit,
     origin_meter: OriginMeter,
+    pub(super) stragglers: StragglerDetector,
     /// Bytes that were requested from the origin for readers, besides their blocks.
     hedged_bytes: u64,
     pub(super) stats: PeerStats,
@@ -78,6 +80,7 @@ impl PeerScheduler {
             budget: OriginFallbackBudget::new(files.total_bytes(), files.max_block_bytes(), now),
             origin_limit: OriginLimit::new(now),
             origin_meter: OriginMeter::default(),
+            stragglers: StragglerDetector::new(),
             hedged_bytes: 0,
             stats: PeerStats::default(),
             settings,
@@ -99,7 +102,12 @@ impl PeerScheduler {
     /// Updates a peer from its announcement. None if the announcement is from this node itself, or the table is full.
     pub fn on_announcement(&mut self, announcement: PeerAnnouncement, now: Instant) -> Option<NodeIndex> {
         self.ownership.expire();
-        self.nodes.on_announcement(announcement, &mut self.files, self.settings.zone.as_ref(), now)
+        let load = announcement.origin.map(|report| report.load);
+        let node =
+            self.nodes.on_announcement(announcement, &mut self.files, self.settings.zone.as_ref(), now)?;
+        let weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
+        self.stragglers.on_report(node, load, weight, now);
+        Some(node)
     }
 
     /// Removes a peer that has left according to the membership.
@@ -172,6 +180,7 @@ impl PeerScheduler {
     pub fn measure_origin(&mut self, bytes: u64, now: Instant) {
         self.refresh(now);
         let load = self.origin_meter.measure(bytes, self.in_flight.origin_count(), now);
+        self.stragglers.on_own_load(load);
         self.origin_limit.on_load(load, self.settings.origin_slots, now);
     }
 
@@ -214,9 +223,10 @@ impl PeerScheduler {
         self.ownership.ranks(&self.files, at)
     }
 
-    /// Usable node with the best rank.
+    /// Usable node with the best rank. Stragglers come last.
     pub(super) fn owner(&self, ranks: Ranks, now: Instant) -> Option<NodeIndex> {
-        ranks.into_iter().flatten().find(|node| self.nodes.is_usable(*node, now))
+        let usable = || ranks.into_iter().flatten().filter(|node| self.nodes.is_usable(*node, now));
+        usable().find(|node| !self.stragglers.is_straggler(*node)).or_else(|| usable().next())
     }
 
     /// Usable peers that have the block.
@@ -226,7 +236,7 @@ impl PeerScheduler {
     }
 
     /// Whether this node is to read the block from the origin because of its rank: no peer has the block, and all
-    /// nodes with a better rank are unusable.
+    /// nodes with a better rank are unusable or stragglers.
     pub(super) fn is_assigned_to_me(&mut self, at: BlockId, now: Instant) -> bool {
         let ranks = self.ranks(at);
         ranks.contains(&Some(NodeIndex::ME))

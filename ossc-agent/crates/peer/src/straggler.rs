@@ -1,0 +1,110 @@
+//! Detects owners that read the store far more slowly than this node, or not at all.
+//!
+//! Pure; part of [`PeerScheduler`], which gives the blocks of such a straggler to their backups (speculative execution). The
+//! straggler is not told. It goes on with the blocks that no peer has yet, so its reports show when it has recovered.
+//!
+//! [`PeerScheduler`]: super::scheduler::PeerScheduler
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::cluster_state::NodeIndex;
+use super::origin_limit::OriginLoad;
+use super::scheduler::FALLBACK_TIMEOUT;
+
+/// This node is at least so many times as fast as a straggler. Equal nodes differ by up to half of that for a while.
+const MIN_SPEEDUP: f64 = 3.0;
+
+/// Compares the reports of peers with this node's own measurements.
+pub(super) struct StragglerDetector {
+    /// Highest throughput of this node, in bytes per second.
+    peak_rate: f64,
+    /// Bytes per second of one of its latest reads. Infinite if they ended before they were measured.
+    speed: f64,
+    /// Since when all reports of a peer are slow. Those of a peer without work are, too.
+    slow_since: BTreeMap<NodeIndex, Instant>,
+    stragglers: BTreeSet<NodeIndex>,
+}
+
+impl StragglerDetector {
+    pub(super) fn new() -> Self {
+        Self {
+            peak_rate: 0.0,
+            speed: f64::INFINITY,
+            slow_since: BTreeMap::new(),
+            stragglers: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn is_straggler(&self, node: NodeIndex) -> bool {
+        self.stragglers.contains(&node)
+    }
+
+    /// Records the load of this node.
+    pub(super) fn on_own_load(&mut self, OriginLoad { reads, rate }: OriginLoad) {
+        self.peak_rate = self.peak_rate.max(rate);
+        if reads > 0.0 || rate > 0.0 {
+            self.speed = rate / reads;
+        }
+    }
+
+    /// Records the load of a peer, which has `weight` times the weight of this node. A low throughput alone may be a small part
+    /// of a shared path, and slow reads alone may be many that fill the peer's own path.
+    pub(super) fn on_report(&mut self, node: NodeIndex, load: Option<OriginLoad>, weight: f64, now: Instant) {
+        let is_slow = |load: OriginLoad| {
+            let rate = load.rate * MIN_SPEEDUP;
+            rate <= self.peak_rate * weight && rate / load.reads.max(1.0) < self.speed
+        };
+        if load.is_some_and(is_slow) {
+            self.slow_since.entry(node).or_insert(now);
+        } else {
+            self.slow_since.remove(&node);
+            self.stragglers.remove(&node);
+        }
+    }
+
+    /// Records that a peer still lacks a block of `bytes` that this node has wanted since `began`. True if that makes it a
+    /// straggler: it has been slow for as long as this node would need for the block.
+    pub(super) fn on_not_yet(&mut self, node: NodeIndex, bytes: u64, began: Instant, now: Instant) -> bool {
+        let own_time = Duration::try_from_secs_f64(bytes as f64 / self.speed).unwrap_or(Duration::MAX);
+        let waited = self.slow_since.get(&node).map(|since| now.saturating_duration_since(began.max(*since)));
+        waited >= Some(own_time.max(FALLBACK_TIMEOUT)) && self.stragglers.insert(node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeIndex = NodeIndex(1);
+
+    fn load((reads, megabytes): (f64, f64)) -> OriginLoad {
+        OriginLoad { reads, rate: megabytes * 1e6 }
+    }
+
+    #[test]
+    fn only_a_peer_that_is_slower_in_both_ways_is_a_straggler_until_it_recovers() {
+        for (case, own, peer, weight, expected) in [
+            ("no path", (8.0, 8.0), (8.0, 0.0), 1.0, true),
+            ("full disk", (8.0, 8.0), (0.0, 0.0), 1.0, true),
+            ("slow path", (8.0, 8.0), (8.0, 2.0), 1.0, true),
+            ("own reads too short to be measured", (0.0, 0.0), (8.0, 0.0), 1.0, true),
+            ("slow path that the peer announces", (8.0, 8.0), (8.0, 2.0), 0.25, false),
+            ("small part of a shared path", (8.0, 8.0), (2.0, 2.0), 1.0, false),
+            ("many reads on an equal path", (2.0, 8.0), (32.0, 8.0), 1.0, false),
+            ("outage for all", (8.0, 0.0), (8.0, 0.0), 1.0, false),
+        ] {
+            let (mut detector, began) = (StragglerDetector::new(), Instant::now());
+            detector.on_own_load(load(own));
+            detector.on_own_load(OriginLoad::default());
+            detector.on_report(PEER, Some(load(peer)), weight, began);
+            assert!(!detector.on_not_yet(PEER, 1 << 20, began, began + FALLBACK_TIMEOUT / 2), "{case}");
+            let later = began + FALLBACK_TIMEOUT;
+            assert!(!detector.on_not_yet(PEER, 1 << 20, later, later), "{case}: the peer had no work");
+            detector.on_not_yet(PEER, 1 << 20, began, later);
+            assert_eq!(detector.is_straggler(PEER), expected, "{case}");
+            detector.on_report(PEER, Some(load((8.0, 8.0))), weight, later);
+            assert!(!detector.is_straggler(PEER), "{case}");
+        }
+    }
+}
