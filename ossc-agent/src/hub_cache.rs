@@ -27,6 +27,7 @@ use self::contents::shared_blobs;
 pub(crate) use self::contents::{Contents, path};
 pub(crate) use self::files::HubFiles;
 use self::folder::Folder;
+pub(crate) use self::folder::may_write;
 use self::hand_over::{Listed, prepare, remove_replaced};
 pub(crate) use self::hand_over::{hand_over, leave, take_back, unstage};
 use self::index::Index;

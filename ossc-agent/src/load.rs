@@ -11,6 +11,7 @@ mod peer_bridge;
 mod pending_files;
 mod publisher;
 pub(crate) mod shards;
+mod target;
 
 use std::fs;
 use std::sync::Arc;
@@ -68,9 +69,13 @@ pub(crate) async fn lay_out(
 ) -> Result<Layout, Error> {
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
-    if required_descriptors(&listing.objects, config.store.block_size) > limit {
+    let has_descriptors = required_descriptors(&listing.objects, config.store.block_size) <= limit;
+    // A gate needs a descriptor of each file, and so does the move into a cache.
+    if !has_descriptors && (!start.is_download || destination.moves_files()) {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
+    // A file may take a second descriptor for its journal.
+    let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
     let shards = ShardCheck::of(config, destination, &listing);
     let start = destination.start_options(&listing, start)?;
     let Listing { objects, excluded, is_recorded, hub } = listing;
@@ -80,17 +85,26 @@ pub(crate) async fn lay_out(
         keep_edited,
         is_offline: is_recorded,
         locations: locations(config),
+        descriptors: kept.filter(|_| !has_descriptors),
+        owner: config.caller,
         ..start
     };
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.store };
-    let (sender, opened) = oneshot::channel();
-    let open = move || drop(sender.send(Store::open_with(&files, objects, start)));
-    let failed = ossc_sys::Error::context("start the thread that lays out the files");
-    thread::Builder::new().name("ossc-layout".into()).spawn(open).map_err(failed)?;
-    let panicked = |_| std::io::Error::other("the thread panicked");
-    let store = opened.await.map_err(panicked).map_err(ossc_sys::Error::context("lay out the files"))??;
+    let store = on_thread(move || Store::open_with(&files, objects, start)).await??;
     log_store_report(store.report(), started);
-    Ok(Layout { store: Arc::new(store), destination: destination.clone(), shards, hub })
+    Ok(Layout { store: Arc::new(store), destination: destination.clone(), shards, hub, has_descriptors })
+}
+
+/// Does work that may read all files, on a thread that the end of the process does not wait for.
+async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    let (sender, done) = oneshot::channel();
+    let failed = ossc_sys::Error::context("start the thread that lays out the files");
+    thread::Builder::new()
+        .name("ossc-layout".into())
+        .spawn(move || drop(sender.send(work())))
+        .map_err(failed)?;
+    let panicked = |_| std::io::Error::other("the thread panicked");
+    Ok(done.await.map_err(panicked).map_err(ossc_sys::Error::context("lay out the files"))?)
 }
 
 /// Files that are laid out. The new ones are hidden.
@@ -99,6 +113,8 @@ pub(crate) struct Layout {
     destination: Destination,
     shards: ShardCheck,
     hub: Option<HubFiles>,
+    /// Every file stays open, as uploads to peers require.
+    has_descriptors: bool,
 }
 
 /// How a load fetches.
@@ -140,8 +156,14 @@ impl Layout {
     }
 
     fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load, Error> {
-        let Self { store, destination, shards, hub } = self;
-        let peers = match (options.peers != PeerUse::Off)
+        let Self { store, destination, shards, hub, has_descriptors } = self;
+        if !has_descriptors && config.peers.is_some() {
+            tracing::warn!(
+                event = "peers_unavailable",
+                "downloading without peers, which need a descriptor for each file; raise the limit (ulimit -n)"
+            );
+        }
+        let peers = match (options.peers != PeerUse::Off && has_descriptors)
             .then(|| peer_bridge::start(config, &store, options.audit))
         {
             Some(Err(error)) if options.peers == PeerUse::Optional => {

@@ -33,11 +33,14 @@ const fn needs(program: &'static str, package: &'static str, purpose: &'static s
     Dependency { program, package, purpose }
 }
 
-const TEST_DEPENDENCIES: [Dependency; 14] = [
+const TEST_DEPENDENCIES: [Dependency; 17] = [
     needs("cc", "gcc", "links all programs and compiles the C code of ring"),
     needs("mkfs.ext4", "e2fsprogs", "ext4 for the reader tests"),
     needs("mkfs.xfs", "xfsprogs", "xfs for the reader tests"),
     needs("mkfs.btrfs", "btrfs-progs", "btrfs for the reader tests"),
+    needs("mkfs.exfat", "exfatprogs", "exFAT, which has no owners, modes or hard links"),
+    needs("mount.exfat-fuse", "exfat-fuse", "mounts exFAT on any kernel"),
+    needs("bindfs", "bindfs", "dictates owners and modes as a share does"),
     needs("losetup", "mount", "loop devices for these file systems"),
     needs("ip", "iproute2", "network namespaces and shaped links"),
     needs("nft", "nftables", "drops connections as a full NAT does"),

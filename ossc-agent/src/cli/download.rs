@@ -13,11 +13,12 @@ use crate::agent::{self, Outcome};
 use crate::load::download::{Download as Downloaded, DownloadOptions};
 use crate::load::unverified_note;
 use ossc_base::ByteSize;
-use ossc_config::{AccessFlags, Flags, LogLevel, Process};
+use ossc_config::{AccessFlags, Flags, LogLevel, OnChange, Process};
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those for access to the store.
-const SHOWN: [&str; 6] = ["fsync", "vcpus", "workers", "bandwidth_limit", "request_tries", "log_format"];
+const SHOWN: [&str; 7] =
+    ["fsync", "keep_edited", "vcpus", "workers", "bandwidth_limit", "request_tries", "log_format"];
 
 /// Arguments of `ossc-agent download`.
 #[derive(Debug, Args)]
@@ -27,8 +28,17 @@ pub(super) struct Download {
     source: String,
 
     /// Directory for the files [default: for a hub its cache, for one object the current directory, else the last name in
-    /// SOURCE]
+    /// SOURCE]. One object also takes a file name with its extension
+    #[arg(conflicts_with = "model_dir")]
     dir: Option<PathBuf>,
+
+    /// The same as --credentials anonymous
+    #[arg(long, conflicts_with = "credentials")]
+    no_sign_request: bool,
+
+    /// Accepted for users of `aws s3 cp`; a folder is always downloaded with all that is below it
+    #[arg(long = "recursive", hide = true)]
+    _recursive: bool,
 
     #[command(flatten)]
     access: AccessFlags,
@@ -52,12 +62,18 @@ impl Download {
     pub(super) fn run(self) -> Exit {
         let started = Instant::now();
         let AccessFlags(given) = self.access;
-        let options = DownloadOptions { names_folder: self.dir.is_none(), idle_timeout: None };
+        if let Some((option, advice)) = unusable_option(&given) {
+            print_message(format_args!("download cannot use {option}; {advice}"));
+            return Exit::USAGE;
+        }
+        let dir = self.dir.or(given.model_dir);
+        let options = DownloadOptions { names_folder: dir.is_none(), idle_timeout: None };
         // A terminal shows a progress bar.
         let level = if io::stderr().is_terminal() { LogLevel::Warn } else { LogLevel::Info };
         let flags = Flags {
             from: std::iter::once(self.source).chain(given.from).collect(),
-            model_dir: self.dir,
+            model_dir: dir,
+            credentials: self.no_sign_request.then(|| "anonymous".to_owned()).or(given.credentials),
             process: Process::Download,
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
@@ -76,6 +92,33 @@ impl Download {
             Err(error) => exit::report(&error, true),
         }
     }
+}
+
+/// An option of the command line whose effect a download cannot have, and what to do instead. Variables and the configuration file may
+/// be meant for the node's agent. Options about readers, such as deadlines, hold because a download has none.
+fn unusable_option(flags: &Flags) -> Option<(&'static str, &'static str)> {
+    let agent = "leave it out, or load with `ossc-agent --exit-when-complete`, which needs root";
+    let service = "it is for an agent that stays and serves readers";
+    let options = [
+        (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the files that are there"),
+        (!flags.command.is_empty(), "a PROGRAM", "`ossc-agent run` starts one"),
+        (
+            flags.log_path.as_ref().is_some_and(|path| path != "-" && path != "/dev/stderr"),
+            "--log-path",
+            "redirect its standard error",
+        ),
+        (flags.in_memory, "--in-memory", "name a directory on a tmpfs, such as /dev/shm"),
+        (flags.copy_dir.is_some(), "--copy-dir", agent),
+        (flags.audit_path.is_some(), "--audit-path", agent),
+        (flags.otlp.is_some(), "--otlp", agent),
+        (flags.http.is_some(), "--http", agent),
+        (flags.on_change == Some(OnChange::Restart), "--on-change restart", agent),
+        (flags.memory_budget.is_some(), "--memory-budget", service),
+        (flags.expire_time_sec.is_some_and(|seconds| seconds > 0), "--expire-time", service),
+        (!flags.pids.is_empty(), "--pid", service),
+        (!flags.cgroups.is_empty(), "--cgroup", service),
+    ];
+    options.into_iter().find_map(|(is_given, option, advice)| is_given.then_some((option, advice)))
 }
 
 fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {

@@ -334,7 +334,7 @@ fn ignore_refusal(result: io::Result<()>) -> io::Result<()> {
 }
 
 /// Whether a user may write in a folder.
-fn may_write(user: u32, folder: &fs::Metadata) -> bool {
+pub(crate) fn may_write(user: u32, folder: &fs::Metadata) -> bool {
     let has = |bit| folder.mode() & bit != 0;
     let is_member = || {
         let user = User::from_uid(Uid::from_raw(user)).ok().flatten()?;

@@ -2,14 +2,21 @@
 //!
 //! It is resolved once, before the load. It alone knows what a start, a complete file, an eviction and the end of a load mean there.
 
-use std::fs;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use super::Listing;
 use crate::error::Error;
 use crate::hub_cache;
+use ossc_base::error_chain;
 use ossc_config::{Config, HubCache};
-use ossc_modeldir::{Condition, File, StartOptions, Store};
+use ossc_modeldir::{Condition, File, Owner, StartOptions, Store};
+use ossc_sys::file::open_beneath;
 
 /// Folder of the state directory with the empty model directories of caches that take no load.
 const UNUSED_MODEL_DIRS: &str = "complete-models";
@@ -35,7 +42,7 @@ impl Destination {
         }
     }
 
-    /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache.
+    /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache, and those of the caller of sudo.
     pub(crate) fn for_readers(config: &Config) -> Result<Self, Error> {
         match Self::of(config) {
             Self::HubCache { cache, .. }
@@ -43,6 +50,14 @@ impl Destination {
             {
                 let model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(hub_cache::id_of(&cache));
                 Ok(Self::CompleteCache { cache, model_dir })
+            }
+            Self::Directory(model_dir) => {
+                if let Some(caller) = config.caller
+                    && let Err(error) = create_for(caller, &model_dir)
+                {
+                    tracing::debug!(event = "model_dir_not_given", %error, "cannot create the model directory for its user");
+                }
+                Ok(Self::Directory(model_dir))
             }
             named => named.open().map(|_| named),
         }
@@ -140,6 +155,36 @@ impl Destination {
     pub(crate) fn finish(&self, store: Option<&Store>) {
         if let Some(cache) = self.target() {
             hub_cache::leave(cache, store);
+        } else if let Some(Err(error)) = store.map(Store::give_to_owner) {
+            tracing::warn!(
+                event = "model_dir_not_given",
+                error = error_chain(&error),
+                "the files stay root's; the next `run --sudo` gives them to their user"
+            );
         }
     }
+}
+
+/// Creates the missing folders of a path as those of this user, as far as the user could have created them.
+fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let existing = path.ancestors().find(|above| above.exists()).unwrap_or(&path);
+    let mut folder = fs::File::from(open(
+        existing,
+        OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC,
+        Mode::empty(),
+    )?);
+    for part in path.strip_prefix(existing).unwrap_or(Path::new("")) {
+        let above = folder.metadata()?;
+        if !hub_cache::may_write(owner.user, &above) {
+            break;
+        }
+        let mode = Mode::from_bits_truncate(0o755);
+        mkdirat(&folder, part, mode)?;
+        folder = open_beneath(folder.as_fd(), part.as_ref(), OFlag::O_RDONLY | OFlag::O_DIRECTORY, mode)?;
+        let inherited = Mode::from_bits_truncate(above.mode()) & Mode::S_ISGID;
+        fchmod(&folder, mode | inherited)?;
+        fchown(&folder, Some(owner.user), inherited.is_empty().then_some(owner.group))?;
+    }
+    Ok(())
 }

@@ -13,11 +13,11 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::publisher::Publisher;
 use super::shards::{self, ShardCheck};
-use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing, other_users};
+use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing, other_users, target};
 use crate::error::Error;
 use crate::hub_cache::HubFiles;
 use ossc_base::{ByteSize, Object, millis};
-use ossc_config::Config;
+use ossc_config::{Config, Process};
 use ossc_fetch::FileCounts;
 use ossc_modeldir::{Completeness, Condition, File, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
@@ -75,26 +75,35 @@ pub(crate) async fn download(
     observer: &mut impl DownloadObserver,
 ) -> Result<Download, Error> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
-    let Some(listed) = unless_ended(observer, &mut demanded, list(config, options, started)).await else {
-        return Ok(Download::default());
-    };
-    let (client, destination, mut listing) = listed?;
-    let offered = listing.objects.clone();
-    observer.claim(config, &mut listing.objects)?;
-    let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
-    listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
-    let start = start(config, &destination, client, listing, options, started);
-    match unless_ended(observer, &mut demanded, start).await {
-        Some(Ok(Start::Complete(download, objects))) => {
-            objects.iter().for_each(|object| observer.completed(object));
-            Ok(download)
-        }
-        Some(Ok(Start::Running(running))) => running.run(observer, &demanded, config).await,
-        ended => {
-            destination.finish(None);
-            let ended =
-                ended.transpose().map_err(|error| other_users::explain(error, destination.model_dir()));
-            ended.map(|_| Download::default())
+    loop {
+        let Some(listed) = unless_ended(observer, &mut demanded, list(config, options, started)).await else {
+            return Ok(Download::default());
+        };
+        let (client, destination, mut listing) = listed?;
+        let offered = listing.objects.clone();
+        observer.claim(config, &mut listing.objects)?;
+        let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
+        listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
+        let start = start(config, &destination, client, listing, options, started);
+        let error = match unless_ended(observer, &mut demanded, start).await {
+            Some(Ok(Start::Complete(download, objects))) => {
+                objects.iter().for_each(|object| observer.completed(object));
+                return Ok(download);
+            }
+            Some(Ok(Start::Running(running))) => return running.run(observer, &demanded, config).await,
+            ended => ended.and_then(Result::err),
+        };
+        destination.finish(None);
+        let Some(error) = error else { return Ok(Download::default()) };
+        // `run` has its own ways to use another load.
+        let wait = async {
+            config.process == Process::Download
+                && other_users::wait_for_other_download(&error, destination.model_dir()).await
+        };
+        match unless_ended(observer, &mut demanded, wait).await {
+            Some(true) => {}
+            Some(false) => return Err(other_users::explain(error, destination.model_dir())),
+            None => return Ok(Download::default()),
         }
     }
 }
@@ -128,13 +137,7 @@ async fn list(
 ) -> Result<(Client, Destination, Listing), Error> {
     let client = super::connect(config, Observers::default())?;
     let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;
-    let destination = match config.sources.first().filter(|source| options.names_folder && !source.is_hub()) {
-        Some(ossc_origin::Config { bucket, prefix, .. }) => {
-            let is_object = matches!(&listing.objects[..], [object] if object.key == *prefix);
-            Destination::Directory(default_dir(bucket, prefix, is_object))
-        }
-        None => Destination::of(config),
-    };
+    let destination = target::resolve(config, options.names_folder, &mut listing.objects);
     // The COMMAND fetches what it needs of them.
     if let Some(hub) = listing.hub.as_mut().filter(|_| config.command.is_empty()) {
         hub.add_tool_files(config, &mut listing.objects, &mut listing.excluded);
@@ -175,7 +178,9 @@ async fn start(
     };
     // Another user may have loaded them, so this works without the lock and without a write.
     let unverified = match destination {
-        Destination::Directory(model_dir) => unverified_if_complete(config, model_dir, &listing),
+        Destination::Directory(model_dir) => {
+            unverified_if_complete(config, &client, model_dir, &listing).await?
+        }
         _ => listing.objects.is_empty().then_some(0),
     };
     if let Some(unverified) = unverified {
@@ -190,7 +195,8 @@ async fn start(
     }
     shards::check_update(config, destination, &client, &listing, true).await?;
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
-    let start = StartOptions { is_download: true, ..StartOptions::default() };
+    let start =
+        StartOptions { is_download: true, keep_edited: config.keep_edited, ..StartOptions::default() };
     let layout = super::lay_out(config, destination, listing, start, started).await?;
     let reader_timeout = config.fetch.reader_timeout.into_iter().chain(options.idle_timeout).min();
     let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
@@ -201,16 +207,37 @@ async fn start(
     Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, idle_timeout })))
 }
 
-/// The directory of a download that names none, as `git clone` and `wget` choose it.
-fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
-    // Without a name, if the path ends in `..`.
-    let name = Path::new(prefix).file_name().filter(|_| !is_object);
-    name.map_or_else(|| if is_object { "." } else { bucket }.into(), PathBuf::from)
+/// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
+async fn unverified_if_complete(
+    config: &Config,
+    client: &Client,
+    model_dir: &Path,
+    listing: &Listing,
+) -> Result<Option<usize>, Error> {
+    let listed: HashSet<&str> =
+        listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
+    let locations = super::locations(config);
+    let is_gone =
+        |file: &LoadedFile| !listed.contains(file.object().name.as_str()) && file.is_from(&locations);
+    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir) else { return Ok(None) };
+    if loaded.iter().any(is_gone) || other_users::has_own_leftovers(model_dir) {
+        return Ok(None);
+    }
+    let recorded = unverified_if_recorded(config, model_dir, listing);
+    if recorded.is_some() || other_users::is_writable(model_dir) {
+        return Ok(recorded);
+    }
+    let (model_dir, mut objects) = (model_dir.to_owned(), listing.objects.clone());
+    listing::add_checksums(client, &model_dir, &mut objects).await?;
+    tracing::info!(
+        event = "read_only_comparison_started",
+        "the directory is read-only; comparing its files by checksum"
+    );
+    super::on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
 }
 
-/// The number of unverified files, if every object has its complete file under its name, with `--fsync` also on the disk, and nothing is
-/// left of an earlier version.
-fn unverified_if_complete(config: &Config, model_dir: &Path, listing: &Listing) -> Option<usize> {
+/// The same, if the ready files prove that every object has its complete file under its name, with `--fsync` also on the disk.
+fn unverified_if_recorded(config: &Config, model_dir: &Path, listing: &Listing) -> Option<usize> {
     let found = ossc_modeldir::inspect(model_dir, config.key_prefix(), listing.objects.clone()).ok()?;
     let count = |(object, file): (Object, Result<InspectedFile, _>)| {
         let file = file.ok()?;
@@ -219,14 +246,7 @@ fn unverified_if_complete(config: &Config, model_dir: &Path, listing: &Listing) 
         ((durable || !config.sync_at_exit) && is_current && file.is_visible())
             .then_some(usize::from(!verified && object.size > 0))
     };
-    let unverified = found.files.into_iter().map(count).sum::<Option<usize>>()?;
-    let listed: HashSet<&str> =
-        listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
-    let locations = super::locations(config);
-    let is_gone =
-        |file: &LoadedFile| !listed.contains(file.object().name.as_str()) && file.is_from(&locations);
-    let has_gone = ossc_modeldir::loaded_files(model_dir).ok()?.iter().any(is_gone);
-    (!has_gone && !other_users::has_own_leftovers(model_dir)).then_some(unverified)
+    found.files.into_iter().map(count).sum()
 }
 
 /// Passes a complete file on, and tells the observer which files programs find.
@@ -363,23 +383,5 @@ impl RunningDownload {
 
     fn progress(&self) -> LoadProgress {
         LoadProgress::of(&self.load.fetcher, 0)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_default_directory_has_the_name_of_the_model() {
-        for (prefix, is_object, expected) in [
-            ("m/qwen/", false, "qwen"),
-            ("m/qwen", false, "qwen"),
-            ("m/qwen/a.bin", true, "."),
-            ("", false, "bucket"),
-            ("m/..", false, "bucket"),
-        ] {
-            assert_eq!(default_dir("bucket", prefix, is_object), Path::new(expected), "{prefix}");
-        }
     }
 }

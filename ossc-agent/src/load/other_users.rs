@@ -1,16 +1,20 @@
-//! Examines a load by what every user can see of its closed state directory.
+//! Examines the load of another process or user, whose state directory may be closed.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
+use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::unistd::{AccessFlags, eaccess, geteuid};
 
 use crate::error::Error;
-use ossc_modeldir::{STATE_DIR, UsageLock};
+use ossc_modeldir::{Error as DirError, STATE_DIR, UsageLock};
 
 /// Mode bits of a state directory that other users may enter, which it gets when its load is complete.
 const OPEN_TO_OTHERS: u32 = 0o001;
+/// Interval of looks at another download.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a load has not been completed, and neither an agent nor a keeper looks after it.
 pub(crate) fn is_abandoned(model_dir: &Path) -> bool {
@@ -31,6 +35,46 @@ pub(super) fn has_own_leftovers(model_dir: &Path) -> bool {
     is_abandoned(model_dir)
         && fs::metadata(&state).is_ok_and(|state| state.uid() == geteuid().as_raw())
         && eaccess(&state, AccessFlags::W_OK).is_ok()
+}
+
+/// Whether this process may change the model directory and its state, or create them.
+pub(super) fn is_writable(model_dir: &Path) -> bool {
+    let is_open = |path: &Path| matches!(eaccess(path, AccessFlags::W_OK), Ok(()) | Err(Errno::ENOENT));
+    is_open(model_dir) && is_open(&model_dir.join(STATE_DIR))
+}
+
+/// Whether another download has the model directory, which ends by itself. An agent may stay for ever, but one of another user
+/// cannot be asked, and counts until its load is complete.
+async fn has_other_download(model_dir: &Path) -> bool {
+    let state = model_dir.join(STATE_DIR);
+    let is_loading = fs::metadata(&state).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
+        && UsageLock::is_held(model_dir);
+    let has_socket = || {
+        let mut entries = fs::read_dir(&state).into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket()))
+    };
+    (is_loading || ossc_modeldir::is_locked(model_dir) && !has_socket())
+        && ossc_status::Client::new(model_dir).status().await.is_err()
+}
+
+/// Waits for the end of the download that has caused this error. Returns false if there is none.
+pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> bool {
+    let Error::Store(error) = error else { return false };
+    if !has_other_download(model_dir).await {
+        // The other one may have ended since.
+        let has_ended = matches!(error, DirError::Busy { .. }) && !ossc_modeldir::is_locked(model_dir);
+        tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;
+        return has_ended;
+    }
+    tracing::warn!(
+        event = "other_download_awaited",
+        model_dir = %model_dir.display(),
+        "another ossc-agent is loading into this directory; waiting for its end"
+    );
+    while has_other_download(model_dir).await {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
 }
 
 /// Replaces the error of a download that the closed state directory of an abandoned load has caused.

@@ -105,6 +105,8 @@ pub struct Config {
     pub command: Vec<OsString>,
     /// The job of this process.
     pub process: Process,
+    /// The user of `run --sudo`, in the agent that sudo has started.
+    pub caller: Option<ossc_modeldir::Owner>,
     /// Log settings.
     pub log: Log,
     /// Address of the status page; None = status only at the socket in the state directory of the model.

@@ -134,6 +134,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         process: flags.process,
+        caller: flags.process.caller(env),
         log: log(settings),
         status_address: status_page::address(settings)?,
         status_hosts: status_page::hosts(settings)?,

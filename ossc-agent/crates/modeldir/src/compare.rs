@@ -34,6 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const LARGE_FILE: u64 = 64 << 20;
 /// Smaller files are read about as fast as their record would be.
 const MIN_RECORDED_FILE: u64 = 1 << 20;
+/// Files that are open at the same time: a quarter of the usual limit of descriptors.
+const MAX_OPEN_FILES: usize = 256;
 
 /// A file that only its checksum can identify.
 #[derive(Debug)]
@@ -74,6 +76,21 @@ pub(super) struct FileChecksums {
 /// Reads the files and identifies each. `cache_epoch` is the current one, and `compared` has the checksums that earlier
 /// starts have recorded.
 pub(super) fn compare_files(
+    directories: &Directories,
+    mut unidentified: Vec<UnidentifiedFile>,
+    inherited: &InheritedFds,
+    cache_epoch: &str,
+    compared: &HashMap<String, ReadyRecord>,
+) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>, Error> {
+    let mut outcomes = Vec::with_capacity(unidentified.len());
+    while !unidentified.is_empty() {
+        let batch = unidentified.drain(..unidentified.len().min(MAX_OPEN_FILES)).collect();
+        outcomes.extend(compare_batch(directories, batch, inherited, cache_epoch, compared)?);
+    }
+    Ok(outcomes)
+}
+
+fn compare_batch(
     directories: &Directories,
     unidentified: Vec<UnidentifiedFile>,
     inherited: &InheritedFds,

@@ -11,6 +11,7 @@
 
 mod blocks;
 mod compare;
+mod descriptor;
 mod evict;
 mod journal;
 mod on_disk;
@@ -43,6 +44,7 @@ use super::rename::{Directories, VisibleFile};
 use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
 use ossc_sys::file::FileStat;
 
+pub(crate) use descriptor::Descriptor;
 pub use evict::EvictOutcome;
 pub use receive::ReceiveError;
 pub use verification::FinalizeOutcome;
@@ -76,8 +78,10 @@ pub struct File {
     name: ObjectPath,
     path: PathBuf,
     layout: Layout,
-    handle: fs::File,
-    /// Of `handle`, when it was opened.
+    descriptor: Descriptor,
+    /// See [`ModelDir::is_unchangeable`](crate::model_dir::ModelDir::is_unchangeable).
+    is_unchangeable: bool,
+    /// When the file was opened first.
     stat: FileStat,
     blocks: Blocks,
     verification: Verification,
@@ -114,7 +118,8 @@ pub(super) struct Parts {
     pub(super) bucket: Option<String>,
     pub(super) name: ObjectPath,
     pub(super) layout: Layout,
-    pub(super) handle: fs::File,
+    pub(super) descriptor: Descriptor,
+    pub(super) is_unchangeable: bool,
     pub(super) stat: FileStat,
     pub(super) visible: bool,
     pub(super) former: Option<VisibleFile>,
@@ -131,7 +136,8 @@ impl File {
             bucket,
             name,
             layout,
-            handle,
+            descriptor,
+            is_unchangeable,
             stat,
             visible,
             former,
@@ -146,7 +152,8 @@ impl File {
             bucket,
             name,
             layout,
-            handle,
+            descriptor,
+            is_unchangeable,
             stat,
             blocks: Blocks::new(layout),
             complete: AtomicBool::new(false),
@@ -202,7 +209,7 @@ impl File {
             return None;
         }
         let found = fs::symlink_metadata(&self.path);
-        match if self.is_moved.load(Ordering::Acquire) { self.handle.metadata() } else { found } {
+        match if self.is_moved.load(Ordering::Acquire) { self.kept().metadata() } else { found } {
             Ok(meta) if meta.nlink() == 0 => Some(ExternalChange::Deleted),
             Ok(meta) if (meta.dev(), meta.ino()) != (self.stat.dev, self.stat.ino) => {
                 Some(ExternalChange::Replaced)
@@ -224,16 +231,17 @@ impl File {
         Inode { dev: self.stat.dev, ino: self.stat.ino }
     }
 
-    /// The agent's own descriptor, for reading and writing, opened before any fanotify mark exists.
+    /// The agent's own descriptor, for reading and writing, opened before any fanotify mark exists. Not for a load with
+    /// [`StartOptions::descriptors`](crate::StartOptions::descriptors).
     #[must_use]
     pub fn fd(&self) -> BorrowedFd<'_> {
-        self.handle.as_fd()
+        self.kept().as_fd()
     }
 
     /// Whether several threads can write at the same time. On a disk, the kernel lets one at a time into a file.
     #[must_use]
     pub fn has_parallel_writes(&self) -> bool {
-        !self.is_on_disk()
+        !self.is_on_disk() && self.keeps_descriptor()
     }
 
     /// The map of ready blocks.
@@ -255,7 +263,7 @@ impl File {
 
     /// Reads bytes of ready blocks, as pread(2).
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, Error> {
-        self.handle.read_at(buf, offset).map_err(Error::io("read", &self.path))
+        self.open().and_then(|file| file.read_at(buf, offset)).map_err(Error::io("read", &self.path))
     }
 
     /// Whether `finalize` has succeeded, now or in an earlier run.
@@ -292,9 +300,12 @@ impl File {
     /// Sets the object's modification time, and returns it as the file system stores it. A thread that may not do so,
     /// because the file belongs to another user, leaves that to [`Self::persist`].
     pub(super) fn set_modified(&self) -> Result<std::time::SystemTime, Error> {
-        let set = || match self.handle.set_modified(self.object.modified) {
-            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
-            _ => self.handle.metadata()?.modified(),
+        let set = || {
+            let file = self.open()?;
+            match (!self.is_unchangeable).then(|| file.set_modified(self.object.modified)) {
+                Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
+                _ => file.metadata()?.modified(),
+            }
         };
         set().map_err(Error::io("set the modification time of", &self.path))
     }

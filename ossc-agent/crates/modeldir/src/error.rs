@@ -117,6 +117,12 @@ pub enum Error {
     /// Another user could have prepared the state directory.
     #[error("state directory {path:?} cannot be trusted: {problem}; remove it and start again")]
     UntrustedStateDir { path: PathBuf, problem: &'static str },
+    /// A member of a team has closed the state directory to the others.
+    #[error(
+        "state directory {path:?} belongs to another member of the group (user {owner}), and the group may not write in it; ask that \
+         user or root to run: chmod -R g+rwX {}", path.parent().unwrap_or(path).display()
+    )]
+    StateDirNotShared { path: PathBuf, owner: u32 },
     /// A ready file is damaged, and there is no listing to replace it.
     #[error(
         "ready file {path:?} is damaged, so the model cannot be started offline; start without --offline"

@@ -16,6 +16,7 @@
 //! Other modules hold readers (`gate`), choose what to fetch (`fetch`), and decide when to persist and how to handle a
 //! lost file (`agent`).
 
+mod apply_plan;
 mod compare;
 mod config;
 mod control_socket;
@@ -37,6 +38,7 @@ pub mod modelscope_index;
 mod object_path;
 mod open;
 mod own_files;
+mod owner;
 mod placeholder;
 mod publish;
 mod ready_file;
@@ -74,10 +76,11 @@ pub use data_file::{EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, 
 pub use error::Error;
 pub use file_role::FileRole;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
-pub use loaded::{LoadedFile, Location, loaded_files};
+pub use loaded::{LoadedFile, Location, compare_read_only, loaded_files};
 pub use model_dir::check_mount;
 pub use object_path::STATE_DIR;
 pub use open::{StartOptions, check_unlocked, hide_incomplete, hide_incomplete_with, recorded_objects};
+pub use owner::Owner;
 pub use placeholder::enable_placeholders;
 pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
@@ -108,6 +111,12 @@ pub fn state_dir(model_dir: &Path) -> io::Result<fs::File> {
     ossc_sys::file::open_beneath(root.as_fd(), Path::new(STATE_DIR), flags, Mode::empty())
 }
 
+/// Whether a process has locked a model directory whose state this user can read.
+#[must_use]
+pub fn is_locked(model_dir: &Path) -> bool {
+    state_dir(model_dir).is_ok_and(|dir| state_dir::is_locked(&dir))
+}
+
 /// All files of one load. Keeps the model directory locked.
 #[derive(Debug)]
 pub struct Store {
@@ -122,6 +131,7 @@ pub struct Store {
     /// Hashes of names outside of the load whose earlier version is still the visible one.
     kept_earlier: HashSet<String>,
     is_sync_cancelled: AtomicBool,
+    owner: Option<Owner>,
 }
 
 impl Store {

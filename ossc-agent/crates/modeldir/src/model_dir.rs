@@ -8,7 +8,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, fchmod, mkdirat};
-use nix::unistd::{UnlinkatFlags, syncfs, unlinkat};
+use nix::unistd::{UnlinkatFlags, geteuid, syncfs, unlinkat};
 
 use super::error::Error;
 use super::object_path::ObjectPath;
@@ -27,6 +27,8 @@ use ossc_sys::file::{self, FileStat, FileSystem};
 
 /// Mode of directories for nested keys: every user may read them, only root may change them.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
+/// The same in the directory of a team. The set-group-ID bit passes the group on (inode(7)).
+pub(super) const TEAM_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o2775);
 
 /// The open model directory.
 #[derive(Debug)]
@@ -37,6 +39,8 @@ pub(super) struct ModelDir {
     own_files: Arc<OwnFiles>,
     /// See [`Self::data_suffix`].
     data_suffix: String,
+    /// See [`Self::shared_with_team`].
+    is_team: bool,
 }
 
 /// A file or directory that was found under a name.
@@ -96,12 +100,33 @@ impl ModelDir {
             file_system,
             own_files: Arc::default(),
             data_suffix: String::new(),
+            is_team: false,
         };
         if !model.is_local() {
             model.data_suffix =
                 format!(".{:016x}", checksum(CrcAlgorithm::Crc64Xz, model.cache_epoch()?.as_bytes()));
         }
         Ok(model)
+    }
+
+    /// The same directory, in which new entries are open to its group if that is a team: its members may replace each other's files,
+    /// and new files get their group. Not for root, whose writes a member could redirect with hard links.
+    pub(super) fn shared_with_team(self) -> Self {
+        let team = (Mode::S_ISGID | Mode::S_IWGRP).bits();
+        let is_team = self.root.metadata().is_ok_and(|it| it.mode() & (team | Mode::S_ISVTX.bits()) == team);
+        Self { is_team: is_team && !geteuid().is_root(), ..self }
+    }
+
+    /// See [`Self::shared_with_team`].
+    pub(super) fn is_team(&self) -> bool {
+        self.is_team
+    }
+
+    /// Whether a download leaves a complete file exactly as it is. Only its owner may change it, and overlayfs copies a file of an
+    /// image to the writable layer before any change.
+    pub(super) fn is_unchangeable(&self, stat: &FileStat) -> bool {
+        let user = geteuid();
+        self.file_system == FileSystem::Other("overlayfs") || stat.uid != user.as_raw() && !user.is_root()
     }
 
     /// The cache epoch: the boot and the mount in which unsynced bytes stay in the page cache.
@@ -244,7 +269,9 @@ impl ModelDir {
                 .map_err(|error| self.lookup_error(name, "open the directory of", error))?;
             if is_new {
                 // The umask must not keep readers out.
-                fchmod(&*parent, DIRECTORY_MODE).map_err(Error::io("set the mode of", &path))?;
+                let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
+                unless_dictated(fchmod(&*parent, mode), self.is_local())
+                    .map_err(Error::io("set the mode of", &path))?;
             }
         }
         Ok(())
@@ -308,6 +335,20 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
         }
         outcome => outcome,
     }
+}
+
+/// The result of a change of a mode. A share or a file system of Windows may take all modes from its mount options, and refuse that,
+/// which is an error only if the change `is_required`.
+pub(super) fn unless_dictated(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
+    match result {
+        Err(error) if !is_required && is_unsupported(error) => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+/// Whether a file system refuses an operation that it does not have, such as chmod(2) or link(2).
+pub(super) fn is_unsupported(error: Errno) -> bool {
+    matches!(error, Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS)
 }
 
 /// Flags to examine a file without opening it for reading.

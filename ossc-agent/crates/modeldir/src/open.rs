@@ -4,6 +4,7 @@
 //! even if a later step fails. Then obstacles and free space are checked. Only then are files created or removed, and a
 //! failure undoes that. New files are hidden: the gate marks them, and `Store::publish` gives them their names.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -11,27 +12,25 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nix::sys::stat::fchmod;
-
+use super::apply_plan::{PlannedFile, apply_plan, block_layout};
 use super::config::Config;
-use super::data_file::{File, Parts};
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::loaded::Location;
 use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath, STATE_DIR};
+use super::owner::Owner;
 use super::publish::PendingStart;
 use super::ready_file::ReadyRecord;
-use super::recover::{self, FileLocation, FilePlan, VersionRecords};
-use super::rename::{Directories, VisibleFile};
+use super::recover::{self, FilePlan, VersionRecords};
+use super::rename::Directories;
 use super::report::OpenReport;
 use super::rollback::Rollback;
 use super::space::SpaceNeeded;
 use super::start_plan::{self, PlanOptions, StartPlan};
-use super::state_dir::{self, DATA_MODE, Records, StateDir, earlier_name};
+use super::state_dir::{self, Records, StateDir};
 use super::{Store, foreign_files, model_link, reclaim};
-use ossc_base::{BlockSize, FileId, Layout, Object};
-use ossc_sys::file::{self, FileStat};
+use ossc_base::{BlockSize, FileId, Object};
 use ossc_sys::pages::page_size;
 
 /// Largest object of any store, 48.8 TiB (OSS, its limits page). The block tables of a larger one could use up the
@@ -59,21 +58,15 @@ pub struct StartOptions {
     /// loaded from `locations` stay as they are.
     pub is_download: bool,
     /// Large files that are most likely complete, but were made or changed by another program, are left to
-    /// [`File::compare`], so that the start does not wait for that.
+    /// [`File::compare`](crate::File::compare), so that the start does not wait for that.
     pub may_compare_later: bool,
     /// Complete files move to another place ([`Staging`](crate::Staging)). Those that are back keep their modes, and the
     /// others, which are among the `excluded` ones, their ready files.
     pub is_staging: bool,
-}
-
-/// An object with the plan for its file.
-struct PlannedFile {
-    name: ObjectPath,
-    object: Object,
-    bucket: Option<String>,
-    layout: Layout,
-    plan: FilePlan,
-    keeps_mode: bool,
+    /// For a download that lacks descriptors: this number of files stay open, the largest. `None` = all.
+    pub descriptors: Option<usize>,
+    /// The user for whom root loads ([`Store::give_to_owner`]).
+    pub owner: Option<Owner>,
 }
 
 /// Creates or resumes the files of `objects`, in the boot `boot_id`.
@@ -93,6 +86,8 @@ pub(super) fn open(
         is_download,
         may_compare_later,
         is_staging,
+        descriptors,
+        owner,
     } = start;
     let base = std::path::absolute(&config.model_dir).map_err(Error::io("resolve", &config.model_dir))?;
     let tree = object_path::check(objects, base.as_os_str().len())?;
@@ -104,6 +99,8 @@ pub(super) fn open(
 
     let mut rollback = Rollback::default();
     let model = ModelDir::open(&config.model_dir, directory, is_download, &mut rollback)?;
+    // The cache of a hub shares its state itself.
+    let model = if is_download && !is_staging { model.shared_with_team() } else { model };
     let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
     let records = state.read_records(model.path_len())?;
@@ -171,8 +168,12 @@ pub(super) fn open(
     for name in &directory_names {
         directories.model.make_directories(name, true, &mut rollback)?;
     }
+    let mut by_size: Vec<_> = plans.iter().map(|(_, object, _)| Reverse(object.size)).zip(0..).collect();
+    by_size.sort_unstable();
+    let on_demand: HashSet<usize> =
+        by_size.iter().skip(descriptors.unwrap_or(usize::MAX)).map(|(_, at)| *at).collect();
     let mut files = Vec::with_capacity(plans.len());
-    for (name, object, plan) in plans {
+    for (at, (name, object, plan)) in plans.into_iter().enumerate() {
         report.count(&object, &plan);
         if matches!(plan, FilePlan::KeepEdited) {
             continue;
@@ -191,6 +192,8 @@ pub(super) fn open(
             bucket,
             plan,
             keeps_mode,
+            keeps_descriptor: !on_demand.contains(&at),
+            is_download,
         };
         let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
         files.push(Arc::new(apply_plan(
@@ -223,6 +226,7 @@ pub(super) fn open(
         has_earlier: AtomicBool::new(!is_offline),
         kept_earlier,
         is_sync_cancelled: AtomicBool::new(false),
+        owner,
     })
 }
 
@@ -307,149 +311,4 @@ fn space_needed(start_plan: &StartPlan, directory_names: &[ObjectPath]) -> Space
     let above: HashSet<&str> = start_plan.plans.iter().flat_map(|(name, ..)| name.ancestors()).collect();
     (0..above.len() + directory_names.len()).for_each(|_| needed.add_directory());
     needed
-}
-
-/// Divides the file of an object into blocks. A complete file keeps the block size that it was fetched with.
-fn block_layout(object: &Object, plan: &FilePlan, block_size: BlockSize) -> Result<Layout, Error> {
-    let block_size = match plan {
-        FilePlan::Keep { record, .. } => record.layout.block_size(),
-        FilePlan::Compare(unproven) => unproven.layout.block_size(),
-        _ => block_size,
-    };
-    Layout::new(object.size, block_size)
-        .ok_or_else(|| Error::TooLarge { key: object.key.clone(), size: object.size })
-}
-
-/// Carries out the plan for one object.
-fn apply_plan(
-    item: PlannedFile,
-    id: FileId,
-    directories: &Arc<Directories>,
-    cache_epoch: &Arc<str>,
-    inherited: &mut InheritedFds,
-    rollback: &mut Rollback,
-) -> Result<File, Error> {
-    let PlannedFile { name, object, bucket, layout, plan, keeps_mode } = item;
-    if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
-        let (earlier, current) = (earlier_name(&name.hash()), directories.state.data_name(&name));
-        directories.state.rename_data(&earlier, &current)?;
-        let directories = Arc::clone(directories);
-        rollback
-            .push(move || directories.state.rename_data(&current, &earlier).map_err(std::io::Error::other));
-    }
-    let former = plan.former();
-    let (handle, visible) = match &plan {
-        FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. } => {
-            let visible = matches!(
-                plan,
-                FilePlan::Keep { location: FileLocation::Visible, .. }
-                    | FilePlan::Resume { visible: true, .. }
-            );
-            let handle = match inherited.take(record.identity.ino) {
-                Some(handle) => handle,
-                None if visible => directories.model.open_read_write(&name)?,
-                None => directories.state.open_data(&name)?,
-            };
-            (handle, visible)
-        }
-        FilePlan::New { .. } => (create_data_file(directories, &name, object.size, rollback)?, false),
-        FilePlan::Compare(unproven) => match inherited.take(unproven.stat.ino) {
-            Some(handle) => (handle, true),
-            None => (directories.model.open_read_write(&name)?, true),
-        },
-        FilePlan::KeepEdited => (directories.model.open_read_write(&name)?, true),
-    };
-    if !visible {
-        directories.model.make_directories(&name, false, rollback)?;
-    }
-    let path = directories.model.path_of(&name);
-    let stat = FileStat::of(&handle).map_err(Error::io("examine", &path))?;
-    if stat.mode != DATA_MODE.bits() && (!keeps_mode || stat.mode == 0 && !visible) {
-        // The umask or a chmod removed a bit, or a keeper all of them.
-        fchmod(&handle, DATA_MODE).map_err(Error::io("set the mode of", &path))?;
-    }
-    let (directories, cache_epoch) = (Arc::clone(directories), Arc::clone(cache_epoch));
-    let file = File::new(Parts {
-        id,
-        object,
-        bucket,
-        name: name.clone(),
-        layout,
-        handle,
-        stat,
-        visible,
-        former,
-        directories: Arc::clone(&directories),
-        cache_epoch,
-    });
-    match plan {
-        FilePlan::Keep { record, .. } => {
-            file.ensure_owner_mark()?;
-            file.restore(&record)?;
-        }
-        FilePlan::Resume { record, .. } => file.restore(&record)?,
-        FilePlan::New { known, .. } => {
-            // An edited file may be another inode than the one that was loaded.
-            let is_of = |former: VisibleFile, record: &ReadyRecord| {
-                former.identity == record.identity || known.earlier.is_none()
-            };
-            let loaded = known.current.as_ref().filter(|record| record.completion.is_some());
-            let loaded = loaded.filter(|record| former.is_some_and(|former| is_of(former, record)));
-            if let Some(record) = loaded {
-                directories.state.write_earlier(record)?;
-            }
-            rollback.push(move || restore_records(&directories, &name, &known));
-            if layout.block_count() == 0 {
-                file.finalize()?;
-            }
-            file.persist()?;
-        }
-        FilePlan::Compare(unproven) => file.set_unproven(*unproven),
-        FilePlan::KeepEdited => return Ok(file),
-    }
-    // The ready file has taken over what `verify` found, or the file is another one.
-    file.remove_wrong_mark()?;
-    if file.lacks_bytes() {
-        file.open_journal()?;
-    }
-    Ok(file)
-}
-
-/// Creates the hidden data file of a new object: full size, with the owner mark, and with preallocated space on disks.
-fn create_data_file(
-    directories: &Directories,
-    name: &ObjectPath,
-    size: u64,
-    rollback: &mut Rollback,
-) -> Result<std::fs::File, Error> {
-    let handle = directories.state.create_data(name, rollback)?;
-    let path = directories.model.path_of(name);
-    let failed = |action| Error::io(action, &path);
-    let marked = directories.model.own_files().mark(&handle, name);
-    marked.map_err(failed("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on"))?;
-    handle.set_len(size).map_err(failed("set the size of"))?;
-    if size > 0 && directories.model.is_on_disk() {
-        file::preallocate(&handle, size).map_err(failed("reserve space for"))?;
-    }
-    Ok(handle)
-}
-
-/// Restores the ready files of `name` from before this start.
-fn restore_records(
-    directories: &Directories,
-    name: &ObjectPath,
-    known: &VersionRecords,
-) -> std::io::Result<()> {
-    let state = &directories.state;
-    let current = match &known.current {
-        Some(record) => {
-            state.write_record(record, false).and_then(|()| state.remove_temporaries(&name.hash()))
-        }
-        None => state.remove_record(&name.hash()),
-    };
-    let earlier = match &known.earlier {
-        Some(record) => state.write_earlier(record),
-        None => state.remove_earlier_record(&name.hash()),
-    };
-    current.and(earlier).map_err(std::io::Error::other)
 }

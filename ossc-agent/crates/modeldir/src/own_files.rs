@@ -11,6 +11,7 @@ use std::sync::Mutex;
 
 use nix::errno::Errno;
 
+use super::model_dir::is_unsupported;
 use super::object_path::ObjectPath;
 use super::ready_file::{Identity, ReadyRecord};
 use ossc_base::lock;
@@ -43,7 +44,8 @@ impl OwnFiles {
         }
     }
 
-    fn insert(&self, name: &ObjectPath, identity: Identity) {
+    /// Adds one inode.
+    pub(super) fn insert(&self, name: &ObjectPath, identity: Identity) {
         lock(&self.recorded).entry(name.hash()).or_default().push(identity);
     }
 
@@ -68,16 +70,14 @@ impl OwnFiles {
             return Ok(());
         }
         match file::set_owner_xattr(file, &mark) {
-            Err(error) if self.is_download && is_unsupported(&error) => {
+            Err(error)
+                if self.is_download
+                    && error.raw_os_error().map(Errno::from_raw).is_some_and(is_unsupported) =>
+            {
                 self.insert(name, Identity::of(&stat));
                 Ok(())
             }
             outcome => outcome,
         }
     }
-}
-
-/// Whether this process or this file system cannot set the attribute.
-fn is_unsupported(error: &io::Error) -> bool {
-    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EPERM | Errno::EOPNOTSUPP))
 }

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, RenameFlags, renameat2};
+use nix::sys::stat::fstatat;
 use nix::unistd::linkat;
 
 use super::error::Error;
-use super::model_dir::{Entry, ModelDir};
+use super::model_dir::{Entry, ModelDir, is_unsupported};
 use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::Identity;
@@ -57,15 +58,18 @@ impl Directories {
         }
         match (renamed, former) {
             (Ok(()), _) => return Ok(None),
-            // NFS and others only rename without flags. A link replaces no file, either.
-            (Err(Errno::EINVAL), Some(former)) if self.is_still_visible(name, former)? => {
+            // NFS and others only rename without flags, and the backup may have taken the name away.
+            (Err(Errno::EINVAL | Errno::EEXIST), Some(former))
+                if (!self.model.is_local() || self.model.is_team())
+                    && self.is_still_visible(name, former)? =>
+            {
                 let undo = self.keep_backup(name, &parent, former)?;
                 return rename(RenameFlags::empty())
                     .map(|()| Some(undo))
                     .map_err(Error::io("publish", &path));
             }
             (Err(Errno::EINVAL), _) => {
-                linkat(incoming, hidden.as_str(), &*parent, name.file_name(), AtFlags::empty())
+                self.link((incoming, &hidden), (&parent, name.file_name()))
                     .map_err(Error::io("publish", &path))?;
                 return self.state.remove_data(&hidden).map(|()| None);
             }
@@ -89,6 +93,20 @@ impl Directories {
         Err(Error::PathOccupied { path, what: "a file that appeared during the start" })
     }
 
+    /// Gives a file a further name that must be free. On a file system without hard links, such as exFAT, it loses the first name.
+    fn link(&self, (from_dir, from): (&File, &str), (to_dir, to): (&File, &str)) -> nix::Result<()> {
+        match linkat(from_dir, from, to_dir, to, AtFlags::empty()) {
+            // Also for the file of another user (`protected_hardlinks`, proc_sys_fs(5)).
+            Err(error) if is_unsupported(error) && (!self.model.is_local() || self.model.is_team()) => {
+                match fstatat(to_dir, to, AtFlags::AT_SYMLINK_NOFOLLOW) {
+                    Err(Errno::ENOENT) => renameat2(from_dir, from, to_dir, to, RenameFlags::empty()),
+                    found => found.and(Err(Errno::EEXIST)),
+                }
+            }
+            linked => linked,
+        }
+    }
+
     /// Whether `former` still has the visible name.
     fn is_still_visible(&self, name: &ObjectPath, former: VisibleFile) -> Result<bool, Error> {
         Ok(self.model.find(name)?.is_some_and(|entry| Identity::of(&entry.stat) == former.identity))
@@ -107,7 +125,10 @@ impl Directories {
         let (parent, path) = (self.model.parent_of(name)?, self.model.path_of(name));
         if former.is_edited {
             let undo = self.keep_backup(name, &parent, former)?;
-            return self.model.remove(name).map(|()| Some(undo));
+            if self.is_still_visible(name, former)? {
+                self.model.remove(name)?;
+            }
+            return Ok(Some(undo));
         }
         let (_closed, leaf) = (self.state.close()?, earlier_name(&name.hash()));
         self.state.remove_data(&leaf)?;
@@ -136,7 +157,7 @@ impl Directories {
         former: VisibleFile,
     ) -> Result<UndoStep, Error> {
         let path = self.model.path_of(name);
-        let link = |dir: &File, leaf: &str| linkat(&**parent, name.file_name(), dir, leaf, AtFlags::empty());
+        let link = |dir: &File, leaf: &str| self.link((parent, name.file_name()), (dir, leaf));
         let (directories, visible_name, visible_parent) =
             (Arc::clone(self), name.clone(), Arc::clone(parent));
         let restore = move |dir: &File, leaf: &str| {

@@ -102,7 +102,14 @@ pub(super) fn plan_start(
             }
             continue;
         }
-        let Some(entry) = entry.filter(|entry| entry.is_ours) else {
+        // A copy of the directory has other inodes, and so has each mount of exFAT.
+        let may_be_loaded = |entry: &Entry| {
+            let mut records = known.complete_records(&entry.stat);
+            scope.is_some()
+                && entry.stat.is_file
+                && records.any(|record| record.object.size == entry.stat.size)
+        };
+        let Some(entry) = entry.filter(|entry| entry.is_ours || may_be_loaded(entry)) else {
             start_plan.stale_records.push(hash);
             continue;
         };
@@ -150,6 +157,10 @@ pub(super) fn plan_start(
         let plan = match outcome {
             CompareOutcome::ListedObject(record) => {
                 FilePlan::Keep { record: *record, location: FileLocation::Visible, former: None }
+            }
+            CompareOutcome::Edited if !is_listed && !entry.is_ours => {
+                start_plan.stale_records.push(name.hash());
+                continue;
             }
             CompareOutcome::Edited if keep_edited => FilePlan::KeepEdited,
             CompareOutcome::EarlierVersion | CompareOutcome::Edited => {
@@ -204,8 +215,12 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
     if !model_dir.exists() {
         return Ok(Vec::new());
     }
-    let model = ModelDir::open_existing(model_dir)?;
-    let records = state_dir::read_unlocked(&model)?;
+    let model = ModelDir::open_existing(model_dir)?.shared_with_team();
+    let records = match state_dir::read_unlocked(&model) {
+        // `open` replaces the empty state of a member that was killed, and reports any other.
+        Err(_) if model.is_team() => Records::default(),
+        records => records?,
+    };
     let is_unproven = |object: &Object| {
         // `open` rejects an invalid name later.
         let Ok(name) = ObjectPath::new(&object.name, model.path_len()) else { return false };

@@ -3,13 +3,14 @@
 //!
 //! `ready/` has one ready file for each object, and a journal while the object is incomplete. `incoming/` has the data
 //! files that no reader may see. The directory must belong to the agent's user, and no other user may write in it,
-//! otherwise nothing in it is trusted. Other users may read it only while no file is hidden in it (`access`). Ready
+//! otherwise nothing in it is trusted (`trust`). Other users may read it only while no file is hidden in it (`access`). Ready
 //! files are replaced by rename, so that a reader, or the next agent, sees either the old one or the new one.
 
 mod access;
 mod adopt;
 mod incoming;
 mod lock;
+mod trust;
 mod wrong_mark;
 
 use std::collections::HashMap;
@@ -24,22 +25,23 @@ use std::time::Duration;
 use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, RenameFlags, renameat2};
-use nix::sys::stat::{Mode, fchmod, mkdirat};
-use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
+use nix::sys::stat::{Mode, mkdirat};
+use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use super::error::Error;
-use super::model_dir::ModelDir;
+use super::model_dir::{ModelDir, path_only_flags};
 use super::object_path::{ObjectPath, STATE_DIR};
 use super::own_files::OwnFiles;
+use super::owner::Owner;
 use super::ready_file::ReadyRecord;
 use super::rollback::Rollback;
 use super::usage_lock::UsageLock;
-use ossc_sys::file::{self, FileStat};
+use ossc_sys::file;
 
 use access::{Access, SHARED_FILE_MODE};
 pub(super) use incoming::{find_data_unlocked, hash_of, hidden_path};
-pub(super) use lock::LOCK_TIMEOUT;
 use lock::Lock;
+pub(super) use lock::{LOCK_TIMEOUT, is_locked};
 use wrong_mark::WRONG_SUFFIX;
 pub(super) use wrong_mark::mark_wrong;
 
@@ -98,28 +100,20 @@ impl StateDir {
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self, Error> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
-        let mut dir = open_directory(model.root(), STATE_DIR, &path, rollback)?;
-        let examine = |dir: &File| FileStat::of(dir).map_err(Error::io("examine", &path));
-        let mut stat = examine(&dir)?;
-        let untrusted = |problem| Error::UntrustedStateDir { path: path.clone(), problem };
-        let is_own = stat.uid == geteuid().as_raw();
-        if !is_own || stat.mode & 0o022 != 0 || adopt::has_files_of_root(&dir) {
-            if !adopt::is_allowed(model, &dir).map_err(Error::io("examine", model.path()))? {
-                return Err(untrusted(if is_own {
-                    "other users may write in it"
-                } else {
-                    "it belongs to another user"
-                }));
-            }
-            dir = adopt::take_over(model, &dir, &path)?;
-            stat = examine(&dir)?;
+        let open = if model.is_team() { trust::open_team_directory } else { open_directory };
+        let dir = open(model.root(), STATE_DIR, &path, rollback)?;
+        let (dir, has_other_users) = trust::establish(model, dir, &path)?;
+        let lock = Lock::acquire(&dir, &path, timeout, has_other_users, rollback)?;
+        let incoming = open(&dir, INCOMING_DIR, &path.join(INCOMING_DIR), rollback)?;
+        let ready = open(&dir, READY_DIR, &path.join(READY_DIR), rollback)?;
+        if model.is_team() {
+            trust::remove_work_of_others(&incoming, &ready).map_err(Error::io("clean", &path))?;
         }
-        let lock = Lock::acquire(&dir, &path, timeout, rollback)?;
-        let incoming = open_directory(&dir, INCOMING_DIR, &path.join(INCOMING_DIR), rollback)?;
-        let ready = open_directory(&dir, READY_DIR, &path.join(READY_DIR), rollback)?;
-        let access = Arc::new(Access::new(dir, Arc::clone(&incoming), Arc::clone(&ready), stat.mode));
+        let failed = || Error::io("set the modes in", &path);
+        let access = Access::new(model, dir, Arc::clone(&incoming), Arc::clone(&ready)).map_err(failed())?;
+        let access = Arc::new(access);
         if access.is_shared() {
-            drop(access.close().map_err(Error::io("set the modes in", &path))?);
+            drop(access.close().map_err(failed())?);
             let access = Arc::clone(&access);
             rollback.push(move || access.share());
         }
@@ -135,6 +129,25 @@ impl StateDir {
     /// Closes the directory to other users, until a file is hidden in it.
     pub(super) fn close(&self) -> Result<MutexGuard<'_, bool>, Error> {
         self.access.close().map_err(Error::io("set the modes in", &self.path))
+    }
+
+    /// Makes a user the owner of the directory and its files. Directories come last, because their owner can add hard links.
+    pub(super) fn give_to(&self, owner: Owner) -> Result<(), Error> {
+        let give = |dir: &File| {
+            for name in file_names(dir)? {
+                let entry = file::open_beneath(dir.as_fd(), name.as_ref(), path_only_flags(), Mode::empty())?;
+                if entry.metadata()?.is_file() {
+                    owner.take(&entry)?;
+                }
+            }
+            owner.take(dir)
+        };
+        self.access
+            .directories()
+            .into_iter()
+            .rev()
+            .try_for_each(give)
+            .map_err(Error::io("change the owner of", &self.path))
     }
 
     pub(super) fn read_records(&self, model_path_len: usize) -> Result<Records, Error> {
@@ -195,9 +208,7 @@ impl StateDir {
             let temporary = format!("{hash}{TEMPORARY_SUFFIX}");
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
             let mut out = file::open_beneath(self.ready.as_fd(), Path::new(&temporary), flags, FILE_MODE)?;
-            if self.access.is_shared() {
-                fchmod(&out, SHARED_FILE_MODE)?;
-            }
+            self.access.open_up(&out)?;
             let bytes = record.encode()?;
             out.write_all(&bytes)?;
             out.set_len(bytes.len() as u64)?;

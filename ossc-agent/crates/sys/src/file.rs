@@ -22,7 +22,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, OFlag, OpenHow, ResolveFlag, fallocate, open, openat2};
 use nix::sys::stat::{Mode, fchmod};
 use nix::sys::statfs::{self, FsType};
-use nix::unistd::{Whence, lseek};
+use nix::unistd::{Whence, geteuid, lseek};
 
 use ossc_base::ByteRange;
 
@@ -206,7 +206,15 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
         }
         // The owner of the parent may have put a link in its place.
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        fchmod(open(directory, flags, Mode::empty())?, Mode::from_bits_truncate(0o755))?;
+        let created = File::from(open(directory, flags, Mode::empty())?);
+        // A team's directory passes on its set-group-ID bit, and with it the right to write (inode(7)).
+        let is_of_team = |above: &Path| above.metadata().is_ok_and(|it| it.mode() & 0o3020 == 0o2020);
+        let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_of_team);
+        match fchmod(&created, Mode::from_bits_truncate(if is_shared { 0o2775 } else { 0o755 })) {
+            // The mount options of a share may dictate all modes.
+            Ok(()) | Err(Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
     Ok(())
 }

@@ -58,11 +58,11 @@ impl File {
         let Some(expected) = self.comparison.expected() else { return Ok(true) };
         let blocks = || (0..self.layout.block_count()).map(BlockIndex);
         let polynomial = self.object.polynomial;
-        let examine = || FileStat::of(&self.handle).map_err(Error::io("examine", &self.path));
+        let examine = || FileStat::of(self.kept()).map_err(Error::io("examine", &self.path));
         let mut stat = examine()?;
         let sums = loop {
             let file = FileToRead {
-                file: &self.handle,
+                file: self.kept(),
                 name: &self.name,
                 stat: &stat,
                 polynomial,
@@ -84,7 +84,7 @@ impl File {
             return Ok(false);
         }
         self.ensure_owner_mark()?;
-        fchmod(&self.handle, DATA_MODE).map_err(Error::io("set the mode of", &self.path))?;
+        fchmod(self.kept(), DATA_MODE).map_err(Error::io("set the mode of", &self.path))?;
         blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
         self.finalize_with(None)?;
         // Last, because from now on the file is recorded, and could be hidden if it were incomplete.

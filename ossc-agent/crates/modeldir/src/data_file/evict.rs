@@ -30,14 +30,14 @@ impl File {
     /// Whether another process has the file open or mapped. This process must not die of SIGIO, which it gets if the
     /// file is opened during the check.
     pub fn is_in_use(&self) -> Result<bool, Error> {
-        lease::is_open_elsewhere(self.handle.as_fd()).map_err(Error::io("ask for a lease on", &self.path))
+        lease::is_open_elsewhere(self.kept().as_fd()).map_err(Error::io("ask for a lease on", &self.path))
     }
 
     /// Bytes of the file in memory: in the page cache, or on a file system in memory. `None` if the kernel does not
     /// report them.
     #[must_use]
     pub fn resident_bytes(&self) -> Option<u64> {
-        if self.is_on_disk() { file::cached_bytes(&self.handle) } else { self.allocated_bytes().ok() }
+        if self.is_on_disk() { file::cached_bytes(self.kept()) } else { self.allocated_bytes().ok() }
     }
 
     /// Whether the file is on a disk, not only in memory.
@@ -55,9 +55,9 @@ impl File {
         if self.is_in_use()? {
             return Ok(EvictOutcome::InUse);
         }
-        let before = file::cached_bytes(&self.handle);
-        file::drop_page_cache(&self.handle).map_err(Error::io("release the page cache of", &self.path))?;
-        let after = file::cached_bytes(&self.handle);
+        let before = file::cached_bytes(self.kept());
+        file::drop_page_cache(self.kept()).map_err(Error::io("release the page cache of", &self.path))?;
+        let after = file::cached_bytes(self.kept());
         Ok(EvictOutcome::Freed(before.unwrap_or(0).saturating_sub(after.unwrap_or(0))))
     }
 
@@ -87,7 +87,7 @@ impl File {
             return Err(error);
         }
         let before = self.allocated_bytes().unwrap_or(0);
-        file::punch_hole(&self.handle, self.layout.size())
+        file::punch_hole(self.kept(), self.layout.size())
             .map_err(Error::io("free the space of", &self.path))?;
         self.set_modified()?;
         Ok(EvictOutcome::Freed(before.saturating_sub(self.allocated_bytes().unwrap_or(0))))
@@ -103,6 +103,6 @@ impl File {
     }
 
     fn allocated_bytes(&self) -> std::io::Result<u64> {
-        Ok(file::FileStat::of(&self.handle)?.allocated)
+        Ok(file::FileStat::of(self.kept())?.allocated)
     }
 }

@@ -20,7 +20,7 @@ impl File {
     /// Opens the journal, unless the file has a single block. Committing a block then opens no file: open(2) may wait
     /// for a virus scanner, which may be waiting for this very block.
     pub(crate) fn open_journal(&self) -> Result<(), Error> {
-        if self.layout.block_count() > 1 {
+        if self.layout.block_count() > 1 && self.keeps_descriptor() {
             let journal = self.directories.state.open_journal(&self.name.hash())?;
             *ignore_poison(self.journal.file.write()) = Some(journal);
         }

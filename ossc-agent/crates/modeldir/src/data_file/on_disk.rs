@@ -92,7 +92,12 @@ impl File {
 
     /// Sets the owner mark on a complete file that another program made.
     pub(crate) fn ensure_owner_mark(&self) -> Result<(), Error> {
-        let marked = self.directories.model.own_files().mark(&self.handle, &self.name);
+        let own_files = self.directories.model.own_files();
+        if self.is_unchangeable {
+            own_files.insert(&self.name, Identity::of(&self.stat));
+            return Ok(());
+        }
+        let marked = self.open().and_then(|file| own_files.mark(&file, &self.name));
         marked.map_err(Error::io("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &self.path))
     }
 
@@ -104,7 +109,9 @@ impl File {
             return Ok(None);
         }
         // Its hidden name would be that of the other process's file, which may have holes.
-        if self.directories.model.is_local() && self.handle.metadata().is_ok_and(|about| about.nlink() == 0) {
+        let is_displaced =
+            || self.open().and_then(|file| file.metadata()).map_or(true, |about| about.nlink() == 0);
+        if self.directories.model.is_local() && is_displaced() {
             return Err(Error::Displaced { path: self.path.clone() });
         }
         if disk.completion.is_none() {
@@ -199,12 +206,13 @@ impl File {
             return Ok(());
         };
         // Without the lock, because this waits for the disk.
+        let opened = self.open().map_err(Error::io("open", &self.path))?;
         let outcome = match synced {
-            true => file::check_writeback(&self.handle),
+            true => file::check_writeback(&opened),
             false => {
                 self.write_back(is_cancelled).and_then(|()| match is_cancelled.load(Ordering::Relaxed) {
                     true => Ok(()),
-                    false => self.handle.sync_all(),
+                    false => opened.sync_all(),
                 })
             }
         };
@@ -237,21 +245,23 @@ impl File {
             .map(|at| ByteRange::new(at, size.min(at + WRITEBACK_STEP as u64)));
         steps
             .take_while(|_| !is_cancelled.load(Ordering::Relaxed))
-            .try_for_each(|step| file::write_back(&self.handle, step))
+            .try_for_each(|step| file::write_back(&*self.open()?, step))
     }
 
     /// Syncs the written bytes to the disk and drops them from the page cache. If the disk lost bytes, no block of the
     /// file is ready.
     pub fn sync_and_drop_page_cache(&self) -> Result<(), Error> {
-        if let Err(source) = self.handle.sync_data() {
+        if let Err(source) = self.kept().sync_data() {
             return Err(self.mark_lost(&mut self.lock(), source));
         }
-        file::drop_page_cache(&self.handle).map_err(Error::io("release the page cache of", &self.path))
+        file::drop_page_cache(self.kept()).map_err(Error::io("release the page cache of", &self.path))
     }
 
     /// Fails if the disk has lost bytes of this file and the kernel has not reported that loss yet.
     fn check_writeback(&self) -> std::io::Result<()> {
-        if self.directories.model.is_on_disk() { file::check_writeback(&self.handle) } else { Ok(()) }
+        // A file that cannot be opened has lost no bytes by that.
+        let opened = self.open().ok().filter(|_| self.directories.model.is_on_disk());
+        opened.map_or(Ok(()), |opened| file::check_writeback(&opened))
     }
 
     /// Marks every block of a file that the disk could not store as not ready, hides the file, and returns the error

@@ -43,7 +43,8 @@ impl File {
 
     /// Checksum of the bytes that the file has in a block.
     pub(super) fn read_crc64(&self, block: BlockIndex) -> io::Result<u64> {
-        let piece = (&self.handle, self.layout.range_of(block), self.object.polynomial);
+        let file = self.open()?;
+        let piece = (&*file, self.layout.range_of(block), self.object.polynomial);
         verifier::piece_crc64(piece, &mut vec![0; READ_SIZE], None)
     }
 }

@@ -173,7 +173,8 @@ impl File {
     /// to do. Keeps neither writers nor readers waiting.
     pub fn hash_next_block(&self) -> Result<bool, Error> {
         let Some((epoch, mut hasher, range)) = self.take_hasher() else { return Ok(false) };
-        let read = verifier::read(&self.handle, range, &mut vec![0; READ_SIZE], |bytes| hasher.update(bytes));
+        let hash = |bytes: &[u8]| hasher.update(bytes);
+        let read = self.open().and_then(|file| verifier::read(&file, range, &mut vec![0; READ_SIZE], hash));
         if let Some(progress) =
             lock(&self.verification.progress).as_mut().filter(|known| known.epoch == epoch)
         {

@@ -76,9 +76,9 @@ impl File {
         let outcome = if end.is_none_or(|end| end > size) {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "the write ends after the end of the object"))
         } else if self.has_parallel_writes() {
-            self.parallel_writer.write_at(&self.handle, size, bytes, offset)
+            self.parallel_writer.write_at(self.kept(), size, bytes, offset)
         } else {
-            self.handle.write_all_at(bytes, offset)
+            self.open().and_then(|file| file.write_all_at(bytes, offset))
         };
         self.after_write();
         outcome.map_err(|source| Error::Write { path: self.path.clone(), offset, source })
@@ -93,7 +93,7 @@ impl File {
 
     /// Sets the modification time of the object again. An error does not matter: `finalize` sets it, too.
     fn restore_time(&self) {
-        self.handle.set_modified(self.object.modified).unwrap_or_default();
+        self.open().and_then(|file| file.set_modified(self.object.modified)).unwrap_or_default();
     }
 
     /// Number of times that blocks were invalidated. Bytes written in an earlier generation may be lost.

@@ -3,22 +3,28 @@
 //! a file is hidden in it.
 //!
 //! What it has then are ready files, which describe files that everybody may read, the lock file, and sockets, which stay
-//! closed to other users.
+//! closed to other users. The members of a team always have access, so that each can take over from another.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use nix::fcntl::OFlag;
 use nix::sys::stat::{FchmodatFlags, Mode, fchmod, fchmodat};
 
 use super::lock::LOCK_FILE;
 use super::{DIRECTORY_MODE, file_names};
+use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE, unless_dictated};
 use ossc_base::lock;
+use ossc_sys::file;
 
 /// Modes while other users may read everything.
 const SHARED_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
 pub(super) const SHARED_FILE_MODE: Mode = Mode::from_bits_truncate(0o644);
+/// Mode of the lock and the ready files of a team, which each member overwrites.
+pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o664);
 
 /// The directories whose modes change.
 #[derive(Debug)]
@@ -26,14 +32,42 @@ pub(super) struct Access {
     dir: Arc<File>,
     incoming: Arc<File>,
     ready: Arc<File>,
+    is_team: bool,
+    /// Not if the file system dictates them, or if another member of the team may own the entries.
+    can_change_modes: bool,
     /// Whether other users may read everything. Locked while a file is hidden.
     is_shared: Mutex<bool>,
 }
 
 impl Access {
-    /// `mode` is that of `dir`.
-    pub(super) fn new(dir: Arc<File>, incoming: Arc<File>, ready: Arc<File>, mode: u32) -> Self {
-        Self { dir, incoming, ready, is_shared: Mutex::new(mode & 0o077 != 0) }
+    /// Opens the locked directory to the team, if there is one.
+    pub(super) fn new(
+        model: &ModelDir,
+        dir: Arc<File>,
+        incoming: Arc<File>,
+        ready: Arc<File>,
+    ) -> io::Result<Self> {
+        let (is_team, can_change_modes) = (model.is_team(), model.is_local() && !model.is_team());
+        let is_shared = dir.metadata()?.mode() & if is_team { 0o007 } else { 0o077 } != 0;
+        let access =
+            Self { dir, incoming, ready, is_team, can_change_modes, is_shared: Mutex::new(is_shared) };
+        if is_team {
+            access.set_modes(is_shared)?;
+        }
+        Ok(access)
+    }
+
+    /// The state directory, and those in it.
+    pub(super) fn directories(&self) -> [&File; 3] {
+        [&self.dir, &self.incoming, &self.ready]
+    }
+
+    /// Lets the users who can enter the directory read a new ready file.
+    pub(super) fn open_up(&self, file: &File) -> io::Result<()> {
+        if self.is_team || self.is_shared() {
+            unless_dictated(fchmod(file, self.file_mode()), self.can_change_modes)?;
+        }
+        Ok(())
     }
 
     /// Whether other users may read new files.
@@ -47,13 +81,12 @@ impl Access {
         if *is_shared || !file_names(&self.incoming)?.is_empty() {
             return Ok(());
         }
-        let names = file_names(&self.ready)?;
-        let names = names.iter().map(|name| (&self.ready, name.as_str())).chain([(&self.dir, LOCK_FILE)]);
-        for (dir, name) in names {
-            fchmodat(dir.as_fd(), name, SHARED_FILE_MODE, FchmodatFlags::FollowSymlink)?;
+        for name in file_names(&self.ready)? {
+            self.set_file_mode(&self.ready, &name)?;
         }
+        self.set_file_mode(&self.dir, LOCK_FILE)?;
         *is_shared = true;
-        self.set_modes(SHARED_DIRECTORY_MODE)
+        self.set_modes(true)
     }
 
     /// Closes the directories to other users, for as long as the caller keeps the guard. A process that has opened one of
@@ -61,13 +94,36 @@ impl Access {
     pub(super) fn close(&self) -> io::Result<MutexGuard<'_, bool>> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared {
-            self.set_modes(DIRECTORY_MODE)?;
+            self.set_modes(false)?;
             *is_shared = false;
         }
         Ok(is_shared)
     }
 
-    fn set_modes(&self, mode: Mode) -> io::Result<()> {
-        [&self.dir, &self.incoming, &self.ready].into_iter().try_for_each(|dir| Ok(fchmod(dir, mode)?))
+    fn file_mode(&self) -> Mode {
+        if self.is_team { TEAM_FILE_MODE } else { SHARED_FILE_MODE }
+    }
+
+    /// Follows no link, which a member of the team may have put there.
+    fn set_file_mode(&self, dir: &File, name: &str) -> io::Result<()> {
+        let mode = self.file_mode();
+        let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
+        let changed = match self.is_team {
+            true => fchmod(file::open_beneath(dir.as_fd(), name.as_ref(), flags, Mode::empty())?, mode),
+            false => fchmodat(dir.as_fd(), name, mode, FchmodatFlags::FollowSymlink),
+        };
+        unless_dictated(changed, self.can_change_modes)
+    }
+
+    fn set_modes(&self, is_shared: bool) -> io::Result<()> {
+        let mode = match (self.is_team, is_shared) {
+            (false, false) => DIRECTORY_MODE,
+            (false, true) => SHARED_DIRECTORY_MODE,
+            (true, false) => TEAM_DIRECTORY_MODE - Mode::S_IRWXO,
+            (true, true) => TEAM_DIRECTORY_MODE,
+        };
+        self.directories()
+            .into_iter()
+            .try_for_each(|dir| unless_dictated(fchmod(dir, mode), self.can_change_modes))
     }
 }

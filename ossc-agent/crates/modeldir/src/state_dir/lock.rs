@@ -14,11 +14,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::fcntl::OFlag;
-use nix::sys::stat::{major, minor};
+use nix::fcntl::{AtFlags, OFlag};
+use nix::sys::stat::{Mode, fchmod, fstatat, major, minor};
 
+use super::access::TEAM_FILE_MODE;
 use super::{FILE_MODE, remove_if_exists};
 use crate::error::Error;
+use crate::model_dir::unless_dictated;
 use crate::rollback::Rollback;
 use ossc_sys::file::{self, FileStat};
 
@@ -51,23 +53,42 @@ impl Drop for Lock {
 
 impl Lock {
     /// Locks the state directory at `path` and writes the pid of this process into the lock file. Waits up to `timeout`
-    /// for the lock of an agent that has ended.
+    /// for the lock of an agent that has ended. Unless the directory `has_other_users`, the lock of another user does not count.
     pub(super) fn acquire(
         dir: &Arc<File>,
         path: &Path,
         timeout: Duration,
+        has_other_users: bool,
         rollback: &mut Rollback,
     ) -> Result<Arc<Self>, Error> {
         let failed = |error: io::Error| Error::io("lock", &path.join(LOCK_FILE))(error);
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
-        let open = || file::open_beneath(dir.as_fd(), Path::new(LOCK_FILE), flags, FILE_MODE).map_err(failed);
+        let open_once = || file::open_beneath(dir.as_fd(), Path::new(LOCK_FILE), flags, FILE_MODE);
+        let is_empty =
+            || fstatat(&**dir, LOCK_FILE, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok_and(|it| it.st_size == 0);
+        let open = || {
+            let lock = match open_once() {
+                // Its creator was killed before it could open the file to the others.
+                Err(error)
+                    if has_other_users && error.kind() == io::ErrorKind::PermissionDenied && is_empty() =>
+                {
+                    remove_if_exists(dir, LOCK_FILE).and_then(|()| open_once())
+                }
+                opened => opened,
+            };
+            let lock = lock.map_err(failed)?;
+            if has_other_users {
+                unless_dictated(fchmod(&lock, TEAM_FILE_MODE), false).map_err(failed)?;
+            }
+            Ok::<_, Error>(lock)
+        };
         let stat = |file: &File| FileStat::of(file).map_err(failed);
         let deadline = Instant::now() + timeout;
         let (mut lock, mut is_logged) = (open()?, false);
         loop {
             match lock.try_lock() {
                 Ok(()) => {}
-                Err(fs::TryLockError::WouldBlock) if is_locked_by_other_user(&lock) => {
+                Err(fs::TryLockError::WouldBlock) if !has_other_users && is_locked_by_other_user(&lock) => {
                     remove_if_exists(dir, LOCK_FILE).map_err(failed)?;
                     lock = open()?;
                     continue;
@@ -113,6 +134,13 @@ impl Lock {
         });
         Ok(lock)
     }
+}
+
+/// Whether a process has locked this state directory.
+pub(crate) fn is_locked(dir: &File) -> bool {
+    let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
+    file::open_beneath(dir.as_fd(), Path::new(LOCK_FILE), flags, Mode::empty())
+        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
 }
 
 /// Whether a process of another user has the lock. Any process can lock a file that it can read (`access`).
@@ -226,12 +254,12 @@ mod tests {
         for owner in [dead_pid(), std::process::id()] {
             let (scratch, dir, child) = held_by(owner);
             let mut rollback = Rollback::default();
-            let busy = Lock::acquire(&dir, scratch.path(), Duration::ZERO, &mut rollback).unwrap_err();
+            let busy = Lock::acquire(&dir, scratch.path(), Duration::ZERO, false, &mut rollback).unwrap_err();
             assert!(matches!(busy, Error::Busy { pid: None, .. }), "{busy}");
             let state = Arc::new(Mutex::new((child, 0)));
             let subscriber = tracing_subscriber::registry().with(KillLockHolder(Arc::clone(&state)));
             let taken = tracing::subscriber::with_default(subscriber, || {
-                Lock::acquire(&dir, scratch.path(), Duration::from_secs(60), &mut rollback)
+                Lock::acquire(&dir, scratch.path(), Duration::from_secs(60), false, &mut rollback)
             });
             let lock = taken.unwrap();
             assert_eq!(state.lock().unwrap().1, 1, "the wait is logged once");
@@ -246,7 +274,8 @@ mod tests {
         let (scratch, dir, mut child) = held_by(0);
         fs::write(scratch.path().join(LOCK_FILE), format!("{}\n", child.id())).unwrap();
         // With a timeout that is longer than the whole test may take.
-        let busy = Lock::acquire(&dir, scratch.path(), Duration::from_hours(24), &mut Rollback::default());
+        let busy =
+            Lock::acquire(&dir, scratch.path(), Duration::from_hours(24), false, &mut Rollback::default());
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(matches!(busy, Err(Error::Busy { pid, .. }) if pid == Some(child.id())), "{busy:?}");
@@ -265,7 +294,7 @@ mod tests {
         stranger.stdin.as_mut().unwrap().write_all(b"?").unwrap();
         stranger.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let dir = Arc::new(File::open(scratch.path()).unwrap());
-        let lock = Lock::acquire(&dir, scratch.path(), Duration::ZERO, &mut Rollback::default());
+        let lock = Lock::acquire(&dir, scratch.path(), Duration::ZERO, false, &mut Rollback::default());
         drop(stranger.stdin.take());
         stranger.wait().unwrap();
         lock.unwrap();

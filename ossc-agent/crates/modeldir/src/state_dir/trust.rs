@@ -1,0 +1,101 @@
+//! Decides whether a state directory is used as it is, taken over, or refused.
+//!
+//! An agent trusts only a directory that no other user can write. A download also runs where that cannot be had: in the directory of a
+//! team, and on a file system that dictates owner or mode, such as NFS with `root_squash`, SMB or exFAT.
+
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::fcntl::{AtFlags, OFlag};
+use nix::sys::stat::{Mode, fchmod, fstatat};
+use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
+
+use super::{
+    DIRECTORY_MODE, FILE_MODE, JOURNAL_SUFFIX, TEMPORARY_SUFFIX, WRONG_SUFFIX, adopt, file_names,
+    open_directory, remove_if_exists,
+};
+use crate::error::Error;
+use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE, unless_dictated};
+use crate::rollback::Rollback;
+use ossc_sys::file;
+
+/// The state directory `dir` or the one that replaces it, and whether other users may lock it for a load of their own.
+pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result<(Arc<File>, bool), Error> {
+    let failed = || Error::io("examine", path);
+    let about = dir.metadata().map_err(failed())?;
+    let is_own = about.uid() == geteuid().as_raw();
+    let is_of_team = model.is_team() && about.gid() == model.root().metadata().map_err(failed())?.gid();
+    let other_writers = if is_of_team { Mode::S_IWOTH } else { Mode::S_IWGRP | Mode::S_IWOTH };
+    let is_closed = about.mode() & other_writers.bits() == 0;
+    let is_open_to_team = is_of_team && about.mode() & Mode::S_IWGRP.bits() != 0;
+    if is_closed && (is_open_to_team || is_own && !adopt::has_files_of_root(&dir)) {
+        return Ok((dir, is_of_team));
+    }
+    // No agent fills such a file system. A new directory would be like this one.
+    if !model.is_local()
+        && let Ok(new) = probe(model)
+        && let has_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
+        && (!has_modes || new.uid() != geteuid().as_raw())
+        && (is_closed || !has_modes)
+        && new.uid() == about.uid()
+    {
+        return Ok((dir, true));
+    }
+    if adopt::is_allowed(model, &dir).map_err(failed())? {
+        return Ok((adopt::take_over(model, &dir, path)?, model.is_team()));
+    }
+    let path = path.to_owned();
+    Err(match (is_own, is_of_team) {
+        (true, _) => Error::UntrustedStateDir { path, problem: "other users may write in it" },
+        (false, false) => Error::UntrustedStateDir { path, problem: "it belongs to another user" },
+        (false, true) => Error::StateDirNotShared { path, owner: about.uid() },
+    })
+}
+
+/// Opens a directory of a team's state. A new one is opened to the team while it is empty, so that another member can remove it if its
+/// creator is killed in between.
+pub(super) fn open_team_directory(
+    parent: &Arc<File>,
+    name: &str,
+    path: &Path,
+    rollback: &mut Rollback,
+) -> Result<Arc<File>, Error> {
+    let dir = open_directory(parent, name, path, rollback).or_else(|error| {
+        unlinkat(&**parent, name, UnlinkatFlags::RemoveDir).map_err(|_| error)?;
+        open_directory(parent, name, path, rollback)
+    })?;
+    if dir.metadata().is_ok_and(|about| about.mode() & 0o777 == DIRECTORY_MODE.bits()) {
+        unless_dictated(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO), false)
+            .map_err(Error::io("set the mode of", path))?;
+    }
+    Ok(dir)
+}
+
+/// Removes what only another member of the team could continue: hidden files, journals and temporary ready files.
+pub(super) fn remove_work_of_others(incoming: &File, ready: &File) -> io::Result<()> {
+    let is_temporary = |name: &String| {
+        name.ends_with(JOURNAL_SUFFIX) || name.ends_with(TEMPORARY_SUFFIX) && !name.ends_with(WRONG_SUFFIX)
+    };
+    let hidden = file_names(incoming)?.into_iter().map(|name| (incoming, name));
+    for (dir, name) in
+        hidden.chain(file_names(ready)?.into_iter().filter(is_temporary).map(|name| (ready, name)))
+    {
+        if fstatat(dir, name.as_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?.st_uid != geteuid().as_raw() {
+            remove_if_exists(dir, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// The metadata that the file system gives to a new private file. No other process can replace an open file.
+fn probe(model: &ModelDir) -> io::Result<std::fs::Metadata> {
+    let name = format!(".ossc-probe-{:016x}", RandomState::new().hash_one(std::process::id()));
+    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
+    let about = file::open_beneath(model.root().as_fd(), Path::new(&name), flags, FILE_MODE)?.metadata();
+    remove_if_exists(model.root(), &name).and(about)
+}

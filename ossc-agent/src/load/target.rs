@@ -1,0 +1,62 @@
+//! Interprets the target of `download`: a directory, a file name, or none.
+
+use std::path::{Path, PathBuf};
+
+use super::Destination;
+use ossc_base::Object;
+use ossc_config::{Config, Process};
+
+/// The destination of a download. `names_folder`: the command has no target. A single object gets the name of a target that is a file.
+pub(super) fn resolve(config: &Config, names_folder: bool, objects: &mut [Object]) -> Destination {
+    let (Some(source), target) = (config.sources.first(), &config.store.model_dir) else {
+        return Destination::of(config);
+    };
+    let single = match objects {
+        [object] if object.key == source.prefix => Some(object),
+        _ => None,
+    };
+    if names_folder && !source.is_hub() {
+        return Destination::Directory(default_dir(&source.bucket, &source.prefix, single.is_some()));
+    }
+    if let Some(object) = single.filter(|_| config.process == Process::Download && !names_folder)
+        && let Some(name) = file_name(target, &object.name)
+    {
+        name.clone_into(&mut object.name);
+        let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty());
+        return Destination::Directory(parent.unwrap_or(Path::new(".")).to_owned());
+    }
+    Destination::of(config)
+}
+
+/// The last part of a target that stands for a file: it is one, or it does not exist and has the extension of the object.
+fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
+    let has_extension = target.extension().is_some_and(|own| Some(own) == Path::new(object).extension());
+    let has_slash = target.as_os_str().as_encoded_bytes().ends_with(b"/");
+    let is_file = target.metadata().map_or(has_extension && !has_slash, |found| found.is_file());
+    target.file_name()?.to_str().filter(|_| is_file)
+}
+
+/// The directory of a download that names none, as `git clone` and `wget` choose it.
+fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
+    // Without a name, if the path ends in `..`.
+    let name = Path::new(prefix).file_name().filter(|_| !is_object);
+    name.map_or_else(|| if is_object { "." } else { bucket }.into(), PathBuf::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_directory_has_the_name_of_the_model() {
+        for (prefix, is_object, expected) in [
+            ("m/qwen/", false, "qwen"),
+            ("m/qwen", false, "qwen"),
+            ("m/qwen/a.bin", true, "."),
+            ("", false, "bucket"),
+            ("m/..", false, "bucket"),
+        ] {
+            assert_eq!(default_dir("bucket", prefix, is_object), Path::new(expected), "{prefix}");
+        }
+    }
+}
