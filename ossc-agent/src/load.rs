@@ -87,6 +87,7 @@ pub(crate) async fn lay_out(
         locations: locations(config),
         descriptors: kept.filter(|_| !has_descriptors),
         owner: config.caller,
+        other_copies: config.other_copies.clone(),
         ..start
     };
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.store };

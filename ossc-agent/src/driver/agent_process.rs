@@ -44,6 +44,8 @@ struct Launch {
     source: Source,
     node: Rc<NodeStatus>,
     psk_file: Option<PathBuf>,
+    /// Directories from which it may copy equal files.
+    other_copies: Vec<PathBuf>,
     supervisor: Cell<Option<u32>>,
     /// Why no child runs.
     failure: RefCell<Option<String>>,
@@ -55,9 +57,17 @@ impl AgentProcess {
         source: Source,
         node: Rc<NodeStatus>,
         psk_file: Option<PathBuf>,
+        other_copies: Vec<PathBuf>,
     ) -> Self {
-        let launch =
-            Rc::new(Launch { copy, source, node, psk_file, supervisor: None.into(), failure: None.into() });
+        let launch = Rc::new(Launch {
+            copy,
+            source,
+            node,
+            psk_file,
+            other_copies,
+            supervisor: None.into(),
+            failure: None.into(),
+        });
         let (stop, stopped) = watch::channel(false);
         let task = tokio::task::spawn_local(Rc::clone(&launch).keep_running(stopped));
         Self { launch, stop, task: Some(task).into(), started: Instant::now() }
@@ -130,6 +140,8 @@ impl Launch {
             .envs(self.source.environment())
             .env(Volume::VERSION_VARIABLE, &record.content.version);
         command.envs(record.subfolder().map(|folder| (Volume::FOLDER_VARIABLE, folder)));
+        let other_copies: Vec<_> = self.other_copies.iter().map(|path| path.as_os_str()).collect();
+        command.env(Volume::COPIES_VARIABLE, other_copies.join("\n".as_ref()));
         let mut child = command.spawn().map_err(Error::io("start the agent of", &record.dir))?;
         self.supervisor.set(child.id());
         let log = child

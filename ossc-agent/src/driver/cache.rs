@@ -203,13 +203,20 @@ impl Cache {
         Ok(())
     }
 
+    /// The keys of `source` have read the objects of this copy, so it may take the same objects from other copies of that origin.
     fn start_agent(&self, entry: &Entry, source: Source) {
+        let own = entry.copy.record();
+        let others = self.copies().into_iter().map(|copy| copy.record());
+        let others =
+            others.filter(|other| other.dir != own.dir && other.content.origin == own.content.origin);
+        let others = others.flat_map(|other| [Some(other.dir), other.disk_dir]).flatten().collect();
         let (copy, node) = (Rc::clone(&entry.copy), Rc::clone(&self.node));
         entry.agent.replace(Some(Rc::new(AgentProcess::start(
             copy,
             source,
             node,
             self.settings.psk_file.clone(),
+            others,
         ))));
     }
 

@@ -1,6 +1,7 @@
 //! Tests of updates: a program finds a whole checkpoint of one version, or an error.
 
 mod directories;
+mod reuse;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -87,6 +87,8 @@ pub struct Config {
     pub offline: bool,
     /// What the CSI driver has decided for this load; None = no driver started it.
     pub volume: Option<Volume>,
+    /// Model directories in which the CSI driver has other versions from the same source.
+    pub other_copies: Vec<PathBuf>,
     /// Keep files that were edited after they were loaded, if the bucket still has the same version; else they are renamed.
     pub keep_edited: bool,
     /// Keep the model on a tmpfs, which the agent mounts at the model directory if there is none.
@@ -138,6 +140,8 @@ impl Volume {
     pub const VERSION_VARIABLE: &str = "OSSC_VOLUME_VERSION";
     /// The same for [`Self::folder`].
     pub const FOLDER_VARIABLE: &str = "OSSC_VOLUME_FOLDER";
+    /// The same for [`Config::other_copies`], with one path on each line.
+    pub const COPIES_VARIABLE: &str = "OSSC_VOLUME_COPIES";
 }
 
 /// Secret environment variables, with their values.

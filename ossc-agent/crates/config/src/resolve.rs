@@ -124,6 +124,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             version: version.to_owned(),
             folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned),
         }),
+        other_copies: env
+            .get_raw(Volume::COPIES_VARIABLE)
+            .filter(|_| flags.process == Process::Service)
+            .map_or_else(Vec::new, |paths| paths.lines().map(PathBuf::from).collect()),
         keep_edited: settings.keep_edited,
         in_memory: settings.in_memory,
         copy_dir: settings.copy_dir.clone(),

@@ -12,6 +12,7 @@ use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, VersionRecords};
 use super::rename::{Directories, VisibleFile};
+use super::reuse::LocalFiles;
 use super::rollback::Rollback;
 use super::state_dir::{DATA_MODE, earlier_name};
 use ossc_base::{BlockSize, FileId, Layout, Object};
@@ -46,6 +47,7 @@ pub(super) fn apply_plan(
     id: FileId,
     directories: &Arc<Directories>,
     cache_epoch: &Arc<str>,
+    local: &LocalFiles,
     inherited: &mut InheritedFds,
     rollback: &mut Rollback,
 ) -> Result<File, Error> {
@@ -86,6 +88,9 @@ pub(super) fn apply_plan(
     if !visible {
         directories.model.make_directories(&name, false, rollback)?;
     }
+    let copy = || local.copy(model, (&name, &object, bucket.as_deref()), &handle, inherited);
+    let copied = matches!(plan, FilePlan::New { .. }).then(copy).flatten();
+    let layout = copied.as_ref().map_or(layout, |record| record.layout);
     let path = directories.model.path_of(&name);
     let stat = FileStat::of(&handle).map_err(Error::io("examine", &path))?;
     if stat.mode != DATA_MODE.bits() && !is_unchangeable && (!keeps_mode || stat.mode == 0 && !visible) {
@@ -129,7 +134,9 @@ pub(super) fn apply_plan(
                 directories.state.write_earlier(record)?;
             }
             rollback.push(move || restore_records(&directories, &name, &known));
-            if layout.block_count() == 0 {
+            if let Some(record) = &copied {
+                file.restore(record)?;
+            } else if layout.block_count() == 0 {
                 file.finalize()?;
             }
             file.persist()?;

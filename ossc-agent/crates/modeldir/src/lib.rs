@@ -47,6 +47,7 @@ mod reclaim;
 mod recover;
 mod rename;
 mod report;
+mod reuse;
 mod rollback;
 mod space;
 mod staging;

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,6 +25,7 @@ use super::ready_file::ReadyRecord;
 use super::recover::{self, FilePlan, VersionRecords};
 use super::rename::Directories;
 use super::report::OpenReport;
+use super::reuse::LocalFiles;
 use super::rollback::Rollback;
 use super::space::SpaceNeeded;
 use super::start_plan::{self, PlanOptions, StartPlan};
@@ -67,6 +68,8 @@ pub struct StartOptions {
     pub descriptors: Option<usize>,
     /// The user for whom root loads ([`Store::give_to_owner`]).
     pub owner: Option<Owner>,
+    /// Model directories with other versions from the same source, whose equal files are copied.
+    pub other_copies: Vec<PathBuf>,
 }
 
 /// Creates or resumes the files of `objects`, in the boot `boot_id`.
@@ -88,6 +91,7 @@ pub(super) fn open(
         is_staging,
         descriptors,
         owner,
+        other_copies,
     } = start;
     let base = std::path::absolute(&config.model_dir).map_err(Error::io("resolve", &config.model_dir))?;
     let tree = object_path::check(objects, base.as_os_str().len())?;
@@ -119,6 +123,8 @@ pub(super) fn open(
     for record in records.by_hash.values().filter(|record| record.cache_epoch == *cache_epoch) {
         state.claim_data(&record.name)?;
     }
+    // The cache of a hub has each blob once.
+    let local = if is_staging { LocalFiles::default() } else { LocalFiles::find(&records, &other_copies) };
     let mut inherited = InheritedFds::new(inherited, &model)?;
     let directories = Arc::new(Directories { model, state });
     let excluded: HashMap<String, String> = excluded.into_iter().map(|it| (it.name, it.key)).collect();
@@ -201,6 +207,7 @@ pub(super) fn open(
             id,
             &directories,
             &cache_epoch,
+            &local,
             &mut inherited,
             &mut rollback,
         )?));

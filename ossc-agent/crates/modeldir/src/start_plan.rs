@@ -209,8 +209,11 @@ fn stays_as_it_is(
     Ok(!entry.is_ours || known.for_inode(&entry.stat).is_some_and(is_valid))
 }
 
-/// Indexes of the objects whose name is taken by a file of the same size that no ready file identifies. Only the
-/// checksum of the object can identify it, so the caller requests that. Changes nothing, and needs no lock.
+/// Size from which a request for a checksum is cheaper than the bytes.
+const MIN_RENAMED_SIZE: u64 = 256 << 10;
+
+/// Indexes of the objects for which there is a file of the same size that no ready file identifies: under their name, or one whose own
+/// object has gone or changed. Only the checksum of the object can identify it, so the caller requests that. Changes nothing, and needs no lock.
 pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>, Error> {
     if !model_dir.exists() {
         return Ok(Vec::new());
@@ -221,6 +224,12 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
         Err(_) if model.is_team() => Records::default(),
         records => records?,
     };
+    let listed: HashSet<_> = objects.iter().map(|object| (&object.key, object.etag.as_str())).collect();
+    let loaded =
+        records.by_hash.values().filter(|record| record.completion.is_some()).map(|record| &record.object);
+    let gone =
+        loaded.filter(|it| it.size >= MIN_RENAMED_SIZE && !listed.contains(&(&it.key, it.etag.as_str())));
+    let sizes_of_gone: HashSet<u64> = gone.map(|object| object.size).collect();
     let is_unproven = |object: &Object| {
         // `open` rejects an invalid name later.
         let Ok(name) = ObjectPath::new(&object.name, model.path_len()) else { return false };
@@ -231,7 +240,8 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
         object.digest.is_none()
             && object.size > 0
             && !is_loaded
-            && stat().is_some_and(|stat| stat.is_file && stat.size == object.size)
+            && (sizes_of_gone.contains(&object.size)
+                || stat().is_some_and(|stat| stat.is_file && stat.size == object.size))
     };
     Ok(objects.iter().enumerate().filter(|(_, object)| is_unproven(object)).map(|(at, _)| at).collect())
 }
