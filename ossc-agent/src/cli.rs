@@ -22,11 +22,15 @@ mod trace;
 mod verify;
 mod warm;
 
+use std::fs::File;
+use std::io::Write as _;
+
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::agent;
-use ossc_config::{Environment, Flags};
+use ossc_base::error_chain;
+use ossc_config::{Environment, Flags, Volume};
 use ossc_sys::privileges;
 
 pub use exit::Exit;
@@ -166,21 +170,30 @@ pub fn run() -> Exit {
     if let Err(source) = privileges::set_nondumpable() {
         return exit::of_system("keep memory out of core files", source, false);
     }
+    let report = |error: &agent::Error, log_on_stderr| {
+        if let Some(path) = environment.get_raw(Volume::ERROR_FILE_VARIABLE) {
+            // Without the file, the driver names the exit status.
+            File::create_new(path)
+                .and_then(|mut file| write!(file, "{}", error_chain(error)))
+                .unwrap_or_default();
+        }
+        exit::report(error, log_on_stderr)
+    };
     let config = match ossc_config::resolve(&cli.flags, &environment) {
         Ok(config) => config,
-        Err(error) => return exit::report(&agent::Error::from(error), false),
+        Err(error) => return report(&error.into(), false),
     };
     // From here on, only the checked settings contain the secrets, which are wiped when dropped.
     privileges::wipe_env_vars(&ossc_config::secret_variables_of(&config));
     let log = match logging::start(&config.log) {
         Ok(log) => log,
-        Err(error) => return exit::report(&error, false),
+        Err(error) => return report(&error, false),
     };
     let log_on_stderr = log.is_none();
     match agent::run(&config, listen_fds, log, &mut false) {
         Ok(outcome) => Exit::from(outcome),
         Err(error) => {
-            let exit = exit::report(&error, log_on_stderr);
+            let exit = report(&error, log_on_stderr);
             run::suggest_without_privileges(&error, &arguments);
             exit
         }

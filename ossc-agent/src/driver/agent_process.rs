@@ -3,6 +3,7 @@
 //! The child is `ossc-agent supervise`, so readers are held as in a container with one agent.
 
 use std::cell::{Cell, RefCell};
+use std::fs;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::Error;
-use super::model_copy::{ModelCopy, write_json};
+use super::model_copy::{ModelCopy, ignore_missing, write_json};
 use super::node_status::NodeStatus;
 use super::source::Source;
 use ossc_base::error_chain;
@@ -129,7 +130,7 @@ impl Launch {
         self.node.withdraw(&self.copy.id);
     }
 
-    /// Runs one child to its end, and passes on its log. Returns its last error.
+    /// Runs one child to its end, and passes on its log. Returns the error that has ended it.
     async fn run(&self, stopped: &mut watch::Receiver<bool>) -> Result<String, Error> {
         let (record, file) = (self.copy.record(), self.copy.config_file());
         write_json(&file, &self.config().await)?;
@@ -142,20 +143,21 @@ impl Launch {
         command.envs(record.subfolder().map(|folder| (Volume::FOLDER_VARIABLE, folder)));
         let other_copies: Vec<_> = self.other_copies.iter().map(|path| path.as_os_str()).collect();
         command.env(Volume::COPIES_VARIABLE, other_copies.join("\n".as_ref()));
+        let error_file = self.copy.error_file();
+        ignore_missing(fs::remove_file(&error_file)).map_err(Error::io("remove", &error_file))?;
+        command.env(Volume::ERROR_FILE_VARIABLE, &error_file);
         let mut child = command.spawn().map_err(Error::io("start the agent of", &record.dir))?;
         self.supervisor.set(child.id());
         let log = child
             .stderr
             .take()
             .ok_or_else(|| Error::io("read", "the agent's log")(std::io::ErrorKind::NotFound.into()))?;
-        let (mut lines, mut last_error, mut is_stopping) = (BufReader::new(log).split(b'\n'), None, false);
+        let (mut lines, mut is_stopping) = (BufReader::new(log).split(b'\n'), false);
         loop {
             tokio::select! {
                 line = lines.next_segment() => {
                     let Ok(Some(line)) = line else { break };
-                    let line = String::from_utf8_lossy(&line);
-                    last_error = error_in(&line).or(last_error);
-                    self.log(&line);
+                    self.log(&String::from_utf8_lossy(&line));
                 }
                 _ = stopped.wait_for(|is_stopped| *is_stopped), if !is_stopping => {
                     is_stopping = true;
@@ -165,7 +167,8 @@ impl Launch {
             }
         }
         let status = child.wait().await.map_err(Error::io("wait for the agent of", &record.dir))?;
-        Ok(last_error.unwrap_or_else(|| format!("the agent has ended with {status}")))
+        let error = fs::read_to_string(error_file).ok().filter(|error| !error.is_empty());
+        Ok(error.unwrap_or_else(|| format!("the agent has ended with {status}")))
     }
 
     /// The configuration file. The chart's own settings for peers override those of the driver.
@@ -200,13 +203,4 @@ impl Launch {
         // A lost line must not end a load.
         std::io::stderr().write_all(line.as_bytes()).ok();
     }
-}
-
-/// The message of a line that reports an error, in either format of the log or before the log has started.
-fn error_in(line: &str) -> Option<String> {
-    if let Ok(fields) = serde_json::from_str::<Value>(line) {
-        return fields["message"].as_str().filter(|_| fields["level"] == "ERROR").map(str::to_owned);
-    }
-    let after_time = line.split_once(' ').and_then(|(_, rest)| rest.strip_prefix("ERROR "));
-    after_time.or(line.strip_prefix("ossc-agent: ")).map(str::to_owned)
 }

@@ -33,7 +33,7 @@ pub(crate) enum Error {
          free space, or {remedy} in the values of the chart"
     )]
     NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str, remedy: &'static str },
-    /// The last error in the log of an agent, or the state of its load.
+    /// The error that has ended an agent, or the state of its load.
     #[error("{url}: {reason}")]
     Load { url: String, reason: String },
     #[error("pods still use volumes of the driver, and cannot end without it: delete them first. {0}")]

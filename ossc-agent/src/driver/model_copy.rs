@@ -158,6 +158,11 @@ impl ModelCopy {
         self.source_file.with_extension("config")
     }
 
+    /// The file in which its agent leaves the error that has ended it.
+    pub(super) fn error_file(&self) -> PathBuf {
+        self.source_file.with_extension("error")
+    }
+
     /// Lets this path in its folder, and the same below /run/ossc, lead to the files. The second link leads through that of the
     /// agent, so it works only while they are visible. A directory with files stays as it is.
     pub(super) fn link(&self, path: &Path) -> Result<(), Error> {
@@ -193,7 +198,12 @@ impl ModelCopy {
         let entries = folders.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
         let own = Path::new(COPIES).join(&self.id);
         let links = entries.filter(|link| fs::read_link(link).is_ok_and(|target| target.starts_with(&own)));
-        for path in links.chain([self.config_file(), self.source_file.clone(), self.record_file.clone()]) {
+        for path in links.chain([
+            self.config_file(),
+            self.error_file(),
+            self.source_file.clone(),
+            self.record_file.clone(),
+        ]) {
             ignore_missing(fs::remove_file(&path)).map_err(Error::io("remove", &path))?;
         }
         Ok(())

@@ -313,3 +313,20 @@ fn with_config(site: &TestNode, start: AgentCommand, text: &str) -> anyhow::Resu
     fs::write(&file, text)?;
     Ok(start.option("--config", file))
 }
+
+#[test]
+fn an_agent_of_the_driver_leaves_its_error_in_a_file() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Tmpfs, Config::default(), Vec::new())?;
+    // The log may go anywhere.
+    let start = site.agent().option("--log-path", site.scratch_dir().join("log"));
+    for (status, start, cause) in [
+        (exit::REFUSED, start.clone(), "matches no object"),
+        (exit::USAGE, start.option("--threads", "0"), "threads"),
+    ] {
+        let file = site.scratch_dir().join(status.to_string());
+        start.env("OSSC_VOLUME_ERROR_FILE", &file).run()?.expect_status(status)?;
+        let error = std::fs::read_to_string(file)?;
+        ensure!(error.contains(cause), "{error}");
+    }
+    Ok(())
+}

@@ -142,6 +142,8 @@ impl Volume {
     pub const FOLDER_VARIABLE: &str = "OSSC_VOLUME_FOLDER";
     /// The same for [`Config::other_copies`], with one path on each line.
     pub const COPIES_VARIABLE: &str = "OSSC_VOLUME_COPIES";
+    /// Variable with the path of a new file, into which the agent writes the error that ends it.
+    pub const ERROR_FILE_VARIABLE: &str = "OSSC_VOLUME_ERROR_FILE";
 }
 
 /// Secret environment variables, with their values.
