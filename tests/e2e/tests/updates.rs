@@ -2,6 +2,7 @@
 
 mod directories;
 mod reuse;
+mod sequences;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

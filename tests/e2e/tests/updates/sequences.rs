@@ -1,0 +1,305 @@
+//! A model-based test: random sequences of uploads, loads and kills, while an engine reads.
+//!
+//! `OSSC_TEST_CASES` is the number of sequences, and `OSSC_TEST_SEED` the seed of the first.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use e2e::agent::{AgentCommand, exit};
+use e2e::scratch::{run, unmount};
+use e2e::user;
+use nix::sys::signal::Signal;
+use oss_server::Dialect;
+
+use super::directories::{give_to_team, member};
+use super::{CONFIG, Files, INDEX, SINGLE, Site, files_in, shard, without};
+use crate::download::MISSING;
+use crate::keeper::wait_keeper_exit;
+
+const STEPS: usize = 6;
+/// Large enough for a renamed shard to be copied.
+const SHARD_BYTES: usize = 270_000;
+/// A stop comes up to this long after the listing. Any moment is right.
+const MAX_DELAY_MS: usize = 60;
+
+/// Where the model goes, and who loads it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Place {
+    OfUser,
+    OfTeam,
+    OfRoot,
+    HubCache,
+}
+
+const PLACES: [Place; 4] = [Place::OfUser, Place::OfTeam, Place::OfRoot, Place::HubCache];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Way {
+    Download,
+    Run,
+    Agent,
+}
+
+/// What happens to a load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Event {
+    Nothing,
+    Stop(Signal),
+    SecondLoad,
+    FullDisk,
+    HalfUpload,
+}
+
+struct Sequence<'a> {
+    site: Site,
+    place: Place,
+    random: u64,
+    /// Numbers that stand for the bytes of each shard.
+    weights: Vec<usize>,
+    /// Every version so far, whole.
+    versions: &'a Mutex<Vec<Files>>,
+}
+
+/// The folder in which an engine looks for the model.
+fn folder(dir: &Path, place: Place) -> io::Result<PathBuf> {
+    if place != Place::HubCache {
+        return Ok(dir.to_owned());
+    }
+    let model = dir.join("models--org--name");
+    Ok(model.join("snapshots").join(fs::read_to_string(model.join("refs/main"))?))
+}
+
+/// Reads a model as transformers does, which prefers the single file to the index. Fails if a name changes meanwhile, because no
+/// directory lets a program open several files in one step.
+fn read_as_engine(dir: &Path, place: Place) -> anyhow::Result<Files> {
+    let folder = folder(dir, place)?;
+    let (mut files, mut opened) = (Files::new(), Vec::new());
+    let mut read = |name: &str| {
+        let (mut file, mut text) = (File::open(folder.join(name))?, String::new());
+        file.read_to_string(&mut text)?;
+        opened.push((folder.join(name), file));
+        files.insert(name.to_owned(), text.clone());
+        io::Result::Ok(text)
+    };
+    read(CONFIG)?;
+    if read(SINGLE).is_err() {
+        let index: serde_json::Value = serde_json::from_str(&read(INDEX)?).unwrap_or_default();
+        for name in index["weight_map"].as_object().into_iter().flat_map(|map| map.keys()) {
+            read(name)?;
+        }
+    }
+    for (path, file) in opened {
+        ensure!(fs::metadata(path)?.ino() == file.metadata()?.ino(), "a switch");
+    }
+    Ok(files)
+}
+
+/// Reads the model again and again. Each time it gets an error or a whole version.
+fn observe(
+    dir: &Path,
+    place: Place,
+    versions: &Mutex<Vec<Files>>,
+    is_over: &AtomicBool,
+) -> anyhow::Result<()> {
+    while !is_over.load(Ordering::Relaxed) {
+        if let Ok(found) = read_as_engine(dir, place) {
+            ensure!(
+                versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&found),
+                "an engine has read {}",
+                describe(&found)
+            );
+        }
+        thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
+}
+
+fn describe(files: &Files) -> String {
+    files.iter().map(|(name, text)| format!("{name} = {text:.12}")).collect::<Vec<_>>().join(", ")
+}
+
+impl Sequence<'_> {
+    /// A number below `end`, from the linear congruential generator of Knuth's MMIX.
+    fn below(&mut self, end: usize) -> usize {
+        self.random =
+            self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.random >> 33) as usize % end
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
+    /// A version with equal, changed, reordered, more or fewer shards.
+    fn next_version(&mut self, step: usize) -> Files {
+        let (at, new) = (self.below(self.weights.len()), 10 * (step + 1));
+        match self.below(6) {
+            0 => self.weights = (new..).take(1 + self.below(3)).collect(),
+            1 => self.weights[at] = new,
+            2 => self.weights.rotate_left(1),
+            3 if self.weights.len() > 1 => drop(self.weights.remove(at)),
+            4 if self.weights.len() < 4 => self.weights.insert(at, new),
+            _ => {}
+        }
+        let count = self.weights.len();
+        let name = |number| if count == 1 { SINGLE.to_owned() } else { shard(number, count) };
+        let bytes = |weights: &usize| format!("{weights:03} ").repeat(SHARD_BYTES / 4);
+        let mut files: Files = (1..).map(name).zip(self.weights.iter().map(bytes)).collect();
+        if count > 1 {
+            let map: BTreeMap<_, _> = files.keys().map(|name| (name, name)).collect();
+            files.insert(INDEX.to_owned(), serde_json::json!({"weight_map": map}).to_string());
+        }
+        files.insert(CONFIG.to_owned(), format!("config {}", self.below(2)));
+        self.versions.lock().unwrap_or_else(PoisonError::into_inner).push(files.clone());
+        files
+    }
+
+    fn command(&mut self, way: Way) -> AgentCommand {
+        let (agent, url) = (self.site.node.agent(), self.site.node.origin().path());
+        let start = match way {
+            Way::Download if self.place == Place::HubCache => {
+                agent.subcommand("download").arg(url).env("HF_HUB_CACHE", self.site.node.model_dir())
+            }
+            Way::Download => self.site.download(),
+            Way::Run => agent.subcommand("run").command(["true"]),
+            Way::Agent => agent
+                .arg("--exit-when-complete")
+                .option("--restart-deadline", "0")
+                .option("--takeover-deadline", "1"),
+        };
+        match self.place {
+            Place::OfUser | Place::HubCache => start.wrapped_by(user::SETPRIV),
+            Place::OfTeam => start.wrapped_by(member(self.pick(&[1, 2]))),
+            Place::OfRoot => start.wrapped_by([""; 0]),
+        }
+    }
+
+    /// The files that the folder of the model has.
+    fn files(&self) -> Files {
+        let folder = folder(&self.site.node.model_dir(), self.place).ok();
+        folder.and_then(|folder| files_in(&folder).ok()).unwrap_or_default()
+    }
+
+    fn step(&mut self, step: usize, history: &mut Vec<String>) -> anyhow::Result<()> {
+        let (before, mut version) = (self.files(), self.next_version(step));
+        let was_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&before);
+        let way = match self.place {
+            Place::OfUser | Place::OfTeam => self.pick(&[Way::Download, Way::Download, Way::Run]),
+            Place::OfRoot => self.pick(&[Way::Download, Way::Agent]),
+            Place::HubCache => Way::Download,
+        };
+        let stops = [Signal::SIGTERM, Signal::SIGKILL].map(Event::Stop);
+        let event = match self.pick(&[
+            stops[0],
+            stops[1],
+            stops[1],
+            Event::SecondLoad,
+            Event::FullDisk,
+            Event::HalfUpload,
+            Event::Nothing,
+        ]) {
+            _ if step + 1 == STEPS => Event::Nothing,
+            // A hub shows only whole commits, and an agent does not wait for another load.
+            Event::HalfUpload if self.place == Place::HubCache || self.weights.len() == 1 => Event::Nothing,
+            Event::SecondLoad if way == Way::Agent => Event::Nothing,
+            event => event,
+        };
+        history.push(format!("{way:?} of {:?}: {event:?}", self.weights));
+        if event == Event::HalfUpload {
+            version = without(&version, &[&shard(self.weights.len(), self.weights.len())]);
+        }
+        self.site.upload(&version);
+        let statuses = self.load(way, event)?;
+        let after = self.files();
+        let is_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&after);
+        for (status, log) in statuses {
+            let is_right = match (event, status) {
+                (Event::HalfUpload, Some(status)) => {
+                    (status == MISSING || way == Way::Run && status == exit::OK)
+                        && (!was_whole || after == before)
+                }
+                (_, Some(exit::OK)) => after == version,
+                (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
+                // An agent shows the new version at once, and hides its incomplete files at its end.
+                (Event::Stop(Signal::SIGTERM), None | Some(143)) => {
+                    !was_whole || is_whole || way == Way::Agent
+                }
+                (Event::Stop(Signal::SIGKILL), None) => true,
+                _ => false,
+            };
+            ensure!(
+                is_right,
+                "status {status:?}\nbefore: {}\nafter: {}\n{log}",
+                describe(&before),
+                describe(&after)
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the status and the log of each process.
+    fn load(&mut self, way: Way, event: Event) -> anyhow::Result<Vec<(Option<i32>, String)>> {
+        let ballast = self.site.node.model_dir().join("ballast");
+        if event == Event::FullDisk {
+            fs::create_dir(&ballast)?;
+            let space = nix::sys::statvfs::statvfs(&ballast)?;
+            let left = self.pick(&[200_000, 1_100_000, 1_400_000]);
+            let bytes =
+                usize::try_from(space.blocks_available() * space.fragment_size())?.saturating_sub(left);
+            fs::write(ballast.join("zeros"), vec![0; bytes])?;
+        }
+        let mut running = vec![self.command(way).spawn()?];
+        if event == Event::SecondLoad {
+            running.push(self.command(way).spawn()?);
+        }
+        if let Event::Stop(signal) = event {
+            running[0].wait_for("objects_listed")?;
+            thread::sleep(Duration::from_millis(self.below(MAX_DELAY_MS) as u64));
+            running[0].process().signal(signal)?;
+        }
+        let ended: Vec<_> = running.into_iter().map(e2e::agent::Agent::wait).collect::<Result<_, _>>()?;
+        if way == Way::Agent {
+            wait_keeper_exit(&self.site.node)?;
+        }
+        if event == Event::FullDisk {
+            fs::remove_dir_all(ballast)?;
+        }
+        Ok(ended.iter().map(|ended| (ended.status.code(), ended.log_text())).collect())
+    }
+}
+
+fn run_sequence(seed: u64) -> anyhow::Result<()> {
+    let place = PLACES[usize::try_from(seed)? % PLACES.len()];
+    let site = Site::new(if place == Place::HubCache { Dialect::HuggingFace } else { Dialect::Oss })?;
+    let (dir, options) = (site.node.model_dir(), format!("size=12m,mode=755,uid={}", user::ID));
+    run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&dir))?;
+    if place == Place::OfTeam {
+        give_to_team(&dir)?;
+    }
+    let (versions, is_over, mut history) = (Mutex::default(), AtomicBool::new(false), Vec::new());
+    let mut sequence = Sequence { site, place, random: seed, weights: vec![1, 2], versions: &versions };
+    let result = thread::scope(|scope| {
+        let engine = scope.spawn(|| observe(&dir, place, &versions, &is_over));
+        let loaded = (0..STEPS).try_for_each(|step| sequence.step(step, &mut history));
+        is_over.store(true, Ordering::Relaxed);
+        let Ok(observed) = engine.join() else { bail!("the engine has panicked") };
+        loaded.and(observed)
+    });
+    result.and(unmount(&dir)).with_context(|| format!("OSSC_TEST_SEED={seed}, {place:?}: {history:#?}"))
+}
+
+#[test]
+fn an_engine_finds_a_whole_version_or_an_error() -> anyhow::Result<()> {
+    let number = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
+    let (first, cases) = (number("OSSC_TEST_SEED", 0)?, number("OSSC_TEST_CASES", PLACES.len() as u64)?);
+    (first..).take(usize::try_from(cases)?).try_for_each(run_sequence)
+}
