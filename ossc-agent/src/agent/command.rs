@@ -18,7 +18,7 @@ use super::remaining_programs::{self, Remaining, RemainingPrograms};
 use super::way::{READY_LINE, Way};
 use super::{Error, Outcome};
 use ossc_config::{Config, Process};
-use ossc_sys::command::{ChildProcess, exit_status};
+use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
 use ossc_sys::signals::CaughtSignal;
 use ossc_sys::systemd;
 
@@ -87,7 +87,14 @@ impl<'a> LoadCommand<'a> {
             }
             (None, None) => {
                 remaining_programs::adopt_orphans();
-                ChildProcess::start(&self.config.command, &agent_only_variables(self.config), |_| watch(own))
+                let on_death =
+                    if self.config.process.is_run() { OnParentDeath::Kill } else { OnParentDeath::Continue };
+                ChildProcess::start(
+                    &self.config.command,
+                    &agent_only_variables(self.config),
+                    on_death,
+                    |_| watch(own),
+                )
             }
         }
     }
@@ -157,6 +164,11 @@ impl<'a> LoadCommand<'a> {
         if self.child.is_some() {
             remaining_programs::reap_orphans(self.pid());
         }
+    }
+
+    /// Takes the running program of `run`, which would be killed by the end of this process.
+    pub(super) fn take_program_of_run(&mut self) -> Option<ChildProcess> {
+        self.child.take_if(|_| self.config.process == Process::Run)
     }
 
     /// Process id of the running program.

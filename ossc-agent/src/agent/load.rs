@@ -30,6 +30,7 @@ use ossc_base::millis;
 use ossc_config::{Config, OnChange};
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
+use ossc_sys::signals::Signals;
 
 /// Interval of progress updates; a progress bar looks live at this rate.
 const TICK: Duration = Duration::from_millis(250);
@@ -110,7 +111,7 @@ struct Load<'a> {
 
 /// Runs the load until an event ends it, and shuts it down.
 pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Error> {
-    let (mut load, _server) = Load::start(config, parts);
+    let (mut load, server) = Load::start(config, parts);
     let exit = loop {
         if let Some(exit) = load.advance() {
             break exit;
@@ -120,12 +121,19 @@ pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Er
         }
     };
     match exit {
-        Exit::Ended(outcome) => {
+        Exit::Ended(mut outcome) => {
             ServiceNotifier::stopping();
             // The kernel needs some time for this, and the shutdown as well.
             load.parts.probes.detach();
             let is_model_unneeded = load.is_model_unneeded && outcome != Outcome::Complete;
+            let program = load.command.take_program_of_run();
             load.shut_down().await?;
+            drop(server);
+            // An operator has cancelled the load, not the program.
+            if let Some(mut program) = program {
+                let mut signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+                outcome = Outcome::CommandExited(program.wait_forwarding(&mut signals).await);
+            }
             Ok(LoadEnd::Finished { outcome, is_model_unneeded })
         }
         Exit::Failed(error) => {

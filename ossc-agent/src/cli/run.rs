@@ -68,6 +68,10 @@ impl Run {
                 return execute(&flags.command, false);
             }
         };
+        if config.process != Process::Run {
+            // Only the launcher passes them on to the program.
+            privileges::wipe_env_vars(&ossc_config::secret_variables());
+        }
         let log = match logging::start_brief(&config.log, flags.log_level.is_some()) {
             Ok(log) => log,
             Err(error) => return exit::report(&error, false),

@@ -1,15 +1,20 @@
 //! `run --sudo`: starts the agent through sudo, and the program without it.
 //!
 //! The command sudo gets only the path of this program and the word `elevate`, so its treatment of the environment does not matter. Arguments,
-//! environment and umask follow in one line on the agent's standard input. The agent writes a line when the files are visible.
-//! It ends when the pipe closes, which the kernel does if this process is killed.
+//! environment and umask follow through a Unix socket, because sudo may log the standard input (`log_input`, sudoers(5)). That pipe
+//! carries the name of the socket. The agent writes a line when the files are visible. It ends when the pipe closes,
+//! which the kernel does if this process is killed.
 //!
 //! sudo stops its whole process group a second time after Ctrl-Z, so it gets a group of its own. There it cannot ask for a
-//! password: a first call without a request does that.
+//! password: a first call without a request does that. sudo forgets the password before the program starts.
 
 use std::ffi::OsString;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::fd::AsFd;
+use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -19,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use crate::agent::READY_LINE;
 use crate::error::Error;
 use ossc_config::Process;
-use ossc_sys::command::{ChildProcess, shell_status};
+use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::signals::Signals;
-use ossc_sys::systemd;
+use ossc_sys::{systemd, unix_socket};
 
 /// Longest request. Arguments and environment have at most 6 MiB together (execve(2)), and JSON takes 4 bytes for each.
 const MAX_REQUEST_BYTES: u64 = 32 << 20;
@@ -46,6 +51,24 @@ impl Request {
         umask(mask);
         Self { arguments: std::env::args_os().skip(1).collect(), environment, umask: mask.bits() }
     }
+
+    /// Sends the request to the first process of root that connects to an abstract socket (unix(7)). Returns its name.
+    fn offer(&self) -> io::Result<String> {
+        let name = format!("ossc-run-{:016x}", RandomState::new().hash_one(std::process::id()));
+        let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+        let request = serde_json::to_vec(self)?;
+        let is_root = |peer: &UnixStream| unix_socket::peer_uid(peer.as_fd()).is_ok_and(|user| user == 0);
+        let send = move || listener.incoming().map_while(Result::ok).find(is_root)?.write_all(&request).ok();
+        std::thread::Builder::new().spawn(send)?;
+        Ok(name)
+    }
+
+    fn receive(name: &str) -> io::Result<Self> {
+        let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(name)?)?;
+        // The error of the parser may quote a key.
+        serde_json::from_reader(BufReader::new(socket.take(MAX_REQUEST_BYTES)))
+            .map_err(|_| io::ErrorKind::InvalidData.into())
+    }
 }
 
 /// Why there is no elevated agent.
@@ -63,8 +86,13 @@ pub(crate) struct ElevatedAgent(Child);
 impl ElevatedAgent {
     /// Starts the agent, and waits until the files are visible. sudo may ask for a password on the terminal.
     pub(crate) fn start() -> Result<Self, Failure> {
-        let mut request = serde_json::to_vec(&Request::of_process()).map_err(io::Error::from)?;
-        request.push(b'\n');
+        let started = Self::start_through_sudo();
+        // sudo remembers a password for the whole terminal, so the program could become root.
+        Command::new("sudo").arg("-k").stdin(Stdio::null()).status()?;
+        started
+    }
+
+    fn start_through_sudo() -> Result<Self, Failure> {
         let program = std::env::current_exe()?;
         let login = Command::new("sudo")
             .arg("--")
@@ -76,10 +104,11 @@ impl ElevatedAgent {
         if !login.success() {
             return Err(Failure::Exited(shell_status(login)));
         }
+        let socket = Request::of_process().offer()? + "\n";
         let mut command = Command::new("sudo");
         command.args(["-n", "--"]).arg(program).arg("elevate").process_group(0);
         let mut sudo = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let is_sent = sudo.stdin.as_mut().is_some_and(|pipe| pipe.write_all(&request).is_ok());
+        let is_sent = sudo.stdin.as_mut().is_some_and(|pipe| pipe.write_all(socket.as_bytes()).is_ok());
         if let Some(mut output) = sudo.stdout.take().filter(|_| is_sent).map(BufReader::new) {
             // Other lines are those of `--audit-path -`.
             let mut line = Vec::new();
@@ -108,7 +137,8 @@ impl ElevatedAgent {
         // The agent reports its errors itself. The runtime waits for this task, also after an error.
         let mut agent = tokio::task::spawn_blocking(move || self.0.wait());
         let mut signals = Signals::listen()?;
-        let mut program = ChildProcess::start(words, &[], |_| ())?.ok_or(io::ErrorKind::InvalidInput)?;
+        let mut program = ChildProcess::start(words, &[], OnParentDeath::Kill, |_| ())?
+            .ok_or(io::ErrorKind::InvalidInput)?;
         let status = program.wait_forwarding(&mut signals).await;
         // The agent may continue for programs that remain. The write fails if it has ended already.
         pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
@@ -122,14 +152,14 @@ impl ElevatedAgent {
 
 /// `ossc-agent elevate`: executes this program again with the settings of the launcher. Without a request, does nothing.
 pub(crate) fn elevate() -> io::Result<()> {
-    let mut line = Vec::new();
-    let read = io::stdin().lock().take(MAX_REQUEST_BYTES).read_until(b'\n', &mut line);
+    let mut socket = String::new();
+    let read = io::stdin().lock().take(MAX_REQUEST_BYTES).read_line(&mut socket);
     if matches!(read, Ok(0)) {
         return Ok(());
     }
     let execute = || -> io::Result<io::Error> {
         read?;
-        let request: Request = serde_json::from_slice(&line).map_err(|_| io::ErrorKind::InvalidData)?;
+        let request = Request::receive(socket.trim_end())?;
         umask(Mode::from_bits_truncate(request.umask));
         let mut command = Command::new(std::env::current_exe()?);
         // New entries of a hub's cache belong to this user.

@@ -6,6 +6,7 @@ mod llama;
 mod machine;
 mod offline;
 mod shared_cache;
+mod signals;
 mod sudo;
 
 use std::fs;

@@ -3,7 +3,7 @@
 //! program once the files are visible, and by `trace`. The caller reports the error if the program cannot be started.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
@@ -13,8 +13,8 @@ use nix::unistd::Pid;
 use tokio::sync::oneshot;
 
 use super::privileges;
-use super::signals::Signals;
-use super::spawn::spawn_paused;
+use super::signals::{Signals, is_from_terminal};
+use super::spawn::{kill_with_parent, spawn_paused};
 
 /// Exit status of a program that a signal ended: this number plus that of the signal, as in shells.
 pub const SIGNAL_STATUS_BASE: i32 = 128;
@@ -30,6 +30,15 @@ pub fn shell_status(status: ExitStatus) -> u8 {
 #[must_use]
 pub fn exit_status(code: u8) -> ExitStatus {
     ExitStatus::from_raw(i32::from(code) << 8)
+}
+
+/// What happens to the program if this process is killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnParentDeath {
+    /// It runs on.
+    Continue,
+    /// It is killed, too, because the caller takes this process for the program. Only the main thread may start it.
+    Kill,
 }
 
 /// The running program.
@@ -48,6 +57,7 @@ impl ChildProcess {
     pub fn start(
         words: &[OsString],
         without: &[&str],
+        on_parent_death: OnParentDeath,
         watch: impl FnOnce(u32) + Send,
     ) -> io::Result<Option<Self>> {
         let Some((program, arguments)) = words.split_first() else { return Ok(None) };
@@ -55,6 +65,9 @@ impl ChildProcess {
         command.args(arguments);
         for variable in without {
             command.env_remove(variable);
+        }
+        if on_parent_death == OnParentDeath::Kill {
+            kill_with_parent(&mut command);
         }
         let pid = spawn_paused(&mut command, watch)?.id();
         tracing::info!(event = "command_started", program = %program.to_string_lossy(), pid, "command started");
@@ -117,10 +130,10 @@ impl ChildProcess {
         }
     }
 
-    /// Forwards a signal to the program. A SIGINT typed at a terminal reaches the program by itself, because it is in
+    /// Forwards a signal to the program. A signal typed at a terminal reaches the program by itself, because it is in
     /// the same foreground process group.
     pub fn forward_signal(&self, signal: Signal) {
-        if signal == Signal::SIGINT && io::stdin().is_terminal() {
+        if is_from_terminal(signal) {
             return;
         }
         if let Err(error) = kill(self.pid, signal) {
@@ -157,7 +170,8 @@ mod tests {
     fn a_program_that_any_signal_ends_has_the_status_of_shells() {
         for (line, expected) in [("exit 7", 7), ("kill -9 $$", 137), ("kill -40 $$", 168)] {
             let words = ["sh", "-c", line].map(OsString::from);
-            let mut child = ChildProcess::start(&words, &[], |_| ()).unwrap().unwrap();
+            let mut child =
+                ChildProcess::start(&words, &[], OnParentDeath::Continue, |_| ()).unwrap().unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             assert_eq!(shell_status(runtime.block_on(child.wait())), expected, "{line}");
         }

@@ -2,8 +2,18 @@
 //! command. Used by the event loops of `agent` and `trace`.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// The signals of Ctrl-C and Ctrl-\, and whether the terminal has sent the last one.
+static KEYS: [(libc::c_int, AtomicBool); 2] =
+    [(libc::SIGINT, AtomicBool::new(false)), (libc::SIGQUIT, AtomicBool::new(false))];
+
+/// Whether the last such signal came from the terminal, which sends it to the whole foreground process group.
+pub(super) fn is_from_terminal(signal: nix::sys::signal::Signal) -> bool {
+    KEYS.iter().any(|(number, is_key)| *number == signal as i32 && is_key.load(Ordering::SeqCst))
+}
 
 /// Unblocks all signals for this thread and those it starts. The signal mask is inherited (signal(7)), for example from
 /// a supervisor, and an agent that SIGTERM does not reach never ends.
@@ -31,6 +41,13 @@ impl Signals {
     /// Installs handlers in place of the default actions.
     pub fn listen() -> io::Result<Self> {
         use nix::sys::signal::Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+        for (number, is_key) in &KEYS {
+            // kill(2) sends `SI_USER` (sigaction(2)).
+            let record =
+                |info: &libc::siginfo_t| is_key.store(info.si_code == libc::SI_KERNEL, Ordering::SeqCst);
+            // SAFETY: the handler only stores an atomic value, which is async-signal-safe.
+            unsafe { signal_hook_registry::register_sigaction(*number, record) }?;
+        }
         let kinds = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2].into_iter();
         let listen = |kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?));
         kinds.map(listen).collect::<io::Result<_>>().map(Self)

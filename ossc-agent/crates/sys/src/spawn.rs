@@ -6,7 +6,10 @@ use std::io::{self, Read, Write, pipe};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 
-use nix::unistd::{ForkResult, fork, setsid};
+use nix::errno::Errno;
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::Signal;
+use nix::unistd::{ForkResult, fork, getpid, getppid, setsid};
 
 /// Sent instead of a pid if no child was created.
 const SPAWN_FAILED: u32 = 0;
@@ -49,6 +52,17 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
             Err(_) => Err(io::Error::other("the thread that releases the command panicked")),
         }
     })
+}
+
+/// Has the kernel kill the program of `command` when the thread that spawns it ends (`PR_SET_PDEATHSIG`, prctl(2)).
+pub(super) fn kill_with_parent(command: &mut Command) {
+    let parent = getpid();
+    let arm = move || {
+        set_pdeathsig(Signal::SIGKILL)?;
+        if getppid() == parent { Ok(()) } else { Err(Errno::ESRCH.into()) }
+    };
+    // SAFETY: the closure only makes system calls, and allocates nothing.
+    unsafe { command.pre_exec(arm) };
 }
 
 /// Spawns `command` as a daemon (daemon(7)): it is no child of this process, gets no signals from the terminal, and has no

@@ -73,20 +73,21 @@ async fn trace<'a>(
         Error::Output { path, source }
     };
     writer.begin().map_err(failed)?;
-    let mut command = ChildProcess::start(&config.command, &[], |pid| {
-        if let Err(error) = probes.add_pid(pid) {
-            tracing::warn!(
-                event = "command_not_traced",
-                pid,
-                error = error_chain(&error),
-                "cannot trace the command; it runs without being traced"
-            );
-        }
-    })
-    .map_err(|source| {
-        let program = config.command.first().map(|word| word.to_string_lossy().into_owned());
-        Error::Command { program: program.unwrap_or_default(), source }
-    })?;
+    let mut command =
+        ChildProcess::start(&config.command, &[], ossc_sys::command::OnParentDeath::Continue, |pid| {
+            if let Err(error) = probes.add_pid(pid) {
+                tracing::warn!(
+                    event = "command_not_traced",
+                    pid,
+                    error = error_chain(&error),
+                    "cannot trace the command; it runs without being traced"
+                );
+            }
+        })
+        .map_err(|source| {
+            let program = config.command.first().map(|word| word.to_string_lossy().into_owned());
+            Error::Command { program: program.unwrap_or_default(), source }
+        })?;
     let summary_so_far = || Summary {
         duration_ns: monotonic_ns().saturating_sub(start_ns),
         dropped: probes.dropped(),

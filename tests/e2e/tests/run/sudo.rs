@@ -8,7 +8,7 @@ use anyhow::ensure;
 use e2e::agent::{AgentCommand, exit};
 use e2e::scratch::{run, unshare_mount_namespace};
 use e2e::user;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 use oss_server::ACCESS_KEY_SECRET;
 
@@ -44,7 +44,9 @@ fn only_the_agent_is_elevated() -> anyhow::Result<()> {
     wait_for_line(&running, "started")?;
     for agent in machine.processes("elevated")? {
         let arguments = fs::read_to_string(format!("/proc/{agent}/cmdline"))?;
+        let environment = fs::read_to_string(format!("/proc/{agent}/environ"))?;
         ensure!(!arguments.contains(ACCESS_KEY_SECRET), "{arguments}");
+        ensure!(!environment.contains(ACCESS_KEY_SECRET), "{environment}");
     }
     stall.remove();
     expect_bucket(&machine, &running.wait()?)?;
@@ -92,4 +94,34 @@ fn a_user_whom_sudo_refuses_gets_the_download() -> anyhow::Result<()> {
     ended.expect_status(exit::OK)?;
     ended.expect_event(WAY_CHOSEN, &["download_first", "sudo"])?;
     expect_bucket(&machine, &ended)
+}
+
+#[test]
+fn sudo_logs_no_key_and_forgets_the_password() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let state = machine.site.state_dir();
+    let rule = format!(
+        "Defaults log_input, !compress_io, iolog_dir={}/io, timestamp_type=global\nnobody ALL=(root) ALL",
+        state.display()
+    );
+    let start = run_with_rule(&machine, &rule)?;
+    // Only the processes of this test see these. PAM takes the place of a user who types the password.
+    for folder in ["/etc/pam.d", "/run"] {
+        mount(Some("tmpfs"), folder, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    }
+    let permit = ["auth", "account", "session"].map(|step| format!("{step} required pam_permit.so\n"));
+    fs::write("/etc/pam.d/sudo", permit.concat())?;
+    let script = r#"cat "$MODEL_DIR"/*.bin > /dev/null; sudo -n id -u; true"#;
+    let ended = start.command(["sh", "-c", script]).run()?;
+    ended.expect_event(WAY_CHOSEN, &["gate"])?;
+    ensure!(ended.output.is_empty(), "the program runs commands as user {}", ended.output);
+    let logged = Command::new("sh").args(["-c", "cat io/*/*/*/stdin"]).current_dir(state).output()?.stdout;
+    let logged = String::from_utf8_lossy(&logged);
+    // JSON has the bytes of a variable as numbers.
+    let numbers = ACCESS_KEY_SECRET.bytes().map(|byte| byte.to_string()).collect::<Vec<_>>().join(",");
+    ensure!(
+        !logged.is_empty() && !logged.contains(ACCESS_KEY_SECRET) && !logged.contains(&numbers),
+        "{logged}"
+    );
+    Ok(())
 }

@@ -1,0 +1,89 @@
+//! Tests of signals and death where `run` is the parent of its program.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
+use e2e::eventually::eventually;
+use e2e::python;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::machine::{Machine, wait_for_line};
+use super::sudo::run_as_sudoer;
+
+/// Runs its arguments in a new terminal, and types Ctrl-C when the program asks for it.
+const TERMINAL: &str = "
+import os, pty, sys
+def read(terminal):
+    text = os.read(terminal, 4096)
+    if b'press' in text: os.write(terminal, b'\\x03')
+    return text
+sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:], read)))
+";
+/// Gets SIGINT from the terminal, and then through its parent. Exits with 7 if each has arrived once.
+const INTERRUPTED: &str = "
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGUSR1])
+print('press', flush=True)
+first = signal.sigwaitinfo([signal.SIGINT])
+os.kill(os.getppid(), signal.SIGUSR1)
+signal.sigwaitinfo([signal.SIGUSR1])
+assert first.si_pid == 0 and signal.SIGINT not in signal.sigpending()
+os.kill(os.getppid(), signal.SIGINT)
+assert signal.sigtimedwait([signal.SIGINT], 60).si_pid == os.getppid()
+sys.exit(7)
+";
+
+/// Starts a program that prints its process id, and exits with 7 on SIGTERM.
+fn start_program(start: AgentCommand) -> anyhow::Result<(Agent, Pid)> {
+    let script = "trap 'exit 7' TERM; echo pid $$; while sleep 0.1; do :; done";
+    let running = start.command(["sh", "-c", script]).spawn()?;
+    let line =
+        running.output().wait_for("the process id", TIMEOUT, |line| line.line().starts_with("pid "))?;
+    let pid = line.line().trim_start_matches("pid ").trim().parse()?;
+    Ok((running, Pid::from_raw(pid)))
+}
+
+#[test]
+fn the_program_dies_with_the_process_that_was_started() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    for start in [run_as_sudoer(&machine)?, machine.run_as_root().option("--takeover-deadline", "1")] {
+        let (mut running, program) = start_program(start)?;
+        running.wait_for(e2e::agent::ALL_COMPLETE)?;
+        running.process().signal(Signal::SIGKILL)?;
+        let ended = eventually(|| {
+            let status = fs::read_to_string(format!("/proc/{program}/status")).unwrap_or_default();
+            ensure!(status.is_empty() || status.contains("(zombie)"), "the program runs on");
+            Ok(())
+        });
+        if ended.is_err() {
+            kill(program, Signal::SIGKILL)?;
+        }
+        ended?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_program_outlives_a_cancelled_load() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let (running, program) = start_program(machine.run_as_root())?;
+    let mut cancel = std::process::Command::new(e2e::agent::Build::UnderTest.binary()?);
+    let cancelled = cancel.args(["cancel", "--model-dir"]).arg(machine.site.model_dir()).output()?;
+    kill(program, Signal::SIGTERM).context("the program is gone")?;
+    ensure!(cancelled.status.code() == Some(exit::OK), "{cancelled:?}");
+    running.wait()?.expect_status(7)
+}
+
+#[test]
+fn an_interrupt_reaches_the_program_once_from_the_terminal_and_from_a_process() -> anyhow::Result<()> {
+    let (machine, python) = (Machine::with_bucket()?, python::interpreter()?);
+    let start = machine.run_as_root().wrapped_by([python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref()]);
+    let running = start.command([python.as_os_str(), "-c".as_ref(), INTERRUPTED.as_ref()]).spawn()?;
+    wait_for_line(&running, "press")?;
+    let ended = running.wait()?;
+    ended.expect_status(7).context(ended.output.clone())
+}
