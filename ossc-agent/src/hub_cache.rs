@@ -13,6 +13,7 @@ mod folder;
 mod hand_over;
 mod index;
 mod links;
+mod locks;
 mod paths;
 
 use std::collections::HashMap;
@@ -24,14 +25,15 @@ use std::time::Duration;
 use nix::unistd::{AccessFlags, eaccess};
 
 use self::contents::shared_blobs;
-pub(crate) use self::contents::{Contents, path};
+pub(crate) use self::contents::{Contents, link_from_other_repository, path};
 pub(crate) use self::files::HubFiles;
 use self::folder::Folder;
 pub(crate) use self::folder::may_write;
 use self::hand_over::{Listed, prepare, remove_replaced};
-pub(crate) use self::hand_over::{hand_over, leave, take_back, unstage};
+pub(crate) use self::hand_over::{hand_over, leave, make_room_for_client, take_back, unstage};
 use self::index::Index;
 use self::links::{remove_broken_links, remove_links};
+pub(crate) use self::locks::LockFolder;
 pub(crate) use self::paths::blob_of;
 use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
@@ -137,8 +139,11 @@ fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Er
     let withdraw = || {
         let folder = Folder::enter(cache)?;
         folder.remove(LOADED.as_ref())?;
-        // `hf cache rm` removes a model by its snapshots, also one without a complete file.
-        folder.child(&paths::snapshot(cache, commit))?;
+        // `hf cache rm` removes a model by its snapshots, also one without a complete file. A client that is given the commit
+        // would take the empty snapshot for the model.
+        if !is_commit(&cache.revision) {
+            folder.child(&paths::snapshot(cache, commit))?;
+        }
         remove_links(&folder, |name, target, is_broken| {
             target.starts_with(HubCache::MODEL_DIR)
                 && (is_broken || new.get(target).is_some_and(|it| it != name))
@@ -203,14 +208,28 @@ fn add_to_index(cache: &HubCache, entries: impl Iterator<Item = (String, String)
     Folder::enter(cache).and_then(|folder| index::add(&folder, entries)).map_err(failed(cache))
 }
 
-/// Lets the revision name this commit, whose files are linked. With `keeps_reference`, only if it names no other snapshot.
-fn set_commit(cache: &HubCache, commit: &str, keeps_reference: bool) -> Result<(), Error> {
+/// What a load does to the reference of its branch or tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reference {
+    /// It names the loaded commit.
+    Move,
+    /// It goes on naming an earlier snapshot until a client asks the hub. The program of `run` may end before that, and an offline
+    /// start then needs the earlier files.
+    Create,
+    /// Only the client writes it. A program that tries the cache first would take a part of the repository for the whole.
+    Leave,
+}
+
+/// Records the commit of a load.
+fn set_commit(cache: &HubCache, commit: &str, reference: Reference) -> Result<(), Error> {
     let set = || {
         let folder = Folder::create(cache)?;
-        folder.child(&paths::snapshot(cache, commit))?;
-        let is_kept = keeps_reference && cached_commit(cache).is_some();
-        if cache.hub == Hub::HuggingFace && !is_commit(&cache.revision) && !is_kept {
-            folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())?;
+        if reference != Reference::Leave {
+            folder.child(&paths::snapshot(cache, commit))?;
+            let is_kept = reference == Reference::Create && cached_commit(cache).is_some();
+            if cache.hub == Hub::HuggingFace && !is_commit(&cache.revision) && !is_kept {
+                folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())?;
+            }
         }
         if cache.model_dir().is_dir() { folder.write(LOADED.as_ref(), commit.as_bytes()) } else { Ok(()) }
     };

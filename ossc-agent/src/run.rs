@@ -15,12 +15,15 @@ pub(crate) use self::blob_locks::{download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
 use crate::load::download::DownloadOptions;
 use crate::load::other_users::is_loaded_by_other_user;
-use ossc_config::{Config, Flags, Hub, Process};
+use ossc_config::{Config, Flags, Hub, OnChange, Process, Targets};
 
 /// Options with which llama.cpp reads from Hugging Face. Its client takes no locks (`common/download.cpp`).
 const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
 /// How long a program waits for a download that receives nothing. Its client may have a way to the hub that the agent lacks.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same in the middle of a file, which the client would begin again. That is twice as long as the client itself waits there:
+/// 5 retries of 10 s (`http_get` in its `file_download.py`).
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What a process of `run` does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +71,7 @@ pub(crate) struct Facts {
     reader: Reader,
     is_offline: bool,
     is_loaded_by_other_user: bool,
+    needs_agent: bool,
 }
 
 impl Facts {
@@ -78,8 +82,23 @@ impl Facts {
             reader: Reader::of(config),
             is_offline: config.offline,
             is_loaded_by_other_user: is_loaded_by_other_user(&config.store.model_dir),
+            needs_agent: needs_agent(config),
         }
     }
+}
+
+/// Whether the settings ask for something that a download lacks, or the program may need files that its client does not ask for.
+fn needs_agent(config: &Config) -> bool {
+    config.has_local_files_only
+        || config.in_memory
+        || config.copy_dir.is_some()
+        || config.eviction.is_limited()
+        || config.peers.is_some()
+        || config.status_address.is_some()
+        || config.audit_path.is_some()
+        || config.otlp_endpoint.is_some()
+        || config.targets != Targets::default()
+        || config.on_change != OnChange::default()
 }
 
 impl Reader {
@@ -97,9 +116,16 @@ impl Reader {
 pub(crate) fn choose(facts: Facts) -> Strategy {
     match facts {
         Facts { process: Process::RunDownloader(program), .. } => Strategy::Downloader(program),
-        Facts { process: Process::RunElevated(_), .. } | Facts { privileges: Privileges::Own, .. } => {
-            Strategy::Gate
-        }
+        Facts { process: Process::RunElevated(_), .. } => Strategy::Gate,
+        // Also with privileges: a path that the client returns is a whole file then, whichever process ends first.
+        Facts {
+            reader: Reader::LockingClient,
+            is_offline: false,
+            is_loaded_by_other_user: false,
+            needs_agent: false,
+            ..
+        } => Strategy::Locks,
+        Facts { privileges: Privileges::Own, .. } => Strategy::Gate,
         Facts { privileges: Privileges::Sudo, .. } => Strategy::Sudo,
         Facts { is_offline: true, .. } => Strategy::Offline,
         Facts { reader: Reader::Files, .. } => Strategy::DownloadFirst,
@@ -113,7 +139,8 @@ pub(crate) fn choose(facts: Facts) -> Strategy {
 /// configuration file is for the readers of a service.
 pub(crate) fn download_options(config: &Config, flags: &Flags) -> DownloadOptions {
     let gives_up_soon = Reader::of(config) != Reader::Files && flags.reader_timeout_sec.is_none();
-    DownloadOptions { idle_timeout: gives_up_soon.then_some(IDLE_TIMEOUT), ..DownloadOptions::default() }
+    let (idle_timeout, start_timeout) = gives_up_soon.then_some((IDLE_TIMEOUT, START_TIMEOUT)).unzip();
+    DownloadOptions { idle_timeout, start_timeout, ..DownloadOptions::default() }
 }
 
 #[cfg(test)]
@@ -127,6 +154,9 @@ mod tests {
         for (process, privileges, reader, is_offline, is_loaded_by_other_user, expected) in [
             (Run, P::Own, Files, false, false, Gate),
             (Run, P::Own, LockingClient, true, true, Gate),
+            (Run, P::Own, LockingClient, false, false, Locks),
+            (Run, P::Sudo, LockingClient, false, false, Locks),
+            (Run, P::Own, Client, false, false, Gate),
             (Run, P::Sudo, LockingClient, false, true, Sudo),
             (RunElevated(1), P::Sudo, Files, false, false, Gate),
             (RunDownloader(7), P::Own, LockingClient, false, false, Downloader(7)),
@@ -140,8 +170,21 @@ mod tests {
             (Run, P::None, Files, false, true, DownloadFirst),
             (Run, P::None, Files, true, false, Offline),
         ] {
-            let facts = Facts { process, privileges, reader, is_offline, is_loaded_by_other_user };
+            let facts = Facts {
+                process,
+                privileges,
+                reader,
+                is_offline,
+                is_loaded_by_other_user,
+                needs_agent: false,
+            };
             assert_eq!(choose(facts), expected, "{facts:?}");
+            let with_agent = match (privileges, expected) {
+                (P::Own, Locks) => Gate,
+                (P::Sudo, Locks) => Sudo,
+                _ => expected,
+            };
+            assert_eq!(choose(Facts { needs_agent: true, ..facts }), with_agent, "{facts:?}");
         }
     }
 }

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 
 use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
-use super::way::{READY_LINE, Way};
+use super::way::{READY_LINE, RUN_TARGET, Way};
 use super::{Error, Outcome};
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
@@ -110,9 +110,9 @@ impl<'a> LoadCommand<'a> {
             self.is_stopped |= caught.is_shutdown();
             return None;
         }
-        let outcome = if let Some((status, _)) = self.ended {
-            Outcome::CommandExited(status)
-        } else if self.is_waiting {
+        let outcome = if let Some((status, _)) = self.ended.as_ref().filter(|_| !self.has_promised_model()) {
+            Outcome::CommandExited(*status)
+        } else if self.is_waiting || self.has_ended() {
             Outcome::CommandExited(ExitStatus::from_raw(caught.0 as i32))
         } else {
             Outcome::Stopped
@@ -129,11 +129,29 @@ impl<'a> LoadCommand<'a> {
     }
 
     /// The program has exited.
-    pub(super) fn on_exit(&mut self, status: ExitStatus) {
+    pub(super) fn on_exit(&mut self, status: ExitStatus, is_load_complete: bool) {
         self.child = None;
-        // A program that starts later finds a hub's model by its client, so `run` need not keep the caller waiting.
-        let is_optional = self.config.is_load_optional() && !self.config.is_command_offline;
-        self.ended = Some((status, RemainingPrograms::after_command(status.success() && !is_optional)));
+        self.ended = Some((status, RemainingPrograms::after_command(status.success() && !self.has_client())));
+        if self.has_promised_model() && !is_load_complete {
+            tracing::info!(
+                target: RUN_TARGET,
+                event = "load_continued",
+                "the program has ended; completing the files that its client has returned"
+            );
+        }
+    }
+
+    /// Whether a hub's client would download the model for the program if the agent did not.
+    fn has_client(&self) -> bool {
+        self.config.is_load_optional() && !self.config.is_command_offline
+    }
+
+    /// Whether such a program has succeeded, as `hf download` or a start script does. Its client has returned paths that must stay
+    /// readable, so the load has to be completed.
+    pub(super) fn has_promised_model(&self) -> bool {
+        self.has_client()
+            && !self.is_stopped
+            && self.ended.as_ref().is_some_and(|(status, _)| status.success())
     }
 
     /// The status of a program that has exited, and what remains of it. After a signal that ended the program, that is
@@ -164,11 +182,6 @@ impl<'a> LoadCommand<'a> {
         if self.child.is_some() {
             remaining_programs::reap_orphans(self.pid());
         }
-    }
-
-    /// Takes the running program of `run`, which would be killed by the end of this process.
-    pub(super) fn take_program_of_run(&mut self) -> Option<ChildProcess> {
-        self.child.take_if(|_| self.config.process == Process::Run)
     }
 
     /// Process id of the running program.

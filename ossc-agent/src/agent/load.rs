@@ -26,11 +26,11 @@ use super::service::ServiceNotifier;
 use super::status_server::OperatorCommands;
 use super::warmup::Warmup;
 use super::{Error, Outcome};
+use crate::load::download::IDLE_TIMEOUT;
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
-use ossc_sys::signals::Signals;
 
 /// Interval of progress updates; a progress bar looks live at this rate.
 const TICK: Duration = Duration::from_millis(250);
@@ -111,7 +111,7 @@ struct Load<'a> {
 
 /// Runs the load until an event ends it, and shuts it down.
 pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Error> {
-    let (mut load, server) = Load::start(config, parts);
+    let (mut load, _server) = Load::start(config, parts);
     let exit = loop {
         if let Some(exit) = load.advance() {
             break exit;
@@ -121,19 +121,12 @@ pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Er
         }
     };
     match exit {
-        Exit::Ended(mut outcome) => {
+        Exit::Ended(outcome) => {
             ServiceNotifier::stopping();
             // The kernel needs some time for this, and the shutdown as well.
             load.parts.probes.detach();
             let is_model_unneeded = load.is_model_unneeded && outcome != Outcome::Complete;
-            let program = load.command.take_program_of_run();
             load.shut_down().await?;
-            drop(server);
-            // An operator has cancelled the load, not the program.
-            if let Some(mut program) = program {
-                let mut signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-                outcome = Outcome::CommandExited(program.wait_forwarding(&mut signals).await);
-            }
             Ok(LoadEnd::Finished { outcome, is_model_unneeded })
         }
         Exit::Failed(error) => {
@@ -239,6 +232,10 @@ impl<'a> Load<'a> {
         if !self.parts.probes.is_attaching() {
             self.drop_setup_capabilities();
         }
+        if self.command.has_promised_model() && !self.is_complete() {
+            self.parts.pending.give_up_if_idle(&self.parts.fetcher, IDLE_TIMEOUT);
+            return self.parts.pending.completion_error().map(Exit::Failed);
+        }
         let is_awaited = self.command.has_ended() && self.is_awaited();
         let readers = self.parts.learner.positions().readers();
         if let Some((status, remaining)) = self.command.ended(&readers, is_awaited) {
@@ -279,7 +276,7 @@ impl<'a> Load<'a> {
         tokio::select! {
             biased;
             caught = self.parts.signals.next() => return self.on_signal(caught),
-            status = self.command.exited() => self.command.on_exit(status),
+            status = self.command.exited() => self.command.on_exit(status, self.is_complete()),
             () = self.parts.probes.attached() => {}
             Some(event) = self.parts.events.recv() => self.on_fetch(event),
             ready = self.headers.next() => self.headers.on_ready(&self.parts.store, &self.parts.fetcher, ready),

@@ -67,7 +67,7 @@ impl Download {
             return Exit::USAGE;
         }
         let dir = self.dir.or(given.model_dir);
-        let options = DownloadOptions { names_folder: dir.is_none(), idle_timeout: None };
+        let options = DownloadOptions { names_folder: dir.is_none(), ..DownloadOptions::default() };
         // A terminal shows a progress bar.
         let level = if io::stderr().is_terminal() { LogLevel::Warn } else { LogLevel::Info };
         let flags = Flags {

@@ -1,6 +1,6 @@
 //! `ossc-agent run`: starts a program on a model, in the best way available.
 //!
-//! With privileges or `--sudo`, this process stays the parent of the program, because incomplete files must be hidden after its
+//! Behind a gate, this process stays the parent of the program, because incomplete files must be hidden after its
 //! end. In every other way this process becomes the program, which then has the process id, too.
 
 mod hints;
@@ -53,7 +53,7 @@ fn select(flag: clap::Arg) -> clap::Arg {
 impl Run {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        let environment = Environment::from_process();
+        let environment = Environment::from_process().without_foreign_source();
         let flags = Flags { process: Process::of_run(&environment), ..self.access.0 };
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
@@ -163,7 +163,7 @@ impl Launch {
 
     fn with_sudo(&self) -> Exit {
         match sudo::ElevatedAgent::start() {
-            Ok(agent) => agent.run(&self.config.command).map_or_else(|error| self.report(&error), end_like),
+            Ok(agent) => agent.run(&self.config).map_or_else(|error| self.report(&error), end_like),
             // The agent has reported the cause.
             Err(sudo::Failure::Exited(status)) if Exit::of_program(status).is_of_store() => {
                 if self.config.is_load_optional() {
@@ -206,7 +206,7 @@ impl Launch {
     }
 
     fn report(&self, error: &Error) -> Exit {
-        exit::report(error, self.log.is_none())
+        report(error, self.log.is_none())
     }
 
     fn alone(&self, reason: impl Display) -> Exit {
@@ -219,7 +219,13 @@ impl Launch {
 fn execute(words: &[OsString], log_on_stderr: bool) -> Exit {
     let Some((program, arguments)) = words.split_first() else { return Exit::USAGE };
     let source = start_state::restore(Command::new(program).args(arguments)).exec();
-    exit::report(&Error::Command { program: program.to_string_lossy().into_owned(), source }, log_on_stderr)
+    report(&Error::Command { program: program.to_string_lossy().into_owned(), source }, log_on_stderr)
+}
+
+fn report(error: &Error, log_on_stderr: bool) -> Exit {
+    let exit = exit::report(error, log_on_stderr);
+    hints::suggest_for_missing_program(error, &std::env::args_os().collect::<Vec<_>>());
+    exit
 }
 
 /// Ends this process as the program has ended. A shell ends its script only if SIGINT has killed the process that it waits for.

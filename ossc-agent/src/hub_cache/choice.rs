@@ -11,6 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+pub(super) use self::pytorch::is_setting;
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, SourceId};
 use ossc_config::{Config, Weights};

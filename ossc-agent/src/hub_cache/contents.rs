@@ -1,11 +1,11 @@
-//! Finds the files of a commit that a cache has already. Changes nothing.
+//! Finds the files of a commit that a cache has already.
 //!
 //! For Hugging Face the rule is that of its client: an entry in the snapshot or a blob is the file, also after an edit. The
 //! ready files of earlier loads add what they know about the same inodes.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
@@ -13,7 +13,7 @@ use nix::fcntl::OFlag;
 use super::folder::{Folder, path_of};
 use super::index::{self, Index};
 use super::paths::{self, is_mounted, loaded_commit};
-use ossc_base::Object;
+use ossc_base::{Algorithm, Object};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord};
 use ossc_sys::user_path;
@@ -123,6 +123,27 @@ pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
         .filter(|blob| is_shared(&blob.path()))
         .filter_map(|blob| blob.file_name().into_string().ok())
         .collect()
+}
+
+/// Makes the blob of a large file a hard link to that of another repository, if that has the same owner and the right digest. The
+/// shared store of huggingface_hub 2 would hold such a file once, but lacks the blobs of loads. Returns whether it did.
+pub(crate) fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
+    let link = || {
+        let expected = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)?;
+        let blob = paths::destination(cache, object).ok()?;
+        let mut others =
+            fs::read_dir(cache.folder.parent()?).ok()?.flatten().filter(|it| it.path() != cache.folder);
+        others.find_map(|other| {
+            let entry = Folder::open(&other.path()).ok()?.entry(&blob).ok()?;
+            let about =
+                entry.metadata().ok().filter(|about| about.is_file() && about.len() == object.size)?;
+            let (folder, file) = (Folder::create(cache).ok()?, File::open(path_of(&entry)).ok()?);
+            let is_same = fs::metadata(folder.path()).ok()?.uid() == about.uid()
+                && ossc_modeldir::digest_of(&file, expected).ok()? == *expected;
+            is_same.then(|| folder.hard_link(&blob, &file, false).ok())?
+        })
+    };
+    link().is_some()
 }
 
 /// The path by which the client finds the file of an object.

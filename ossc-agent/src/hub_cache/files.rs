@@ -9,10 +9,10 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{Contents, Index, Listed, choice};
+use super::{Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
-use ossc_config::{Config, Hub, HubCache};
+use ossc_config::{Config, Hub, HubCache, Process};
 use ossc_modeldir::{Condition, FileRole, Store};
 
 /// What the cache of a hub's clients shows of a load.
@@ -29,9 +29,9 @@ pub(crate) struct HubFiles {
     linked: Vec<Object>,
     /// The commit that changed each file last, if the client keeps an index of these.
     last_commits: Index,
-    /// The revision goes on naming an earlier commit until a client asks the hub. The program of `run` may end before that, and
-    /// an offline start then needs the files of the earlier commit.
-    keeps_reference: bool,
+    reference: Reference,
+    /// The client links the blobs into the snapshot. SGLang takes the weights that it finds there for all that the repository has.
+    has_only_blobs: bool,
 }
 
 impl HubFiles {
@@ -49,8 +49,18 @@ impl HubFiles {
             Hub::ModelScope => cache.revision.clone(),
         };
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
-        let keeps_reference = config.process.is_run() && !config.is_command_offline;
-        let mut hub = Self { last_commits, keeps_reference, ..Self::new(cache, commit) };
+        let has_only_blobs = matches!(config.process, Process::RunDownloader(_));
+        let lacks_weights = || {
+            config.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name))
+        };
+        let reference = if !config.process.is_run() || config.is_command_offline {
+            Reference::Move
+        } else if has_only_blobs || lacks_weights() {
+            Reference::Leave
+        } else {
+            Reference::Create
+        };
+        let mut hub = Self { last_commits, reference, has_only_blobs, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.weights.is_some() && !listing.objects.is_empty() {
             let shared = super::shared_blobs(cache);
@@ -64,8 +74,9 @@ impl HubFiles {
 
     /// A commit of which nothing is known yet.
     pub(crate) fn new(cache: &HubCache, commit: String) -> Self {
-        let (downloaded, duplicates, linked, last_commits, keeps_reference) = Default::default();
-        Self { cache: cache.clone(), commit, downloaded, duplicates, linked, last_commits, keeps_reference }
+        let (downloaded, duplicates, linked, last_commits, has_only_blobs) = Default::default();
+        let (cache, reference) = (cache.clone(), Reference::Move);
+        Self { cache, commit, downloaded, duplicates, linked, last_commits, reference, has_only_blobs }
     }
 
     /// Selects among the `objects` that earlier loads have recorded for the commit that the cache has of the revision. Returns whether
@@ -238,7 +249,11 @@ impl HubFiles {
             super::link_staged(&self.cache, std::slice::from_ref(object))?;
         }
         let duplicates = self.duplicates.iter().filter(|duplicate| duplicate.etag == object.etag);
-        super::link_snapshot(&self.cache, &self.commit, duplicates.chain([object]))
+        self.link_snapshot(duplicates.chain([object]))
+    }
+
+    fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<(), Error> {
+        if self.has_only_blobs { Ok(()) } else { super::link_snapshot(&self.cache, &self.commit, objects) }
     }
 
     /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
@@ -248,7 +263,7 @@ impl HubFiles {
         if all().next().is_none() {
             return Ok(());
         }
-        super::link_snapshot(cache, commit, all())?;
+        self.link_snapshot(all())?;
         for object in downloaded {
             let path = super::path(cache, commit, object);
             if path.metadata().is_ok_and(|found| found.len() != object.size) {
@@ -272,7 +287,7 @@ impl HubFiles {
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let update = || {
             super::add_to_index(cache, all().filter_map(entry))?;
-            super::set_commit(cache, commit, self.keeps_reference)?;
+            super::set_commit(cache, commit, self.reference)?;
             super::tidy(cache)
         };
         match update() {

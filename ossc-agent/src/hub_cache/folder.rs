@@ -186,7 +186,8 @@ impl Folder {
         Ok(path)
     }
 
-    fn new_file(&self) -> io::Result<(File, PathBuf)> {
+    /// Creates a file whose name clients do not look at.
+    pub(super) fn new_file(&self) -> io::Result<(File, PathBuf)> {
         let path = self.temporary()?;
         let file = File::create_new(&path)?;
         if is_privileged() {

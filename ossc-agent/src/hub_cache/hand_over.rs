@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
 
 use super::contents::Contents;
@@ -282,6 +283,20 @@ pub(crate) fn leave(cache: &HubCache, store: Option<&Store>) {
             "cannot clean the cache of the hub's clients; the next load does it"
         );
     }
+}
+
+/// Discards the incomplete files of a load that has ended, if the hub's client needs their space: it `is_next`, or the disk cannot
+/// hold them a second time. Otherwise the next load continues them.
+pub(crate) fn make_room_for_client(store: &Store, is_next: bool) -> Result<(), Error> {
+    let incomplete = store.files().iter().filter(|file| !file.is_complete());
+    let needed = incomplete.map(|file| file.object().size).fold(0, u64::saturating_add);
+    let free =
+        statvfs(store.model_dir()).map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
+    if is_next || free.is_ok_and(|free| free < needed) {
+        let staging = store.staging();
+        staging.discard(staging.records()?.iter().filter(|record| !record.is_complete()))?;
+    }
+    Ok(())
 }
 
 /// Removes the empty folders of a model directory, and gives the others and the state to the users of the cache. The next load takes

@@ -43,7 +43,7 @@ fn loaded(names: &[&str]) -> (tempfile::TempDir, HubCache) {
 fn show(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
     link_staged(cache, objects)?;
     link_snapshot(cache, commit, objects)?;
-    set_commit(cache, commit, false).and_then(|()| tidy(cache))
+    set_commit(cache, commit, Reference::Move).and_then(|()| tidy(cache))
 }
 
 fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> bool {

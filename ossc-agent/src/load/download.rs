@@ -15,7 +15,7 @@ use super::publisher::Publisher;
 use super::shards::{self, ShardCheck};
 use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing, other_users, target};
 use crate::error::Error;
-use crate::hub_cache::HubFiles;
+use crate::hub_cache::{self, HubFiles};
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::{Config, Process};
 use ossc_fetch::FileCounts;
@@ -28,7 +28,7 @@ const TICK: Duration = Duration::from_millis(250);
 /// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a download without a reader timeout waits while no byte arrives.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Where the files go, and when the download ends.
 #[derive(Debug, Clone, Copy, Default)]
@@ -38,6 +38,8 @@ pub(crate) struct DownloadOptions {
     pub(crate) names_folder: bool,
     /// End with an error when no byte has arrived for this time, unless the settings have a shorter one.
     pub(crate) idle_timeout: Option<Duration>,
+    /// The same while no file is partly there, so that giving up loses nothing.
+    pub(crate) start_timeout: Option<Duration>,
 }
 
 /// A download that did not fail.
@@ -195,8 +197,12 @@ async fn start(
     }
     shards::check_update(config, destination, &client, &listing, true).await?;
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
-    let start =
-        StartOptions { is_download: true, keep_edited: config.keep_edited, ..StartOptions::default() };
+    let start = StartOptions {
+        is_download: true,
+        keep_edited: config.keep_edited,
+        is_sparse: config.is_load_optional(),
+        ..StartOptions::default()
+    };
     let layout = super::lay_out(config, destination, listing, start, started).await?;
     let reader_timeout = config.fetch.reader_timeout.into_iter().chain(options.idle_timeout).min();
     let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
@@ -204,7 +210,8 @@ async fn start(
     let load = layout.start(config, client, fetch, Ok)?;
     // Files that a cache had are otherwise compared again after each boot.
     let (sync, idle_timeout) = (config.sync_at_exit || lacks_nothing, reader_timeout.unwrap_or(IDLE_TIMEOUT));
-    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, idle_timeout })))
+    let start_timeout = options.start_timeout.map_or(idle_timeout, |timeout| timeout.min(idle_timeout));
+    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, idle_timeout, start_timeout })))
 }
 
 /// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
@@ -271,6 +278,7 @@ struct RunningDownload {
     /// End when the disk has stored all files.
     sync: bool,
     idle_timeout: Duration,
+    start_timeout: Duration,
 }
 
 impl RunningDownload {
@@ -299,10 +307,8 @@ impl RunningDownload {
         }
         let saved = self.load.store.persist();
         self.load.destination.finish(Some(&self.load.store));
-        if result.is_err() && config.is_load_optional() && !config.is_command_offline {
-            // The hub's client fetches these files next, and needs their space.
-            let staging = self.load.store.staging();
-            staging.discard(staging.records()?.iter().filter(|record| !record.is_complete()))?;
+        if config.is_load_optional() && !config.is_command_offline {
+            hub_cache::make_room_for_client(&self.load.store, result.is_err())?;
         }
         let is_complete = result?;
         saved?;
@@ -355,7 +361,8 @@ impl RunningDownload {
                 }
                 _ = tick.tick() => {
                     reporter.update(&self.progress());
-                    self.load.pending.give_up_if_idle(&self.load.fetcher, self.idle_timeout);
+                    let timeout = if self.has_partial_file() { self.idle_timeout } else { self.start_timeout };
+                    self.load.pending.give_up_if_idle(&self.load.fetcher, timeout);
                 }
             }
         }
@@ -379,6 +386,11 @@ impl RunningDownload {
         {
             self.load.fetcher.plan_first(file.id());
         }
+    }
+
+    fn has_partial_file(&self) -> bool {
+        let complete = self.load.store.files().iter().filter(|file| file.is_complete());
+        self.progress().ready > complete.map(|file| file.object().size).sum()
     }
 
     fn progress(&self) -> LoadProgress {

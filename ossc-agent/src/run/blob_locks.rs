@@ -6,26 +6,25 @@
 //! the lock file 20 times a second, so inotify(7) names the files that it needs next.
 
 use std::collections::HashMap;
-use std::fs::{self, File, Permissions, TryLockError};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
-use nix::fcntl::OFlag;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
-use crate::agent::{self, Way};
+use crate::agent::Way;
+use crate::agent::download::{StopSignals, block_on};
 use crate::error::Error;
-use crate::hub_cache;
+use crate::hub_cache::{self, LockFolder};
 use crate::load::download::{Download, DownloadObserver, DownloadOptions, download};
+use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object};
-use ossc_config::{Config, HubCache, Process};
+use ossc_config::{Config, Environment, HubCache, Process};
 use ossc_sys::procfs;
 
-/// Mode of a lock file, whatever the umask: all users of a team's cache open it for writing (`WeakFileLock` of the client).
-const LOCK_MODE: u32 = 0o664;
+/// How long after its last look at a lock a client counts as waiting: 40 of its intervals.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -38,41 +37,54 @@ pub(crate) fn start_downloader() -> io::Result<()> {
     ossc_sys::spawn::spawn_detached(&mut command)
 }
 
-/// Downloads the model into `cache` until it is complete, or until the process `program` has ended.
+/// Downloads the model into `cache` until it is complete, or until the process `program` has ended and no client waits. If another
+/// `run` downloads it, continues when that one ends.
 ///
 /// # Errors
-/// Those of a download, and [`ossc_modeldir::Error::Busy`] if another process loads this model.
+/// Those of a download, and [`ossc_modeldir::Error::Busy`] if an agent or `download` loads this model.
 pub(crate) fn download_behind_locks(
     config: &Config,
     options: DownloadOptions,
     cache: &HubCache,
     program: u32,
 ) -> Result<Download, Error> {
-    let folder = lock_folder(cache);
-    let failed = |source| Error::HubCache { path: folder.clone(), source };
     // Without write permission, the download still detects whether the model is complete.
-    let opened = fs::create_dir_all(&folder).and_then(|()| File::open(&folder));
+    let folder = LockFolder::create(cache);
     // Two downloads would share the blobs among them, but only one can have the model directory.
-    if let Ok(Err(TryLockError::WouldBlock)) = opened.as_ref().map(File::try_lock) {
-        return Err(ossc_modeldir::Error::Busy { path: cache.model_dir(), pid: None }.into());
+    let is_taken = || folder.as_ref().is_ok_and(|folder| !folder.try_reserve());
+    let is_announced = is_taken();
+    if is_announced {
+        Way::announce_other_load(&config.url());
     }
-    ossc_sys::process::raise_nofile_limit().map_err(failed)?;
-    let mut locks = BlobLocks { cache, folder: &folder, program, held: HashMap::new(), demands: None };
-    agent::download::block_on(download(config, options, &mut locks))
-}
-
-fn lock_folder(cache: &HubCache) -> PathBuf {
-    cache.folder.with_file_name(".locks").join(cache.folder.file_name().unwrap_or_default())
+    while is_taken() {
+        if !procfs::is_alive(program) {
+            return Ok(Download::default());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    ossc_sys::process::raise_nofile_limit()
+        .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
+    block_on(async {
+        let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+        let (held, demands, last_wait) = Default::default();
+        let mut locks = BlobLocks { cache, folder, program, stop, is_announced, held, demands, last_wait };
+        download(config, options, &mut locks).await
+    })
 }
 
 /// The locks of the blobs that are being fetched.
 struct BlobLocks<'a> {
     cache: &'a HubCache,
-    folder: &'a Path,
+    folder: io::Result<LockFolder>,
     program: u32,
+    stop: StopSignals,
+    /// Whether the line of the way is printed.
+    is_announced: bool,
     /// By the name of the lock file.
     held: HashMap<String, Lock>,
     demands: Option<Inotify>,
+    /// When a client has last tried a lock that is held.
+    last_wait: Option<Instant>,
 }
 
 struct Lock {
@@ -97,16 +109,8 @@ impl BlobLocks<'_> {
         if fs::metadata(blob.with_extension("incomplete")).is_ok_and(|part| part.len() > 0) {
             return Ok(false);
         }
-        let mut options = File::options();
-        options.write(true).create(true).truncate(false).custom_flags(OFlag::O_NOFOLLOW.bits());
-        let file = options.open(self.folder.join(&name))?;
-        // Fails for the file of another user, which has this mode.
-        file.set_permissions(Permissions::from_mode(LOCK_MODE)).ok();
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Ok(false),
-            Err(TryLockError::Error(error)) => return Err(error),
-        }
+        let folder = self.folder.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
+        let Some(file) = folder.try_take(&name)? else { return Ok(false) };
         // The client may have completed it since the listing.
         if fs::symlink_metadata(&blob).is_ok_and(|blob| blob.is_file()) {
             return Ok(false);
@@ -120,21 +124,42 @@ impl BlobLocks<'_> {
         let events =
             self.demands.iter().flat_map(|demands| std::iter::from_fn(|| demands.read_events().ok()));
         let names = events.flatten().filter_map(|event| event.name?.into_string().ok());
-        names.filter_map(|name| self.held.get_mut(&name)?.undemanded.take()).collect()
+        let demand = |name| {
+            let lock = self.held.get_mut(&name)?;
+            self.last_wait = Some(Instant::now());
+            lock.undemanded.take()
+        };
+        names.filter_map(demand).collect()
     }
 }
 
 impl DownloadObserver for BlobLocks<'_> {
     fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error> {
         for object in std::mem::take(objects) {
-            if self.take(&object).map_err(|source| Error::HubCache { path: self.folder.into(), source })? {
-                objects.push(object);
+            let taken = self.take(&object);
+            if taken.map_err(|source| Error::HubCache { path: LockFolder::path_in(self.cache), source })? {
+                // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
+                objects.push(Object { modified: SystemTime::now(), ..object });
             }
         }
         // Without inotify, the files arrive in their usual order.
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
-        self.demands =
-            inotify.filter(|inotify| inotify.add_watch(self.folder, AddWatchFlags::IN_OPEN).is_ok());
+        let folder = self.folder.as_ref().ok().map(LockFolder::path);
+        self.demands = inotify.zip(folder).and_then(|(inotify, folder)| {
+            inotify.add_watch(&folder, AddWatchFlags::IN_OPEN).is_ok().then_some(inotify)
+        });
+        // Without Xet, the client keeps the files of repositories apart.
+        if Environment::from_process().get("HF_HUB_DISABLE_XET").and_then(parse_bool) != Some(true) {
+            let cache = self.cache;
+            for object in
+                objects.extract_if(.., |object| hub_cache::link_from_other_repository(cache, object))
+            {
+                self.completed(&object);
+            }
+        }
+        if self.is_announced {
+            return Ok(());
+        }
         let (url, bytes) =
             (config.url(), objects.iter().map(|object| object.size).fold(0, u64::saturating_add));
         if objects.is_empty() {
@@ -155,13 +180,19 @@ impl DownloadObserver for BlobLocks<'_> {
     }
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
-        while procfs::is_alive(self.program) {
+        loop {
             let names = self.new_demands();
             if !names.is_empty() {
                 return Some(names);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // The client of an engine in the background, or of a second server, would have to begin the file again.
+            let is_awaited = self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT);
+            if !is_awaited && !procfs::is_alive(self.program) {
+                return None;
+            }
+            if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {
+                return stopped;
+            }
         }
-        None
     }
 }

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::READY_LINE;
 use crate::error::Error;
-use ossc_config::Process;
+use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::signals::Signals;
 use ossc_sys::{systemd, unix_socket};
@@ -124,29 +124,35 @@ impl ElevatedAgent {
     }
 
     /// Runs the program, and waits until it and the agent have ended.
-    pub(crate) fn run(self, words: &[OsString]) -> Result<ExitStatus, Error> {
+    pub(crate) fn run(self, config: &Config) -> Result<ExitStatus, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let program = words.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
+        let program =
+            config.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
         runtime
-            .and_then(|runtime| runtime.block_on(self.supervise(words)))
+            .and_then(|runtime| runtime.block_on(self.supervise(config)))
             .map_err(|source| Error::Command { program, source })
     }
 
-    async fn supervise(mut self, words: &[OsString]) -> io::Result<ExitStatus> {
+    async fn supervise(mut self, config: &Config) -> io::Result<ExitStatus> {
         let mut pipe = self.0.stdin.take();
         // The agent reports its errors itself. The runtime waits for this task, also after an error.
         let mut agent = tokio::task::spawn_blocking(move || self.0.wait());
         let mut signals = Signals::listen()?;
-        let mut program = ChildProcess::start(words, &[], OnParentDeath::Kill, |_| ())?
+        let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
         let status = program.wait_forwarding(&mut signals).await;
+        // The agent completes a hub's model after a program that has succeeded, and `run` fails if it cannot.
+        let is_agent_decisive = status.success() && config.is_load_optional() && !agent.is_finished();
         // The agent may continue for programs that remain. The write fails if it has ended already.
         pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
-        tokio::select! {
-            _ = &mut agent => {}
-            () = async { while !signals.next().await.is_shutdown() {} } => {}
-        }
-        Ok(status)
+        let of_agent = tokio::select! {
+            ended = &mut agent => ended,
+            () = async { while !signals.next().await.is_shutdown() {} } => {
+                drop(pipe);
+                agent.await
+            }
+        };
+        Ok(of_agent.ok().and_then(Result::ok).filter(|_| is_agent_decisive).unwrap_or(status))
     }
 }
 

@@ -2,9 +2,12 @@
 
 mod abandoned;
 mod differential;
+mod lifetime;
 mod llama;
 mod machine;
 mod offline;
+mod programs;
+mod settings;
 mod shared_cache;
 mod signals;
 mod sudo;
@@ -22,7 +25,7 @@ use e2e::user;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Fault, Rule};
 
-use self::machine::{Machine, SHARDS, WAY_CHOSEN, expect_way, wait_for_line};
+use self::machine::{Machine, SHARDS, WAY_CHOSEN, WITH_GATE, expect_way, wait_for_line};
 
 const VLLM: [&str; 3] = ["vllm", "serve", REPOSITORY];
 /// Prints a line, and then the size of the model's files.
@@ -116,7 +119,7 @@ fn a_silent_hub_does_not_keep_the_program_from_starting() -> anyhow::Result<()> 
     let machine = Machine::with_hub(&[])?;
     machine.install("vllm", "#!/bin/sh\nexit 7\n")?;
     machine.site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
-    let ended = machine.run_as_root().command(VLLM).run()?;
+    let ended = machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?;
     ended.expect_status(7)?;
     ended.expect_event(WAY_CHOSEN, &["alone", "has not listed"])
 }
@@ -130,7 +133,7 @@ fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers() -> anyhow::Re
     let options =
         format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
     run(Command::new("mount").args(["-t", "overlay", "overlay", "-o", &options]).arg(machine.home()))?;
-    let result = run_behind_locks(&machine, machine.run_as_root(), || Ok(()));
+    let result = run_behind_locks(&machine, machine.run_as_root().arg(WITH_GATE), || Ok(()));
     let idle = machine.wait_until_idle();
     unmount(&machine.home())?;
     result?.expect_status(exit::OK).and(idle)?;
@@ -150,7 +153,7 @@ fn a_blob_of_the_shared_store_is_left_to_the_client() -> anyhow::Result<()> {
     );
     ensure!(machine.alone(&["sh", "-ec", &script])?.status.success(), "no shared store");
     machine.site.origin().server().log().clear();
-    machine.run_as_root().command(VLLM).run()?.expect_status(exit::OK)?;
+    machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?.expect_status(exit::OK)?;
     let to_agent = machine.sent_weights(&[true]);
     ensure!(to_agent == SHARDS[1..], "to the agent {to_agent:?}");
     Ok(())
@@ -258,7 +261,7 @@ fn the_program_starts_if_the_agent_cannot_help() -> anyhow::Result<()> {
         .faults()
         .add(Rule::new(Fault::Error { status: 401, code: "Unauthorized".into() }));
     check(machine.run().command(VLLM), "token")?;
-    check(machine.run_as_root().command(VLLM), "token")
+    check(machine.run_as_root().arg(WITH_GATE).command(VLLM), "token")
 }
 
 /// Runs programs that show their state with `start`, and with env(1) in its place.
@@ -335,6 +338,7 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
         ("--from hf://org/name python 'a b.py'", "ossc-agent run --from hf://org/name python 'a b.py'"),
         ("-- vllm serve org/name", "ossc-agent run -- vllm serve org/name"),
         ("--from hf://org/name", "sudo ossc-agent --from hf://org/name"),
+        ("run A=0 vllm bench", "ossc-agent run env A=0 vllm bench"),
         ("download org/name", "ossc-agent download hf://org/name"),
     ] {
         let binary = Build::UnderTest.binary()?;

@@ -50,6 +50,16 @@ impl Environment {
         self
     }
 
+    /// The environment without an `OSS_PATH` that is a local path. Other programs have a variable of that name, too.
+    #[must_use]
+    pub fn without_foreign_source(self) -> Self {
+        if self.get("OSS_PATH").is_some_and(|path| path.starts_with(['/', '.', '~'])) {
+            self.without("OSS_PATH")
+        } else {
+            self
+        }
+    }
+
     /// Home directory of the user of this process. System services have no HOME.
     pub(super) fn home_dir(&self) -> Option<PathBuf> {
         let of_user = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);

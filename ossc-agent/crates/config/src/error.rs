@@ -30,6 +30,11 @@ pub enum Error {
     /// No setting names a model, and the COMMAND names none that can be loaded.
     #[error("no model to load: {reason}; name one with --from")]
     NoModel { reason: String },
+    /// The program of `run` would not use the cache or the hub of the load.
+    #[error(
+        "the program sets {name} itself; to load its model, give ossc-agent the same value: {name}=VALUE ossc-agent run ..."
+    )]
+    SetByProgram { name: &'static str },
     /// The name of a model of a hub, without the hub.
     #[error(
         "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}`, or \
@@ -77,7 +82,7 @@ impl Error {
     pub fn is_no_model(&self) -> bool {
         match self {
             Self::MissingUnderSudo(error) => error.is_no_model(),
-            error => matches!(error, Self::NoModel { .. }),
+            error => matches!(error, Self::NoModel { .. } | Self::SetByProgram { .. }),
         }
     }
 

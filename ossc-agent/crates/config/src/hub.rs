@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::hub_command::offline;
+use super::hub_command::script;
 use super::{Config, Environment, Process};
 use ossc_origin::{MODELSCOPE, Variables as _};
 
@@ -82,6 +82,21 @@ impl Config {
         self.process.is_run() && self.hub_cache.is_some()
     }
 
+    /// A variable by which the program of `run` gives its client another cache or another hub than `env` does.
+    pub(super) fn variable_of_program(&self, env: &Environment) -> Option<&'static str> {
+        // An offline program has no other way to the files, so the guess must not keep them from it.
+        let names: &[_] = match self
+            .hub_cache
+            .as_ref()
+            .filter(|_| self.process.is_run() && !self.is_command_offline)?
+            .hub
+        {
+            Hub::HuggingFace => &["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "HF_ENDPOINT"],
+            Hub::ModelScope => &["MODELSCOPE_CACHE", "MODELSCOPE_ENDPOINT"],
+        };
+        script::changed(&self.command, names, env)
+    }
+
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
     /// in their folders there. `env` names the cache, and `own_env` may forbid the agent any request.
     pub(super) fn use_hub_cache(&mut self, env: &Environment, own_env: &Environment) {
@@ -98,10 +113,10 @@ impl Config {
         self.store.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= clients.offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
-        // Programs of `run` often try the cache with this argument before they ask the hub.
-        let argument = (!self.process.is_run()).then_some("local_files_only");
-        let names: Vec<_> = clients.offline_variables.iter().copied().chain(argument).collect();
-        self.is_command_offline = offline::sets_any(&self.command, &names);
+        self.has_local_files_only = script::sets_any(&self.command, &["local_files_only"]);
+        // Programs of `run` often try the cache with that argument before they ask the hub.
+        self.is_command_offline = script::sets_any(&self.command, clients.offline_variables)
+            || self.has_local_files_only && !self.process.is_run();
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');
         if part.is_empty() {

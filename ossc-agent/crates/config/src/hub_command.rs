@@ -5,7 +5,7 @@
 
 mod arguments;
 mod engines;
-pub(super) mod offline;
+pub(super) mod script;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +27,8 @@ pub enum Weights {
     Consolidated,
     /// Those in `model.safetensors.index.json`, else all safetensors files, else all `.bin` files.
     Indexed,
+    /// As [`Self::Indexed`], and all other safetensors files. SGLang downloads them, unless it finds weights in the snapshot.
+    AllSafetensors,
     /// One GGUF model.
     Gguf {
         /// Its quantization, or the name of its file; None = the default of llama.cpp.
@@ -151,7 +153,7 @@ impl<'a> Start<'a> {
         Ok(NamedModel { url, argument: format!("{} {argument}", engine.program), env })
     }
 
-    /// The environment after env(1) has changed it.
+    /// The environment after env(1) has changed it, in the variables of huggingface_hub.
     fn environment(&self, env: &Environment) -> Environment {
         let mut words = self.wrappers.iter().skip_while(|word| file_name(word) != "env");
         let mut env = env.clone();
@@ -166,6 +168,16 @@ impl<'a> Start<'a> {
                 (_, Some((name, value))) => env.with(name, value),
                 _ => env,
             };
+        }
+        if self.engine.family == Family::Llama {
+            // Its own names for the settings of huggingface_hub (`common/arg.cpp`, `common/common.cpp`).
+            if let Some(endpoint) = env.get("MODEL_ENDPOINT").map(str::to_owned) {
+                env = env.with("HF_ENDPOINT", &endpoint);
+            }
+            let is_set = |name| env.get(name).and_then(parse_bool) == Some(true);
+            if self.arguments.has("--offline") || is_set("LLAMA_OFFLINE") || is_set("LLAMA_ARG_OFFLINE") {
+                env = env.with("HF_HUB_OFFLINE", "1");
+            }
         }
         env
     }
@@ -213,6 +225,7 @@ impl<'a> Start<'a> {
             _ if arguments.has("--ignore-patterns") => Weights::Other,
             // `model_loader/default_loader.py` of vLLM.
             family => match arguments.value("--load-format").unwrap_or("auto") {
+                "auto" | "safetensors" if family == Family::Sglang => Weights::AllSafetensors,
                 "auto" if family != Family::Vllm => Weights::Indexed,
                 "auto" | "mistral" => Weights::Consolidated,
                 "hf" | "safetensors" | "fastsafetensors" | "instanttensor" | "runai_streamer"

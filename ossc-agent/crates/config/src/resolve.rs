@@ -99,6 +99,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         named_by: named.as_ref().map(|named| named.argument.clone()),
         weights: None,
         is_command_offline: false,
+        has_local_files_only: false,
         peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?,
         fetch,
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
@@ -153,6 +154,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if is_for_engine || is_download && flags.model_dir.is_none() {
         // `run` sends no request that its program would not send.
         config.use_hub_cache(of_engine, if flags.process.is_run() { of_engine } else { env });
+    }
+    if let Some(name) = config.variable_of_program(of_engine) {
+        return Err(Error::SetByProgram { name });
     }
     if !is_download {
         choose_for_command(&mut config, weights);

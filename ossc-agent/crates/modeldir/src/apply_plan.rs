@@ -28,6 +28,7 @@ pub(super) struct PlannedFile {
     pub(super) keeps_mode: bool,
     pub(super) keeps_descriptor: bool,
     pub(super) is_download: bool,
+    pub(super) is_sparse: bool,
 }
 
 /// Divides the file of an object into blocks. A complete file keeps the block size that it was fetched with.
@@ -51,7 +52,17 @@ pub(super) fn apply_plan(
     inherited: &mut InheritedFds,
     rollback: &mut Rollback,
 ) -> Result<File, Error> {
-    let PlannedFile { name, object, bucket, layout, plan, keeps_mode, keeps_descriptor, is_download } = item;
+    let PlannedFile {
+        name,
+        object,
+        bucket,
+        layout,
+        plan,
+        keeps_mode,
+        keeps_descriptor,
+        is_download,
+        is_sparse,
+    } = item;
     if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
         let (earlier, current) = (earlier_name(&name.hash()), directories.state.data_name(&name));
         directories.state.rename_data(&earlier, &current)?;
@@ -78,7 +89,9 @@ pub(super) fn apply_plan(
             };
             (handle, visible)
         }
-        FilePlan::New { .. } => (create_data_file(directories, &name, object.size, rollback)?, false),
+        FilePlan::New { .. } => {
+            (create_data_file(directories, &name, object.size, is_sparse, rollback)?, false)
+        }
         FilePlan::Compare(unproven) => match inherited.take(unproven.stat.ino) {
             Some(handle) => (handle, true),
             None => (directories.model.open_read_write(&name)?, true),
@@ -157,6 +170,7 @@ fn create_data_file(
     directories: &Directories,
     name: &ObjectPath,
     size: u64,
+    is_sparse: bool,
     rollback: &mut Rollback,
 ) -> Result<std::fs::File, Error> {
     let handle = directories.state.create_data(name, rollback)?;
@@ -165,7 +179,7 @@ fn create_data_file(
     let marked = directories.model.own_files().mark(&handle, name);
     marked.map_err(failed("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on"))?;
     handle.set_len(size).map_err(failed("set the size of"))?;
-    if size > 0 && directories.model.is_on_disk() {
+    if size > 0 && !is_sparse && directories.model.is_on_disk() {
         file::preallocate(&handle, size).map_err(failed("reserve space for"))?;
     }
     Ok(handle)

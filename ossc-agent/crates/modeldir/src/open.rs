@@ -70,6 +70,8 @@ pub struct StartOptions {
     pub owner: Option<Owner>,
     /// Model directories with other versions from the same source, whose equal files are copied.
     pub other_copies: Vec<PathBuf>,
+    /// New files reserve no space, because another program needs it if this load ends early.
+    pub is_sparse: bool,
 }
 
 /// Creates or resumes the files of `objects`, in the boot `boot_id`.
@@ -87,6 +89,7 @@ pub(super) fn open(
         is_offline,
         locations,
         is_download,
+        is_sparse,
         may_compare_later,
         is_staging,
         descriptors,
@@ -200,6 +203,7 @@ pub(super) fn open(
             keeps_mode,
             keeps_descriptor: !on_demand.contains(&at),
             is_download,
+            is_sparse,
         };
         let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
         files.push(Arc::new(apply_plan(

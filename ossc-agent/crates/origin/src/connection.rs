@@ -32,6 +32,9 @@ use super::source::Source;
 use super::timeout::with_timeout;
 use ossc_base::{ByteRange, Digest, Nic, Object, Priority, SourceId};
 
+/// Largest file that huggingface_hub requests without Xet (`MAX_HTTP_DOWNLOAD_SIZE`). The storage answers 400 from about 400 GB on
+/// (github.com/huggingface/huggingface_hub/issues/4330).
+const MAX_HUB_HTTP_BYTES: u64 = 50_000_000_000;
 /// Largest object that is received again for each range if the server ignores `Range`, bytes.
 const MAX_REPEATED_BYTES: u64 = 4 << 20;
 /// Longest error document that is read, bytes; OSS's are about 1 KiB.
@@ -274,7 +277,11 @@ impl Connection {
         } else if let Some(route) = route.filter(|_| is_in_storage) {
             // The limits of the hub are not those of its storage.
             error.retry_after = None;
-            if error.is_refused_address() {
+            if error.status == 400 && object.size > MAX_HUB_HTTP_BYTES {
+                let advice =
+                    "the hub may send a file of this size only through Xet: use `hf download` with hf_xet";
+                error.wrong_settings.push(advice.to_owned());
+            } else if error.is_refused_address() {
                 source.reroute(object, &route, None)?;
                 if !std::mem::replace(&mut get.has_renewed_route, true) {
                     observed.fail(Error::Service(Box::new(error)));

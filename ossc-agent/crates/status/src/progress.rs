@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use indicatif::ProgressBar;
+use indicatif::{HumanDuration, ProgressBar};
 
 use super::Terminal;
 use ossc_base::ByteSize;
@@ -13,6 +13,8 @@ use ossc_sys::standard_error;
 
 /// Interval between two log lines: short enough to see a stall, long enough for a journal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// Least progress for a line. Only whole blocks count, so less than this is the small files of a model, whose rate says nothing.
+const LOG_STEP_BYTES: u64 = 1 << 20;
 
 /// Progress of a load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -52,6 +54,8 @@ pub struct ProgressReporter {
     bar: Option<&'static ProgressBar>,
     last_line: Instant,
     last_received: u64,
+    /// When the load began, and the bytes that were ready then.
+    start: (Instant, u64),
 }
 
 impl ProgressReporter {
@@ -63,7 +67,8 @@ impl ProgressReporter {
             bar.set_position(progress.ready);
             bar.reset_eta();
         }
-        Self { bar, last_line: Instant::now(), last_received: progress.received() }
+        let now = Instant::now();
+        Self { bar, last_line: now, last_received: progress.received(), start: (now, progress.ready) }
     }
 
     /// Shows the progress as it stands; cheap enough for several calls a second.
@@ -88,15 +93,18 @@ impl ProgressReporter {
             return;
         }
         let since = self.last_line.elapsed();
-        if since < LOG_INTERVAL || progress.received() == self.last_received {
+        let received = progress.received().saturating_sub(self.last_received);
+        if since < LOG_INTERVAL || received < LOG_STEP_BYTES {
             return;
         }
-        let rate = per_second(progress.received().saturating_sub(self.last_received), since);
+        let rate = per_second(received, since);
+        let left = time_left(progress, self.start.1, self.start.0.elapsed());
         tracing::info!(
             event = "load_progressed",
             ready = %ByteSize(progress.ready),
             total = %ByteSize(progress.total),
             rate = %format_args!("{rate}/s"),
+            left = left.map(|left| tracing::field::display(format!("{:#}", HumanDuration(left)))),
             files_complete = progress.files.complete,
             files = progress.files.total,
             held = progress.held,
@@ -118,4 +126,22 @@ impl ProgressReporter {
 fn per_second(bytes: u64, time: Duration) -> ByteSize {
     let micros = time.as_micros().max(1);
     ByteSize(u64::try_from(u128::from(bytes) * 1_000_000 / micros).unwrap_or(u64::MAX))
+}
+
+/// The time for the rest at the mean rate since the start, which was `elapsed` ago with `initial` ready bytes.
+fn time_left(progress: &LoadProgress, initial: u64, elapsed: Duration) -> Option<Duration> {
+    let rate = per_second(progress.ready.saturating_sub(initial), elapsed).0;
+    progress.total.saturating_sub(progress.ready).checked_div(rate).map(Duration::from_secs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_left_counts_only_what_this_load_has_added() {
+        let progress = LoadProgress { ready: 600, total: 1000, ..LoadProgress::default() };
+        assert_eq!(time_left(&progress, 500, Duration::from_secs(10)), Some(Duration::from_secs(40)));
+        assert_eq!(time_left(&progress, 600, Duration::from_secs(10)), None);
+    }
 }

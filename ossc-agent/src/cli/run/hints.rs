@@ -43,6 +43,26 @@ pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsS
     }
 }
 
+/// Names the command that works if the program of `run` is an assignment, or is not in the `PATH` that sudo has set.
+pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString]) {
+    let Error::Command { program, source } = error else { return };
+    if source.kind() != std::io::ErrorKind::NotFound {
+        return;
+    }
+    let mut words = arguments.get(1..).unwrap_or_default().to_vec();
+    let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
+    if program.split_once('=').is_some_and(|(name, _)| !name.contains('/')) {
+        words.insert(at, "env".into());
+        print_message(format_args!("to set a variable for the program: ossc-agent {}", shell_words(&words)));
+    } else if !program.contains('/') && std::env::var_os("SUDO_COMMAND").is_some() {
+        words.insert(1, "--sudo".into());
+        print_message(format_args!(
+            "sudo has replaced PATH; this keeps yours: ossc-agent {}",
+            shell_words(&words)
+        ));
+    }
+}
+
 /// The words as a shell reads them back.
 fn shell_words(words: &[OsString]) -> String {
     let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);

@@ -16,6 +16,10 @@ const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", "
 /// Beginnings of the files that a training leaves beside a model.
 const TRAINING: [&str; 7] =
     ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
+
+pub(in crate::hub_cache) fn is_setting(name: &str) -> bool {
+    SETTINGS.iter().any(|end| name.ends_with(end))
+}
 /// Names of the weights for transformers and diffusers, in the preferred format and in the other one.
 const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
 const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
@@ -42,6 +46,9 @@ pub(super) async fn files<R: Reader>(
         Weights::Consolidated if has_consolidated(repository) => {
             in_root(repository, |name| is_consolidated(name) || name == "consolidated.safetensors.index.json")
         }
+        Weights::AllSafetensors => {
+            &of_engine(repository).await? | &in_root(repository, |name| name.ends_with(".safetensors"))
+        }
         Weights::Unknown => of_any_program(repository).await?,
         _ => of_engine(repository).await?,
     });
@@ -53,13 +60,13 @@ fn is_of_training(name: &str) -> bool {
 }
 
 fn settings<R: Reader>(repository: &Repository<'_, R>, folder: &str) -> Names {
-    let is_setting = |(path, name): &(&str, &str)| {
-        SETTINGS.iter().any(|end| name.ends_with(end))
+    let is_read = |(path, name): &(&str, &str)| {
+        is_setting(name)
             && !name.contains(".index.")
             && !is_of_training(name)
             && repository.files.get(path).is_some_and(|object| object.size <= MAX_DOCUMENT_BYTES)
     };
-    repository.in_folder(folder).filter(is_setting).map(|(path, _)| path.to_owned()).collect()
+    repository.in_folder(folder).filter(is_read).map(|(path, _)| path.to_owned()).collect()
 }
 
 fn in_root<R: Reader>(repository: &Repository<'_, R>, is_wanted: impl Fn(&str) -> bool) -> Names {

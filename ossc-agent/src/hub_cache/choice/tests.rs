@@ -49,6 +49,7 @@ async fn the_index_names_the_shards() {
         check(&weights, "", "a-00001-of-00002.bin a-00002-of-00002.bin", "optimizer.bin training_args.bin")
             .await;
     }
+    check(&Weights::AllSafetensors, INDEX, &format!("mtp.safetensors {SHARDS}"), "pytorch_model.bin").await;
     check(&Weights::Other, INDEX, "config.json", SHARDS).await;
     check(&Weights::All, "", ".gitattributes a/b.onnx", "").await;
 }

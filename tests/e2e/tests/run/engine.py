@@ -12,7 +12,7 @@ from pathlib import Path
 
 print("started", flush=True)
 
-from huggingface_hub import hf_hub_download, list_repo_files
+from huggingface_hub import constants, hf_hub_download, list_repo_files
 
 while "WAIT_FOR" in os.environ and not Path(os.environ["WAIT_FOR"]).exists():
     time.sleep(0.01)
@@ -25,10 +25,15 @@ def read(name):
     return content
 
 
-names = sorted(list_repo_files(repository))
+if constants.HF_HUB_OFFLINE:
+    model = Path(constants.HF_HUB_CACHE, "models--" + repository.replace("/", "--"))
+    snapshot = model / "snapshots" / (model / "refs/main").read_text()
+    names = sorted(str(path.relative_to(snapshot)) for path in snapshot.rglob("*"))
+else:
+    names = sorted(list_repo_files(repository))
 if quantization:
     weights = [name for name in names if name.endswith(f"-{quantization}.gguf")]
-elif "model_index.json" in names:
+elif sys.argv[1] == "pipeline":
     read("model_index.json")
     weights = [name for name in names if name.endswith(".fp16.safetensors")]
 else:

@@ -2,11 +2,12 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{Agent, AgentCommand, TIMEOUT};
+use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, TIMEOUT};
+use e2e::events::Event;
 use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, from_store, shards};
 use e2e::scratch::{FileSystem, Scratch};
@@ -19,6 +20,8 @@ use oss_server::{Config, Dialect, Entry, Fault, Object, Operation, Rule};
 pub(super) const WEIGHT_BYTES: u64 = 300_000;
 /// The shards of a plain repository.
 pub(super) const SHARDS: [&str; 2] = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"];
+/// A setting that needs the agent, so that a privileged `run` holds the readers of a hub's model in the kernel.
+pub(super) const WITH_GATE: &str = "--http=127.0.0.1:0";
 /// The event of the line that names the way.
 pub(super) const WAY_CHOSEN: &str = "way_chosen";
 
@@ -56,6 +59,11 @@ impl Machine {
         }
         let interpreter = python::interpreter()?.into_string().ok().context("path of Python")?;
         machine.install("vllm", &format!("#!{interpreter}\n{}", include_str!("engine.py")))?;
+        for name in ["sglang", "cache-first"] {
+            machine.install(name, &format!("#!{interpreter}\n{}", include_str!("programs.py")))?;
+        }
+        let client = Path::new(&interpreter).with_file_name("hf");
+        machine.install("hf", &format!("#!/bin/sh\nexec {} \"$@\"\n", client.display()))?;
         Ok(machine)
     }
 
@@ -80,9 +88,28 @@ impl Machine {
         self.home().join(".cache/huggingface/hub")
     }
 
-    fn variables(&self) -> [(&'static str, String); 3] {
+    /// The folder of the model in that cache.
+    pub(super) fn model(&self) -> PathBuf {
+        self.cache().join("models--org--name")
+    }
+
+    /// Waits until the cache has at least this number of blobs.
+    pub(super) fn wait_for_blobs(&self, count: usize) -> anyhow::Result<()> {
+        eventually(|| {
+            let found = fs::read_dir(self.model().join("blobs"))?.count();
+            ensure!(found >= count, "{found} blobs");
+            Ok(())
+        })
+    }
+
+    fn variables(&self) -> [(&'static str, String); 4] {
         let path = format!("{}:/usr/bin:/bin", self.site.scratch_dir().display());
-        [("HOME", self.home().display().to_string()), ("PATH", path), ("HF_HUB_DISABLE_XET", "1".to_owned())]
+        [
+            ("HOME", self.home().display().to_string()),
+            ("PATH", path),
+            ("HF_HUB_DISABLE_XET", "1".to_owned()),
+            ("HF_HUB_DISABLE_PROGRESS_BARS", "1".to_owned()),
+        ]
     }
 
     /// `ossc-agent run` as root. Only a bucket is named by settings.
@@ -158,4 +185,11 @@ pub(super) fn expect_way(run: &Agent, way: &str) -> anyhow::Result<()> {
     let chosen = run.wait_for(WAY_CHOSEN)?;
     ensure!(chosen.str_field("way") == way, "not {way}: {}", chosen.line());
     Ok(())
+}
+
+/// Waits until the load of `run` has ended, or has turned out to be needless.
+pub(super) fn wait_for_end_of_load(run: &Agent) -> anyhow::Result<()> {
+    let is_end =
+        |line: &Event| line.name() == ALL_COMPLETE || ["present", "alone"].contains(&line.str_field("way"));
+    run.log().wait_for("the end of the load", TIMEOUT, is_end).map(drop)
 }

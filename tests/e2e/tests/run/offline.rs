@@ -10,7 +10,7 @@ use oss_server::Object;
 use serde_json::{Value, json};
 
 use super::VLLM;
-use super::machine::{Machine, SHARDS, WEIGHT_BYTES};
+use super::machine::{Machine, SHARDS, WEIGHT_BYTES, WITH_GATE};
 
 /// Weights in a format that the engine does not read.
 const UNREAD: &str = "pytorch_model.bin";
@@ -40,7 +40,7 @@ fn a_run_leaves_as_much_for_an_offline_client_as_the_program_alone() -> anyhow::
     machine.install("vllm", &format!("#!{interpreter}\n{OFFLINE}{read}"))?;
     let alone = String::from_utf8(machine.alone(&VLLM)?.stdout)?;
     ensure!(alone.trim() == "[False, False, True, True]", "{alone}");
-    for start in [machine.run(), machine.run_as_root()] {
+    for start in [machine.run(), machine.run_as_root().arg(WITH_GATE)] {
         fs::remove_dir_all(machine.cache())?;
         let ended = start.command(VLLM).run()?;
         machine.wait_until_idle()?;
@@ -83,7 +83,7 @@ fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_
     machine.site.origin().server().put(SHARDS[1], Object::synthetic(1, WEIGHT_BYTES));
     let _refused = machine.site.origin().server().faults().add(crate::hub_cache::refusal(SHARDS[1]));
     machine.install("vllm", "#!/bin/sh\nexit 2\n")?;
-    machine.run_as_root().command(VLLM).run()?.expect_status(2)?;
+    machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?.expect_status(2)?;
     ensure!(fs::read_to_string(reference)? == complete, "the branch names a commit without weights");
     Ok(())
 }
@@ -121,4 +121,18 @@ fn verify_expects_the_files_that_a_run_has_loaded() -> anyhow::Result<()> {
     expect(&verify.clone().option("--include", "*Q4*"), json!(["incomplete", ["m-Q4_K_M.gguf"], []]))?;
     fs::remove_dir_all(machine.cache().join("models--org--name/blobs"))?;
     expect(&verify, json!(["incomplete", ["m-Q8_0.gguf"], ["m-Q4_K_M.gguf"]]))
+}
+
+#[test]
+fn root_serves_a_program_that_reads_only_local_files() -> anyhow::Result<()> {
+    let (machine, python) = (machine()?, python::interpreter()?);
+    let read = format!(
+        "from huggingface_hub import hf_hub_download as find; \
+         print(len(open(find('org/name', '{}', local_files_only=True), 'rb').read()))",
+        SHARDS[1]
+    );
+    let start = machine.run_as_root().option("--from", machine.site.origin().path());
+    let ended = start.command([python, "-c".into(), read.into()]).run()?;
+    ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
+    Ok(())
 }

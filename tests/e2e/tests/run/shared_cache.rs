@@ -4,9 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
-use e2e::eventually::eventually;
 use e2e::scratch::{run, unmount};
 use e2e::user;
 use nix::sys::signal::{Signal, kill};
@@ -39,11 +38,7 @@ fn engines_read_right_bytes_while_another_node_loads_the_same_blobs() -> anyhow:
     expect_way(&first, "locks")?;
     ensure!(second_stall.wait_held(1, TIMEOUT), "no request");
     let folder = machine.cache().join("models--org--name");
-    eventually(|| {
-        let snapshot = fs::read_dir(folder.join("snapshots"))?.next().context("no snapshot")??;
-        ensure!(fs::read_dir(snapshot.path())?.count() == 3, "the other files are not complete");
-        Ok(())
-    })?;
+    machine.wait_for_blobs(3)?;
     // The second node lays out the same shard, and receives nothing of it before the first one is done.
     let locks = [folder.join("ossc/.ossc/lock"), machine.cache().join(".locks")];
     let mut second = on_other_node(&machine, start(&second_go), &[&locks[0], &locks[1]])?;

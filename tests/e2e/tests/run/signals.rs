@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
+use e2e::agent::{Agent, AgentCommand, TIMEOUT};
 use e2e::eventually::eventually;
 use e2e::python;
 use nix::sys::signal::{Signal, kill};
@@ -35,9 +35,9 @@ assert signal.sigtimedwait([signal.SIGINT], 60).si_pid == os.getppid()
 sys.exit(7)
 ";
 
-/// Starts a program that prints its process id, and exits with 7 on SIGTERM.
+/// Starts a program that prints its process id.
 fn start_program(start: AgentCommand) -> anyhow::Result<(Agent, Pid)> {
-    let script = "trap 'exit 7' TERM; echo pid $$; while sleep 0.1; do :; done";
+    let script = "echo pid $$; exec sleep 1000";
     let running = start.command(["sh", "-c", script]).spawn()?;
     let line =
         running.output().wait_for("the process id", TIMEOUT, |line| line.line().starts_with("pid "))?;
@@ -64,18 +64,6 @@ fn the_program_dies_with_the_process_that_was_started() -> anyhow::Result<()> {
         machine.wait_until_idle()?;
     }
     Ok(())
-}
-
-#[test]
-fn the_program_outlives_a_cancelled_load() -> anyhow::Result<()> {
-    let machine = Machine::with_bucket()?;
-    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
-    let (running, program) = start_program(machine.run_as_root())?;
-    let mut cancel = std::process::Command::new(e2e::agent::Build::UnderTest.binary()?);
-    let cancelled = cancel.args(["cancel", "--model-dir"]).arg(machine.site.model_dir()).output()?;
-    kill(program, Signal::SIGTERM).context("the program is gone")?;
-    ensure!(cancelled.status.code() == Some(exit::OK), "{cancelled:?}");
-    running.wait()?.expect_status(7)
 }
 
 #[test]

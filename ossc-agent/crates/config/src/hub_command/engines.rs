@@ -4,8 +4,9 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
     Vllm,
-    /// SGLang and text-generation-inference.
-    Safetensors,
+    Sglang,
+    /// text-generation-inference.
+    Tgi,
     Llama,
     /// The command of huggingface_hub.
     Client,
@@ -40,7 +41,7 @@ const VLLM: Engine = Engine {
 const SGLANG: Engine = Engine {
     program: "sglang.launch_server",
     subcommand: "",
-    family: Family::Safetensors,
+    family: Family::Sglang,
     is_positional: false,
     options: &["--model-path", "--model"],
     modelscope: "SGLANG_USE_MODELSCOPE",
@@ -73,6 +74,7 @@ pub(super) static ENGINES: [Engine; 9] = [
     Engine { program: "llama-cli", ..LLAMA },
     Engine {
         program: "text-generation-launcher",
+        family: Family::Tgi,
         options: &["--model-id"],
         other_places: &["--huggingface-hub-cache"],
         modelscope: "",

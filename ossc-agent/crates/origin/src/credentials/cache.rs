@@ -3,6 +3,7 @@
 //! old ones. A failed renewal is no error as long as the old keys are valid. Keys that the store rejects are renewed at once,
 //! and only once.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -31,6 +32,7 @@ pub(crate) struct CredentialCache {
     cached: RwLock<Option<CachedCredentials>>,
     /// Locked by the one caller that queries the source.
     last_attempt: tokio::sync::Mutex<LastAttempt>,
+    is_suspended: AtomicBool,
 }
 
 /// Keys in use.
@@ -59,11 +61,25 @@ enum Freshness {
 
 impl CredentialCache {
     pub(crate) fn new(source: CredentialSource, clock: ServerClock) -> Self {
-        Self { source, clock, cached: RwLock::new(None), last_attempt: tokio::sync::Mutex::default() }
+        Self {
+            source,
+            clock,
+            cached: RwLock::new(None),
+            last_attempt: tokio::sync::Mutex::default(),
+            is_suspended: AtomicBool::new(false),
+        }
+    }
+
+    /// Makes requests anonymous, or ends that.
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
+        self.is_suspended.store(is_suspended, Ordering::Relaxed);
     }
 
     /// The keys to sign with now. Queries the source if there are none or if they expire soon.
     pub(crate) async fn get(&self, dialer: &Dialer) -> Result<ActiveCredentials, CredentialsError> {
+        if self.is_suspended.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         let started_at = Instant::now();
         let cached = self.cached();
         match cached.as_ref().map(|cached| cached.freshness(self.clock.now())) {

@@ -166,6 +166,18 @@ async fn an_address_that_has_ended_is_renewed_once() {
         "{error}"
     );
     assert_eq!(questions(&server), 2);
+
+    // The storage refuses a very large file for good.
+    let (server, config) = start(Store::HuggingFace, HubConfig::default());
+    let client = Client::new(config).unwrap();
+    let object = client.list().await.unwrap().remove(0);
+    // The client compares the size only when it asks for the address.
+    read(&mut client.connection(None), &object, range).await.unwrap();
+    let object = ossc_base::Object { size: 500_000_000_000, ..object };
+    let refusal = Fault::Error { status: 400, code: "BadRequest".into() };
+    server.faults().add(Rule::new(refusal).operation(Operation::Get));
+    let error = read(&mut client.connection(None), &object, range).await.unwrap_err();
+    assert!(!error.is_retryable() && error.to_string().contains("hf_xet"), "{error}");
 }
 
 #[tokio::test]

@@ -10,7 +10,9 @@ use serde::Deserialize;
 use tokio::sync::OnceCell;
 
 use crate::config::Config;
+use crate::credentials::source::CredentialSource;
 use crate::error::{Error, ErrorResponse, ServiceError};
+use crate::http::Response;
 use crate::request_observer::RequestObserver;
 use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file, parse_json};
@@ -72,11 +74,38 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Bo
 impl HuggingFace {
     async fn commit(&self) -> Result<&Commit, Error> {
         let find = || async {
-            let response = self.repository.get_document(self.first_target()).await?;
+            let response = self.ask_for_commit().await?;
             parse_commit(&response.body, &self.repository.name)
                 .map_err(|reason| self.repository.bad_listing(&reason))
         };
         self.commit.get_or_try_init(find).await
+    }
+
+    /// Sends the first request. The stored token of `hf auth login` expires unless the client renews it, and a public model needs none.
+    async fn ask_for_commit(&self) -> Result<Response, Error> {
+        let ask = || self.repository.get_document(self.first_target());
+        let credentials = &self.repository.session.credentials;
+        let is_stored = matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
+        let mut refusal = match ask().await {
+            Err(Error::Service(refusal))
+                if refusal.status == 401 && is_stored && !refusal.is_from_proxy() =>
+            {
+                refusal
+            }
+            result => return result,
+        };
+        credentials.set_suspended(true);
+        if let Ok(response) = ask().await {
+            tracing::warn!(
+                event = "token_rejected",
+                source = credentials.source.name(),
+                "the hub rejects the stored token, so requests are anonymous; `hf auth login` renews it"
+            );
+            return Ok(response);
+        }
+        credentials.set_suspended(false);
+        refusal.wrong_settings.push("if the token has expired, `hf auth login` renews it".to_owned());
+        Err(Error::Service(refusal))
     }
 
     /// The hub lists a gated model for everybody, but hides the ids (github.com/huggingface/huggingface_hub/issues/4595).

@@ -1,0 +1,123 @@
+//! Finds the settings of a hub's client that a PROGRAM makes itself.
+//!
+//! An offline program cannot fetch a file that the load leaves out, and one with another cache does not find the load. A false alarm
+//! costs only time, so any assignment counts, whatever condition it stands under.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use crate::Environment;
+use ossc_base::text::parse_bool;
+use ossc_sys::{small_file, user_path};
+
+/// Largest script that is searched; a larger file is a compiled program.
+const MAX_SCRIPT_BYTES: u64 = 256 << 10;
+
+/// Whether a word of the command, or a script that it names, sets one of these names to true.
+pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
+    lines(command).iter().any(|line| names.iter().any(|name| sets(line, name)))
+}
+
+/// The first of these variables to which the command gives another value than `env`. If `env` has the variable, only a literal value
+/// counts.
+pub(crate) fn changed<'a>(command: &[OsString], names: &[&'a str], env: &Environment) -> Option<&'a str> {
+    let lines = lines(command);
+    names.iter().copied().find(|name| lines.iter().any(|line| changes(line, name, env.get(name))))
+}
+
+/// The words of the command, and the lines of the scripts that it names.
+fn lines(command: &[OsString]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (at, word) in command.iter().enumerate() {
+        let text = word.to_string_lossy();
+        let is_script = at == 0 && text.contains('/') || text.ends_with(".sh") || text.ends_with(".py");
+        let script = is_script.then(|| read_script(word.as_ref())).flatten().unwrap_or_default();
+        lines.extend(text.lines().chain(script.lines()).map(str::to_owned));
+    }
+    lines
+}
+
+/// Takes `NAME=VALUE` of a shell, and `["NAME"] = "VALUE"` of Python.
+fn changes(line: &str, name: &str, current: Option<&str>) -> bool {
+    let differs = |(at, _): (usize, &str)| {
+        let (before, rest) = (line.get(..at)?, line.get(at + name.len()..)?);
+        let value = rest
+            .strip_prefix('=')
+            .or_else(|| rest.strip_prefix(['"', '\''])?.strip_prefix(']')?.trim_start().strip_prefix('='))?;
+        let is_assignment =
+            !value.starts_with('=') && !before.ends_with(|it: char| it.is_alphanumeric() || it == '_');
+        let value = value.trim_start_matches(['"', '\'', ' ']);
+        let is_literal = value.starts_with('/') && !value.contains('$') || value.starts_with("http");
+        let is_current = |current: &str| {
+            value
+                .strip_prefix(current)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with(['"', '\'', ' ', ';']))
+        };
+        // `echo "NAME=$NAME"` and `NAME=${NAME}` change nothing.
+        let is_itself = value
+            .trim_start_matches(['$', '{'])
+            .strip_prefix(name)
+            .is_some_and(|rest| !rest.starts_with(':'));
+        Some(is_assignment && !is_itself && current.is_none_or(|current| is_literal && !is_current(current)))
+    };
+    !line.trim_start().starts_with('#') && line.match_indices(name).any(|found| differs(found) == Some(true))
+}
+
+fn read_script(path: &Path) -> Option<String> {
+    // A pipe can be read only once.
+    let file = user_path::open(Some(path).filter(|path| path.is_file())?).ok()?;
+    let bytes = small_file::read_open(&file, MAX_SCRIPT_BYTES).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Takes `NAME=1` of a shell, and `["NAME"] = "1"` and `("NAME", "1")` of Python.
+fn sets(line: &str, name: &str) -> bool {
+    let is_true = |rest: &str| {
+        let rest = rest.trim_start_matches(['"', '\'', ']', ' ']).strip_prefix(['=', ','])?;
+        let mut words = rest.trim_start_matches(['"', '\'', ' ']).split(|it: char| !it.is_alphanumeric());
+        parse_bool(words.next()?)
+    };
+    !line.trim_start().starts_with('#') && line.split(name).skip(1).any(|rest| is_true(rest) == Some(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_value_is_a_change() {
+        for (line, current, expected) in [
+            ("export DIR=/scratch/hf", None, true),
+            ("DIR=$SCRATCH/hf python x.py", None, true),
+            ("export DIR=${DIR:-/a}", None, true),
+            (r#"os.environ["DIR"] = "/ab""#, Some("/a"), true),
+            ("export DIR='/a'; python x.py", Some("/a"), false),
+            ("export DIR=$SCRATCH/hf", Some("/a"), false),
+            (r#"echo "DIR=$DIR""#, None, false),
+            (r#"DIR = os.environ.get("DIR", "/a")"#, None, false),
+            (r#"if os.environ["DIR"] == "/a":"#, None, false),
+            ("MY_DIR=/a", None, false),
+            ("# DIR=/a", None, false),
+        ] {
+            assert_eq!(changes(line, "DIR", current), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn only_assignments_of_true_count() {
+        for (line, expected) in [
+            ("OFF=1", true),
+            ("--env=OFF=true", true),
+            ("export OFF='YES'; python x.py", true),
+            (r#"os.environ["OFF"] = "1""#, true),
+            ("os.environ.setdefault('OFF', '1')", true),
+            ("OFF=0", false),
+            ("OFF=", false),
+            ("OFF=10", false),
+            ("  # export OFF=1", false),
+            (r#"if os.environ["OFF"] == "1":"#, false),
+        ] {
+            assert_eq!(sets(line, "OFF"), expected, "{line}");
+        }
+    }
+}

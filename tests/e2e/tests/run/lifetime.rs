@@ -1,0 +1,190 @@
+//! Tests of the lifetime of a load of `run`, and of an early end.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use anyhow::ensure;
+use e2e::agent::{Agent, TIMEOUT, exit};
+use e2e::eventually::eventually;
+use e2e::origin::REPOSITORY;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::sys::signal::Signal;
+use oss_server::{Fault, Operation, Rule, RuleHandle};
+
+use super::machine::{
+    Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
+};
+use super::sudo::run_as_sudoer;
+use super::{VLLM, expect_model};
+
+pub(super) const HF_DOWNLOAD: [&str; 3] = ["hf", "download", REPOSITORY];
+const BLOCK_BYTES: u64 = 128 << 10;
+
+/// Checks that the snapshot has both shards.
+fn expect_shards(machine: &Machine) -> anyhow::Result<()> {
+    let commit = fs::read_to_string(machine.model().join("refs/main"))?;
+    for name in SHARDS {
+        let size = fs::metadata(machine.model().join("snapshots").join(&commit).join(name))?.len();
+        ensure!(size == WEIGHT_BYTES, "{name} has {size} bytes");
+    }
+    Ok(())
+}
+
+/// Starts a program that waits for the file `go`, and returns when the hub withholds the last block of a shard.
+fn start_partial_load(machine: &Machine) -> anyhow::Result<(Agent, [RuleHandle<'_>; 2])> {
+    let stall = |after| {
+        Rule::new(Fault::Stall { after, time: None })
+            .operation(Operation::Get)
+            .key(SHARDS[1])
+            .at(WEIGHT_BYTES - 1)
+    };
+    // Repeated requests get no byte at all.
+    let stall = [stall(Some(WEIGHT_BYTES - 1)).times(1), stall(None)]
+        .map(|rule| machine.site.origin().server().faults().add(rule));
+    let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
+    let running = start.env("WAIT_FOR", machine.site.scratch_dir().join("go")).command(VLLM).spawn()?;
+    machine.wait_for_blobs(3)?;
+    eventually(|| {
+        let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.flatten();
+        let written =
+            hidden.flat_map(|file| fs::read(file.path())).flatten().filter(|byte| *byte != 0).count();
+        ensure!(written as u64 > BLOCK_BYTES * 19 / 10, "{written} bytes have arrived");
+        Ok(())
+    })?;
+    Ok((running, stall))
+}
+
+#[test]
+fn a_download_of_root_or_with_sudo_ends_with_the_model() -> anyhow::Result<()> {
+    for (has_sudo, way) in [(false, "locks"), (false, "gate"), (true, "gate")] {
+        let machine = Machine::with_hub(&[])?;
+        let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let running =
+            if way == "gate" { start.arg(WITH_GATE) } else { start }.command(HF_DOWNLOAD).spawn()?;
+        if way == "gate" {
+            running.wait_for("load_continued")?;
+        }
+        stall.remove();
+        let ended = running.wait()?;
+        ended.expect_status(exit::OK)?;
+        expect_shards(&machine)?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_gated_download_that_stays_incomplete_is_no_success() -> anyhow::Result<()> {
+    for (has_sudo, is_refused) in [(false, false), (false, true), (true, false), (true, true)] {
+        let machine = Machine::with_hub(&[])?;
+        machine.install("hf", "#!/bin/sh\n")?;
+        let rule = if is_refused { crate::hub_cache::refusal(SHARDS[1]) } else { Machine::stall(SHARDS[1]) };
+        let _fault = machine.site.origin().server().faults().add(rule);
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let running = start.arg(WITH_GATE).command(HF_DOWNLOAD).spawn()?;
+        running.wait_for("command_exited")?;
+        let ended = if is_refused { running.wait() } else { running.interrupt() }?;
+        ensure!(!ended.status.success(), "sudo {has_sudo}, refused {is_refused}:\n{}", ended.log_text());
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_download_continues_for_an_engine_in_the_background() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let go = machine.site.scratch_dir().join("go");
+    let start = run_as_sudoer(&machine)?.option("--from", machine.site.origin().path());
+    let script = "vllm serve org/name & while ! test -e \"$WAIT_FOR.end\"; do sleep 0.05; done";
+    let start = start.option("--reader-timeout", "3600").env("WAIT_FOR", &go);
+    let mut running = start.command(["sh", "-c", script]).spawn()?;
+    expect_way(&running, "locks")?;
+    fs::write(&go, "")?;
+    wait_for_line(&running, SHARDS[0])?;
+    let looks = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
+    looks.add_watch(&machine.cache().join(".locks/models--org--name"), AddWatchFlags::IN_OPEN)?;
+    let wait_for_look = || eventually(|| Ok(looks.read_events().map(drop)?));
+    wait_for_look()?;
+    fs::write(go.with_extension("end"), "")?;
+    ensure!(running.process().wait(TIMEOUT)?.success(), "the script has failed");
+    // The client still finds the lock taken.
+    (0..5).try_for_each(|_| wait_for_look())?;
+    stall.remove();
+    wait_for_line(&running, SHARDS[1])?;
+    ensure!(machine.sent_weights(&[false]).is_empty(), "the client has fetched weights");
+    machine.wait_until_idle()
+}
+
+#[test]
+fn a_second_run_continues_the_load_when_the_first_one_ends() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (mut first, stall) = start_partial_load(&machine)?;
+    let go = machine.site.scratch_dir().join("second");
+    let start = machine.run().option("--block-size", BLOCK_BYTES.to_string()).env("WAIT_FOR", &go);
+    let second = start.command(VLLM).spawn()?;
+    expect_way(&second, "present")?;
+    first.process().signal(Signal::SIGKILL)?;
+    let laid_out = second.wait_for("files_laid_out")?;
+    ensure!(laid_out.line().contains(r#""resumed":1"#), "{}", laid_out.line());
+    stall.into_iter().rev().for_each(RuleHandle::remove);
+    machine.wait_for_blobs(4)?;
+    fs::write(go, "")?;
+    let ended = second.wait()?;
+    ensure!(machine.sent_weights(&[false]).is_empty(), "the client has fetched weights");
+    expect_model(&machine, &ended)
+}
+
+#[test]
+fn a_link_that_is_dead_in_the_middle_of_a_file_costs_no_progress() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (running, stall) = start_partial_load(&machine)?;
+    // Longer than a download waits for its first block.
+    let given_up =
+        running.log().wait_for("the end", Duration::from_secs(24), |line| line.str_field("way") == "alone");
+    stall.into_iter().rev().for_each(RuleHandle::remove);
+    wait_for_end_of_load(&running)?;
+    fs::write(machine.site.scratch_dir().join("go"), "")?;
+    let ended = running.wait()?;
+    ensure!(given_up.is_err() && machine.sent_weights(&[false]).is_empty(), "{}", ended.log_text());
+    expect_model(&machine, &ended)
+}
+
+#[test]
+fn an_early_end_leaves_the_client_the_space_that_it_needs() -> anyhow::Result<()> {
+    for is_disk_full in [false, true] {
+        let machine = Machine::with_hub(&[])?;
+        let (running, _stall) = start_partial_load(&machine)?;
+        if is_disk_full {
+            let filler = fs::File::create(machine.home().join("filler"))?;
+            let disk = nix::sys::statvfs::fstatvfs(&filler)?;
+            nix::fcntl::posix_fallocate(
+                &filler,
+                0,
+                i64::try_from(disk.blocks_available() * disk.fragment_size() - BLOCK_BYTES)?,
+            )?;
+        }
+        running.terminate()?;
+        machine.wait_until_idle()?;
+        let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?;
+        let kept = hidden.map(|file| Ok(file?.metadata()?.blocks() * 512)).sum::<anyhow::Result<u64>>()?;
+        ensure!((kept == 0) == is_disk_full, "full: {is_disk_full}, {kept} bytes are kept");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_load_takes_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+    let running = machine.run().env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    machine.wait_for_blobs(2)?;
+    let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?;
+    let taken = hidden.map(|file| Ok(file?.metadata()?.blocks() * 512)).sum::<anyhow::Result<u64>>()?;
+    running.terminate()?;
+    ensure!(taken < WEIGHT_BYTES, "{taken} bytes are reserved");
+    machine.wait_until_idle()
+}

@@ -1,0 +1,90 @@
+//! Tests of settings that belong to the program of `run`, or to other programs.
+
+use std::fs;
+
+use anyhow::ensure;
+use e2e::agent::exit;
+use e2e::origin::{ModelFile, from_store};
+use oss_server::{Config, Dialect};
+
+use super::machine::{Machine, WEIGHT_BYTES, expect_way};
+
+const LLAMA: [&str; 3] = ["llama-server", "-hf", "org/name"];
+
+/// With a GGUF model, and a llama.cpp that prints the size of what the cache has.
+fn with_llama(config: Config) -> anyhow::Result<Machine> {
+    let files = vec![ModelFile::synthetic("m-Q8_0.gguf", WEIGHT_BYTES)];
+    let machine = from_store(Dialect::HuggingFace, || Machine::new(config, files))?;
+    machine
+        .install("llama-server", "#!/bin/sh\ncat ~/.cache/huggingface/hub/*/snapshots/*/*.gguf | wc -c\n")?;
+    Ok(machine)
+}
+
+#[test]
+fn a_script_with_a_cache_of_its_own_gets_no_second_copy() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (cache, script) = (machine.home().join("scratch"), machine.site.scratch_dir().join("job.sh"));
+    machine.install(
+        "job.sh",
+        &format!("#!/bin/sh\nexport HF_HOME={}\nvllm serve org/name\n", cache.display()),
+    )?;
+    let start = machine.run().option("--from", machine.site.origin().path()).command([script]);
+    let ended = start.run()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(!machine.cache().exists() && ended.log_text().contains("sets HF_HOME"), "{}", ended.log_text());
+    let go = machine.site.scratch_dir().join("go");
+    let running = start.env("HF_HOME", cache).env("WAIT_FOR", &go).spawn()?;
+    expect_way(&running, "present")?;
+    fs::write(go, "")?;
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn the_hub_and_the_offline_mode_of_llama_cpp_hold() -> anyhow::Result<()> {
+    let machine = with_llama(Config::default())?;
+    let server = machine.site.origin().server();
+    let with_option = machine.run().command([&LLAMA[..], &["--offline"]].concat());
+    for start in [with_option, machine.run().env("LLAMA_OFFLINE", "1").command(LLAMA)] {
+        start.run()?.expect_status(exit::OK)?;
+        ensure!(server.log().select(|_| true).is_empty(), "the hub was asked");
+    }
+    let [(_, hub), ..] = machine.site.origin().environment();
+    let ended = machine.run().env_remove("HF_ENDPOINT").env("MODEL_ENDPOINT", hub).command(LLAMA).run()?;
+    ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn a_local_path_in_oss_path_is_for_another_program() -> anyhow::Result<()> {
+    let machine = with_llama(Config::default())?;
+    let start = machine.run().env("OSS_PATH", "/mnt/oss");
+    let ended = start.clone().command(LLAMA).run()?;
+    ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
+    let ended = start.command(["printenv", "OSS_PATH"]).run()?;
+    ensure!(ended.output.trim() == "/mnt/oss", "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn an_expired_token_costs_no_public_model_and_names_its_renewal() -> anyhow::Result<()> {
+    for (public, status) in [(true, exit::OK), (false, exit::REFUSED)] {
+        let machine = with_llama(Config { public, ..Config::default() })?;
+        let token = machine.home().join("token");
+        fs::write(&token, "hf_expired")?;
+        let download = machine.run().subcommand("download").arg(machine.site.origin().path());
+        let ended = download.env_remove("HF_TOKEN").env("HF_TOKEN_PATH", token).run()?;
+        ended.expect_status(status)?;
+        ensure!(ended.log_text().contains("hf auth login"), "{}", ended.log_text());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_program_that_sudo_has_taken_from_the_path_gets_the_command_that_works() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let ended = machine.run_as_root().env("SUDO_COMMAND", "ossc-agent").command(["of-a-venv"]).run()?;
+    ended.expect_status(127)?;
+    ensure!(ended.log_text().contains("ossc-agent run --sudo "), "{}", ended.log_text());
+    Ok(())
+}
