@@ -195,7 +195,8 @@ impl CongestionDetector {
         let rounds = if self.same_limit.0 == limit { self.same_limit.1.saturating_add(1) } else { 1 };
         self.same_limit = (limit, if signals.connections >= BUSY * f64::from(limit) { rounds } else { 0 });
         let has_loss = signals.out_of_order >= LOSS;
-        let standing = if signals.out_of_order >= HEAVY_LOSS { STANDING_QUEUE.1 } else { STANDING_QUEUE.0 };
+        // One such round also ends the slow start on a lossy path.
+        let standing = if self.has_heavy_loss(2) { STANDING_QUEUE.1 } else { STANDING_QUEUE.0 };
         let is_long = signals.queue >= signals.rtt.max(LONG_QUEUE.as_secs_f64());
         self.is_full = signals.queued >= standing
             && self.rounds >= self.ignores_queue_until
@@ -220,7 +221,11 @@ impl CongestionDetector {
 
     /// Whether the queue stands and this many rounds had heavy loss.
     pub(super) fn is_overloaded(&self, rounds: usize) -> bool {
-        self.is_full && self.history.iter().rev().take(rounds).all(|round| round.out_of_order >= HEAVY_LOSS)
+        self.is_full && self.has_heavy_loss(rounds)
+    }
+
+    fn has_heavy_loss(&self, rounds: usize) -> bool {
+        self.history.iter().rev().take(rounds).all(|round| round.out_of_order >= HEAVY_LOSS)
     }
 
     fn advise(&mut self, last: Signals, limit: u32) -> Option<Advice> {
@@ -255,7 +260,8 @@ impl CongestionDetector {
         } else {
             return None;
         };
-        Some(Advice::Use(count(f64::from(limit) * step)))
+        // Shed connections may still be busy, and a step below their number would add none.
+        Some(Advice::Use(count(f64::from(limit).max(last.connections) * step)))
     }
 
     /// Ends the trial of added connections. Returns the limit before them if they have brought nothing.
@@ -294,5 +300,29 @@ impl CongestionDetector {
         // By the busy connections, because those above the limit still finish their requests.
         let needed = count(last.connections * kept).max(floor);
         (floor < limit || has_loss).then_some(Advice::Shed(needed.min(limit)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rounds of Linux 7.3 with CUBIC, over 200 Mbit/s with a round trip of 150 ms and 1 % loss.
+    #[test]
+    fn the_end_of_slow_start_on_a_lossy_path_is_not_a_full_link() {
+        let (mut detector, mut advice) = (CongestionDetector::default(), Vec::new());
+        for (rate, queue, queued, out_of_order) in [
+            (4.1e6, 0.004, 0.28, 0.11),
+            (13.4e6, 0.008, 0.54, 0.33),
+            (19.8e6, 0.012, 0.66, 0.66),
+            (14.7e6, 0.003, 0.24, 0.58),
+            (9.1e6, 0.0, 0.0, 0.5),
+            (8.5e6, 0.0, 0.0, 0.3),
+        ] {
+            let signals = Signals { rate, rtt: 0.15, queue, queued, out_of_order, connections: 32.0 };
+            detector.add_round(signals, 32);
+            advice.extend(detector.advise(signals, 32).filter(|advice| *advice != Advice::Wait));
+        }
+        assert_eq!(advice, [Advice::Use(96)]);
     }
 }
