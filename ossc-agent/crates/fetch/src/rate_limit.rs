@@ -113,7 +113,8 @@ pub(super) fn max_reads(bytes_per_second: NonZeroU64, block_bytes: u64) -> u32 {
     const SECONDS: u64 = 4;
     /// About the largest receive window by default (`tcp_rmem`, tcp(7)).
     const WINDOW_BYTES: u64 = 4 << 20;
-    const MIN_READS: u32 = 4;
+    /// With fewer, the look-ahead is so short that some nodes leave their parts of the rate unused.
+    const MIN_READS: u32 = 12;
     let reads = bytes_per_second.get().saturating_mul(SECONDS) / block_bytes.clamp(1, WINDOW_BYTES);
     u32::try_from(reads).unwrap_or(u32::MAX).max(MIN_READS)
 }
