@@ -14,11 +14,14 @@ use super::scheduler::FALLBACK_TIMEOUT;
 
 /// This node is at least so many times as fast as a straggler. Equal nodes differ by up to half of that for a while.
 const MIN_SPEEDUP: f64 = 3.0;
+/// A straggler stays one while this node's latest throughput is so many times its own. Its reads get faster as they get fewer.
+const RECOVERY_RATIO: f64 = 2.0;
 
 /// Compares the reports of peers with this node's own measurements.
 pub(super) struct StragglerDetector {
-    /// Highest throughput of this node, in bytes per second.
+    /// Highest throughput of this node, and the latest one with a read in flight, in bytes per second.
     peak_rate: f64,
+    latest_rate: f64,
     /// Bytes per second of one of its latest reads. Infinite if they ended before they were measured.
     speed: f64,
     /// Since when all reports of a peer are slow. Those of a peer without work are, too.
@@ -30,6 +33,7 @@ impl StragglerDetector {
     pub(super) fn new() -> Self {
         Self {
             peak_rate: 0.0,
+            latest_rate: 0.0,
             speed: f64::INFINITY,
             slow_since: BTreeMap::new(),
             stragglers: BTreeSet::new(),
@@ -43,6 +47,9 @@ impl StragglerDetector {
     /// Records the load of this node.
     pub(super) fn on_own_load(&mut self, OriginLoad { reads, rate }: OriginLoad) {
         self.peak_rate = self.peak_rate.max(rate);
+        if reads >= 1.0 {
+            self.latest_rate = rate;
+        }
         if reads > 0.0 || rate > 0.0 {
             self.speed = rate / reads;
         }
@@ -54,6 +61,7 @@ impl StragglerDetector {
         let is_slow = |load: OriginLoad| {
             let rate = load.rate * MIN_SPEEDUP;
             rate <= self.peak_rate * weight && rate / load.reads.max(1.0) < self.speed
+                || self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * weight
         };
         if load.is_some_and(is_slow) {
             self.slow_since.entry(node).or_insert(now);
@@ -103,6 +111,8 @@ mod tests {
             assert!(!detector.on_not_yet(PEER, 1 << 20, later, later), "{case}: the peer had no work");
             detector.on_not_yet(PEER, 1 << 20, began, later);
             assert_eq!(detector.is_straggler(PEER), expected, "{case}");
+            detector.on_report(PEER, Some(load((1.0, peer.1))), weight, later);
+            assert_eq!(detector.is_straggler(PEER), expected, "{case}, with one read");
             detector.on_report(PEER, Some(load((8.0, 8.0))), weight, later);
             assert!(!detector.is_straggler(PEER), "{case}");
         }
