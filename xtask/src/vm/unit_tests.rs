@@ -25,7 +25,7 @@ const MODULES: [&str; 2] = ["btrfs", "xfs"];
 /// one many minutes.
 const SKIPPED: &str = "tests::interleaving::";
 /// A test that needs two processors. On a single one, the buffer of the eBPF programs is full before the agent runs.
-const NEEDS_TWO_PROCESSORS: &str = "as_many_reads_as_two_processes_make_are_all_seen";
+const NEEDS_TWO_PROCESSORS: &str = "a_hundred_thousand_reads_a_second_are_all_seen";
 /// Begins the line with the exit status of a test program.
 pub(super) const ENDED: &str = "exit status of ";
 

@@ -1,4 +1,4 @@
-//! Detects owners that read the store far more slowly than this node, or not at all.
+//! Detects owners that read the store far more slowly than this node.
 //!
 //! Pure; part of [`PeerScheduler`], which gives the blocks of such a straggler to their backups (speculative execution). The
 //! straggler is not told. It goes on with the blocks that no peer has yet, so its reports show when it has recovered.

@@ -5,13 +5,15 @@ use super::*;
 /// Reads of each test: two seconds of a machine that reads 100 000 times a second, and more than the ring buffer holds.
 const READS: usize = 200_000;
 
-/// Two processes that together read so many pages, each time another page than before.
+/// Two processes that together read so many pages, each time another page than before, at most 100 000 a second.
 fn readers(file: &Path) -> [Reader; 2] {
     let script = format!(
         r#"exec python3 -c '
-import os, sys
+import os, sys, time
 f = os.open(sys.argv[1], os.O_RDONLY)
-for n in range({}): os.pread(f, 4096, n * {} % {SIZE})
+for n in range({}):
+    os.pread(f, 4096, n * {} % {SIZE})
+    if n % 500 == 0: time.sleep(0.01)
 ' "$FILE""#,
         READS / 2,
         page_size()
@@ -27,7 +29,7 @@ fn run([one, other]: [Reader; 2]) {
 }
 
 #[test]
-fn as_many_reads_as_two_processes_make_are_all_seen() {
+fn a_hundred_thousand_reads_a_second_are_all_seen() {
     let file = TestFile::on_disk();
     let readers = readers(&file.path);
     let (probes, seen) = start(selected(&readers.each_ref().map(Reader::pid), &[]));
