@@ -131,6 +131,10 @@ impl<'a> LoadCommand<'a> {
     /// The program has exited.
     pub(super) fn on_exit(&mut self, status: ExitStatus, is_load_complete: bool) {
         self.child = None;
+        // A launcher that was killed asks for nothing: the load continues for the programs that remain.
+        if self.launcher.is_some() && status.code().is_some() {
+            interrupt_when_launcher_asks();
+        }
         self.ended = Some((status, RemainingPrograms::after_command(status.success() && !self.has_client())));
         if self.has_promised_model() && !is_load_complete {
             tracing::info!(
@@ -190,17 +194,20 @@ impl<'a> LoadCommand<'a> {
     }
 }
 
-/// Waits for the exit status that the launcher sends. A launcher that sends none was killed. If it closes the pipe after the
-/// status, the agent ends as after Ctrl-C.
+/// Waits for the exit status that the launcher sends. A launcher that sends none was killed.
 fn status_from_launcher() -> ExitStatus {
     let mut code = [0];
-    if io::stdin().read_exact(&mut code).is_err() {
-        return ExitStatus::from_raw(Signal::SIGKILL as i32);
-    }
+    io::stdin()
+        .read_exact(&mut code)
+        .map_or(ExitStatus::from_raw(Signal::SIGKILL as i32), |()| exit_status(code[0]))
+}
+
+/// Ends the agent as after Ctrl-C when the launcher closes the pipe. To be called after the event loop has the exit status: an
+/// earlier signal would count as the cause of the program's end.
+fn interrupt_when_launcher_asks() {
     let interrupt = || io::copy(&mut io::stdin(), &mut io::sink()).map(|_| kill(Pid::this(), Signal::SIGINT));
     // Without this thread, the agent ends with the programs that remain.
     std::thread::Builder::new().spawn(interrupt).ok();
-    exit_status(code[0])
 }
 
 /// Environment variables that the program does not inherit.

@@ -140,14 +140,15 @@ impl ElevatedAgent {
         let mut signals = Signals::listen()?;
         let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
-        let status = program.wait_forwarding(&mut signals).await;
+        let (status, is_stopped) = program.wait_forwarding(&mut signals).await;
         // The agent completes a hub's model after a program that has succeeded, and `run` fails if it cannot.
-        let is_agent_decisive = status.success() && config.is_load_optional() && !agent.is_finished();
+        let is_agent_decisive =
+            status.success() && !is_stopped && config.is_load_optional() && !agent.is_finished();
         // The agent may continue for programs that remain. The write fails if it has ended already.
         pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
         let of_agent = tokio::select! {
             ended = &mut agent => ended,
-            () = async { while !signals.next().await.is_shutdown() {} } => {
+            () = async { while !is_stopped && !signals.next().await.is_shutdown() {} } => {
                 drop(pipe);
                 agent.await
             }

@@ -119,13 +119,17 @@ impl ChildProcess {
         status
     }
 
-    /// Waits until the program exits, and forwards signals to it meanwhile.
-    pub async fn wait_forwarding(&mut self, signals: &mut Signals) -> ExitStatus {
+    /// Waits until the program exits, and forwards signals to it meanwhile. Also returns whether one of them asked it to end.
+    pub async fn wait_forwarding(&mut self, signals: &mut Signals) -> (ExitStatus, bool) {
+        let mut is_stopped = false;
         loop {
             tokio::select! {
                 biased;
-                caught = signals.next() => self.forward_signal(caught.0),
-                status = self.wait() => return status,
+                caught = signals.next() => {
+                    self.forward_signal(caught.0);
+                    is_stopped |= caught.is_shutdown();
+                }
+                status = self.wait() => return (status, is_stopped),
             }
         }
     }

@@ -123,7 +123,7 @@ async fn trace<'a>(
     }
     match (status, command) {
         // The command is no longer traced, but still gets the signals, and its status becomes the agent's.
-        (None, Some(mut command)) => Ok(Some(shell_status(command.wait_forwarding(&mut signals).await))),
+        (None, Some(mut command)) => Ok(Some(shell_status(command.wait_forwarding(&mut signals).await.0))),
         (status, _) => Ok(status),
     }
 }

@@ -93,6 +93,22 @@ fn a_gated_download_that_stays_incomplete_is_no_success() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_gated_engine_that_ends_on_a_signal_ends_the_load() -> anyhow::Result<()> {
+    for has_sudo in [false, true] {
+        let machine = Machine::with_hub(&[])?;
+        machine
+            .install("hf", "#!/bin/sh\ntrap 'exit 0' INT\necho started\nwhile :; do sleep 0.05; done\n")?;
+        let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let running = start.arg(WITH_GATE).command(HF_DOWNLOAD).spawn()?;
+        wait_for_line(&running, "started")?;
+        running.interrupt()?.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
 fn the_download_continues_for_an_engine_in_the_background() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
