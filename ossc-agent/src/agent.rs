@@ -40,8 +40,8 @@ mod warmup;
 mod way;
 
 pub use crate::error::{Error, ManifestError};
-pub use crate::hub_cache::leave_abandoned_cache;
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
+pub use ossc_hub_cache::leave_abandoned_cache;
 pub use service::ListenFds;
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
 pub use way::{READY_LINE, RUN_TARGET, Way};
@@ -56,9 +56,9 @@ use nix::sys::signal::Signal;
 
 use self::in_memory::TmpfsModelDir;
 use self::rotation::LogRotation;
-use crate::load::Destination;
 use ossc_config::Config;
 use ossc_keeper::{Inherited, Takeover};
+use ossc_load::Destination;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
 use ossc_telemetry::spans::TraceExporter;
@@ -96,7 +96,7 @@ pub fn run(
         tracing::warn!(event = "needless_setting_found", "{warning}");
     }
     if let Some(argument) = &config.named_by {
-        let (from, model_dir) = (config.url(), config.store.model_dir.display());
+        let (from, model_dir) = (config.url(), config.files.model_dir.display());
         tracing::info!(event = "model_named_by_command", argument, from, %model_dir, "loading the model that the command names");
     }
     // Checked first, so that the error names the missing privilege or kernel feature.

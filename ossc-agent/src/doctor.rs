@@ -53,7 +53,7 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
             None
         }
     };
-    let model_dir = config.map(|config| nearest_existing_dir(&config.store.model_dir));
+    let model_dir = config.map(|config| nearest_existing_dir(&config.files.model_dir));
     report.add("kernel", kernel::checks(model_dir.as_deref()));
     let others = [Some(fanotify_groups::check()), other_users::check(), Some(leftover_locks::check())];
     report.add("other programs", others.into_iter().flatten().collect());

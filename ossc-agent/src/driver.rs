@@ -6,6 +6,7 @@
 //! the node's object. The driver keeps no list of volumes: the mount table has them (`usage`).
 
 mod agent_process;
+mod agent_spec;
 mod attributes;
 mod budget;
 mod cache;
@@ -15,7 +16,6 @@ mod node_status;
 mod preload;
 mod publish;
 mod settings;
-mod source;
 pub(crate) mod uninstall;
 mod usage;
 mod waiting_pods;
@@ -55,7 +55,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     ossc_sys::privileges::set_nondumpable()
         .map_err(Error::io("keep keys out of core files of", "the driver"))?;
     // In an upgrade, the earlier driver is ended when this one is ready.
-    source::check_settings(&settings)?;
+    agent_spec::check_settings(&settings)?;
     let settings = Rc::new(settings);
     let node = Rc::new(NodeStatus::new(&settings)?);
     let (is_ready, readiness) = watch::channel(false);

@@ -1,4 +1,4 @@
-//! ossc-agent as a library: load, agent, `run`, doctor, CSI driver and command line.
+//! ossc-agent as a library: agent, `run`, doctor, CSI driver and command line.
 //! The lower parts are crates of their own, in `ossc-agent/crates` (docs/developers/architecture.md).
 
 // These macros panic if the output cannot be written (`cli::message`).
@@ -9,6 +9,4 @@ pub mod cli;
 pub mod doctor;
 mod driver;
 mod error;
-mod hub_cache;
-mod load;
 mod run;

@@ -13,9 +13,9 @@ use std::time::Duration;
 pub(crate) use self::abandoned_load::withdraw_abandoned_load;
 pub(crate) use self::blob_locks::{download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
-use crate::load::download::DownloadOptions;
-use crate::load::other_users::is_loaded_by_other_user;
 use ossc_config::{Config, Flags, Hub, OnChange, Process, Targets};
+use ossc_load::download::DownloadOptions;
+use ossc_load::other_users::is_loaded_by_other_user;
 
 /// Options with which llama.cpp reads from Hugging Face. Its client takes no locks (`common/download.cpp`).
 const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
@@ -81,7 +81,7 @@ impl Facts {
             privileges,
             reader: Reader::of(config),
             is_offline: config.offline,
-            is_loaded_by_other_user: is_loaded_by_other_user(&config.store.model_dir),
+            is_loaded_by_other_user: is_loaded_by_other_user(&config.files.model_dir),
             needs_agent: needs_agent(config),
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 
 /// Interval of syncs of complete files while others are fetched, because writing to the disk takes CPU time and
 /// memory from the load. The kernel does not write earlier by itself, either (vm.dirty_expire_centisecs).
@@ -15,14 +15,14 @@ const SYNC_EVERY: Duration = Duration::from_secs(30);
 
 /// The save that runs, and the time of the last sync.
 pub(super) struct Checkpointer {
-    store: Arc<Store>,
+    model: Arc<ModelFiles>,
     running: Option<JoinHandle<()>>,
     last_sync: Instant,
 }
 
 impl Checkpointer {
-    pub(super) fn new(store: Arc<Store>) -> Self {
-        Self { store, running: None, last_sync: Instant::now() }
+    pub(super) fn new(model: Arc<ModelFiles>) -> Self {
+        Self { model, running: None, last_sync: Instant::now() }
     }
 
     /// Starts a save on another thread, because it waits for the disk. Does nothing while a save runs.
@@ -34,9 +34,9 @@ impl Checkpointer {
         if with_sync {
             self.last_sync = Instant::now();
         }
-        let store = Arc::clone(&self.store);
+        let model = Arc::clone(&self.model);
         self.running = Some(spawn_blocking(move || {
-            if let Err(error) = if with_sync { store.persist() } else { store.flush_records() } {
+            if let Err(error) = if with_sync { model.persist() } else { model.flush_records() } {
                 tracing::warn!(
                     event = "progress_save_failed",
                     %error,

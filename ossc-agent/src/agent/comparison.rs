@@ -13,7 +13,7 @@ use super::protection::ReaderProtection;
 use ossc_base::{ByteSize, FileId, error_chain, lock};
 use ossc_fetch::{Event, Fetcher};
 use ossc_gate::GateMetrics;
-use ossc_modeldir::{File, Store};
+use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::privileges;
 
 /// Readers whose files are looked up.
@@ -32,13 +32,13 @@ pub(super) struct Comparison {
 impl Comparison {
     /// Starts the thread, if there are files to compare.
     pub(super) fn start(
-        store: &Store,
+        model: &ModelFiles,
         fetcher: &Fetcher,
         protection: Option<&ReaderProtection>,
         events: UnboundedSender<Event>,
     ) -> Result<Arc<Self>, ossc_sys::Error> {
         let comparison = Arc::new(Self::default());
-        let files: Vec<_> = store.files().iter().filter(|file| file.is_unproven()).cloned().collect();
+        let files: Vec<_> = model.files().iter().filter(|file| file.is_unproven()).cloned().collect();
         let Some(protection) = protection.filter(|_| !files.is_empty()) else { return Ok(comparison) };
         comparison.left.store(files.len(), Relaxed);
         let (state, fetcher, gate) = (Arc::clone(&comparison), fetcher.clone(), protection.gate().metrics());

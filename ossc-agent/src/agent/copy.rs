@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use ossc_base::{BlockIndex, ByteSize, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
-use ossc_modeldir::{File, FinalizeOutcome, Store};
+use ossc_modeldir::{File, FinalizeOutcome, ModelFiles};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 use ossc_sys::privileges;
@@ -49,9 +49,9 @@ struct CopyState {
 impl DiskCopy {
     /// Starts the thread that fills the model from the copy and then writes the copy. `None` if no copy is configured,
     /// or if there can be none.
-    pub(super) fn start(config: &Config, store: &Arc<Store>, fetcher: &Fetcher) -> Option<Self> {
+    pub(super) fn start(config: &Config, model: &Arc<ModelFiles>, fetcher: &Fetcher) -> Option<Self> {
         let directory = config.copy_dir.clone()?;
-        if store.files().iter().any(|file| file.is_on_disk()) {
+        if model.files().iter().any(|file| file.is_on_disk()) {
             tracing::warn!(
                 event = "disk_copy_ignored",
                 "copy directory ignored, because the model directory is on a disk already"
@@ -59,9 +59,9 @@ impl DiskCopy {
             return None;
         }
         let state = Arc::new(CopyState::default());
-        let (thread_state, store, filled) = (Arc::clone(&state), Arc::clone(store), fetcher.clone());
+        let (thread_state, model, filled) = (Arc::clone(&state), Arc::clone(model), fetcher.clone());
         let copy = move || {
-            if let Err(error) = run_copy(&thread_state, &directory, &store, &filled) {
+            if let Err(error) = run_copy(&thread_state, &directory, &model, &filled) {
                 filled.resume();
                 tracing::error!(
                     event = "disk_copy_failed",
@@ -116,11 +116,16 @@ impl Drop for DiskCopy {
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-fn run_copy(state: &CopyState, directory: &Path, store: &Store, fetcher: &Fetcher) -> Result<(), BoxError> {
-    let copy = open_copy(directory, store)?;
+fn run_copy(
+    state: &CopyState,
+    directory: &Path,
+    model: &ModelFiles,
+    fetcher: &Fetcher,
+) -> Result<(), BoxError> {
+    let copy = open_copy(directory, model)?;
     privileges::retain_capabilities(privileges::AGENT);
     let copied: u64 = copy.files().iter().map(|file| file.ready().bytes()).sum();
-    if copied > 0 && store.files().iter().any(|file| !file.is_complete()) {
+    if copied > 0 && model.files().iter().any(|file| !file.is_complete()) {
         tracing::info!(
             event = "disk_copy_found",
             copy_dir = %directory.display(),
@@ -143,7 +148,7 @@ fn run_copy(state: &CopyState, directory: &Path, store: &Store, fetcher: &Fetche
         thread::sleep(POLL_INTERVAL);
     }
     let write_started = Instant::now();
-    let written = write_missing_blocks(state, store, &copy)?;
+    let written = write_missing_blocks(state, model, &copy)?;
     let missing = copy.files().iter().filter(|file| !file.is_complete()).count();
     if missing > 0 {
         copy.persist()?;
@@ -167,9 +172,9 @@ fn run_copy(state: &CopyState, directory: &Path, store: &Store, fetcher: &Fetche
 }
 
 /// Creates the copy, or opens the existing one.
-fn open_copy(directory: &Path, store: &Store) -> Result<Store, BoxError> {
-    let objects: Vec<_> = store.files().iter().map(|file| file.object().clone()).collect();
-    let block_size = store.files().first().map(|file| file.layout().block_size());
+fn open_copy(directory: &Path, model: &ModelFiles) -> Result<ModelFiles, BoxError> {
+    let objects: Vec<_> = model.files().iter().map(|file| file.object().clone()).collect();
+    let block_size = model.files().first().map(|file| file.layout().block_size());
     ossc_sys::file::create_public_dirs(directory, |_| ())?;
     let file_system = FileSystem::of(fs::File::open(directory)?)?;
     if !file_system.is_disk() {
@@ -177,13 +182,13 @@ fn open_copy(directory: &Path, store: &Store) -> Result<Store, BoxError> {
         return Err(io::Error::other(why).into());
     }
     let config = ossc_modeldir::Config { model_dir: PathBuf::from(directory), block_size };
-    Ok(Store::open(&config, objects)?)
+    Ok(ModelFiles::open(&config, objects)?)
 }
 
 /// Writes the blocks that the copy lacks. Returns the number of bytes written.
-fn write_missing_blocks(state: &CopyState, store: &Store, copy: &Store) -> Result<u64, BoxError> {
+fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles) -> Result<u64, BoxError> {
     let mut missing = Vec::new();
-    let files = store.files().iter().zip(copy.files());
+    let files = model.files().iter().zip(copy.files());
     for (source, target) in files.filter(|(_, target)| !target.is_complete()) {
         if source.layout() != target.layout() {
             // Loaded with another block size; the next version of the model will have one block size for all files.
@@ -201,7 +206,7 @@ fn write_missing_blocks(state: &CopyState, store: &Store, copy: &Store) -> Resul
             if state.is_cancelled.load(Relaxed) {
                 break;
             }
-            let (Some(source), Some(target)) = (store.file(id), copy.file(id)) else { continue };
+            let (Some(source), Some(target)) = (model.file(id), copy.file(id)) else { continue };
             let bytes = write_block(source, target, block, &mut buffer)?;
             (written, unflushed) = (written + bytes, unflushed + bytes);
             if unflushed >= FLUSH_BYTES {

@@ -1,4 +1,4 @@
-//! Runs a download as the work of a process: with an event loop and signals.
+//! Runs a download as the work of a process: event loop, signals and progress bar.
 
 use std::io;
 
@@ -6,24 +6,40 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
 use super::{Error, Outcome};
-use crate::load;
-use crate::load::download::{Download, DownloadObserver, DownloadOptions};
 use ossc_base::Object;
 use ossc_config::Config;
+use ossc_load::download::{Download, DownloadObserver, DownloadOptions};
+use ossc_status::{LoadProgress, ProgressReporter};
 use ossc_sys::signals;
 
 /// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`].
 pub(crate) fn download(config: &Config, options: DownloadOptions) -> Result<(Outcome, Download), Error> {
     block_on(async {
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let download = load::download::download(config, options, &mut stop).await?;
+        let download = with_progress(config, options, &mut stop).await?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
     })
 }
 
+/// Downloads, and shows the progress on the terminal or in the log.
+pub(crate) async fn with_progress(
+    config: &Config,
+    options: DownloadOptions,
+    observer: &mut impl DownloadObserver,
+) -> Result<Download, Error> {
+    let mut reporter = None;
+    let mut show = |progress: Option<&LoadProgress>| match (progress, &mut reporter) {
+        (Some(progress), None) => reporter = Some(ProgressReporter::start(progress)),
+        (Some(progress), Some(reporter)) => reporter.update(progress),
+        (None, Some(reporter)) => reporter.finish(),
+        (None, None) => {}
+    };
+    Ok(ossc_load::download::download(config, options, observer, &mut show).await?)
+}
+
 /// Runs a download on an event loop of its own.
 pub(crate) fn block_on<T>(download: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    load::runtime()?.block_on(async {
+    ossc_load::runtime()?.block_on(async {
         catch_file_signals()?;
         download.await
     })
@@ -52,7 +68,7 @@ impl StopSignals {
 }
 
 impl DownloadObserver for StopSignals {
-    fn claim(&mut self, _: &Config, _: &mut Vec<Object>) -> Result<(), Error> {
+    fn claim(&mut self, _: &Config, _: &mut Vec<Object>) -> Result<(), ossc_load::Error> {
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use super::protection::ReaderProtection;
 use ossc_base::{ByteSize, FileId, error_chain};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
-use ossc_modeldir::{EvictOutcome, File, Store};
+use ossc_modeldir::{EvictOutcome, File, ModelFiles};
 use ossc_status::EvictRequest;
 use ossc_sys::open_watch::OpenWatch;
 use ossc_telemetry::metrics::{self, EvictionCause};
@@ -61,7 +61,7 @@ pub(super) struct ScanResult {
 #[derive(Debug)]
 pub(super) struct Evictor {
     limits: ossc_config::EvictionLimits,
-    store: Arc<Store>,
+    model: Arc<ModelFiles>,
     open_watch: Option<OpenWatch>,
     file_uses: Vec<FileUse>,
     queue: VecDeque<EvictionTask>,
@@ -73,15 +73,15 @@ pub(super) struct Evictor {
 
 impl Evictor {
     /// Starts to watch when files are opened, if there is an idle timeout or a memory budget.
-    pub(super) fn start(config: &Config, store: &Arc<Store>) -> Self {
+    pub(super) fn start(config: &Config, model: &Arc<ModelFiles>) -> Self {
         let limits = config.eviction;
-        let open_watch = if limits.is_limited() { watch_opens(store) } else { None };
+        let open_watch = if limits.is_limited() { watch_opens(model) } else { None };
         let file_use = FileUse { last_used: Instant::now(), is_evicted: false };
         Self {
             limits,
-            store: Arc::clone(store),
+            model: Arc::clone(model),
             open_watch,
-            file_uses: vec![file_use; store.files().len()],
+            file_uses: vec![file_use; model.files().len()],
             queue: VecDeque::new(),
             current: None,
             job: None,
@@ -112,7 +112,7 @@ impl Evictor {
 
     /// Queues an eviction that an operator requests.
     pub(super) fn request(&mut self, request: EvictRequest) {
-        if let Some(file) = self.store.file(request.file).cloned() {
+        if let Some(file) = self.model.file(request.file).cloned() {
             self.queue.push_back(EvictionTask {
                 file,
                 cause: EvictionCause::Requested,
@@ -128,9 +128,9 @@ impl Evictor {
         }
         let opened: Vec<_> = self.open_watch.iter().flat_map(OpenWatch::drain).collect();
         opened.into_iter().for_each(|index| self.mark_used(index));
-        let (store, file_uses, limits) = (Arc::clone(&self.store), self.file_uses.clone(), self.limits);
+        let (model, file_uses, limits) = (Arc::clone(&self.model), self.file_uses.clone(), self.limits);
         self.job =
-            Some(tokio::task::spawn_blocking(move || JobResult::Scanned(scan(&store, &file_uses, limits))));
+            Some(tokio::task::spawn_blocking(move || JobResult::Scanned(scan(&model, &file_uses, limits))));
     }
 
     /// Waits for the result of the current job, or forever if there is none. Cancel safe.
@@ -156,7 +156,7 @@ impl Evictor {
                 self.metrics.set_memory(memory_bytes);
                 in_use.into_iter().for_each(|index| self.mark_used(index));
                 for (index, cause) in selected {
-                    let file = self.store.files().get(index).cloned();
+                    let file = self.model.files().get(index).cloned();
                     self.queue.extend(file.map(|file| EvictionTask { file, cause, request: None }));
                 }
                 None
@@ -275,10 +275,10 @@ fn log_failed_job(error: &JoinError) {
     );
 }
 
-fn watch_opens(store: &Store) -> Option<OpenWatch> {
+fn watch_opens(model: &ModelFiles) -> Option<OpenWatch> {
     let watch = || {
         let mut open_watch = OpenWatch::new()?;
-        store.files().iter().try_for_each(|file| open_watch.add(file.fd(), file.id().index()))?;
+        model.files().iter().try_for_each(|file| open_watch.add(file.fd(), file.id().index()))?;
         Ok(open_watch)
     };
     let failed = |error: &std::io::Error| {
@@ -292,10 +292,10 @@ fn watch_opens(store: &Store) -> Option<OpenWatch> {
     watch().inspect_err(failed).ok()
 }
 
-fn scan(store: &Store, file_uses: &[FileUse], limits: ossc_config::EvictionLimits) -> ScanResult {
+fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::EvictionLimits) -> ScanResult {
     let now = Instant::now();
     let (mut memory_bytes, mut in_use, mut idle) = (0, Vec::new(), Vec::new());
-    for (index, (file, file_use)) in store.files().iter().zip(file_uses).enumerate() {
+    for (index, (file, file_use)) in model.files().iter().zip(file_uses).enumerate() {
         // If the kernel does not report the resident bytes, the whole file counts until it is evicted.
         let estimate = if file_use.is_evicted { 0 } else { file.layout().size() };
         let bytes = file.resident_bytes().unwrap_or(estimate);

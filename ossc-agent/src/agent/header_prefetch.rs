@@ -9,7 +9,7 @@ use super::protection::ReaderProtection;
 use ossc_base::{ByteRange, FileId};
 use ossc_fetch::Fetcher;
 use ossc_gate::Mode;
-use ossc_modeldir::{File, Store};
+use ossc_modeldir::{File, ModelFiles};
 use ossc_order::Plan;
 
 /// Longest header that is read into memory, in bytes. The largest seen is 6 MB (GGUF, 152 000 tokens).
@@ -35,16 +35,16 @@ pub(super) struct HeaderPrefetch {
 
 impl HeaderPrefetch {
     /// Plans the initial order of the load: header and end of every file, the learned order, and the weights.
-    pub(super) fn start(LoadParts { store, fetcher, learner, protection, .. }: &LoadParts) -> Self {
+    pub(super) fn start(LoadParts { model, fetcher, learner, protection, .. }: &LoadParts) -> Self {
         let learned = learner.fetch_order(learner.plan(), opens_wait(protection.as_ref()));
         let (sender, receiver) = unbounded_channel();
         let prefetch = Self { sender, receiver, rests: Plan::new() };
         let default: Plan =
-            ossc_order::default_plan(store.files().iter().map(|file| (file.id(), file.layout().size())));
+            ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.layout().size())));
         // The files of a volume have one folder above them all.
-        let top = store.files().first().and_then(|file| file.object().name.split_inclusive('/').next());
-        let top = top.filter(|top| store.files().iter().all(|file| file.object().name.starts_with(top)));
-        let named = store.files().iter().map(|file| {
+        let top = model.files().first().and_then(|file| file.object().name.split_inclusive('/').next());
+        let top = top.filter(|top| model.files().iter().all(|file| file.object().name.starts_with(top)));
+        let named = model.files().iter().map(|file| {
             let name = file.object().name.as_str();
             (file.id(), top.and_then(|top| name.strip_prefix(top)).unwrap_or(name), file.layout().size())
         });
@@ -54,7 +54,7 @@ impl HeaderPrefetch {
         }
         // Plans the headers again, to be notified when they are ready.
         let has_rest = |file, range: &ByteRange| {
-            store.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.layout().size())
+            model.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.layout().size())
         };
         for (file, range) in
             default.into_iter().filter(|(file, range)| range.start() == 0 && has_rest(*file, range))
@@ -74,8 +74,8 @@ impl HeaderPrefetch {
     }
 
     /// Parses the first bytes of the file and plans the rest of its header, before the learned order and the weights.
-    pub(super) fn on_ready(&mut self, store: &Store, fetcher: &Fetcher, ready: HeaderReady) {
-        let Some(file) = store.file(ready.file) else { return };
+    pub(super) fn on_ready(&mut self, model: &ModelFiles, fetcher: &Fetcher, ready: HeaderReady) {
+        let Some(file) = model.file(ready.file) else { return };
         let name = &file.object().name;
         let rest_after =
             |end| ossc_order::rest_of_header(name, file.layout().size(), &read_prefix(file, end)?);

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 
 use ossc_bpf::HoleSearch;
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_sys::procfs;
 
 /// Most searches that are remembered, so that each is logged once.
@@ -18,8 +18,8 @@ pub(super) struct HoleSearchLog {
 }
 
 impl HoleSearchLog {
-    pub(super) fn log_once(&mut self, store: &Store, search: HoleSearch) {
-        let Some(file) = store.file(search.file).filter(|file| !file.is_complete()) else { return };
+    pub(super) fn log_once(&mut self, model: &ModelFiles, search: HoleSearch) {
+        let Some(file) = model.file(search.file).filter(|file| !file.is_complete()) else { return };
         if self.logged.len() >= MAX_REMEMBERED {
             self.logged.clear();
         }

@@ -2,7 +2,7 @@
 //!
 //! A tmpfs that is mounted there already is used as it is. Otherwise the agent mounts one, and unmounts it when the
 //! model is no longer needed and no process has a file of it open. Its size is the memory that is available at the
-//! start, so that the store's check of free space checks the memory.
+//! start, so that the load's check of free space checks the memory.
 
 use std::fs::{self, File};
 use std::io;

@@ -16,7 +16,7 @@ use super::target_filter::TargetFilter;
 use ossc_base::{Access, AccessKind, ByteRange, ByteSize, FileId, Layout, error_chain, lock};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_order::{AccessRecorder, AccessStep, Model, Plan, PlanStore, Readahead, RecordedRuns, Run};
 use ossc_status::PositionTracker;
 use ossc_telemetry::metrics::PrefetchMetrics;
@@ -28,7 +28,7 @@ const MIN_PERCENT: u64 = 10;
 
 /// Records and predicts the accesses of one load.
 pub(super) struct AccessLearner {
-    store: Arc<Store>,
+    model_files: Arc<ModelFiles>,
     fetcher: Fetcher,
     /// Whether reads are recorded.
     is_recording: bool,
@@ -50,14 +50,14 @@ impl AccessLearner {
     /// the bucket, if there is one.
     pub(super) fn start(
         config: &Config,
-        store: &Arc<Store>,
+        model_files: &Arc<ModelFiles>,
         fetcher: &Fetcher,
         shared: Option<&[u8]>,
     ) -> Self {
         let source = config.urls();
-        let model = Model::new(source, store.files().iter().map(|file| file.object()));
+        let model = Model::new(source, model_files.files().iter().map(|file| file.object()));
         let command = command_key(config);
-        let layouts: Vec<Layout> = store.files().iter().map(|file| file.layout()).collect();
+        let layouts: Vec<Layout> = model_files.files().iter().map(|file| file.layout()).collect();
         let plan_store = PlanStore::new(&config.state_dir);
         if let Some(shared) = shared {
             add_shared(&plan_store, &model, shared, "bucket", unix_time_ms());
@@ -70,7 +70,7 @@ impl AccessLearner {
             readahead: Mutex::new(Readahead::new(layouts, &plan)),
             positions: Arc::default(),
             started_ms: unix_time_ms(),
-            store: Arc::clone(store),
+            model_files: Arc::clone(model_files),
             fetcher: fetcher.clone(),
             plan_store: Mutex::new(plan_store),
             plan,
@@ -133,7 +133,7 @@ impl AccessLearner {
         if !add_shared(&plan_store, &self.model, text, "peer", unix_time_ms()) {
             return false;
         }
-        let layouts: Vec<Layout> = self.store.files().iter().map(|file| file.layout()).collect();
+        let layouts: Vec<Layout> = self.model_files.files().iter().map(|file| file.layout()).collect();
         let plan = load_learned_plan(&plan_store, &self.model, &self.command, &layouts);
         lock(&self.readahead).set_plan(&plan);
         for (file, range) in self.fetch_order(&plan, opens_wait) {
@@ -145,7 +145,7 @@ impl AccessLearner {
 
     /// The order in which to fetch a plan. Where open(2) waits for whole files, these are fetched one after the other.
     pub(super) fn fetch_order(&self, plan: &Plan, opens_wait: bool) -> Plan {
-        let size = |file: FileId| self.store.file(file).map_or(0, |file| file.layout().size());
+        let size = |file: FileId| self.model_files.file(file).map_or(0, |file| file.layout().size());
         if opens_wait { ossc_order::whole_files(plan, size) } else { plan.clone() }
     }
 
@@ -153,7 +153,7 @@ impl AccessLearner {
         tracing::trace!(event = "file_accessed", ?access, "file accessed");
         self.positions.record(&access);
         let is_ready = |file: FileId, range: ByteRange| {
-            self.store.file(file).is_none_or(|file| file.ready().covers(range))
+            self.model_files.file(file).is_none_or(|file| file.ready().covers(range))
         };
         let ahead = lock(&self.readahead).on_access(access.file, access.range, is_ready);
         // A reader that waits in open(2) needs the whole file before it reads anything.

@@ -5,12 +5,12 @@
 use std::time::{Duration, Instant};
 
 use super::{Error, service, volume};
-use crate::load::listing::{
-    add_checksums, complete_listing, initial_connections, list, pinned_listing, recorded_listing,
-};
-use crate::load::{Destination, Listing, shards};
 use ossc_base::error_chain;
 use ossc_config::Config;
+use ossc_load::listing::{
+    add_checksums, complete_listing, initial_connections, list, pinned_listing, recorded_listing,
+};
+use ossc_load::{Destination, Error as LoadError, Listing, shards};
 use ossc_sys::systemd;
 
 /// Pause of a service between two attempts to reach the store.
@@ -26,8 +26,8 @@ pub(super) async fn find_objects(
     is_takeover: bool,
 ) -> Result<Listing, Error> {
     if config.offline {
-        // The store detects which files are complete.
-        return recorded_listing(config, destination);
+        // The layout detects which files are complete.
+        return Ok(recorded_listing(config, destination)?);
     }
     if let Some(complete) = pinned_listing(config, destination)? {
         return Ok(complete);
@@ -37,11 +37,11 @@ pub(super) async fn find_objects(
     loop {
         let error = match list_for_load(config, destination, client, is_takeover).await {
             Ok(listing) => return Ok(listing),
-            Err(Error::Oss(error)) if error.is_retryable() => error,
-            Err(error @ Error::IncompleteUpdate { .. })
+            Err(Error::Load(LoadError::Origin(error))) if error.is_retryable() => error,
+            Err(Error::Load(error @ LoadError::IncompleteUpdate { .. }))
                 if !config.exit_when_complete || !config.command.is_empty() =>
             {
-                return shards::keep_loaded_version(config, destination, error);
+                return Ok(shards::keep_loaded_version(config, destination, error)?);
             }
             Err(error) => return Err(error),
         };
@@ -92,7 +92,7 @@ async fn list_for_load(
     is_takeover: bool,
 ) -> Result<Listing, Error> {
     let started = Instant::now();
-    let listed = list(config, client, initial_connections(config)).await;
+    let listed = list(config, client, initial_connections(config)).await.map_err(Error::from);
     let mut listing = volume::keep_version(config, listed)?;
     listing.log(destination, started);
     // An unfinished load has no whole model to lose, and opening its files would wait for a gate.

@@ -26,9 +26,9 @@ use super::service::ServiceNotifier;
 use super::status_server::OperatorCommands;
 use super::warmup::Warmup;
 use super::{Error, Outcome};
-use crate::load::download::IDLE_TIMEOUT;
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
+use ossc_load::download::IDLE_TIMEOUT;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
@@ -163,22 +163,22 @@ impl<'a> Load<'a> {
     fn start(config: &'a Config, mut parts: LoadParts) -> (Self, Option<Server>) {
         let (cancel, cancelled) = unbounded_channel();
         let (evict, evictions) = unbounded_channel();
-        let evictor = Evictor::start(config, &parts.store);
+        let evictor = Evictor::start(config, &parts.model);
         let commands = OperatorCommands { cancel, evict };
         let (view, server) = super::status_server::serve(config, &mut parts, &evictor, commands);
         let headers = HeaderPrefetch::start(&parts);
         parts.fetcher.start_background();
         tracing::info!(
             event = "files_visible",
-            files = parts.store.files().len(),
+            files = parts.model.files().len(),
             model_dir = %parts.destination.model_dir().display(),
             ms = millis(parts.started.elapsed()),
             "files visible"
         );
-        let (store, learner) = (&parts.store, &parts.learner);
+        let (model, learner) = (&parts.model, &parts.learner);
         if config.observe {
             let protection = parts.protection.as_ref();
-            parts.probes.watch(store, learner, protection.is_some() && !opens_wait(protection));
+            parts.probes.watch(model, learner, protection.is_some() && !opens_wait(protection));
         } else {
             tracing::info!(event = "probes_disabled", "eBPF probes disabled by the configuration");
         }
@@ -189,12 +189,12 @@ impl<'a> Load<'a> {
         };
         let mut load = Self {
             reporter: ProgressReporter::start(&progress(&parts)),
-            checkpointer: Checkpointer::new(Arc::clone(store)),
-            copy: DiskCopy::start(config, store, &parts.fetcher),
+            checkpointer: Checkpointer::new(Arc::clone(model)),
+            copy: DiskCopy::start(config, model, &parts.fetcher),
             service: ServiceNotifier::ready(&progress(&parts)),
-            warmup: Warmup::start(config, store, std::mem::take(&mut parts.downloaded), learner, &view),
+            warmup: Warmup::start(config, model, std::mem::take(&mut parts.downloaded), learner, &view),
             command: LoadCommand::new(config),
-            disk: DiskBottleneckDetector::new(store.model_dir()),
+            disk: DiskBottleneckDetector::new(model.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,
@@ -234,7 +234,7 @@ impl<'a> Load<'a> {
         }
         if self.command.has_promised_model() && !self.is_complete() {
             self.parts.pending.give_up_if_idle(&self.parts.fetcher, IDLE_TIMEOUT);
-            return self.parts.pending.completion_error().map(Exit::Failed);
+            return self.parts.pending.completion_error().map(|error| Exit::Failed(error.into()));
         }
         let is_awaited = self.command.has_ended() && self.is_awaited();
         let readers = self.parts.learner.positions().readers();
@@ -252,7 +252,7 @@ impl<'a> Load<'a> {
         if self.is_finished() {
             return Some(self.missing_shards.take().map_or(Exit::Ended(Outcome::Complete), Exit::Failed));
         }
-        self.parts.pending.completion_error().map(Exit::Failed)
+        self.parts.pending.completion_error().map(|error| Exit::Failed(error.into()))
     }
 
     /// Drops the capabilities that only the set-up needs: the probes are attached, and the command was started. An agent
@@ -279,7 +279,7 @@ impl<'a> Load<'a> {
             status = self.command.exited() => self.command.on_exit(status, self.is_complete()),
             () = self.parts.probes.attached() => {}
             Some(event) = self.parts.events.recv() => self.on_fetch(event),
-            ready = self.headers.next() => self.headers.on_ready(&self.parts.store, &self.parts.fetcher, ready),
+            ready = self.headers.next() => self.headers.on_ready(&self.parts.model, &self.parts.fetcher, ready),
             () = keeper_ended(self.parts.protection.as_ref(), self.next_keeper_at) => self.replace_keeper(),
             () = wait_until(self.unstage_at) => self.unstage(),
             () = wait_until(restart_at) => return self.on_restart_due(),

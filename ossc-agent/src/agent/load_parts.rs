@@ -11,10 +11,10 @@ use super::comparison::Comparison;
 use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
-use crate::load::shards::ShardCheck;
-use crate::load::{Destination, PendingFiles};
 use ossc_fetch::Fetcher;
-use ossc_modeldir::Store;
+use ossc_load::shards::ShardCheck;
+use ossc_load::{Destination, PendingFiles};
+use ossc_modeldir::ModelFiles;
 use ossc_peer::Peers;
 use ossc_sys::signals::Signals;
 use ossc_telemetry::metrics;
@@ -22,7 +22,7 @@ use ossc_telemetry::spans::TraceExporter;
 
 /// The parts of a load whose files are visible.
 pub(super) struct LoadParts {
-    pub(super) store: Arc<Store>,
+    pub(super) model: Arc<ModelFiles>,
     pub(super) destination: Destination,
     /// Files that the fetcher will report as complete or failed.
     pub(super) pending: PendingFiles,
@@ -33,7 +33,7 @@ pub(super) struct LoadParts {
     pub(super) probes: ProbeSession,
     /// `None` if every file was complete from the start.
     pub(super) protection: Option<ReaderProtection>,
-    /// Complete files of the model that the cache of a hub's clients has outside of the store: names, sizes, descriptors.
+    /// Complete files of the model that the cache of a hub's clients has outside of the load: names, sizes, descriptors.
     pub(super) downloaded: Vec<(String, u64, File)>,
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,

@@ -13,10 +13,9 @@ use nix::sys::stat::Mode;
 
 use super::verify::{ADVICE_LOAD, ADVICE_REFETCH, FileReport, Report, Status, list_objects, mismatch};
 use super::{Error, ManifestError};
-use crate::hub_cache;
-use crate::load::Listing;
 use ossc_base::{BlockIndex, BlockSize, Digest, Layout, Object};
 use ossc_config::Config;
+use ossc_load::Listing;
 use ossc_modeldir::Hasher;
 use ossc_peer::manifest::{Entry, Hash, Manifest};
 use ossc_sys::file;
@@ -44,8 +43,8 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
     let (runtime, client, Listing { mut objects, hub, .. }) = list_objects(config)?;
     objects.extend(hub.into_iter().flat_map(|hub| hub.downloaded));
     let total = objects.iter().map(|object| object.size).sum();
-    // The same default as in the store.
-    let block_size = config.store.block_size.unwrap_or_else(|| BlockSize::for_model(total));
+    // The same default as in a load.
+    let block_size = config.files.block_size.unwrap_or_else(|| BlockSize::for_model(total));
     let mut manifest = Manifest {
         bucket: config.sources.first().map(ossc_origin::Config::bucket_id).unwrap_or_default(),
         objects: Vec::new(),
@@ -56,7 +55,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
             let why = "the object was replaced in the bucket meanwhile; load it again".to_owned();
             return Err(ManifestError { name: object.name, why }.into());
         }
-        let entry = manifest_entry(&config.store.model_dir, &object, current.digest, block_size)?;
+        let entry = manifest_entry(&config.files.model_dir, &object, current.digest, block_size)?;
         manifest.objects.push(entry);
     }
     manifest.sign_and_write(out, key)?;
@@ -164,9 +163,9 @@ fn checksum_file(
     mut use_bytes: impl FnMut(&[u8]),
 ) -> io::Result<Vec<blake3::Hash>> {
     let is_plain = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
-    let mut file = match hub_cache::of_model_dir(model_dir).filter(|_| is_plain) {
+    let mut file = match ossc_hub_cache::of_model_dir(model_dir).filter(|_| is_plain) {
         Some(cache) => {
-            ossc_sys::user_path::open(&hub_cache::snapshot_dir(&cache, &cache.revision).join(name))?
+            ossc_sys::user_path::open(&ossc_hub_cache::snapshot_dir(&cache, &cache.revision).join(name))?
         }
         None => {
             let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW;

@@ -11,9 +11,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::Error;
-use crate::hub_cache;
-use crate::load::listing::missing_files;
 use ossc_keeper::Takeover;
+use ossc_load::listing::missing_files;
 use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::kernel_lock;
@@ -48,8 +47,8 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         Err(ossc_modeldir::Error::Busy { .. }) => return Ok(HideOutcome::Guarded),
         Err(error) => return Err(error.into()),
     }
-    if let Some(cache) = hub_cache::of_model_dir(model_dir) {
-        hub_cache::leave(&cache, None);
+    if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir) {
+        ossc_hub_cache::leave(&cache, None);
     }
     // Programs that still have a hidden file open get errors as long as the lock is there.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))

@@ -11,7 +11,7 @@ use super::learn::AccessLearner;
 use ossc_base::error_chain;
 use ossc_bpf::{ProbeEvent, Probes};
 use ossc_config::{Config, Targets};
-use ossc_modeldir::{File, Store};
+use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::privileges;
 
 /// How long the probes stay after the last first access to a block, when the load is complete. Longer than a started
@@ -35,7 +35,7 @@ pub(super) struct ProbeSession {
 
 /// What the probes observe. The load may end first, and must not keep its files open until the probes are attached.
 struct Observed {
-    store: Weak<Store>,
+    model: Weak<ModelFiles>,
     learner: Weak<AccessLearner>,
     /// Programs that search incomplete files for holes see them.
     shows_holes: bool,
@@ -83,15 +83,15 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
         (ProbeEvent::Access(access), Some(Observed { learner, .. })) => {
             learner.upgrade().iter().for_each(|learner| learner.on_probe_access(access));
         }
-        (ProbeEvent::Holes(search), Some(Observed { store, .. })) => {
-            store.upgrade().iter().for_each(|store| hole_searches.log_once(store, search));
+        (ProbeEvent::Holes(search), Some(Observed { model, .. })) => {
+            model.upgrade().iter().for_each(|model| hole_searches.log_once(model, search));
         }
         // Stalls are not enabled here, because the gate measures waiting times itself.
         (ProbeEvent::Stall(_), _) | (_, None) => {}
     };
     let started = Probes::start(config, sink);
     let received = files.recv().ok()?;
-    let Observed { store, shows_holes, .. } = observed.get_or_init(|| received);
+    let Observed { model, shows_holes, .. } = observed.get_or_init(|| received);
     let probes = match started {
         Ok(probes) => probes,
         Err(error) => {
@@ -106,7 +106,7 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
     if *shows_holes {
         probes.report_hole_searches();
     }
-    let files: Vec<Weak<File>> = store.upgrade()?.files().iter().map(Arc::downgrade).collect();
+    let files: Vec<Weak<File>> = model.upgrade()?.files().iter().map(Arc::downgrade).collect();
     for file in files {
         let file = file.upgrade()?;
         if let Err(error) = probes.watch(file.fd(), file.id()) {
@@ -136,10 +136,10 @@ impl ProbeSession {
     }
 
     /// Has the probes observe the files of a load. `shows_holes`: programs that search incomplete files for holes see them.
-    pub(super) fn watch(&mut self, store: &Arc<Store>, learner: &Arc<AccessLearner>, shows_holes: bool) {
-        let (store, learner) = (Arc::downgrade(store), Arc::downgrade(learner));
+    pub(super) fn watch(&mut self, model: &Arc<ModelFiles>, learner: &Arc<AccessLearner>, shows_holes: bool) {
+        let (model, learner) = (Arc::downgrade(model), Arc::downgrade(learner));
         // Fails only after a panic of the thread, which `attached` reports.
-        self.observed.take().and_then(|thread| thread.send(Observed { store, learner, shows_holes }).ok());
+        self.observed.take().and_then(|thread| thread.send(Observed { model, learner, shows_holes }).ok());
     }
 
     /// Waits until the probes are attached or have failed, and returns once. Cancel safe.

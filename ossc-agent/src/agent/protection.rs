@@ -27,7 +27,7 @@ use ossc_config::{Config, LogFormat, LogLevel};
 use ossc_fetch::Fetcher;
 use ossc_gate::{Capacity, Gate, Mode};
 use ossc_keeper::{Inherited, Keeper, PendingEvents, Shutdown};
-use ossc_modeldir::{File, Inode, Store};
+use ossc_modeldir::{File, Inode, ModelFiles};
 use ossc_status::StatusCollector;
 use ossc_sys::fanotify::Silencer;
 use ossc_sys::{privileges, unix_socket};
@@ -46,41 +46,41 @@ impl ReaderProtection {
     /// Gates every incomplete file. `None` if all files are complete and no agent left readers behind.
     pub(super) fn start_if_needed(
         config: &Config,
-        store: &Store,
+        model: &ModelFiles,
         fetcher: &Fetcher,
         learner: &Arc<AccessLearner>,
         inherited: Option<Inherited>,
     ) -> Result<Option<Self>, Error> {
-        let is_needed = store.files().iter().any(|file| !file.is_complete()) && !is_gate_disabled(config);
+        let is_needed = model.files().iter().any(|file| !file.is_complete()) && !is_gate_disabled(config);
         if inherited.is_none() && !is_needed {
-            lock::remove_all(store.model_dir());
+            lock::remove_all(model.model_dir());
             return Ok(None);
         }
-        Self::start(config, store, fetcher, learner, inherited).map(Some)
+        Self::start(config, model, fetcher, learner, inherited).map(Some)
     }
 
     /// Gates every incomplete file, and takes over the readers that an earlier agent left.
     pub(super) fn start(
         config: &Config,
-        store: &Store,
+        model: &ModelFiles,
         fetcher: &Fetcher,
         learner: &Arc<AccessLearner>,
         inherited: Option<Inherited>,
     ) -> Result<Self, Error> {
-        let (mode, capacity) = (ossc_gate::probe(store.model_dir())?, Capacity::of_process()?);
+        let (mode, capacity) = (ossc_gate::probe(model.model_dir())?, Capacity::of_process()?);
         let is_takeover = inherited.is_some();
         // The readers of an agent in a container have mounted the directory, and a restarted one keeps that mount. The client of
         // a hub fetches the files that its cache lacks.
         if ossc_keeper::is_supervised()
             && config.hub_cache.is_none()
-            && let Err(error) = ossc_modeldir::enable_placeholders(store.model_dir())
+            && let Err(error) = ossc_modeldir::enable_placeholders(model.model_dir())
         {
             tracing::warn!(event = "placeholder_failed", %error, "cannot record that links take the place of hidden files");
         }
         if mode == Mode::Open && !is_takeover {
-            silence(store);
+            silence(model);
         }
-        let files = incomplete_fds(store);
+        let files = incomplete_fds(model);
         let Inherited { socket, group, record, files: inherited_files, pending } = match inherited {
             Some(inherited) => {
                 let held = inherited.pending.len();
@@ -97,26 +97,26 @@ impl ReaderProtection {
                 Inherited { socket: None, group, record, files: Vec::new(), pending: Vec::new() }
             }
         };
-        let stale = stale_files(store, inherited_files);
+        let stale = stale_files(model, inherited_files);
         let stale_inodes: Vec<Inode> = stale.iter().map(|(inode, _)| *inode).collect();
         let (settings, gate_fds) =
-            (keeper_settings(config, store.model_dir()), ossc_keeper::GateFds::new(&group, &record)?);
+            (keeper_settings(config, model.model_dir()), ossc_keeper::GateFds::new(&group, &record)?);
         let keeper = match socket {
             Some(socket) => Keeper::adopt(settings, socket, gate_fds, &files, stale)?,
             None => Keeper::start(settings, gate_fds, &files, stale)?,
         };
         tracing::info!(event = "gate_chosen", %mode, "gate chosen");
-        let fd_store = service::store_fds(store.model_dir(), group.as_fd(), record.as_fd(), store);
+        let fd_store = service::store_fds(model.model_dir(), group.as_fd(), record.as_fd(), model);
         let learner = Arc::clone(learner);
         let observer = move |access| learner.on_gate_access(access);
         let lock_group = group.as_fd().try_clone_to_owned();
         let lock_group = lock_group.map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
         let programs = ReadOnlyPrograms::new(&config.state_dir);
-        let lock = FileLock::new(store.model_dir(), lock_group, mode, programs);
+        let lock = FileLock::new(model.model_dir(), lock_group, mode, programs);
         let start_gate = || -> Result<_, Error> {
             let gate = Gate::start(mode, capacity, group, record, fetcher.clone(), observer)?;
             let (complete, incomplete): (Vec<_>, Vec<_>) =
-                store.files().iter().partition(|file| file.is_complete());
+                model.files().iter().partition(|file| file.is_complete());
             lock.add_incomplete(incomplete.iter().copied().filter(|file| file.lacks_bytes()));
             for file in incomplete {
                 gate.gate_file(lock.wrap(file))?;
@@ -137,7 +137,7 @@ impl ReaderProtection {
                 if !is_takeover {
                     lock.remove();
                     let holders: [&dyn Holder; 2] = [&keeper, &fd_store];
-                    for file in store.files() {
+                    for file in model.files() {
                         holders.iter().for_each(|holder| holder.release(file));
                     }
                     fd_store.release_group();
@@ -176,8 +176,8 @@ impl ReaderProtection {
     }
 
     /// Releases all complete files. The loop may not have seen the last ones become complete.
-    fn release_complete(&self, store: &Store) {
-        store.files().iter().filter(|file| file.is_complete()).for_each(|file| self.release(file));
+    fn release_complete(&self, model: &ModelFiles) {
+        model.files().iter().filter(|file| file.is_complete()).for_each(|file| self.release(file));
     }
 
     /// Waits until the keeper exits or resigns. Cancel safe. Returns at once until the keeper is replaced.
@@ -186,14 +186,14 @@ impl ReaderProtection {
     }
 
     /// Starts a new keeper in place of the present one. Returns whether it has acknowledged the readers.
-    pub(super) fn replace_keeper(&mut self, store: &Store) -> bool {
+    pub(super) fn replace_keeper(&mut self, model: &ModelFiles) -> bool {
         if self.keeper.has_exited() {
             tracing::error!(
                 event = "keeper_missing",
                 "no keeper runs; readers are unprotected against a crash of the agent until a new one runs"
             );
         }
-        let replaced = self.keeper.replace(&incomplete_fds(store)).map_err(Error::from);
+        let replaced = self.keeper.replace(&incomplete_fds(model)).map_err(Error::from);
         match replaced.and_then(|()| watch_keeper(&self.keeper)) {
             Ok(keeper_exit) => {
                 tracing::info!(event = "keeper_restarted", "keeper restarted");
@@ -211,12 +211,12 @@ impl ReaderProtection {
     /// Whether no process holds the readers after this shutdown of the agent. If one does, it has just acknowledged
     /// them: the keeper, or a new one in place of a keeper that has died or resigned. Otherwise the agent must hide the
     /// incomplete files and fail their readers before it exits.
-    pub(super) fn is_last_holder(&mut self, store: &Store, shutdown: Shutdown) -> bool {
-        !(self.confirm_keeper(store, shutdown) && self.keeper.outlives(shutdown))
+    pub(super) fn is_last_holder(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {
+        !(self.confirm_keeper(model, shutdown) && self.keeper.outlives(shutdown))
     }
 
-    fn confirm_keeper(&mut self, store: &Store, shutdown: Shutdown) -> bool {
-        self.keeper.confirm(shutdown) || self.replace_keeper(store)
+    fn confirm_keeper(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {
+        self.keeper.confirm(shutdown) || self.replace_keeper(model)
     }
 
     /// Releases resources that are no longer needed. To be called every few seconds. `is_complete`: all files are
@@ -231,18 +231,18 @@ impl ReaderProtection {
 
     /// Hands the held readers and all later ones over to the keeper, which holds them for the next agent for up to
     /// `deadline`. The agent must not be the last holder.
-    pub(super) fn hand_over(self, store: &Store, deadline: Duration) {
-        self.release_complete(store);
+    pub(super) fn hand_over_readers(self, model: &ModelFiles, deadline: Duration) {
+        self.release_complete(model);
         self.gate().detach();
         self.keeper.detach(deadline);
     }
 
     /// Fails the waiting readers, and has the keeper fail later ones. Incomplete files must be hidden already.
-    pub(super) fn shut_down(mut self, store: &Store) {
-        self.release_complete(store);
-        let files = incomplete_fds(store);
+    pub(super) fn shut_down(mut self, model: &ModelFiles) {
+        self.release_complete(model);
+        let files = incomplete_fds(model);
         if !files.is_empty() || self.keeper.has_stale_files() {
-            self.confirm_keeper(store, Shutdown::detect());
+            self.confirm_keeper(model, Shutdown::detect());
         }
         drop(self.gate);
         self.keeper.shutdown(&files);
@@ -258,8 +258,8 @@ impl ReaderProtection {
 
 /// Makes the descriptors of incomplete files silent, so that the gate can hold reads of these files without those of this
 /// process. To be called before the keeper gets copies. Where it fails, the gate holds opens only.
-fn silence(store: &Store) {
-    let files = store.files().iter().filter(|file| !file.is_complete());
+fn silence(model: &ModelFiles) {
+    let files = model.files().iter().filter(|file| !file.is_complete());
     let result = Silencer::new()
         .and_then(|mut silencer| files.into_iter().try_for_each(|file| silencer.silence(file.fd())));
     if let Err(error) = result {
@@ -267,15 +267,15 @@ fn silence(store: &Store) {
     }
 }
 
-fn incomplete_fds(store: &Store) -> Vec<BorrowedFd<'_>> {
-    store.files().iter().filter(|file| file.lacks_bytes()).map(|file| file.fd()).collect()
+fn incomplete_fds(model: &ModelFiles) -> Vec<BorrowedFd<'_>> {
+    model.files().iter().filter(|file| file.lacks_bytes()).map(|file| file.fd()).collect()
 }
 
-/// The inherited files that are not in the store, because they belong to another version of the model.
-fn stale_files(store: &Store, inherited: Vec<(Inode, OwnedFd)>) -> Vec<(Inode, OwnedFd)> {
+/// The inherited files that are not in the load, because they belong to another version of the model.
+fn stale_files(model: &ModelFiles, inherited: Vec<(Inode, OwnedFd)>) -> Vec<(Inode, OwnedFd)> {
     inherited
         .into_iter()
-        .filter(|(inode, _)| store.files().iter().all(|file| file.inode() != *inode))
+        .filter(|(inode, _)| model.files().iter().all(|file| file.inode() != *inode))
         .collect()
 }
 

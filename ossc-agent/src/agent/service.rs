@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use ossc_base::ByteSize;
 use ossc_config::Config;
 use ossc_keeper::RestoredFds;
-use ossc_modeldir::{File, Inode, Store};
+use ossc_modeldir::{File, Inode, ModelFiles};
 use ossc_status::LoadProgress;
 use ossc_sys::process;
 use ossc_sys::systemd;
@@ -123,7 +123,7 @@ pub(super) fn store_fds(
     model_dir: &Path,
     group: BorrowedFd<'_>,
     record: BorrowedFd<'_>,
-    store: &Store,
+    model: &ModelFiles,
 ) -> FdStore {
     let duplicate =
         || Ok((group_name(model_dir)?, group.try_clone_to_owned()?, record.try_clone_to_owned()?));
@@ -136,7 +136,7 @@ pub(super) fn store_fds(
     };
     let fd_store = FdStore { group: duplicate().inspect_err(failed).ok(), is_group_held: Cell::new(false) };
     fd_store.hold_group();
-    store.files().iter().filter(|file| file.lacks_bytes()).for_each(|file| fd_store.hold(file));
+    model.files().iter().filter(|file| file.lacks_bytes()).for_each(|file| fd_store.hold(file));
     fd_store
 }
 

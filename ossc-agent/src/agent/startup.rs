@@ -16,12 +16,12 @@ use super::listing::{self, NetworkWait};
 use super::load_parts::LoadParts;
 use super::protection::{ReaderProtection, is_gate_disabled};
 use super::{Error, header_prefetch, model_dirs, observe, service, shared_order};
-use crate::load::{self, Destination, FetchOptions, Layout, Listing, Load, PeerUse};
 use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_modeldir::{Condition, Inode, Store};
+use ossc_load::{Destination, FetchOptions, Layout, Listing, Load, PeerUse};
+use ossc_modeldir::{Condition, Inode, ModelFiles};
 use ossc_sys::signals::Signals;
 use ossc_telemetry::spans::TraceExporter;
 
@@ -46,7 +46,7 @@ pub(super) async fn prepare(
         }
     };
     let (spans, audit) = (observers.spans.clone(), observers.audit.clone());
-    let client = load::connect(config, observers)?;
+    let client = ossc_load::connect(config, observers)?;
     let requests = client.metrics();
     let listing = with_span(
         spans.as_ref(),
@@ -66,7 +66,7 @@ pub(super) async fn prepare(
     );
     let layout = layout?;
     // The store may not be reachable then.
-    let is_from_copy = is_recorded && needs_copy(config, destination, &layout.store)?;
+    let is_from_copy = is_recorded && needs_copy(config, destination, &layout.model)?;
     let fetch = FetchOptions {
         settings: ossc_fetch::Config { is_paused: is_from_copy, ..config.fetch.clone() },
         peers: if is_from_copy { PeerUse::Off } else { PeerUse::Required },
@@ -78,23 +78,23 @@ pub(super) async fn prepare(
     layout.start(config, client, fetch, move |load| {
         let signals = signals?;
         let initial_bytes_ready = load.fetcher.progress().bytes_ready;
-        let learner = Arc::new(AccessLearner::start(config, &load.store, &load.fetcher, order.as_deref()));
+        let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
-        let protection = publish(config, &load.store, &load.fetcher, &learner, inherited)?;
+        let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
         load.show_gated()?;
         let downloaded = load.open_other_files();
-        let Load { store, destination, fetcher, peers, pending, events, sender, shards, .. } = load;
+        let Load { model, destination, fetcher, peers, pending, events, sender, shards, .. } = load;
         if let Some(peers) = &peers {
             shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
         }
         let visible_since = SystemTime::now();
-        let comparison = Comparison::start(&store, &fetcher, protection.as_ref(), sender)?;
-        store.create_link();
+        let comparison = Comparison::start(&model, &fetcher, protection.as_ref(), sender)?;
+        model.create_link();
         if let Some(spans) = &spans {
             spans.record_step("show", publish_started, []);
         }
         Ok(LoadParts {
-            store,
+            model,
             destination,
             pending,
             shards,
@@ -141,14 +141,14 @@ async fn lay_out(
         may_compare_later: !listing.is_recorded && !is_gate_disabled(config),
         ..Default::default()
     };
-    load::lay_out(config, destination, listing, start, started).await
+    Ok(ossc_load::lay_out(config, destination, listing, start, started).await?)
 }
 
 /// Whether a start without the store has incomplete files. Fails, and undoes the layout, unless the copy on a disk has them all.
-fn needs_copy(config: &Config, destination: &Destination, store: &Store) -> Result<bool, Error> {
-    let incomplete: Vec<_> = store.files().iter().filter(|file| !file.is_complete()).collect();
+fn needs_copy(config: &Config, destination: &Destination, model: &ModelFiles) -> Result<bool, Error> {
+    let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let objects = incomplete.iter().map(|file| file.object().clone()).collect();
-    if load::listing::is_copied(config, destination, objects).unwrap_or(false) {
+    if ossc_load::listing::is_copied(config, destination, objects).unwrap_or(false) {
         return Ok(!incomplete.is_empty());
     }
     for file in &incomplete {
@@ -158,8 +158,8 @@ fn needs_copy(config: &Config, destination: &Destination, store: &Store) -> Resu
             "file is incomplete, so the load cannot start offline; start without --offline"
         );
     }
-    let (incomplete, files) = (incomplete.len(), store.files().len());
-    store.roll_back(|| ())?;
+    let (incomplete, files) = (incomplete.len(), model.files().len());
+    model.roll_back(|| ())?;
     Err(Error::Incomplete { incomplete, files, model_dir: destination.model_dir().to_owned() })
 }
 
@@ -190,14 +190,14 @@ async fn with_span<T>(spans: Option<&TraceExporter>, name: &'static str, work: i
 /// Gates the incomplete files and publishes every file. A complete model needs no gate.
 fn publish(
     config: &Config,
-    store: &Store,
+    model: &ModelFiles,
     fetcher: &Fetcher,
     learner: &Arc<AccessLearner>,
     inherited: Option<Inherited>,
 ) -> Result<Option<ReaderProtection>, Error> {
     let is_takeover = inherited.is_some();
-    if store.files().iter().any(|file| file.is_on_disk())
-        && let Err(error) = model_dirs::record(&config.state_dir, store.model_dir())
+    if model.files().iter().any(|file| file.is_on_disk())
+        && let Err(error) = model_dirs::record(&config.state_dir, model.model_dir())
     {
         tracing::warn!(
             event = "model_dir_record_failed",
@@ -205,13 +205,13 @@ fn publish(
             "cannot record the model directory; after a power loss, its incomplete files are visible until an agent starts"
         );
     }
-    let protection = ReaderProtection::start_if_needed(config, store, fetcher, learner, inherited)?;
-    match store.publish_all() {
+    let protection = ReaderProtection::start_if_needed(config, model, fetcher, learner, inherited)?;
+    match model.publish_all() {
         Ok(()) => Ok(protection),
         Err(error) => {
             // The keeper would wait for another agent, and its socket is in a directory that the rollback removes.
-            store.roll_back(|| match protection {
-                Some(protection) if is_takeover => protection.shut_down(store),
+            model.roll_back(|| match protection {
+                Some(protection) if is_takeover => protection.shut_down(model),
                 Some(protection) => protection.abort(),
                 None => {}
             })?;

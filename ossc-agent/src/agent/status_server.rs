@@ -39,7 +39,7 @@ pub(super) fn serve(
     evictor: &Evictor,
     commands: OperatorCommands,
 ) -> (Arc<StatusCollector>, Option<Server>) {
-    let model_dir = load.store.model_dir();
+    let model_dir = load.model.model_dir();
     let protection = load.protection.as_ref();
     let info = LoadInfo {
         source: config.urls(),
@@ -48,7 +48,7 @@ pub(super) fn serve(
         budget: config.eviction.memory_budget,
     };
     let components = LoadComponents {
-        store: Arc::clone(&load.store),
+        model: Arc::clone(&load.model),
         fetcher: load.fetcher.clone(),
         requests: load.requests.clone(),
         prefetch_hits: load.learner.prefetch_metrics(),

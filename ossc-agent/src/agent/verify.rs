@@ -10,10 +10,10 @@ use serde::Serialize;
 use tokio::runtime::Runtime;
 
 use super::Error;
-use crate::hub_cache::{self, Contents, HubFiles};
-use crate::load::{self, Listing, listing};
 use ossc_base::{Algorithm, Certainty, Digest, Object, error_chain};
 use ossc_config::Config;
+use ossc_hub_cache::{Contents, HubFiles};
+use ossc_load::{Listing, listing};
 use ossc_modeldir::{Completeness, Condition, InspectedFile, Inspection, InvalidReason, Scrub};
 use ossc_origin::{Client, Observers};
 
@@ -99,7 +99,7 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
         config.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty());
     let left_out =
         hub.as_mut().filter(|_| !has_patterns).map(|hub| hub.select_loaded(&mut objects, &mut excluded));
-    let model_dir = &config.store.model_dir;
+    let model_dir = &config.files.model_dir;
     let mut inspection = match &hub {
         // A client alone has filled the cache.
         Some(_) if objects.is_empty() && !model_dir.exists() => Inspection::default(),
@@ -153,7 +153,7 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
 pub fn is_loaded(model_dir: &Path) -> bool {
     let mut objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     let has_records = !objects.is_empty();
-    if let Some(cache) = hub_cache::of_model_dir(model_dir) {
+    if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir) {
         HubFiles::new(&cache, cache.revision.clone()).leave_out_downloaded(&mut objects, &mut Vec::new());
     }
     has_records && listing::missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
@@ -161,7 +161,7 @@ pub fn is_loaded(model_dir: &Path) -> bool {
 
 /// Lists the objects of the model. Also returns the client and its runtime, for further requests.
 pub(super) fn list_objects(config: &Config) -> Result<(Runtime, Client, Listing), Error> {
-    let (runtime, client) = (load::runtime()?, load::connect(config, Observers::default())?);
+    let (runtime, client) = (ossc_load::runtime()?, ossc_load::connect(config, Observers::default())?);
     let listing = runtime.block_on(listing::list(config, &client, 0..=0))?;
     Ok((runtime, client, listing))
 }
@@ -285,7 +285,7 @@ fn check_downloaded(hub: &HubFiles, contents: &Contents<'_>, object: &Object, de
     let (mut file, record) = (FileReport::new(object, object.size), contents.record_of(object));
     let condition = record.map(|(_, condition)| condition);
     file.checksum_agrees = matches!(condition, Some(Condition::Complete { verified: true, .. }));
-    let path = hub_cache::path(&hub.cache, &hub.commit, object);
+    let path = ossc_hub_cache::path(&hub.cache, &hub.commit, object);
     let mut find_difference = || -> io::Result<Option<String>> {
         let opened = ossc_sys::user_path::open(&path)?;
         let (found, expected) = (opened.metadata()?.len(), object.size);

@@ -4,9 +4,9 @@
 //! none, also after a restart, whatever the source has by then.
 
 use super::Error;
-use crate::load::listing::{self, Listing};
 use ossc_base::{Object, error_chain};
 use ossc_config::Config;
+use ossc_load::listing::{self, Listing};
 use ossc_origin::Client;
 
 /// The objects that an agent with these settings would load.
@@ -43,7 +43,7 @@ pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> R
         Ok(_) => Error::VersionChanged { url: config.urls() },
         Err(error) => error,
     };
-    let recorded = ossc_modeldir::recorded_objects(&config.store.model_dir).ok();
+    let recorded = ossc_modeldir::recorded_objects(&config.files.model_dir).ok();
     let Some(objects) = recorded.filter(|objects| version(objects) == volume.version) else {
         return Err(error);
     };

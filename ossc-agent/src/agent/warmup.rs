@@ -7,15 +7,15 @@ use std::sync::Arc;
 use super::learn::AccessLearner;
 use ossc_base::{ByteSize, FileId, millis};
 use ossc_config::Config;
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_status::StatusCollector;
 use ossc_sys::io_priority::IoPriority;
 use ossc_warm::{MemoryUse, Warmer, WarmupFile};
 
-/// A file of the store, read through the descriptor that the store keeps open.
-struct StoreFile(Arc<ossc_modeldir::File>);
+/// A file of the load, read through the descriptor that the load keeps open.
+struct WarmedFile(Arc<ossc_modeldir::File>);
 
-impl AsFd for StoreFile {
+impl AsFd for WarmedFile {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.fd()
     }
@@ -29,25 +29,25 @@ pub(super) struct Warmup {
 
 impl Warmup {
     /// Starts the warming, unless it is disabled or no file is complete. Data that the load fetches is already cached.
-    /// `others` are complete files outside of the store, with their names and sizes.
+    /// `others` are complete files outside of the load, with their names and sizes.
     pub(super) fn start(
         config: &Config,
-        store: &Store,
+        model: &ModelFiles,
         others: Vec<(String, u64, File)>,
         learner: &AccessLearner,
         view: &StatusCollector,
     ) -> Self {
         let none = Self { warmer: None, has_warned: false };
-        let complete = store.files().iter().filter(|file| file.is_complete());
+        let complete = model.files().iter().filter(|file| file.is_complete());
         let mut sources: Vec<_> = complete
             .map(|file| WarmupFile {
                 id: file.id(),
                 size: file.layout().size(),
                 name: file.object().name.clone(),
-                file: Box::new(StoreFile(Arc::clone(file))),
+                file: Box::new(WarmedFile(Arc::clone(file))),
             })
             .collect();
-        let ids = (0..).skip(store.files().len()).map(FileId);
+        let ids = (0..).skip(model.files().len()).map(FileId);
         let others = others.into_iter().zip(ids);
         sources.extend(others.map(|((name, size, file), id)| WarmupFile {
             id,

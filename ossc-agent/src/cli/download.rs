@@ -10,10 +10,10 @@ use super::exit::{self, Exit};
 use super::message::{print_message, print_result};
 use super::verify;
 use crate::agent::{self, Outcome};
-use crate::load::download::{Download as Downloaded, DownloadOptions};
-use crate::load::unverified_note;
 use ossc_base::ByteSize;
 use ossc_config::{AccessFlags, Flags, LogLevel, OnChange, Process};
+use ossc_load::download::{Download as Downloaded, DownloadOptions};
+use ossc_load::unverified_note;
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those for access to the store.

@@ -48,7 +48,7 @@ impl Exit {
     pub(super) const MISSING: Self = Self(10);
 
     /// Whether the store has refused a request or cannot be reached.
-    pub(super) fn is_of_store(self) -> bool {
+    pub(super) fn is_of_origin(self) -> bool {
         matches!(self.0, 3 | 6)
     }
 
@@ -105,37 +105,41 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
 /// The status for this kind of error.
 pub(super) fn of_error(error: &Error) -> Exit {
     Exit(match error {
+        Error::Load(error) => of_load_error(error),
         Error::Config(_) => 2,
-        Error::Oss(ossc_origin::Error::Transport { .. } | ossc_origin::Error::Stalled { .. }) => 6,
-        Error::Oss(ossc_origin::Error::Service(error)) if error.is_from_proxy() => 6,
-        Error::Oss(
-            ossc_origin::Error::Setting { .. }
-            | ossc_origin::Error::CaFile { .. }
-            | ossc_origin::Error::NoRoots,
-        ) => 2,
-        Error::ListingTimeout { .. } => 6,
-        Error::Oss(_) | Error::VersionChanged { .. } => 3,
-        Error::Store(_)
-        | Error::Manifest(_)
+        Error::VersionChanged { .. } => 3,
+        Error::Manifest(_)
         | Error::Incomplete { .. }
-        | Error::AbandonedLoad { .. }
-        | Error::NothingRecorded { .. }
-        | Error::TooManyFiles { .. }
         | Error::InMemory { .. }
-        | Error::HubCache { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
         Error::Gate(_) => 5,
-        Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,
         Error::Command { .. } => 127,
-        Error::Peer(_) => 2,
-        Error::Fetch(_) | Error::Keeper(_) | Error::System(_) => 1,
+        Error::Keeper(_) => 1,
         Error::Log { .. } | Error::Audit { .. } | Error::StateDir { .. } | Error::Http { .. } => 2,
     })
 }
 
+fn of_load_error(error: &ossc_load::Error) -> u8 {
+    use ossc_load::Error;
+    use ossc_origin::Error as Origin;
+    match error {
+        Error::Origin(Origin::Transport { .. } | Origin::Stalled { .. }) | Error::ListingTimeout { .. } => 6,
+        Error::Origin(Origin::Service(error)) if error.is_from_proxy() => 6,
+        Error::Origin(Origin::Setting { .. } | Origin::CaFile { .. } | Origin::NoRoots) | Error::Peer(_) => 2,
+        Error::Origin(_) => 3,
+        Error::ModelDir(_)
+        | Error::AbandonedLoad { .. }
+        | Error::NothingRecorded { .. }
+        | Error::TooManyFiles { .. }
+        | Error::HubCache(_) => 4,
+        Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,
+        Error::Fetch(_) | Error::System(_) => 1,
+    }
+}
+
 /// Reports that the operating system refused something. `action` completes the sentence "cannot ...".
 pub(super) fn of_system(action: &'static str, source: io::Error, log_on_stderr: bool) -> Exit {
-    report(&Error::System(ossc_sys::Error::context(action)(source)), log_on_stderr)
+    report(&ossc_sys::Error::context(action)(source).into(), log_on_stderr)
 }
 
 /// Reports why a trace failed, on standard error, which is also the trace's log.

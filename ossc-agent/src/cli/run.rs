@@ -17,11 +17,11 @@ use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
 use crate::agent::{self, Error, Outcome, RUN_TARGET, Way};
-use crate::load::download::DownloadOptions;
-use crate::load::unverified_note;
 use crate::run::{self, Facts, Privileges, Strategy, sudo};
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{AccessFlags, Config, Environment, Flags, Process};
+use ossc_load::download::DownloadOptions;
+use ossc_load::{Error as LoadError, unverified_note};
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{privileges, start_state};
@@ -154,7 +154,9 @@ impl Launch {
             Ok(Outcome::CommandExited(status)) => end_like(status),
             Ok(outcome) => Exit::from(outcome),
             Err(error) if has_started || self.config.process != Process::Run => self.report(&error),
-            Err(error @ (Error::Oss(_) | Error::ListingTimeout { .. })) => self.fail(&error),
+            Err(error @ Error::Load(LoadError::Origin(_) | LoadError::ListingTimeout { .. })) => {
+                self.fail(&error)
+            }
             Err(error) => {
                 self.start(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
             }
@@ -165,7 +167,7 @@ impl Launch {
         match sudo::ElevatedAgent::start() {
             Ok(agent) => agent.run(&self.config).map_or_else(|error| self.report(&error), end_like),
             // The agent has reported the cause.
-            Err(sudo::Failure::Exited(status)) if Exit::of_program(status).is_of_store() => {
+            Err(sudo::Failure::Exited(status)) if Exit::of_program(status).is_of_origin() => {
                 if self.config.is_load_optional() {
                     self.alone("the agent cannot list the model")
                 } else {
@@ -186,7 +188,7 @@ impl Launch {
                 tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
             }
             Ok(_) => {}
-            Err(Error::Store(ossc_modeldir::Error::Busy { .. })) => {
+            Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) => {
                 Way::announce_other_load(&self.config.url())
             }
             Err(error) => {

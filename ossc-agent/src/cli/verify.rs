@@ -114,7 +114,7 @@ fn as_table(report: &Report) -> String {
     let bad = report.files.iter().filter(|file| file.status != Status::Ok).count();
     let is_unverified =
         |file: &&FileReport| file.status == Status::Ok && file.size > 0 && !file.checksum_agrees;
-    let note = crate::load::unverified_note(report.files.iter().filter(is_unverified).count());
+    let note = ossc_load::unverified_note(report.files.iter().filter(is_unverified).count());
     let how = if report.deep { "every byte was read again" } else { "by size, version and record" };
     line(format_args!(
         "{} of {} files in {} are as in {} ({how}){note}",

@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 
 use super::report::Check;
 use super::route;
-use crate::hub_cache::HubFiles;
 use ossc_base::{ByteRange, ByteSize, Nic, Object, error_chain};
 use ossc_config::Config;
+use ossc_hub_cache::HubFiles;
 use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};
 
 /// OSS and S3 refuse signatures of clocks more than this off (`RequestTimeTooSkewed`, 15 minutes).

@@ -19,7 +19,7 @@ pub(super) fn is_on_disk(dir: &Path) -> bool {
 
 /// `dir` is the model directory, or the one in which it will be created.
 pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) -> Vec<Check> {
-    let model_dir = &config.store.model_dir;
+    let model_dir = &config.files.model_dir;
     let opened = match File::open(dir) {
         Ok(opened) => opened,
         Err(error) => {

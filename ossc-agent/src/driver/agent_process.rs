@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::Error;
+use super::agent_spec::AgentSpec;
 use super::model_copy::{ModelCopy, ignore_missing, write_json};
 use super::node_status::NodeStatus;
-use super::source::Source;
 use ossc_base::error_chain;
 use ossc_config::Volume;
 use ossc_status::snapshot::Snapshot;
@@ -42,7 +42,7 @@ pub(super) struct AgentProcess {
 /// What each start needs, and the result of the last one.
 struct Launch {
     copy: Rc<ModelCopy>,
-    source: Source,
+    source: AgentSpec,
     node: Rc<NodeStatus>,
     psk_file: Option<PathBuf>,
     /// Directories from which it may copy equal files.
@@ -55,7 +55,7 @@ struct Launch {
 impl AgentProcess {
     pub(super) fn start(
         copy: Rc<ModelCopy>,
-        source: Source,
+        source: AgentSpec,
         node: Rc<NodeStatus>,
         psk_file: Option<PathBuf>,
         other_copies: Vec<PathBuf>,
@@ -74,7 +74,7 @@ impl AgentProcess {
         Self { launch, stop, task: Some(task).into(), started: Instant::now() }
     }
 
-    pub(super) fn source(&self) -> &Source {
+    pub(super) fn source(&self) -> &AgentSpec {
         &self.launch.source
     }
 

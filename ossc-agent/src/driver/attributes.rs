@@ -4,8 +4,8 @@
 //! server but the public ones of the stores, unless the settings allow more.
 
 use super::Error;
+use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
 use super::settings::{Settings, Variables};
-use super::source::{Connected, OF_IDENTITY, Source};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
 use ossc_origin::origin_of;
@@ -43,7 +43,7 @@ pub(super) enum Volume {
 
 /// A volume that names its source.
 pub(super) struct Inline {
-    pub(super) source: Source,
+    pub(super) source: AgentSpec,
     pub(super) in_memory: bool,
     /// The mount waits for the whole model.
     pub(super) awaits_complete: bool,
@@ -114,7 +114,7 @@ impl Volume {
 }
 
 /// The settings and keys of a volume, without its attributes.
-fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Result<Source, Error> {
+fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Result<AgentSpec, Error> {
     let has_identity = may_use_identity && secret.is_empty();
     let (mut config, mut env) = (settings.config.clone(), settings.env.clone());
     config.retain(|key, _| {
@@ -136,7 +136,7 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
         config.insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
     }
     env.extend(secret.clone().into_iter().filter(|(name, _)| is_in(KEYS, name) || is_in(PLACES, name)));
-    Ok(Source { config, env, has_identity })
+    Ok(AgentSpec { config, env, has_identity })
 }
 
 impl Inline {
@@ -193,7 +193,7 @@ mod tests {
         namespace: &str,
         attributes: &[(&str, &str)],
         secret: &[(&str, &str)],
-    ) -> Result<(Source, Connected), String> {
+    ) -> Result<(AgentSpec, Connected), String> {
         let credentials = tempfile::tempdir().unwrap();
         for (name, _) in KEY {
             std::fs::write(credentials.path().join(name), "administrator").unwrap();

@@ -15,10 +15,10 @@ use tokio::sync::Mutex;
 
 use super::Error;
 use super::agent_process::AgentProcess;
+use super::agent_spec::{AgentSpec, Content};
 use super::model_copy::{COPIES, ModelCopy, Record};
 use super::node_status::{CopyStatus, NodeStatus, short_hash};
 use super::settings::{Model, Settings};
-use super::source::{Content, Source};
 use super::usage::Usage;
 use super::waiting_pods::WaitingPods;
 use ossc_base::error_chain;
@@ -33,7 +33,7 @@ const MIN_UPTIME: Duration = Duration::from_secs(30);
 pub(super) struct Wanted {
     pub(super) url: String,
     pub(super) content: Content,
-    pub(super) source: Source,
+    pub(super) source: AgentSpec,
     pub(super) in_memory: bool,
     /// None for a volume that names its source.
     pub(super) model: Option<Model>,
@@ -86,7 +86,7 @@ impl Cache {
     }
 
     /// Adds a directory that an agent has filled before, unless it is a copy already.
-    pub(super) fn adopt(&self, record: Record, source: &Source) -> Result<(), Error> {
+    pub(super) fn adopt(&self, record: Record, source: &AgentSpec) -> Result<(), Error> {
         if self.entries().iter().all(|entry| entry.copy.record().dir != record.dir) {
             self.add(&short_hash(&[&record.dir.to_string_lossy()]), record)?.copy.set_source(source)?;
         }
@@ -188,7 +188,7 @@ impl Cache {
     }
 
     /// Starts the agent with this source. A running one is replaced if it fails, or if the source `is_renewal` of its own.
-    async fn offer(&self, entry: &Entry, source: Source, is_renewal: bool) -> Result<(), Error> {
+    async fn offer(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
         if let Some(agent) = entry.agent() {
             let (is_failing, is_new) = (agent.is_failing().await, source != *agent.source());
             let needs_keys = source.config != agent.source().config || entry.copy.record().percent < 100;
@@ -204,7 +204,7 @@ impl Cache {
     }
 
     /// The keys of `source` have read the objects of this copy, so it may take the same objects from other copies of that origin.
-    fn start_agent(&self, entry: &Entry, source: Source) {
+    fn start_agent(&self, entry: &Entry, source: AgentSpec) {
         let own = entry.copy.record();
         let others = self.copies().into_iter().map(|copy| copy.record());
         let others =

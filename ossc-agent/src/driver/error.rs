@@ -48,7 +48,7 @@ impl Error {
 
     /// Whether the store cannot be reached, rather than refusing a request.
     pub(super) fn is_outage(&self) -> bool {
-        matches!(self, Self::Source(agent::Error::Oss(error)) if error.is_retryable())
+        matches!(self, Self::Source(agent::Error::Load(ossc_load::Error::Origin(error))) if error.is_retryable())
     }
 }
 

@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
+use super::agent_spec::{AgentSpec, Content};
 use super::settings::{RUN_DIR, Settings};
-use super::source::{Content, Source};
 use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::file::create_public_dirs;
 
@@ -145,11 +145,11 @@ impl ModelCopy {
     }
 
     /// The source of its last agent since the node has started.
-    pub(super) fn source(&self) -> Option<Source> {
+    pub(super) fn source(&self) -> Option<AgentSpec> {
         serde_json::from_slice(&fs::read(&self.source_file).ok()?).ok()
     }
 
-    pub(super) fn set_source(&self, source: &Source) -> Result<(), Error> {
+    pub(super) fn set_source(&self, source: &AgentSpec) -> Result<(), Error> {
         write_json(&self.source_file, source)
     }
 

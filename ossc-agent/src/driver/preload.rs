@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Error;
+use super::agent_spec::{AgentSpec, Connected, Content};
 use super::cache::{Cache, Lease, Wanted};
 use super::model_copy::Record;
 use super::node_status::Labels;
 use super::settings::{Model, Settings};
-use super::source::{Connected, Content, Source};
 use ossc_base::error_chain;
 
 /// Pauses after a failure, which double while the source stays the same. A hub limits the requests of all nodes together.
@@ -24,7 +24,7 @@ const LONGEST_PAUSE_OF_CLAIM: Duration = Duration::from_secs(4);
 /// The last failure of a model.
 #[derive(Clone)]
 struct Failure {
-    source: Source,
+    source: AgentSpec,
     reason: String,
     time: Instant,
     pause: Duration,
@@ -33,7 +33,7 @@ struct Failure {
 #[derive(Default)]
 struct State {
     /// The version that claims get, and the source that has listed it.
-    chosen: Option<(Source, Content)>,
+    chosen: Option<(AgentSpec, Content)>,
     failure: Option<Failure>,
     is_busy: bool,
 }
@@ -97,7 +97,7 @@ impl Preloader {
             Error::Volume(format!("the chart lists no model {name}; add it to `models`, or delete its claim"))
         };
         let model = self.settings.models.iter().find(|model| model.name == name).ok_or_else(unknown)?;
-        let source = Source::of_model(model, &self.settings);
+        let source = AgentSpec::of_model(model, &self.settings);
         let earlier =
             self.with_state(model, |state| state.failure.clone()).filter(|failure| failure.source == source);
         if let Some(failure) =
@@ -124,7 +124,7 @@ impl Preloader {
     }
 
     /// The copy of the chosen version, or else of the newest. If that cannot be had, the one that the node has.
-    async fn choose(&self, model: &Model, source: &Source) -> Result<Lease, Error> {
+    async fn choose(&self, model: &Model, source: &AgentSpec) -> Result<Lease, Error> {
         let connected = source.connect()?;
         let acquire = async |content: &Content| {
             let (url, content, source) = (connected.config.urls(), content.clone(), source.clone());
@@ -177,7 +177,7 @@ impl Preloader {
     }
 
     async fn look_after(self: Rc<Self>, model: Model) {
-        let source = Source::of_model(&model, &self.settings);
+        let source = AgentSpec::of_model(&model, &self.settings);
         let is_current = self
             .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));
         if !is_current || self.cache.is_failing(&model.name).await {
@@ -203,7 +203,7 @@ fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error>
     if !is_directory(&dir) && disk_dir.is_none() {
         return Ok(());
     }
-    let source = Source::of_model(model, settings);
+    let source = AgentSpec::of_model(model, settings);
     let connected = source.connect()?;
     let recorded = [Some(&dir), disk_dir.as_ref()]
         .into_iter()

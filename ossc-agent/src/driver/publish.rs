@@ -14,13 +14,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Error;
+use super::agent_spec::AgentSpec;
 use super::attributes::{Inline, Volume};
 use super::cache::{Cache, Lease, Wanted, refusal};
 use super::model_copy::ignore_missing;
 use super::node_status::NodeStatus;
 use super::preload::Preloader;
 use super::settings::Settings;
-use super::source::Source;
 use super::usage::Usage;
 use ossc_base::error_chain;
 use ossc_csi::{NodeService, PublishRequest, Status};
@@ -54,7 +54,7 @@ pub(super) struct Publisher {
 #[derive(Default)]
 struct Known {
     /// Its last source, if it names one.
-    source: Option<Source>,
+    source: Option<AgentSpec>,
     /// Cause of the last failure that the kubelet was told.
     cause: String,
 }

@@ -10,9 +10,8 @@ use nix::unistd::geteuid;
 
 use crate::agent::hide_incomplete;
 use crate::error::Error;
-use crate::hub_cache;
-use crate::load::other_users::{is_abandoned, is_loaded_by_other_user};
 use ossc_config::Config;
+use ossc_load::other_users::{is_abandoned, is_loaded_by_other_user};
 use ossc_modeldir::STATE_DIR;
 use ossc_sys::file::has_hole;
 use ossc_sys::file_tree::FileTree;
@@ -23,7 +22,7 @@ use ossc_sys::file_tree::FileTree;
 /// # Errors
 /// If the program would read holes.
 pub(crate) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> {
-    let model_dir = &config.store.model_dir;
+    let model_dir = &config.files.model_dir;
     if !is_abandoned(model_dir) {
         return Ok(None);
     }
@@ -37,9 +36,9 @@ pub(crate) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
         }
         return Ok(None);
     }
-    let abandoned = Error::AbandonedLoad { model_dir: model_dir.clone() };
+    let abandoned = Error::Load(ossc_load::Error::AbandonedLoad { model_dir: model_dir.clone() });
     match &config.hub_cache {
-        Some(cache) if hub_cache::unlink_staged(cache).is_ok() => Ok(Some(abandoned)),
+        Some(cache) if ossc_hub_cache::unlink_staged(cache).is_ok() => Ok(Some(abandoned)),
         // Releases before d038c667 leave the state directory of a complete model closed.
         None if !has_holes(model_dir) => Ok(None),
         _ => Err(abandoned),

@@ -14,13 +14,14 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use crate::agent::Way;
+use crate::agent::download::with_progress;
 use crate::agent::download::{StopSignals, block_on};
-use crate::error::Error;
-use crate::hub_cache::{self, LockFolder};
-use crate::load::download::{Download, DownloadObserver, DownloadOptions, download};
+use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object};
 use ossc_config::{Config, Environment, HubCache, Process};
+use ossc_hub_cache::LockFolder;
+use ossc_load::download::{Download, DownloadObserver, DownloadOptions};
 use ossc_sys::procfs;
 
 /// How long after its last look at a lock a client counts as waiting: 40 of its intervals.
@@ -68,7 +69,7 @@ pub(crate) fn download_behind_locks(
         let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         let (held, demands, last_wait) = Default::default();
         let mut locks = BlobLocks { cache, folder, program, stop, is_announced, held, demands, last_wait };
-        download(config, options, &mut locks).await
+        with_progress(config, options, &mut locks).await
     })
 }
 
@@ -95,7 +96,7 @@ struct Lock {
 
 impl BlobLocks<'_> {
     fn name_of(&self, object: &Object) -> io::Result<String> {
-        Ok(format!("{}.lock", hub_cache::blob_of(self.cache, object)?))
+        Ok(format!("{}.lock", ossc_hub_cache::blob_of(self.cache, object)?))
     }
 
     /// Takes the lock of a blob. Returns false if the client fetches the blob itself.
@@ -134,10 +135,13 @@ impl BlobLocks<'_> {
 }
 
 impl DownloadObserver for BlobLocks<'_> {
-    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error> {
+    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), LoadError> {
         for object in std::mem::take(objects) {
             let taken = self.take(&object);
-            if taken.map_err(|source| Error::HubCache { path: LockFolder::path_in(self.cache), source })? {
+            if taken.map_err(|source| ossc_hub_cache::Error::Folder {
+                path: LockFolder::path_in(self.cache),
+                source,
+            })? {
                 // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
                 objects.push(Object { modified: SystemTime::now(), ..object });
             }
@@ -152,7 +156,7 @@ impl DownloadObserver for BlobLocks<'_> {
         if Environment::from_process().get("HF_HUB_DISABLE_XET").and_then(parse_bool) != Some(true) {
             let cache = self.cache;
             for object in
-                objects.extract_if(.., |object| hub_cache::link_from_other_repository(cache, object))
+                objects.extract_if(.., |object| ossc_hub_cache::link_from_other_repository(cache, object))
             {
                 self.completed(&object);
             }

@@ -7,14 +7,15 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::agent::download::with_progress;
 use crate::agent::download::{StopSignals, block_on};
 use crate::agent::{Outcome, Way};
-use crate::error::Error;
-use crate::load::download::{DownloadObserver, DownloadOptions, download};
-use crate::load::other_users::is_loaded_by_other_user;
-use crate::load::{self, Destination, listing, shards};
+use crate::error::{Error, LoadError};
 use ossc_base::{ByteSize, Object};
 use ossc_config::Config;
+use ossc_load::download::{DownloadObserver, DownloadOptions};
+use ossc_load::other_users::is_loaded_by_other_user;
+use ossc_load::{Destination, listing, shards};
 use ossc_modeldir::Error as DirError;
 use ossc_origin::Observers;
 
@@ -44,7 +45,7 @@ pub(crate) fn download_or_join(
 }
 
 async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Result<(), Error> {
-    let (url, model_dir) = (config.url(), config.store.model_dir.clone());
+    let (url, model_dir) = (config.url(), config.files.model_dir.clone());
     let mut listed = Listed { advice: Some(advice), objects: Vec::new() };
     loop {
         if is_served(config).await? {
@@ -54,7 +55,7 @@ async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Res
             Way::announce_other_load(&url);
             return Ok(());
         }
-        match download(config, options, &mut listed).await {
+        match with_progress(config, options, &mut listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
                 warn_if_outdated(config, listed.objects);
@@ -62,14 +63,14 @@ async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Res
                 return Ok(());
             }
             // The program reports the shards that it needs, as it does behind a gate.
-            Err(error @ Error::MissingShards { .. }) => {
+            Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
                 tracing::warn!(event = "shards_missing", "{error}");
                 return Ok(());
             }
-            Err(error @ Error::IncompleteUpdate { .. }) => {
-                return shards::keep_loaded_version(config, &Destination::of(config), error).map(drop);
+            Err(Error::Load(error @ LoadError::IncompleteUpdate { .. })) => {
+                return Ok(shards::keep_loaded_version(config, &Destination::of(config), error).map(drop)?);
             }
-            Err(Error::Store(DirError::Busy { .. })) => {}
+            Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {}
             Err(error) => return Err(error),
         }
         let is_busy = || {
@@ -83,7 +84,7 @@ async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Res
 
 /// Whether an agent serves the model directory. Fails if that agent has another model.
 async fn is_served(config: &Config) -> Result<bool, Error> {
-    let path = &config.store.model_dir;
+    let path = &config.files.model_dir;
     match ossc_status::Client::new(path).status().await {
         Ok(status) if status.source != config.urls() && config.hub_cache.is_none() => {
             Err(DirError::Busy { path: path.clone(), pid: Some(status.agent.pid) }.into())
@@ -94,14 +95,15 @@ async fn is_served(config: &Config) -> Result<bool, Error> {
 
 /// The objects that the source has. Empty if it does not tell soon: the other agent may have keys or a route that this process lacks.
 async fn list(config: &Config) -> Vec<Object> {
-    let list = async { listing::list(config, &load::connect(config, Observers::default())?, 0..=0).await };
+    let list =
+        async { listing::list(config, &ossc_load::connect(config, Observers::default())?, 0..=0).await };
     let listed = tokio::time::timeout(LIST_TIMEOUT, list).await;
     listed.ok().and_then(Result::ok).map(|listing| listing.objects).unwrap_or_default()
 }
 
 /// Tells the user if the other agent serves another version than that of these objects. It cannot switch while its program runs.
 fn warn_if_outdated(config: &Config, objects: Vec<Object>) {
-    let model_dir = &config.store.model_dir;
+    let model_dir = &config.files.model_dir;
     let recorded = ossc_modeldir::recorded_objects(model_dir).ok();
     let versions: Option<HashMap<_, _>> =
         recorded.map(|objects| objects.into_iter().map(|it| (it.name, it.etag)).collect());
@@ -139,10 +141,10 @@ impl Listed<'_> {
 }
 
 impl DownloadObserver for Listed<'_> {
-    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error> {
+    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), LoadError> {
         self.objects.clone_from(objects);
         let Some(advice) = self.advice.take() else { return Ok(()) };
-        let (url, model_dir) = (config.url(), &config.store.model_dir);
+        let (url, model_dir) = (config.url(), &config.files.model_dir);
         if is_loaded_by_other_user(model_dir) {
             return Ok(());
         }

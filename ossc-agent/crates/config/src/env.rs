@@ -66,6 +66,12 @@ impl Environment {
         self.get("HOME").map(PathBuf::from).or_else(of_user)
     }
 
+    /// The user for whom sudo has started this process.
+    pub(super) fn sudo_caller(&self) -> Option<ossc_modeldir::Owner> {
+        let id = |name| self.get(name)?.parse().ok();
+        Some(ossc_modeldir::Owner { user: id("SUDO_UID")?, group: id("SUDO_GID")? })
+    }
+
     /// Whether sudo has started this process, which removes most variables.
     pub(super) fn is_from_sudo(&self) -> bool {
         self.get_raw("SUDO_COMMAND").is_some()

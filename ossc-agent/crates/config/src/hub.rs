@@ -32,6 +32,8 @@ pub struct HubCache {
     pub is_flat: bool,
     /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
     pub has_user_umask: bool,
+    /// The user who has started this process through sudo.
+    pub caller: Option<ossc_modeldir::Owner>,
 }
 
 impl HubCache {
@@ -50,7 +52,7 @@ impl HubCache {
         let has_both_names = folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
         let is_in_models = folder.parent().is_some_and(|parent| parent.ends_with("models"));
         let is_flat = hub == Hub::ModelScope && !(has_both_names && is_in_models);
-        Self { hub, folder, revision, is_flat, has_user_umask: false }
+        Self { hub, folder, revision, is_flat, has_user_umask: false, caller: None }
     }
 }
 
@@ -109,8 +111,12 @@ impl Config {
         let hub = if *source.kind == MODELSCOPE { Hub::ModelScope } else { Hub::HuggingFace };
         let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
         let has_user_umask = matches!(self.process, Process::RunElevated(_));
-        let cache = HubCache { has_user_umask, ..HubCache::new(hub, folder, revision) };
-        self.store.model_dir = cache.model_dir();
+        let cache = HubCache {
+            has_user_umask,
+            caller: own_env.sudo_caller(),
+            ..HubCache::new(hub, folder, revision)
+        };
+        self.files.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= clients.offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
         self.has_local_files_only = script::sets_any(&self.command, &["local_files_only"]);
@@ -171,10 +177,10 @@ mod tests {
         );
         let folder = Path::new("/home/u/.cache/huggingface/hub/models--a--b");
         assert_eq!(config.hub_cache.unwrap().folder, folder);
-        assert_eq!(config.store.model_dir, folder.join("ossc"));
+        assert_eq!(config.files.model_dir, folder.join("ossc"));
         let own = resolved(Flags::default(), &[("OSSC_FROM", "hf://a/b/x"), ("MODEL_DIR", "/m")]);
         assert_eq!(
-            (own.hub_cache, own.store.model_dir, own.sources[0].prefix.as_str()),
+            (own.hub_cache, own.files.model_dir, own.sources[0].prefix.as_str()),
             (None, "/m".into(), "x")
         );
         let env = [("HOME", "/home/u")].into();

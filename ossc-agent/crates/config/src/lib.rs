@@ -56,7 +56,7 @@ pub struct Config {
     /// Location and settings of each source of the model, by `SourceId`. There is at least one.
     pub sources: Vec<ossc_origin::Config>,
     /// Model directory as the settings name it, and block size. A load asks its destination for the directory.
-    pub store: ossc_modeldir::Config,
+    pub files: ossc_modeldir::Config,
     /// Where engines look for the model by its name, if the model directory is there.
     pub hub_cache: Option<HubCache>,
     /// The words of the COMMAND that name the model, if no setting does.

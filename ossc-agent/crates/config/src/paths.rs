@@ -14,7 +14,7 @@ pub(super) fn normalize(name: &'static str, given: &Path, env: &Environment) -> 
 /// Normalizes all paths of a configuration.
 pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<(), Error> {
     let mut paths =
-        vec![("MODEL_DIR", &mut config.store.model_dir), ("state directory", &mut config.state_dir)];
+        vec![("MODEL_DIR", &mut config.files.model_dir), ("state directory", &mut config.state_dir)];
     paths.extend(config.copy_dir.iter_mut().map(|path| ("copy directory", path)));
     paths.extend(config.log.path.iter_mut().map(|path| ("log path", path)));
     paths.extend(config.audit_path.iter_mut().map(|path| ("audit path", path)));

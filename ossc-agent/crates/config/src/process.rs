@@ -4,7 +4,6 @@
 
 use super::Environment;
 use super::layer::Layer;
-use ossc_modeldir::Owner;
 
 const VARIABLE: &str = "OSSC_RUN_ROLE";
 
@@ -41,13 +40,6 @@ impl Process {
     #[must_use]
     pub fn is_run(self) -> bool {
         !matches!(self, Self::Service | Self::Download)
-    }
-
-    /// The user for whom sudo has started this process.
-    pub(super) fn caller(self, environment: &Environment) -> Option<Owner> {
-        let id = |name| environment.get(name)?.parse().ok();
-        let caller = Owner { user: id("SUDO_UID")?, group: id("SUDO_GID")? };
-        matches!(self, Self::RunElevated(_)).then_some(caller)
     }
 
     /// The environment variable for [`Self::of_run`].

@@ -91,7 +91,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     };
     let mut config = Config {
         sources,
-        store: ossc_modeldir::Config {
+        files: ossc_modeldir::Config {
             model_dir: model_dir.clone().unwrap_or_default(),
             block_size: block_size(settings.block_size)?,
         },
@@ -139,7 +139,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         process: flags.process,
-        caller: flags.process.caller(env),
+        caller: env.sudo_caller().filter(|_| matches!(flags.process, Process::RunElevated(_))),
         log: log(settings),
         status_address: status_page::address(settings)?,
         status_hosts: status_page::hosts(settings)?,

@@ -119,7 +119,7 @@ fn flags_beat_environment_beats_file() {
     let from_flags = with_file(json, flags, &env).unwrap();
     assert_eq!(from_flags.sources[0].bucket, "flag");
     assert_eq!(from_flags.sources[0].region.as_deref(), Some("flag"));
-    assert_eq!(from_flags.store.model_dir, PathBuf::from("/env"));
+    assert_eq!(from_flags.files.model_dir, PathBuf::from("/env"));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn values_are_normalized_alike_in_file_and_environment() {
             (config.sources[0].endpoint.as_str(), config.sources[0].region.as_deref()),
             ("http://127.0.0.1:9", Some("cn-beijing"))
         );
-        assert_eq!(config.store.model_dir, Path::new("/home/u/m"));
+        assert_eq!(config.files.model_dir, Path::new("/home/u/m"));
     }
     assert!(
         from_file.sources[0].request_payer

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use tokio::sync::Semaphore;
 
-use super::source::{Body, Source};
+use super::connection::{Body, Connection};
 use super::sync::Lock;
 use ossc_base::{Digest, FileId};
 use ossc_modeldir::File;
@@ -81,7 +81,7 @@ impl Checksums {
     }
 
     /// Asks once. After an error, `worker` asks again when the file is full, and reports the error then.
-    pub(super) async fn ask(&self, file: &File, mut source: impl Source) {
+    pub(super) async fn ask(&self, file: &File, mut source: impl Connection) {
         if let Ok(_permit) = self.requests.try_acquire()
             && let Ok(digest) = source.object_digest(file.object()).await
         {

@@ -25,7 +25,7 @@ use super::sync::Lock;
 use super::write_slots::WriteSlots;
 use super::{Config, Event, FetchCallback};
 use ossc_base::FileId;
-use ossc_modeldir::{File, Store};
+use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
 
@@ -36,7 +36,7 @@ const POLICY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// State that all connections share.
 pub(super) struct FetchContext {
-    pub(super) store: Arc<Store>,
+    pub(super) model: Arc<ModelFiles>,
     pub(super) queue: Queue,
     pub(super) write_slots: WriteSlots,
     pub(super) nics: NicBalancer,
@@ -73,10 +73,10 @@ pub(super) struct FetchContext {
 }
 
 impl FetchContext {
-    /// The state at the start of a load, with the blocks that the store has.
+    /// The state at the start of a load, with the blocks that `ModelFiles` has.
     pub(super) fn new(
         config: &Config,
-        store: Arc<Store>,
+        model: Arc<ModelFiles>,
         retry: RetryPolicy,
         peers: Option<Peers>,
         events: mpsc::UnboundedSender<Event>,
@@ -85,13 +85,13 @@ impl FetchContext {
         let connections = config.threads.saturating_mul(config.connections_per_thread);
         let mut scheduler = BlockScheduler::new(connections);
         let mut full = VecDeque::new();
-        for file in store.files() {
+        for file in model.files() {
             scheduler.add_file(file.layout(), |block| !file.lacks_bytes() || file.ready().is_ready(block));
             if file.ready().is_full() && !file.is_complete() {
                 full.push_back(file.id());
             }
         }
-        let block_sources = store.files().iter().map(|file| {
+        let block_sources = model.files().iter().map(|file| {
             let mut at_start = file.ready().snapshot();
             if file.is_unproven() {
                 at_start.fill(u64::MAX);
@@ -100,25 +100,25 @@ impl FetchContext {
         });
         let queue = Queue::new(scheduler, full, peers.clone()).with_block_sources(block_sources.collect());
         // Their readers wait for the comparison, and nothing is fetched.
-        store
+        model
             .files()
             .iter()
             .filter(|file| file.is_unproven())
             .for_each(|file| queue.begin_eviction(file.id()));
-        let write_slots = WriteSlots::new(store.files().len(), config.threads.get());
+        let write_slots = WriteSlots::new(model.files().len(), config.threads.get());
         let limit = process::raise_nofile_limit().unwrap_or(0);
         let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);
         let by_descriptors = u32::try_from(free / DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
-        let block = store.files().iter().map(|file| file.layout().block_size().bytes()).max();
+        let block = model.files().iter().map(|file| file.layout().block_size().bytes()).max();
         let by_rate =
             config.origin_max_rate.zip(block).map_or(u32::MAX, |(rate, block)| max_reads(rate, block));
         let max = config.max_connections.get().min(by_descriptors.max(connections.get()));
         Self {
-            checksums: Checksums::new(store.files().len()),
+            checksums: Checksums::new(model.files().len()),
             hashers,
             has_copy: config.has_copy,
             has_early_readers: config.has_early_readers,
-            store,
+            model,
             queue,
             write_slots,
             nics: NicBalancer::new(config.nics.len(), Instant::now()),
@@ -162,7 +162,7 @@ impl FetchContext {
         let mut was_hedging = false;
         loop {
             // A complete file may have the block size of an earlier load.
-            let file = self.store.files().iter().find(|file| !file.is_complete());
+            let file = self.model.files().iter().find(|file| !file.is_complete());
             let hedging = file.and_then(|file| self.part_policy(file)).filter(|policy| policy.may_hedge);
             if let (false, Some(policy)) = (std::mem::replace(&mut was_hedging, hedging.is_some()), hedging) {
                 self.queue.request_parts_of_readers(policy);
@@ -193,7 +193,7 @@ impl FetchContext {
 
     /// Lets the digest of a file catch up with its ready blocks.
     pub(super) fn on_block_ready(&self, file: &File) {
-        if let Some(file) = self.store.file(file.id()).filter(|file| file.needs_hashing()) {
+        if let Some(file) = self.model.file(file.id()).filter(|file| file.needs_hashing()) {
             self.hashers.follow(file, None);
         }
     }
@@ -202,7 +202,7 @@ impl FetchContext {
     pub(super) fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.completion_waiters.with(|waiters| waiters.push((file, done)));
         // Afterwards, because the file may become complete at any moment.
-        if self.store.file(file).is_some_and(|file| file.is_complete()) || self.hashers.is_awaited(file) {
+        if self.model.file(file).is_some_and(|file| file.is_complete()) || self.hashers.is_awaited(file) {
             self.notify_completion(file);
         }
     }

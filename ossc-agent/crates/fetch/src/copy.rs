@@ -2,7 +2,7 @@
 //! first.
 //!
 //! A few threads take blocks from the same queue as the connections. When the queue is empty, they also read blocks
-//! that connections are still fetching (hedging), because the disk may deliver them sooner. The copy is a store of its
+//! that connections are still fetching (hedging), because the disk may deliver them sooner. The copy is a model directory of its
 //! own. Its recorded checksums show whether a block is still what was written; a damaged block comes from the object
 //! store.
 
@@ -17,7 +17,7 @@ use super::queue::AfterBlock;
 use super::scheduler::BlockPicker;
 use super::{Fetcher, StartError};
 use ossc_base::{BlockIndex, Extent, FileId, lock};
-use ossc_modeldir::{File, Store};
+use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer, reopen_direct};
 use ossc_sys::{pages, privileges};
@@ -49,7 +49,7 @@ struct ModelCopy {
 }
 
 impl ModelCopy {
-    fn new(shared: &Arc<FetchContext>, copy: &Store) -> Self {
+    fn new(shared: &Arc<FetchContext>, copy: &ModelFiles) -> Self {
         let find = |file: &Arc<File>| {
             let copied = copy.find(&file.object().name)?;
             let is_same = copied.object().etag == file.object().etag && copied.layout() == file.layout();
@@ -60,7 +60,7 @@ impl ModelCopy {
         };
         Self {
             shared: Arc::clone(shared),
-            files: shared.store.files().iter().map(find).collect(),
+            files: shared.model.files().iter().map(find).collect(),
             hedged: Mutex::default(),
             hedge_buffer: Mutex::default(),
         }
@@ -113,7 +113,7 @@ impl Fetcher {
     ///
     /// # Errors
     /// If the kernel refuses to create a thread.
-    pub fn fill_from(&self, copy: &Store) -> Result<(), StartError> {
+    pub fn fill_from(&self, copy: &ModelFiles) -> Result<(), StartError> {
         let copies = Arc::new(ModelCopy::new(&self.shared, copy));
         for number in 0..THREADS {
             let (shared, copies) = (Arc::clone(&self.shared), Arc::clone(&copies));
@@ -143,7 +143,7 @@ fn copy_block(
     buffer: &mut AlignedBuffer,
 ) -> AfterBlock {
     let (id, block) = (extent.file, BlockIndex(extent.blocks.start));
-    if let (Some(file), Some(copy)) = (shared.store.file(id), copies.file_with_block(id, block)) {
+    if let (Some(file), Some(copy)) = (shared.model.file(id), copies.file_with_block(id, block)) {
         // The block may be written before its checksum is complete, because readers wait until it is committed.
         let generation = file.generation();
         match read(copy, block, buffer, |at, bytes| file.write_at(at, bytes)) {
@@ -178,7 +178,7 @@ fn hedge_block(
     block: BlockIndex,
     buffer: &mut AlignedBuffer,
 ) {
-    let (Some(file), Some(copy)) = (shared.store.file(id), copies.file_with_block(id, block)) else { return };
+    let (Some(file), Some(copy)) = (shared.model.file(id), copies.file_with_block(id, block)) else { return };
     if file.ready().is_ready(block) {
         return;
     }

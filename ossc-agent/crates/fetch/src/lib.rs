@@ -4,12 +4,13 @@
 //! it. Where a block takes long, a reader gets its own part of it first (`parts`).
 //!
 //! Failures are retried while readers wait, up to the reader timeout. A permanent failure reaches exactly the readers
-//! that wait for the block, as an errno, and the log once with its cause. The gate decides which readers are held, the
-//! store which blocks are ready.
+//! that wait for the block, as an errno, and the log once with its cause. The gate decides which readers are held, and
+//! `ModelFiles` knows which blocks are ready.
 
 mod block_checks;
 mod buffers;
 mod checksums;
+mod connection;
 mod connections;
 mod context;
 mod copy;
@@ -27,7 +28,6 @@ mod reader_timeout;
 mod request_size;
 mod retry;
 mod scheduler;
-mod source;
 mod stall_detector;
 mod sync;
 mod transfer;
@@ -47,14 +47,14 @@ pub use error::FetchError;
 pub use introspect::{BlockState, ConnectionStats, NicStats};
 pub use progress::{FetchStats, FileCounts, FileState, PriorityStats, Progress};
 
+use self::connection::Connection;
 use self::context::FetchContext;
 use self::hashers::Hashers;
 use self::retry::RetryPolicy;
-use self::source::Source;
 use self::worker::Connector;
 use self::worker_threads::WorkerThreads;
 use ossc_base::{BlockIndex, ByteRange, FileId, Nic, Priority};
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_peer::Peers;
 
 /// Synchronization primitives for `sync`.
@@ -203,13 +203,13 @@ impl fmt::Debug for Fetcher {
 
 impl Fetcher {
     /// Starts the threads. Nothing is fetched until it is requested, but files that have all blocks from an earlier run
-    /// and were not finalized are finalized now. Called by the agent when the store has created the files.
+    /// and were not finalized are finalized now. Called by the agent when `ModelFiles` has created the files.
     ///
     /// # Errors
     /// If the kernel refuses to create a thread.
     pub fn start(
         config: &Config,
-        store: Arc<Store>,
+        model: Arc<ModelFiles>,
         client: ossc_origin::Client,
         peers: Option<Peers>,
         events: UnboundedSender<Event>,
@@ -223,20 +223,20 @@ impl Fetcher {
             reader_timeout: config.reader_timeout,
             ..RetryPolicy::default()
         };
-        Self::start_with(config, store, &connect, retry, peers, events)
+        Self::start_with(config, model, &connect, retry, peers, events)
     }
 
-    fn start_with<S: Source + 'static>(
+    fn start_with<C: Connection + 'static>(
         config: &Config,
-        store: Arc<Store>,
-        connect: &Connector<S>,
+        model: Arc<ModelFiles>,
+        connect: &Connector<C>,
         retry: RetryPolicy,
         peers: Option<Peers>,
         events: UnboundedSender<Event>,
     ) -> Result<Self, StartError> {
         let hashers =
             Hashers::new(config.threads.get() as usize).map_err(|source| StartError { number: 0, source })?;
-        let shared = Arc::new(FetchContext::new(config, store, retry, peers, events, hashers));
+        let shared = Arc::new(FetchContext::new(config, model, retry, peers, events, hashers));
         let threads = WorkerThreads::start(&shared, connect, config.threads.get())?;
         Ok(Self { shared, threads: Arc::new(threads) })
     }
@@ -265,7 +265,7 @@ impl Fetcher {
     }
 
     fn request(&self, file: FileId, range: ByteRange, priority: Priority, done: FetchCallback) {
-        let stored = self.shared.store.file(file);
+        let stored = self.shared.model.file(file);
         if stored.is_some_and(|file| file.ready().covers(range)) {
             return done(Ok(()));
         }
@@ -288,9 +288,9 @@ impl Fetcher {
         self.shared.origin_rate_limiter.recheck_priority();
     }
 
-    /// Whether the store has this block.
+    /// Whether `ModelFiles` has this block.
     fn is_ready(&self, file: FileId, block: BlockIndex) -> bool {
-        self.shared.store.file(file).is_some_and(|file| file.ready().is_ready(block))
+        self.shared.model.file(file).is_some_and(|file| file.ready().is_ready(block))
     }
 
     /// Plans `range` after the ranges that are already planned. Demands come first. Called by the agent.
@@ -307,7 +307,7 @@ impl Fetcher {
     /// Plans a whole file before other planned ranges. Returns the number of missing bytes. Called for an operator.
     pub fn plan_first(&self, file: FileId) -> u64 {
         self.shared.queue.plan_first(file);
-        self.shared.store.file(file).map_or(0, |file| file.layout().size() - file.ready().bytes())
+        self.shared.model.file(file).map_or(0, |file| file.layout().size() - file.ready().bytes())
     }
 
     /// Starts to fetch all other blocks, file by file. Called by the agent when the default order is planned.
@@ -323,7 +323,7 @@ impl Fetcher {
     /// Current progress of the load. Cheap; takes the queue's lock.
     #[must_use]
     pub fn progress(&self) -> Progress {
-        let files = self.shared.store.files();
+        let files = self.shared.model.files();
         Progress {
             bytes_total: files.iter().map(|file| file.layout().size()).sum(),
             bytes_ready: files.iter().map(|file| file.ready().bytes()).sum(),
@@ -355,11 +355,11 @@ impl Fetcher {
     /// State of each file.
     #[must_use]
     pub fn file_states(&self) -> Vec<FileState> {
-        let states = self.shared.queue.file_states().into_iter().zip(self.shared.store.files());
+        let states = self.shared.queue.file_states().into_iter().zip(self.shared.model.files());
         states.map(|(state, file)| if file.is_complete() { FileState::Complete } else { state }).collect()
     }
 
-    /// Called by the agent before the store evicts this complete file. Until [`Self::end_eviction`], nothing of the
+    /// Called by the agent before `ModelFiles` evicts this complete file. Until [`Self::end_eviction`], nothing of the
     /// file is fetched, and its readers wait.
     pub fn begin_eviction(&self, file: FileId) {
         self.shared.queue.begin_eviction(file);

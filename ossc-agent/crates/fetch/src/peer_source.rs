@@ -7,10 +7,10 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use super::block_checks::BlockChecks;
+use super::connection::RequestError;
 use super::context::{FetchContext, ShutdownPhase};
 use super::queue::AfterBlock;
 use super::scheduler::BlockPicker;
-use super::source::RequestError;
 use super::transfer::{Sender, Transfer, TransferError};
 use ossc_base::{BlockIndex, FileId, Priority};
 use ossc_modeldir::File;
@@ -90,8 +90,11 @@ pub(super) async fn fetch_from_peers(
                     trouble = ?error,
                     "cannot receive a block from a peer; trying the next source"
                 );
-                let cause =
-                    if let TransferError::Source(error) = &error { error.cause.downcast_ref() } else { None };
+                let cause = if let TransferError::Connection(error) = &error {
+                    error.cause.downcast_ref()
+                } else {
+                    None
+                };
                 // All other errors count as a truncated body.
                 fetch.received(body, Err(cause.unwrap_or(&truncated())));
                 transfer.restart_block();

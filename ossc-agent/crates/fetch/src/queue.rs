@@ -66,7 +66,7 @@ struct State {
 }
 
 impl State {
-    /// Schedules the blocks of a file that the store has invalidated.
+    /// Schedules the blocks of a file that `ModelFiles` has invalidated.
     fn add_missing(&mut self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
         let added = self.scheduler.add_missing(file, is_ready);
         if let Some(sources) = self.block_sources.get_mut(file.index()) {
@@ -134,7 +134,7 @@ impl Queue {
     }
 
     /// Calls `done` when every block of `range` is ready or one has failed. `priority` is Demand or Planned. `is_ready`
-    /// asks the store about a block.
+    /// asks `ModelFiles` about a block.
     pub(super) fn request(
         &self,
         file: FileId,
@@ -360,13 +360,13 @@ impl Queue {
         self.signal.notify_one();
     }
 
-    /// Called when the store has committed a block from the copy on a disk. Counts a block once, although two threads may
+    /// Called when `ModelFiles` has committed a block from the copy on a disk. Counts a block once, although two threads may
     /// copy it: one takes it from the queue, and another hedges it.
     pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.complete_block(file, block, true)
     }
 
-    /// Called when the store has committed a block that a connection fetched.
+    /// Called when `ModelFiles` has committed a block that a connection fetched.
     pub(super) fn block_ready(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.complete_block(file, block, false)
     }
@@ -424,7 +424,7 @@ impl Queue {
         run_callbacks(done, &Err(FetchError::new(Cause::ShuttingDown)));
     }
 
-    /// State of each block of a file. `is_ready` asks the store about a block.
+    /// State of each block of a file. `is_ready` asks `ModelFiles` about a block.
     pub(super) fn block_states(
         &self,
         file: FileId,
@@ -446,7 +446,7 @@ impl Queue {
         })
     }
 
-    /// State of each file, without those that are `Complete`, which the store knows.
+    /// State of each file, without those that are `Complete`, which `ModelFiles` knows.
     pub(super) fn file_states(&self) -> Vec<FileState> {
         self.state.with(|state| state.scheduler.file_states())
     }

@@ -31,7 +31,7 @@ pub(super) async fn watch(shared: Arc<FetchContext>, reader_timeout: Duration) {
         }
         let Some(deadline) = now.checked_sub(reader_timeout) else { continue };
         for (file, readers) in shared.queue.expire_readers(deadline, last_progress) {
-            let Some(file) = shared.store.file(file) else { continue };
+            let Some(file) = shared.model.file(file) else { continue };
             let failure = FetchError::new(Cause::Timeout {
                 key: file.object().key.clone(),
                 seconds: reader_timeout.as_secs(),

@@ -1,5 +1,5 @@
 //! Priority scheduler for blocks, which decides what to fetch next. It knows which blocks are missing or in flight, and
-//! has queues for three priorities. The store knows which blocks are ready. The scheduler does no I/O and reads no
+//! has queues for three priorities. `ModelFiles` knows which blocks are ready. The scheduler does no I/O and reads no
 //! clock: `queue` calls it under its lock and passes the time in.
 //!
 //! - Demand: ranges that held readers wait for, in two queues. Single ranges (a header, a tensor) go first, in order of
@@ -347,7 +347,7 @@ impl BlockScheduler {
         }
     }
 
-    /// State of each file, without those that are `Complete`, which the store knows.
+    /// State of each file, without those that are `Complete`, which `ModelFiles` knows.
     pub(super) fn file_states(&self) -> Vec<FileState> {
         self.files.iter().map(|file| file.state().clone()).collect()
     }

@@ -1,4 +1,4 @@
-//! Tests of the queue and the workers, with a scripted source and a real store.
+//! Tests of the queue and the workers, with a scripted source and real files.
 
 mod fake;
 mod in_memory;
@@ -18,7 +18,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 
 use self::fake::{Origin, Reply, Request, content, object};
-use super::source::RetryAction;
+use super::connection::RetryAction;
 use super::*;
 use ossc_base::{Backoff, BlockSize, ThrottleBackoff};
 
@@ -38,10 +38,10 @@ const FAST_RETRY: RetryPolicy = RetryPolicy {
     stall_timeout: Duration::from_secs(3600),
 };
 
-/// A fetcher over a store in a scratch directory.
+/// A fetcher over files in a scratch directory.
 struct Load {
     fetcher: Fetcher,
-    store: Arc<Store>,
+    model: Arc<ModelFiles>,
     origin: Arc<Origin>,
     events: UnboundedReceiver<Event>,
     /// Last field, so that the directory is removed after everything else.
@@ -52,14 +52,14 @@ impl Load {
     /// Starts `threads` threads with `connections` each, for files of these sizes.
     fn start(threads: u32, connections: u32, sizes: &[u64], origin: Arc<Origin>) -> Self {
         let dir = TempDir::new().unwrap();
-        let store = open_store(dir.path(), sizes);
-        let mut load = Self::start_on(store, threads, connections, origin, FAST_RETRY);
+        let model = open_store(dir.path(), sizes);
+        let mut load = Self::start_on(model, threads, connections, origin, FAST_RETRY);
         load.dir = Some(dir);
         load
     }
 
     fn start_on(
-        store: Arc<Store>,
+        model: Arc<ModelFiles>,
         threads: u32,
         connections: u32,
         origin: Arc<Origin>,
@@ -77,8 +77,8 @@ impl Load {
             Arc::new(move |_| origin.connect())
         };
         let fetcher =
-            Fetcher::start_with(&config, Arc::clone(&store), &connect, retry, None, sender).unwrap();
-        Self { fetcher, store, origin, events, dir: None }
+            Fetcher::start_with(&config, Arc::clone(&model), &connect, retry, None, sender).unwrap();
+        Self { fetcher, model, origin, events, dir: None }
     }
 
     /// Demands a range. The result arrives on the channel.
@@ -97,7 +97,7 @@ impl Load {
     }
 
     fn check_bytes(&self, file: u32, range: ByteRange) {
-        let file = self.store.file(FileId(file)).unwrap();
+        let file = self.model.file(FileId(file)).unwrap();
         let mut expected = vec![0; usize::try_from(range.len()).unwrap()];
         content(&file.object().key, range.start(), &mut expected);
         let mut found = vec![0; expected.len()];
@@ -118,11 +118,11 @@ impl Drop for Load {
     }
 }
 
-fn open_store(dir: &Path, sizes: &[u64]) -> Arc<Store> {
+fn open_store(dir: &Path, sizes: &[u64]) -> Arc<ModelFiles> {
     let objects = (0..).zip(sizes).map(|(number, size)| object(&format!("part-{number}"), *size)).collect();
     let config =
         ossc_modeldir::Config { model_dir: dir.join("model"), block_size: Some(BlockSize::MIN_AUTOMATIC) };
-    Arc::new(Store::open(&config, objects).unwrap())
+    Arc::new(ModelFiles::open(&config, objects).unwrap())
 }
 
 /// A held response, and the sender that releases it.
@@ -163,7 +163,7 @@ fn sixteen_readers_and_the_background_fetch_each_block_once() {
         load.check_bytes(file, range);
     }
     let mut complete: Vec<u32> = Vec::new();
-    let expected = load.store.files().iter().filter(|file| !file.is_complete()).count();
+    let expected = load.model.files().iter().filter(|file| !file.is_complete()).count();
     while complete.len() < expected {
         match load.event() {
             Event::Complete(file) => complete.push(file.0),
@@ -171,7 +171,7 @@ fn sixteen_readers_and_the_background_fetch_each_block_once() {
             Event::Failed(file, failure) => panic!("{file:?}: {failure}"),
         }
     }
-    for file in load.store.files() {
+    for file in load.model.files() {
         assert!(file.is_complete());
         load.check_bytes(file.id().0, ByteRange::new(0, file.object().size));
         let key = &file.object().key;
@@ -346,11 +346,11 @@ impl Drop for SmallDisk {
 #[test]
 fn a_full_disk_fails_the_reader_and_a_later_read_tries_again() {
     let disk = SmallDisk::new(8 * BLOCK, "never");
-    let store = open_store(disk.0.path(), &[BLOCK]);
+    let model = open_store(disk.0.path(), &[BLOCK]);
     let filler = disk.0.path().join("filler");
     let full = std::fs::write(&filler, vec![1; 9 << 21]).unwrap_err();
     assert_eq!(full.raw_os_error(), Some(Errno::ENOSPC as i32));
-    let load = Load::start_on(store, 1, 1, Origin::new(1 << 20, plain), FAST_RETRY);
+    let load = Load::start_on(model, 1, 1, Origin::new(1 << 20, plain), FAST_RETRY);
     assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Err(Errno::EIO));
     assert_eq!(load.origin.requests().len(), 1);
     std::fs::remove_file(&filler).unwrap();
@@ -396,13 +396,13 @@ fn drain_aborts_requests_at_the_deadline() {
 #[test]
 fn full_file_is_finalized_at_start() {
     let dir = TempDir::new().unwrap();
-    let store = open_store(dir.path(), &[BLOCK]);
-    let file = store.file(FileId(0)).unwrap();
+    let model = open_store(dir.path(), &[BLOCK]);
+    let file = model.file(FileId(0)).unwrap();
     let mut bytes = vec![0; 2 << 20];
     content("part-0", 0, &mut bytes);
     file.write_at(0, &bytes).unwrap();
     file.commit(ossc_base::BlockIndex(0), crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Xz, &bytes));
-    let mut load = Load::start_on(Arc::clone(&store), 1, 1, Origin::new(1, plain), FAST_RETRY);
+    let mut load = Load::start_on(Arc::clone(&model), 1, 1, Origin::new(1, plain), FAST_RETRY);
     assert!(matches!(load.event(), Event::Complete(FileId(0))));
     assert!(load.origin.requests().is_empty());
 }
@@ -422,5 +422,5 @@ fn a_plan_can_be_waited_for() {
     load.fetcher.plan_then(FileId(0), ByteRange::new(0, 2 * BLOCK), done);
     assert!(receiver.recv().unwrap());
     load.check_bytes(0, ByteRange::new(0, 2 * BLOCK));
-    assert!(!load.store.file(FileId(0)).unwrap().ready().is_full());
+    assert!(!load.model.file(FileId(0)).unwrap().ready().is_full());
 }

@@ -16,13 +16,13 @@ pub(super) use self::error::TransferError;
 use self::error::{LostBytes, ShortBody};
 use super::block_checks::BlockChecks;
 use super::buffers::{CHUNK_SIZE, Chunks, MIN_CHUNK_SIZE};
+use super::connection::{Body, Connection, RequestError, RetryAction};
 use super::connections::RequestMeter;
 use super::context::FetchContext;
 use super::file_sink::FileSink;
 use super::nic_balancer::RxSnapshot;
 use super::queue::AfterBlock;
 use super::request_size::{ENDGAME, SLOW_NIC};
-use super::source::{Body, RequestError, RetryAction, Source};
 use super::stall_detector::{Timeout, WaitKind};
 use super::write_slots::WritePermit;
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout, error_chain};
@@ -124,7 +124,7 @@ impl<'a> Transfer<'a> {
     /// `Break` if the file has failed, was evicted or lost bytes, or if the load is shutting down.
     pub(super) async fn fetch(
         &mut self,
-        source: &mut impl Source,
+        source: &mut impl Connection,
         nic: usize,
         is_new_connection: bool,
     ) -> Result<AfterBlock, TransferError> {

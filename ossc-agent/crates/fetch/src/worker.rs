@@ -17,6 +17,7 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
 use super::Event;
+use super::connection::{Connection, RequestError, RetryAction};
 use super::connections::Role;
 use super::context::{FetchContext, ShutdownPhase};
 use super::error::{Cause, FetchError};
@@ -25,7 +26,6 @@ use super::peer_source::{PeerFetch, fetch_from_peers};
 use super::queue::Work;
 use super::request_size::RequestSizer;
 use super::retry::Retry;
-use super::source::{RequestError, RetryAction, Source};
 use super::transfer::{Transfer, TransferError};
 use ossc_base::{ByteRange, Extent, FileId, Priority, error_chain};
 use ossc_flow::ConnectionController;
@@ -45,7 +45,7 @@ const TICK: Duration = Duration::from_millis(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates a connection through the NIC of this number.
-pub(super) type Connector<S> = Arc<dyn Fn(usize) -> S + Send + Sync>;
+pub(super) type Connector<C> = Arc<dyn Fn(usize) -> C + Send + Sync>;
 
 /// A request that stalled several times in a row, each time on a new connection.
 #[derive(Debug, thiserror::Error)]
@@ -60,10 +60,10 @@ pub(super) struct Position {
 }
 
 /// One connection's task.
-pub(super) struct Worker<S> {
+pub(super) struct Worker<C> {
     shared: Arc<FetchContext>,
-    source: S,
-    connector: Connector<S>,
+    source: C,
+    connector: Connector<C>,
     /// Number of the NIC that the source uses.
     nic: usize,
     /// Nothing was received from the source yet, so it may have to connect first.
@@ -80,10 +80,10 @@ pub(super) struct Worker<S> {
     verifications: JoinSet<()>,
 }
 
-impl<S: Source + 'static> Worker<S> {
+impl<C: Connection + 'static> Worker<C> {
     pub(super) fn new(
         shared: Arc<FetchContext>,
-        connector: Connector<S>,
+        connector: Connector<C>,
         Position { nth, thread, threads }: Position,
         phase: watch::Receiver<ShutdownPhase>,
     ) -> Self {
@@ -149,7 +149,7 @@ impl<S: Source + 'static> Worker<S> {
             let slot = || (self.thread % write_slots.parallel_files()) as usize;
             if is_active {
                 let block =
-                    self.shared.store.files().first().map_or(0, |file| file.layout().block_size().bytes());
+                    self.shared.model.files().first().map_or(0, |file| file.layout().block_size().bytes());
                 let bytes = connections
                     .with(|path| self.request_sizer.next_request_bytes(path, block, fastrand::f64()));
                 tokio::select! {
@@ -188,7 +188,7 @@ impl<S: Source + 'static> Worker<S> {
                     tokio::time::sleep(TICK).await;
                     waited += began.elapsed().min(2 * TICK);
                 }
-                let files = shared.store.files();
+                let files = shared.model.files();
                 let size =
                     files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
                 shared.connections.with(|path| path.on_late_first_response(size));
@@ -207,7 +207,7 @@ impl<S: Source + 'static> Worker<S> {
     /// Fetches an extent, or fails its first missing block after all retries.
     async fn fetch(&mut self, extent: Extent, priority: Priority) {
         let shared = Arc::clone(&self.shared);
-        let Some(file) = shared.store.file(extent.file) else { return };
+        let Some(file) = shared.model.file(extent.file) else { return };
         let last_part =
             shared.last_part_bytes(file).and_then(|bytes| shared.queue.split_last(&extent, bytes));
         if let Some(part) = last_part {
@@ -252,7 +252,7 @@ impl<S: Source + 'static> Worker<S> {
             let error = match result {
                 Ok(_) => return,
                 Err(TransferError::Preempted) => return self.connect(self.nic),
-                Err(TransferError::Source(error)) => error,
+                Err(TransferError::Connection(error)) => error,
                 Err(TransferError::Moved { nic }) => {
                     let (object, range) = (&file.object().key, transfer.failed_range());
                     tracing::debug!(

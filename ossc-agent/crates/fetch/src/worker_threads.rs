@@ -16,10 +16,10 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet, spawn_local};
 
 use super::StartError;
+use super::connection::Connection;
 use super::context::{FetchContext, ShutdownPhase};
 use super::queue::Queue;
 use super::reader_timeout;
-use super::source::Source;
 use super::worker::{Connector, Position, Worker};
 use ossc_base::lock;
 use ossc_sys::privileges;
@@ -37,9 +37,9 @@ struct ThreadHandles {
 }
 
 impl WorkerThreads {
-    pub(super) fn start<S: Source + 'static>(
+    pub(super) fn start<C: Connection + 'static>(
         shared: &Arc<FetchContext>,
-        connector: &Connector<S>,
+        connector: &Connector<C>,
         threads: u32,
     ) -> Result<Self, StartError> {
         let (phase, _) = watch::channel(ShutdownPhase::Running);
@@ -109,18 +109,18 @@ impl Drop for WorkerThreads {
 }
 
 /// State of one thread.
-struct WorkerThread<S> {
+struct WorkerThread<C> {
     number: u32,
     /// Number of all threads but that of the reserved connections, which is the last one.
     threads: u32,
     shared: Arc<FetchContext>,
-    connector: Connector<S>,
+    connector: Connector<C>,
     phase: watch::Receiver<ShutdownPhase>,
     /// Dropped when the thread ends.
     _alive: Sender<()>,
 }
 
-impl<S: Source + 'static> WorkerThread<S> {
+impl<C: Connection + 'static> WorkerThread<C> {
     fn run(self, runtime: &Runtime) {
         LocalSet::new().block_on(runtime, async {
             // In a task of its own, so that it is polled when a connection ends, and not whenever bytes arrive.

@@ -1,4 +1,4 @@
-//! Settings of the store.
+//! Settings of `ModelFiles`.
 
 use std::path::PathBuf;
 

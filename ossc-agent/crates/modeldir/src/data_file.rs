@@ -1,7 +1,7 @@
 //! A model file that is filled block by block. Fetched bytes are written to it, blocks are committed, and the complete
 //! file is finalized.
 //!
-//! Workers of `fetch` write and commit from many threads, the gate reads the ready map, and `Store` publishes, persists
+//! Workers of `fetch` write and commit from many threads, the gate reads the ready map, and `ModelFiles` publishes, persists
 //! and hides the file. The descriptor is opened when the file is created, before any fanotify mark exists, so that the
 //! agent's own gate never holds an operation of this module. After a failed write the block is not ready, and `fetch`
 //! fetches it again or gives up; nothing is retried here.
@@ -172,7 +172,7 @@ impl File {
         file
     }
 
-    /// Index of the file in `Store::files`.
+    /// Index of the file in `ModelFiles::files`.
     #[must_use]
     pub fn id(&self) -> FileId {
         self.id
@@ -190,7 +190,7 @@ impl File {
         self.layout
     }
 
-    /// The visible path, absolute. The file has it from `Store::publish` on.
+    /// The visible path, absolute. The file has it from `ModelFiles::publish` on.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -1,4 +1,4 @@
-//! Errors of the store, with messages that tell an operator what to do.
+//! Errors of `ModelFiles`, with messages that tell an operator what to do.
 //!
 //! Names and paths are printed quoted and escaped, because object keys are untrusted input. No message repeats its
 //! source; callers print the chain.
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use ossc_base::{ByteSize, InvalidObjectName};
 
-/// An error of the store.
+/// An error of `ModelFiles`.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum Error {
@@ -27,7 +27,7 @@ pub enum Error {
     /// An object has more bytes than a file can have.
     #[error("object {key:?} is too large for a file: {size} bytes; leave it out (--exclude)")]
     TooLarge { key: String, size: u64 },
-    /// The store does not support the file system.
+    /// `ModelFiles` does not support the file system.
     #[error(
         "model directory {path:?} is on {found}, which ossc does not support; \
          use a directory on ext4, xfs, btrfs or tmpfs"

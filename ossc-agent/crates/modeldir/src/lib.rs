@@ -1,7 +1,7 @@
 //! Stores the model files in `MODEL_DIR` and tracks which blocks are ready. The map of ready blocks is kept in memory
 //! and on disk.
 //!
-//! `Store::open` creates the objects as hidden files of full size, or resumes the files of an earlier run. The agent
+//! `ModelFiles::open` creates the objects as hidden files of full size, or resumes the files of an earlier run. The agent
 //! has the gate mark the files and then publishes them. Workers write and commit blocks, the gate queries the ready
 //! map, and a complete file is finalized: its checksum is compared with that of the object. `persist`, called from time
 //! to time, and `close`, called at the end, save to disk what the next run needs. Between these calls a journal records
@@ -120,7 +120,7 @@ pub fn is_locked(model_dir: &Path) -> bool {
 
 /// All files of one load. Keeps the model directory locked.
 #[derive(Debug)]
-pub struct Store {
+pub struct ModelFiles {
     files: Vec<Arc<File>>,
     report: OpenReport,
     /// Holds the lock, even if the load has no files.
@@ -135,7 +135,7 @@ pub struct Store {
     owner: Option<Owner>,
 }
 
-impl Store {
+impl ModelFiles {
     /// Checks names and space, then creates hidden files or resumes those of an earlier run. Complete files of an
     /// earlier run are ready at once, under their visible names. Blocks, for long if files must be compared by
     /// checksum. A failure is rolled back.

@@ -64,7 +64,7 @@ pub fn check_mount(path: &Path) -> Result<(), Error> {
 
 impl ModelDir {
     /// Opens the directory, unless `root` is already that, and creates it if it does not exist. Unless it is for a
-    /// download, whose readers need no gate, rejects file systems that the store does not support.
+    /// download, whose readers need no gate, rejects file systems that `ModelFiles` does not support.
     pub(super) fn open(
         path: &Path,
         root: Option<File>,

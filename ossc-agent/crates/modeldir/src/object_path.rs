@@ -13,7 +13,7 @@ use super::error::Error;
 use ossc_base::text::hex;
 use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
 
-/// Directory below the model directory where the store keeps its state, and the prefix that no object
+/// Directory below the model directory where `ModelFiles` keeps its state, and the prefix that no object
 /// name may have.
 pub const STATE_DIR: &str = ".ossc";
 /// Longest path with its final NUL (PATH_MAX, limits.h).

@@ -1,8 +1,8 @@
-//! Implements `Store::open`: creates or resumes the files of a listing, all or nothing.
+//! Implements `ModelFiles::open`: creates or resumes the files of a listing, all or nothing.
 //!
 //! The order matters. First all names are checked. Then incomplete files that an earlier run left visible are hidden,
 //! even if a later step fails. Then obstacles and free space are checked. Only then are files created or removed, and a
-//! failure undoes that. New files are hidden: the gate marks them, and `Store::publish` gives them their names.
+//! failure undoes that. New files are hidden: the gate marks them, and `ModelFiles::publish` gives them their names.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -30,7 +30,7 @@ use super::rollback::Rollback;
 use super::space::SpaceNeeded;
 use super::start_plan::{self, PlanOptions, StartPlan};
 use super::state_dir::{self, Records, StateDir};
-use super::{Store, foreign_files, model_link, reclaim};
+use super::{ModelFiles, foreign_files, model_link, reclaim};
 use ossc_base::{BlockSize, FileId, Object};
 use ossc_sys::pages::page_size;
 
@@ -44,7 +44,7 @@ pub struct StartOptions {
     /// The open model directory, if another user can change where its path leads.
     pub directory: Option<std::fs::File>,
     /// Data files whose readers a keeper has held since an agent died. Those that can be resumed keep their visible
-    /// names and are used through these descriptors, which were opened before any fanotify mark; `Store::files` shows
+    /// names and are used through these descriptors, which were opened before any fanotify mark; `ModelFiles::files` shows
     /// which were used.
     pub inherited: Vec<OwnedFd>,
     /// Leaves edited files as they are, outside of the load.
@@ -66,7 +66,7 @@ pub struct StartOptions {
     pub is_staging: bool,
     /// For a download that lacks descriptors: this number of files stay open, the largest. `None` = all.
     pub descriptors: Option<usize>,
-    /// The user for whom root loads ([`Store::give_to_owner`]).
+    /// The user for whom root loads ([`ModelFiles::give_to_owner`]).
     pub owner: Option<Owner>,
     /// Model directories with other versions from the same source, whose equal files are copied.
     pub other_copies: Vec<PathBuf>,
@@ -80,7 +80,7 @@ pub(super) fn open(
     objects: Vec<Object>,
     start: StartOptions,
     boot_id: &str,
-) -> Result<Store, Error> {
+) -> Result<ModelFiles, Error> {
     let StartOptions {
         directory,
         inherited,
@@ -229,7 +229,7 @@ pub(super) fn open(
         undo_steps: rollback.into_steps(),
         is_rolled_back: false,
     });
-    Ok(Store {
+    Ok(ModelFiles {
         files,
         report,
         directories,

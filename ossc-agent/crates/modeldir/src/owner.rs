@@ -10,7 +10,7 @@ use nix::fcntl::AtFlags;
 use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, fchownat};
 
-use super::Store;
+use super::ModelFiles;
 use super::error::Error;
 use super::model_dir::path_only_flags;
 use super::object_path::ObjectPath;
@@ -38,7 +38,7 @@ impl Owner {
     }
 }
 
-impl Store {
+impl ModelFiles {
     /// Gives the files, their directories and the state to [`StartOptions::owner`](crate::StartOptions::owner), if the model directory
     /// is this user's. No reader may be waiting any more. The next agent takes the state over again.
     pub fn give_to_owner(&self) -> Result<(), Error> {

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
-use super::Store;
+use super::ModelFiles;
 use super::error::Error;
 use super::file_role::FileRole;
 use super::placeholder;
@@ -35,7 +35,7 @@ impl std::fmt::Debug for PendingStart {
     }
 }
 
-impl Store {
+impl ModelFiles {
     /// Makes the files of the model visible, and hides all other files that agents made. The caller has marked each
     /// incomplete file for the gate. After an error the caller has to call `roll_back`.
     pub fn publish_all(&self) -> Result<(), Error> {

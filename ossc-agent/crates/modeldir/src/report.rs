@@ -1,4 +1,4 @@
-//! What `Store::open` found and did, for the agent to log.
+//! What `ModelFiles::open` found and did, for the agent to log.
 
 use super::recover::FilePlan;
 use ossc_base::Object;

@@ -1,4 +1,4 @@
-//! Undoes the steps of a failed `Store::open`, newest first.
+//! Undoes the steps of a failed `ModelFiles::open`, newest first.
 
 use std::io;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::linkat;
 
-use super::Store;
+use super::ModelFiles;
 use super::error::Error;
 use super::model_dir::ModelDir;
 use super::ready_file::{Identity, ReadyRecord};
@@ -115,7 +115,7 @@ impl FileRecord {
 #[derive(Debug)]
 pub struct Staging(Arc<Directories>);
 
-impl Store {
+impl ModelFiles {
     /// The model directory of a load that has ended.
     #[must_use]
     pub fn staging(&self) -> Staging {

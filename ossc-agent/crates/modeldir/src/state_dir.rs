@@ -1,4 +1,4 @@
-//! State directory `MODEL_DIR/.ossc`, which keeps the store's state between runs. A lock reserves it for one store
+//! State directory `MODEL_DIR/.ossc`, which keeps a load's state between runs. A lock reserves it for one load
 //! (`lock`).
 //!
 //! `ready/` has one ready file for each object, and a journal while the object is incomplete. `incoming/` has the data

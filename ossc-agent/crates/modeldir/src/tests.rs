@@ -1,4 +1,4 @@
-//! Tests of the store through its public interface. They run on a disk file system (that of the test binary), on loop
+//! Tests of `ModelFiles` through its public interface. They run on a disk file system (that of the test binary), on loop
 //! devices and on tmpfs, and need root.
 
 mod comparison;

@@ -21,7 +21,7 @@ use super::scheduler::PeerScheduler;
 use super::upload_slots::UploadSlots;
 use super::{BlockProvider, OrderExchange, lock, membership, protocol, smart_ban};
 use ossc_base::{BlockIndex, FileId};
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_origin::AuditLog;
 
 pub(super) struct PeerContext {
@@ -49,7 +49,7 @@ pub(super) struct PeerContext {
     pub(super) test_hooks: TestHooks,
     /// Hashes from the manifest, by file and block; None without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
-    pub(super) store: Arc<Store>,
+    pub(super) store: Arc<ModelFiles>,
     pub(super) pool: Arc<ConnectionPool>,
     /// Audit log, with a line for each request to a peer.
     pub(super) audit: Option<AuditLog>,

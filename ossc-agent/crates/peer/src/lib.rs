@@ -68,7 +68,7 @@ use self::refusal::RefusalLog;
 use self::scheduler::PeerScheduler;
 use self::upload_slots::UploadSlots;
 use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_origin::AuditLog;
 use ossc_sys::privileges;
 
@@ -125,7 +125,7 @@ impl Peers {
     pub fn start(
         config: &Config,
         buckets: &[String],
-        store: Arc<Store>,
+        store: Arc<ModelFiles>,
         peer_slots: u32,
         audit: Option<AuditLog>,
     ) -> Result<Self, Error> {
@@ -373,7 +373,7 @@ impl Drop for PeerRuntime {
 fn expected_hashes(
     files: &ManifestFiles,
     bucket: &str,
-    store: &Store,
+    store: &ModelFiles,
 ) -> Result<Vec<Vec<blake3::Hash>>, Error> {
     let manifest = Manifest::read_and_verify(&files.manifest, &files.public_key)?;
     let blocks = |file: &ossc_modeldir::File| {

@@ -222,7 +222,7 @@ fn select_files<'a>(
         let text = "The path is not UTF-8, but the names of all objects are.".to_owned();
         return Err((StatusCode::BAD_REQUEST, text));
     };
-    let files = state.view.components().store.files().iter();
+    let files = state.view.components().model.files().iter();
     let files: Vec<_> = files.filter(|file| is_at_or_below(&file.object().name, path)).collect();
     if files.is_empty() {
         let text = format!("The model has no file or directory '{}'.", escape_control(path));

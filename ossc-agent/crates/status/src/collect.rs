@@ -18,7 +18,7 @@ use super::{as_f64, as_u64};
 use ossc_base::text::printable;
 use ossc_base::{BlockIndex, FileId, Layout, lock};
 use ossc_fetch::{BlockState, ConnectionStats, Fetcher, FileCounts, FileState, PriorityStats};
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_peer::{PeerStats, PeerSummary, Peers};
 use ossc_sys::kernel_lock::LockState;
 use ossc_sys::procfs;
@@ -54,7 +54,7 @@ pub struct LoadInfo {
 #[derive(Debug)]
 pub struct LoadComponents {
     /// Files and their contents.
-    pub store: Arc<Store>,
+    pub model: Arc<ModelFiles>,
     /// Blocks in progress.
     pub fetcher: Fetcher,
     /// Requests to the store.
@@ -202,9 +202,9 @@ impl StatusCollector {
 
     /// The status at this moment. The files and the history take longest, and are only included if `is_whole`.
     pub(super) fn snapshot(&self, is_whole: bool) -> Snapshot {
-        let LoadComponents { store, fetcher, .. } = &self.components;
+        let LoadComponents { model, fetcher, .. } = &self.components;
         let (progress, network) = (fetcher.progress(), fetcher.connection_stats());
-        let files = store.files();
+        let files = model.files();
         let states = fetcher.file_states();
         let file_counts = FileCounts::of(&states);
         let evicted_files =
@@ -251,7 +251,7 @@ impl StatusCollector {
             files_unverified: files.iter().filter(|file| file.is_unverified()).count() as u64,
             files_total: files.len() as u64,
             displaced: if is_whole { displaced(files) } else { Vec::new() },
-            others: if is_whole { store.foreign_files() } else { Vec::new() },
+            others: if is_whole { model.foreign_files() } else { Vec::new() },
             eviction: self.eviction_stats(),
             warming: self.warming.get().map(|numbers| warming(&numbers.progress())),
             eta_seconds: eta(missing, speed, is_complete),
@@ -333,7 +333,7 @@ impl StatusCollector {
         let (counts, now) = (self.gate().snapshot(), Instant::now());
         let waiting = self.gate().waiting(MAX_LISTED);
         let name = |id: FileId| {
-            self.components.store.file(id).map_or_else(String::new, |file| file.object().name.clone())
+            self.components.model.file(id).map_or_else(String::new, |file| file.object().name.clone())
         };
         let seconds = |at: Instant| now.saturating_duration_since(at).as_secs_f64();
         let positions = self.components.positions.all();
@@ -367,7 +367,7 @@ impl StatusCollector {
     }
 
     fn files(&self) -> Vec<FileStatus> {
-        let LoadComponents { store, fetcher, .. } = &self.components;
+        let LoadComponents { model, fetcher, .. } = &self.components;
         let waiting = self.gate().waiting(MAX_LISTED);
         let view = |(file, state): (&Arc<ossc_modeldir::File>, FileState)| {
             let layout = file.layout();
@@ -392,7 +392,7 @@ impl StatusCollector {
                 blocks: run_length_encode(&blocks),
             }
         };
-        store.files().iter().zip(fetcher.file_states()).take(MAX_FILES).map(view).collect()
+        model.files().iter().zip(fetcher.file_states()).take(MAX_FILES).map(view).collect()
     }
 }
 

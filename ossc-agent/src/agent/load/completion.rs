@@ -8,8 +8,8 @@ use super::Load;
 use crate::agent::Outcome;
 use crate::agent::copy::DiskCopy;
 use crate::agent::load_parts::LoadParts;
-use crate::load::{count_unverified, unverified_note};
 use ossc_base::{ByteSize, millis};
+use ossc_load::{count_unverified, unverified_note};
 use ossc_peer::Peers;
 
 impl Load<'_> {
@@ -34,8 +34,8 @@ impl Load<'_> {
 
     /// Whether readers need the agent for files that are evicted, or that are incomplete and can be loaded.
     pub(super) fn is_awaited(&self) -> bool {
-        let LoadParts { store, pending, .. } = &self.parts;
-        store.files().iter().any(|file| !file.is_complete()) && pending.completion_error().is_none()
+        let LoadParts { model, pending, .. } = &self.parts;
+        model.files().iter().any(|file| !file.is_complete()) && pending.completion_error().is_none()
     }
 
     pub(super) fn is_copied(&self) -> bool {
@@ -60,7 +60,7 @@ impl Load<'_> {
         }
         if self.complete_at.is_none() {
             self.complete_at = Some(Instant::now());
-            self.missing_shards = self.parts.shards.run(Some(&self.parts.store)).err();
+            self.missing_shards = self.parts.shards.run(Some(&self.parts.model)).err().map(Into::into);
             if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.is_download()) {
                 tracing::warn!(event = "shards_missing", "{error}");
             }
@@ -68,7 +68,7 @@ impl Load<'_> {
         let progress = self.progress();
         self.reporter.update(&progress);
         self.reporter.finish();
-        let unverified = count_unverified(&self.parts.store);
+        let unverified = count_unverified(&self.parts.model);
         tracing::info!(
             event = "load_completed",
             files = progress.files.total,

@@ -24,7 +24,7 @@ impl Load<'_> {
         self.evictor.finish().await;
         self.reporter.finish();
         self.parts.peers.iter().for_each(Peers::drain);
-        self.parts.store.cancel_sync();
+        self.parts.model.cancel_sync();
         self.checkpointer.wait().await;
         self.save_progress();
         self.save_final_order().await;
@@ -39,7 +39,7 @@ impl Load<'_> {
     /// stay visible, and the keeper holds the readers until the next agent takes them over. That needs a
     /// keeper that outlives the agent: the last holder fails its readers in either mode.
     pub(super) async fn shut_down(mut self) -> Result<(), Error> {
-        let is_incomplete = self.parts.store.files().iter().any(|file| file.lacks_bytes());
+        let is_incomplete = self.parts.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over = self.shutdown_mode == ShutdownMode::HandOver && is_incomplete;
         if !is_handed_over {
             self.fail_readers();
@@ -50,7 +50,7 @@ impl Load<'_> {
             self.parts.protection.iter().for_each(|protection| protection.gate().keep_on_failure());
         }
         if !self.config.sync_at_exit {
-            self.parts.store.cancel_sync();
+            self.parts.model.cancel_sync();
         }
         self.end_spans(&self.progress());
         drop(self.copy.take());
@@ -67,12 +67,12 @@ impl Load<'_> {
             );
         }
         let incomplete = self.progress().files.incomplete();
-        if !(is_handed_over && self.hand_over().await) {
+        if !(is_handed_over && self.hand_over_readers().await) {
             let protection = self.parts.protection.take();
             self.release_readers(protection)?;
             self.finish_peers().await;
-            let saved = self.parts.store.persist();
-            self.parts.destination.finish(Some(&self.parts.store));
+            let saved = self.parts.model.persist();
+            self.parts.destination.finish(Some(&self.parts.model));
             saved?;
         }
         self.save_final_order().await;
@@ -88,7 +88,7 @@ impl Load<'_> {
     }
 
     /// Leaves the readers to the keeper. Returns false if the agent has become the last holder while it drained.
-    async fn hand_over(&mut self) -> bool {
+    async fn hand_over_readers(&mut self) -> bool {
         self.finish_peers().await;
         self.save_progress();
         let shutdown = Shutdown::detect();
@@ -100,7 +100,7 @@ impl Load<'_> {
         let is_later = shutdown == Shutdown::Container;
         let deadline = if is_later { restart_deadline.max(takeover_deadline) } else { restart_deadline };
         if let Some(protection) = self.parts.protection.take() {
-            protection.hand_over(&self.parts.store, deadline);
+            protection.hand_over_readers(&self.parts.model, deadline);
         }
         true
     }
@@ -115,8 +115,8 @@ impl Load<'_> {
 
     /// See [`ReaderProtection::is_last_holder`].
     pub(super) fn is_last_holder(&mut self, shutdown: Shutdown) -> bool {
-        let LoadParts { protection, store, .. } = &mut self.parts;
-        protection.as_mut().is_some_and(|protection| protection.is_last_holder(store, shutdown))
+        let LoadParts { protection, model, .. } = &mut self.parts;
+        protection.as_mut().is_some_and(|protection| protection.is_last_holder(model, shutdown))
     }
 
     /// Returns whether the agent is the last holder.
@@ -130,7 +130,7 @@ impl Load<'_> {
 
     /// Hides incomplete files, then fails their readers, those that wait and all later ones.
     fn fail_readers(&self) {
-        if let Err(error) = self.parts.store.hide_incomplete() {
+        if let Err(error) = self.parts.model.hide_incomplete() {
             tracing::warn!(event = "incomplete_hide_failed", %error, "cannot hide incomplete files; trying again");
         }
         self.parts.protection.iter().for_each(|protection| protection.gate().stop());
@@ -139,17 +139,17 @@ impl Load<'_> {
     /// Ends gate and keeper. Files that became complete since `fail_readers` become visible again. If incomplete files
     /// cannot be hidden, the keeper keeps failing their readers.
     fn release_readers(&self, protection: Option<ReaderProtection>) -> Result<(), Error> {
-        let store = &self.parts.store;
+        let model = &self.parts.model;
         // Some were evicted since.
-        store.hide_incomplete()?;
+        model.hide_incomplete()?;
         let is_completed = |file: &&Arc<File>| file.is_complete() && !file.path().exists();
-        let completed: Vec<_> = store.files().iter().filter(is_completed).collect();
+        let completed: Vec<_> = model.files().iter().filter(is_completed).collect();
         if let Some(protection) = protection {
-            protection.shut_down(store);
+            protection.shut_down(model);
         }
-        completed.iter().try_for_each(|file| store.publish(file.id()))?;
-        if store.files().iter().all(|file| file.is_complete()) {
-            store.create_link();
+        completed.iter().try_for_each(|file| model.publish(file.id()))?;
+        if model.files().iter().all(|file| file.is_complete()) {
+            model.create_link();
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl Load<'_> {
 
     /// Unsaved progress is fetched again, so readers need not fail.
     fn save_progress(&self) {
-        if let Err(error) = self.parts.store.persist() {
+        if let Err(error) = self.parts.model.persist() {
             tracing::warn!(
                 event = "progress_save_failed",
                 %error,

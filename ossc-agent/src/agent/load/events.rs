@@ -69,7 +69,7 @@ impl Load<'_> {
 
     pub(super) fn on_fetch(&mut self, event: Event) {
         if let Event::Failed(id, failure) = &event {
-            if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.store.file(*id)) {
+            if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.model.file(*id)) {
                 protection.gate().fail(&**file, failure.errno());
             }
             if failure.is_changed() && self.config.on_change == OnChange::Restart {
@@ -89,7 +89,7 @@ impl Load<'_> {
         self.record_file_span(&file);
         if self.is_complete() {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.
-            self.place_files(Arc::clone(&self.parts.store).files());
+            self.place_files(Arc::clone(&self.parts.model).files());
         }
         self.check_completion();
     }
@@ -97,7 +97,7 @@ impl Load<'_> {
     /// Fails the readers of files that are not the listed objects, and schedules the restart that they need.
     fn check_comparison(&mut self) {
         for (id, error) in self.parts.comparison.take_failed() {
-            if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.store.file(id)) {
+            if let (Some(protection), Some(file)) = (&self.parts.protection, self.parts.model.file(id)) {
                 protection.gate().fail(&**file, Errno::EIO);
             }
             if let Some(error) = error {
@@ -125,10 +125,10 @@ impl Load<'_> {
 
     /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
     pub(super) fn evict_next(&mut self) {
-        let LoadParts { store, destination, fetcher, learner, protection, .. } = &mut self.parts;
+        let LoadParts { model, destination, fetcher, learner, protection, .. } = &mut self.parts;
         self.evictor.start_next(fetcher, |file| {
             if protection.is_none() {
-                let started = ReaderProtection::start(self.config, store, fetcher, learner, None)?;
+                let started = ReaderProtection::start(self.config, model, fetcher, learner, None)?;
                 started.show(&self.view);
                 *protection = Some(started);
             }
@@ -139,8 +139,8 @@ impl Load<'_> {
 
     /// Starts a new keeper. After a failure, the loop calls this again at `next_keeper_at`.
     pub(super) fn replace_keeper(&mut self) {
-        let LoadParts { protection, store, .. } = &mut self.parts;
-        if protection.as_mut().is_some_and(|protection| !protection.replace_keeper(store)) {
+        let LoadParts { protection, model, .. } = &mut self.parts;
+        if protection.as_mut().is_some_and(|protection| !protection.replace_keeper(model)) {
             self.next_keeper_at = Some(Instant::now() + KEEPER_RETRY);
         }
         self.fail_readers_before_command_ends();
@@ -163,7 +163,7 @@ impl Load<'_> {
 
     /// Schedules a restart of the agent, because the object of this file changed in the object store.
     fn schedule_restart(&mut self, id: FileId) {
-        let file = self.parts.store.file(id).map(|file| file.object().name.clone()).unwrap_or_default();
+        let file = self.parts.model.file(id).map(|file| file.object().name.clone()).unwrap_or_default();
         tracing::warn!(
             event = "object_changed",
             file,

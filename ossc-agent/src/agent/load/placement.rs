@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Load;
-use crate::agent::Error;
-use crate::load::Destination;
 use ossc_base::error_chain;
+use ossc_load::{Destination, Error};
 use ossc_modeldir::File;
 
 /// How long a file keeps its name in the model directory after it has replaced the link to that name. A reader may have resolved
@@ -29,7 +28,7 @@ impl Load<'_> {
     /// Leaves the files that were handed over with the names that a client would have given them.
     pub(super) fn unstage(&mut self) {
         self.unstage_at = None;
-        self.move_files(self.parts.store.files(), Destination::unstage);
+        self.move_files(self.parts.model.files(), Destination::unstage);
     }
 
     /// Does a step for those files that are complete and not being evicted.

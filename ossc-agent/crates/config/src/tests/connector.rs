@@ -76,7 +76,7 @@ fn connector_environment_variables_are_honoured() {
     assert_eq!(config.sources[0].endpoint, "oss-cn-beijing-internal.aliyuncs.com");
     assert_eq!(config.sources[0].region.as_deref(), Some("cn-beijing"));
     assert_eq!((config.sources[0].bucket.as_str(), config.sources[0].prefix.as_str()), ("models", "qwen/"));
-    assert_eq!(config.store.model_dir, Path::new("/models/qwen"));
+    assert_eq!(config.files.model_dir, Path::new("/models/qwen"));
     let nics: Vec<Nic> = ["10.0.0.1", "10.0.0.2"].map(|nic| nic.parse().unwrap()).into();
     assert_eq!(config.fetch.nics, nics);
     assert_eq!(config.warnings, [""; 0]);

@@ -25,7 +25,7 @@ fn the_placeholders_of_the_example_are_ignored() {
         assert!(config.url() == "hf://a/b/" && config.hub_cache.is_some(), "{config:?}");
     }
     assert!(resolved(EXAMPLE, false, "cat", "").unwrap_err().is_no_model());
-    let model_dir = |file: &str, from| resolved(file, false, "", from).unwrap().store.model_dir;
+    let model_dir = |file: &str, from| resolved(file, false, "", from).unwrap().files.model_dir;
     assert_eq!(model_dir(EXAMPLE, "oss://models/"), Path::new("/srv/model"));
     assert_eq!(model_dir(&EXAMPLE.replace("/srv/model", "/edited"), "hf://a/b"), Path::new("/edited"));
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 use super::Connections;
-use crate::source::Body;
+use crate::connection::Body;
 use ossc_base::TcpSample;
 
 /// How long a request counts its bytes by itself, so that the lock of the controller is taken rarely.

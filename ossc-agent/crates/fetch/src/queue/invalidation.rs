@@ -70,7 +70,7 @@ impl Queue {
     }
 
     /// Fetches the blocks of a full file that are no longer ready, before the background, unless the file has failed.
-    /// `is_ready` asks the store about a block.
+    /// `is_ready` asks `ModelFiles` about a block.
     pub(crate) fn refetch(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
         self.state.with(|state| {
             state.add_missing(file, is_ready);
@@ -81,12 +81,12 @@ impl Queue {
         self.signal.notify_one();
     }
 
-    /// Called before the store evicts a complete file. Requests for the file wait until [`Self::end_eviction`].
+    /// Called before `ModelFiles` evicts a complete file. Requests for the file wait until [`Self::end_eviction`].
     pub(crate) fn begin_eviction(&self, file: FileId) {
         self.state.with(|state| state.scheduler.set_state(file, FileState::Evicting));
     }
 
-    /// Called when the store has evicted the file, or has failed to. `is_ready` asks the store about a block.
+    /// Called when `ModelFiles` has evicted the file, or has failed to. `is_ready` asks `ModelFiles` about a block.
     pub(crate) fn end_eviction(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
         let done = self.state.with(|state| {
             state.scheduler.set_state(file, FileState::Loading);

@@ -209,7 +209,7 @@ impl Queue {
         }
     }
 
-    /// Ends the wait of those whose bytes are in the file. `covers` asks the store about a range.
+    /// Ends the wait of those whose bytes are in the file. `covers` asks `ModelFiles` about a range.
     pub(crate) fn release_covered(&self, file: FileId, covers: impl Fn(ByteRange) -> bool) {
         run_callbacks(self.state.with(|state| state.waiters.take_covered(file, covers)), &Ok(()));
     }

@@ -1,4 +1,4 @@
-//! Scheduled blocks of one file: missing or in flight. It does no I/O and reads no clock. The store knows which blocks
+//! Scheduled blocks of one file: missing or in flight. It does no I/O and reads no clock. `ModelFiles` knows which blocks
 //! are ready. A block is handed out once. A block that is given back or has failed is missing again. After a failure the
 //! file also backs off: for long if no reader waits for it, briefly for readers, so that other files come in between.
 
@@ -23,7 +23,7 @@ const SAME_MOMENT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Nothing to do. The block is ready, unless the store has invalidated it since.
+    /// Nothing to do. The block is ready, unless `ModelFiles` has invalidated it since.
     Idle,
     Missing,
     InFlight,
@@ -55,7 +55,7 @@ pub(super) struct FileBlocks {
     asked_at: Option<Instant>,
     /// One request has all pending blocks, because the server sends no ranges.
     has_stream: bool,
-    /// Blocks are handed out only while this is `Loading`. Never `Complete`, which the store knows.
+    /// Blocks are handed out only while this is `Loading`. Never `Complete`, which `ModelFiles` knows.
     state: FileState,
 }
 

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use crc_fast::{CrcAlgorithm, Digest};
 use tokio::sync::watch;
 
+use crate::connection::{Body, Connection, RequestError, RetryAction};
 use crate::file_sink::FileSink;
-use crate::source::{Body, RequestError, RetryAction, Source};
 use ossc_base::{ByteRange, ETag, Object};
 
 /// Length of the pattern that objects repeat. It is a prime, so that no two slices of an object are equal.
@@ -137,7 +137,7 @@ fn fault(action: RetryAction) -> RequestError {
     RequestError { action, cause: Scripted.into() }
 }
 
-impl Source for FakeConnection {
+impl Connection for FakeConnection {
     type Body<'a> = FakeBody;
 
     async fn get(&mut self, object: &Object, range: ByteRange) -> Result<FakeBody, RequestError> {

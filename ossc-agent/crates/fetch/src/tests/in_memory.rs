@@ -11,11 +11,11 @@ use super::fake::{content, object};
 use super::{BLOCK, FAST_RETRY, SmallDisk, open_store};
 use crate::Config;
 use crate::block_checks::BlockChecks;
+use crate::connection::{Body, RequestError, RetryAction};
 use crate::context::FetchContext;
 use crate::file_sink::FileSink;
 use crate::queue::{AfterBlock, Work};
 use crate::rate_limit::RateLimiter;
-use crate::source::{Body, RequestError, RetryAction};
 use crate::transfer::{Sender, Transfer};
 use ossc_base::BlockIndex;
 use ossc_modeldir::File;
@@ -65,12 +65,12 @@ impl<F: FnMut(usize)> Body for PeerBody<F> {
 /// Receives a block, without waiting. `on_piece` is called with the file, the right bytes and the offset of each piece.
 fn receive_block(max_rate: Option<NonZeroU64>, on_piece: impl Fn(&File, &[u8], usize)) {
     let disk = SmallDisk::new(8 * BLOCK, "within_size");
-    let store = open_store(disk.0.path(), &[BLOCK]);
-    let file = &store.files()[0];
+    let model = open_store(disk.0.path(), &[BLOCK]);
+    let file = &model.files()[0];
     assert!(file.takes_from_sockets());
     let mut shared = FetchContext::new(
         &Config::default(),
-        Arc::clone(&store),
+        Arc::clone(&model),
         FAST_RETRY,
         None,
         unbounded_channel().0,

@@ -10,8 +10,8 @@ fn start(connections: u32, blocks: u64, origin: Arc<Origin>) -> Load {
     let dir = TempDir::new().unwrap();
     let config =
         ossc_modeldir::Config { model_dir: dir.path().join("model"), block_size: BlockSize::new(LARGE) };
-    let store = Store::open(&config, vec![object("part-0", blocks * LARGE - 5)]).unwrap();
-    let mut load = Load::start_on(Arc::new(store), 1, connections, origin, FAST_RETRY);
+    let model = ModelFiles::open(&config, vec![object("part-0", blocks * LARGE - 5)]).unwrap();
+    let mut load = Load::start_on(Arc::new(model), 1, connections, origin, FAST_RETRY);
     load.dir = Some(dir);
     load
 }
@@ -35,7 +35,7 @@ fn a_reader_gets_its_slices_before_the_rest_and_no_byte_comes_twice() {
     let load = start(2, 2, origin);
     assert_eq!(load.demand(0, LARGE - 9, LARGE + 9).recv().unwrap(), Ok(()));
     load.check_bytes(0, wanted);
-    let ready = load.store.files()[0].ready();
+    let ready = load.model.files()[0].ready();
     assert!(ready.covers(wanted) && !ready.covers(ByteRange::new(LARGE, wanted.end() + 1)));
     assert_eq!(ready.count(), 0);
     release.send(true).unwrap();

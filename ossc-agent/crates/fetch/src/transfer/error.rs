@@ -1,11 +1,11 @@
 //! Errors of a transfer, by which `worker` decides how it continues.
 
-use crate::source::RequestError;
+use crate::connection::RequestError;
 
 /// Why a try ended early.
 #[derive(Debug)]
 pub(crate) enum TransferError {
-    Source(RequestError),
+    Connection(RequestError),
     /// The request stalled while others make progress; `silent` if its NIC receives nothing.
     Stalled {
         silent: bool,
@@ -24,7 +24,7 @@ pub(crate) enum TransferError {
 
 impl From<RequestError> for TransferError {
     fn from(error: RequestError) -> Self {
-        Self::Source(error)
+        Self::Connection(error)
     }
 }
 

@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use super::Worker;
+use crate::connection::{Connection, RetryAction};
 use crate::context::{FetchContext, ShutdownPhase};
 use crate::error::{BoxError, Cause, FetchError};
 use crate::retry::Retry;
-use crate::source::{RetryAction, Source};
 use crate::{Event, nic_balancer};
 use ossc_base::{Algorithm, Certainty, Digest, FileId, error_chain};
 use ossc_modeldir::{File, FinalizeOutcome};
@@ -20,7 +20,7 @@ use ossc_modeldir::{File, FinalizeOutcome};
 /// Wait before the origin is asked again for a checksum that it did not return.
 const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-impl<S: Source + 'static> Worker<S> {
+impl<C: Connection + 'static> Worker<C> {
     /// Asks the origin for the checksum of the whole object, if no response had it. S3 never sends it with a range, and
     /// peers are not trusted for it. False if the file has failed or will be finalized later.
     async fn fetch_digest(&mut self, file: &File) -> bool {
@@ -78,7 +78,7 @@ impl<S: Source + 'static> Worker<S> {
     /// mismatch is a fault of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
     /// fetched once more, and fails permanently after a second mismatch.
     pub(super) async fn finalize(&mut self, id: FileId) {
-        let Some(file) = self.shared.store.file(id).cloned() else { return };
+        let Some(file) = self.shared.model.file(id).cloned() else { return };
         let is_asked_for = self.shared.peers.is_some() || self.source.needs_digest_request(file.object());
         if is_asked_for && !self.fetch_digest(&file).await {
             return;

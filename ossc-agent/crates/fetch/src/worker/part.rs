@@ -8,22 +8,22 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 use super::Worker;
+use crate::connection::{Body, Connection, RequestError, RetryAction};
 use crate::connections::RequestMeter;
 use crate::context::ShutdownPhase;
 use crate::parts::Part;
-use crate::source::{Body, RequestError, RetryAction, Source};
 use ossc_base::{Layout, Priority, error_chain};
 use ossc_modeldir::File;
 
 /// The timeout of a part, in stall timeouts. Nothing shows whether others overtake it.
 const STALL_TIMEOUTS: u32 = 2;
 
-impl<S: Source + 'static> Worker<S> {
+impl<C: Connection + 'static> Worker<C> {
     /// Connects as soon as the load takes more connections than it began with, as it does for a distant store. The first reader
     /// would otherwise wait for two more round trips.
     pub(super) async fn open_for_readers(&mut self) {
         let shared = &*self.shared;
-        let Some(file) = shared.store.files().iter().max_by_key(|file| file.layout().size()) else { return };
+        let Some(file) = shared.model.files().iter().max_by_key(|file| file.layout().size()) else { return };
         // This connection counts for its NIC only while it is active.
         shared.nics.release(self.nic);
         self.is_active = false;
@@ -40,7 +40,7 @@ impl<S: Source + 'static> Worker<S> {
     /// Fetches a part, and tells the queue how that has ended.
     pub(super) async fn fetch_part(&mut self, part: Part) {
         let shared = Arc::clone(&self.shared);
-        let Some(file) = shared.store.file(part.file) else { return };
+        let Some(file) = shared.model.file(part.file) else { return };
         let result = self.receive_part(file, &part).await;
         self.is_new_connection = result.is_err();
         if let Err(error) = &result {

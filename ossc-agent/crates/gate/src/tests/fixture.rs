@@ -75,7 +75,7 @@ impl TestFile {
         let file = File::options().read(true).write(true).create_new(true).open(&path)?;
         file.set_len(SIZE)?;
         if preallocate {
-            // As the store does on disks, so that cp does not search for holes.
+            // As `ModelFiles` does on disks, so that cp does not search for holes.
             fallocate(&file, FallocateFlags::empty(), 0, i64::try_from(SIZE).unwrap())?;
         }
         let metadata = file.metadata()?;

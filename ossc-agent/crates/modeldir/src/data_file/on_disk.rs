@@ -2,7 +2,7 @@
 //! state that an earlier run recorded, setting the visible name, writing the ready file, and the sync that makes the
 //! file survive a power loss.
 //!
-//! `Store` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation. A
+//! `ModelFiles` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation. A
 //! disk error that reports lost bytes overrides every ready bit: no block of that file is ready any more.
 
 use std::os::unix::fs::MetadataExt;

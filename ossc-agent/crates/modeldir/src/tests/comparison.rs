@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use crc_fast::{CrcAlgorithm, checksum};
 
 use super::scratch::{BOOT, Kind, Scratch, loaded, object};
-use crate::{StartOptions, Store, open};
+use crate::{ModelFiles, StartOptions, open};
 use ossc_base::{Digest, Object, Polynomial};
 
 const SIZE: u64 = (64 << 20) + 5;
@@ -24,30 +24,30 @@ fn scratch_with_file() -> (Scratch, Object) {
     (scratch, object)
 }
 
-fn open_later(scratch: &Scratch, object: &Object) -> Store {
+fn open_later(scratch: &Scratch, object: &Object) -> ModelFiles {
     let start = StartOptions { may_compare_later: true, ..StartOptions::default() };
-    let store =
+    let model_files =
         open::open(&scratch.config, vec![object.clone(), super::scratch::object("b", 5)], start, BOOT);
-    let store = store.unwrap();
-    store.publish_all().unwrap();
-    store
+    let model_files = model_files.unwrap();
+    model_files.publish_all().unwrap();
+    model_files
 }
 
 #[test]
 fn a_large_file_is_ready_when_it_was_compared() {
     let (scratch, object) = scratch_with_file();
     let inode = scratch.path("a").metadata().unwrap().ino();
-    let store = open_later(&scratch, &object);
-    let file = &store.files()[0];
+    let model_files = open_later(&scratch, &object);
+    let file = &model_files.files()[0];
     assert!(file.is_unproven() && !file.is_complete() && !file.lacks_bytes() && file.ready().count() == 0);
-    assert_eq!(store.report().unproven.files, 1);
+    assert_eq!(model_files.report().unproven.files, 1);
     assert!(file.compare().unwrap());
     assert!(file.is_complete() && !file.is_unproven() && file.ready().is_full());
-    store.close(|| ()).unwrap();
-    drop(store);
-    let store = open_later(&scratch, &object);
-    assert!(store.files()[0].is_complete());
-    assert_eq!(store.files()[0].inode().ino, inode);
+    model_files.close(|| ()).unwrap();
+    drop(model_files);
+    let model_files = open_later(&scratch, &object);
+    assert!(model_files.files()[0].is_complete());
+    assert_eq!(model_files.files()[0].inode().ino, inode);
 }
 
 #[test]
@@ -55,13 +55,13 @@ fn a_large_file_with_other_bytes_stays_as_it_is() {
     let (scratch, object) = scratch_with_file();
     fs::File::options().write(true).open(scratch.path("a")).unwrap().write_all_at(b"mine", 99).unwrap();
     let before = scratch.path("a").metadata().unwrap();
-    let store = open_later(&scratch, &object);
-    let file = &store.files()[0];
+    let model_files = open_later(&scratch, &object);
+    let file = &model_files.files()[0];
     // Neither a late write nor the end of a load changes it.
     file.write_at(0, b"other").unwrap();
     assert!(!file.compare().unwrap() && file.is_unproven());
-    store.close(|| ()).unwrap();
-    drop(store);
+    model_files.close(|| ()).unwrap();
+    drop(model_files);
     let after = scratch.path("a").metadata().unwrap();
     assert_eq!(
         (after.ino(), after.mtime_nsec(), after.mode()),
@@ -83,8 +83,8 @@ fn a_file_from_a_store_with_other_checksums_is_compared_before_it_is_visible() {
         bytes[99] ^= u8::from(!is_same);
         let digest = Some(Digest::from_crc64(Polynomial::Nvme, checksum(CrcAlgorithm::Crc64Nvme, &bytes)));
         let moved = Object { key: "new/a".to_owned(), digest, polynomial: Polynomial::Nvme, ..old.clone() };
-        let store = open_later(&scratch, &moved);
-        let file = &store.files()[0];
+        let model_files = open_later(&scratch, &moved);
+        let file = &model_files.files()[0];
         assert_eq!((file.is_unproven(), file.is_complete()), (false, is_same));
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::super::{Config, Error, Store};
+use super::super::{Config, Error, ModelFiles};
 use super::scratch::{BOOT, Mount, blocks, complete, fill_block, object, ready_blocks_are_right, version};
 use ossc_base::{FileId, Object};
 
@@ -31,11 +31,11 @@ impl Disk {
         disk.mount("loop")
     }
 
-    /// Replaces the file system, which has `store`, by what a power loss at this moment would leave of it.
-    fn lose_power(self, file_system: &str, store: Store) -> Self {
+    /// Replaces the file system, which has `model_files`, by what a power loss at this moment would leave of it.
+    fn lose_power(self, file_system: &str, model_files: ModelFiles) -> Self {
         let copy = Self { mounted: false, dir: tempfile::tempdir_in("/dev/shm").unwrap() };
         run(Command::new("cp").arg("--sparse=always").args([self.image(), copy.image()]));
-        drop((store, self));
+        drop((model_files, self));
         // The kernel may still be busy with the other file system of the same UUID.
         copy.mount(if file_system == "xfs" { "loop,nouuid" } else { "loop" })
     }
@@ -55,9 +55,9 @@ impl Disk {
         self.dir.path().join("root")
     }
 
-    fn open(&self, object: &Object) -> Store {
+    fn open(&self, object: &Object) -> ModelFiles {
         let config = Config { model_dir: self.root().join("model"), block_size: None };
-        Store::open_in_boot(&config, vec![object.clone()], BOOT).unwrap()
+        ModelFiles::open_in_boot(&config, vec![object.clone()], BOOT).unwrap()
     }
 }
 
@@ -101,26 +101,26 @@ fn the_whole_life_of_a_file_on_each_file_system() {
     for file_system in ["ext4", "xfs", "btrfs"] {
         let disk = Disk::new(file_system);
         let old = blocks("d/a", 3);
-        let store = disk.open(&old);
-        store.publish(FileId(0)).unwrap();
-        let path = store.files()[0].path().to_owned();
+        let model_files = disk.open(&old);
+        model_files.publish(FileId(0)).unwrap();
+        let path = model_files.files()[0].path().to_owned();
         assert!(is_allocated(&path), "{file_system}");
-        fill_block(&store.files()[0], 1);
-        store.close(|| ()).unwrap();
-        drop(store);
-        let store = disk.open(&old);
-        assert_eq!(store.files()[0].ready().count(), 1, "{file_system}");
-        store.publish(FileId(0)).unwrap();
-        complete(&store.files()[0]);
-        store.persist().unwrap();
-        drop(store);
-        let store = disk.open(&old);
-        assert!(store.files()[0].is_complete(), "{file_system}");
-        drop(store);
-        let store = disk.open(&version(&old, "two"));
-        store.publish(FileId(0)).unwrap();
-        complete(&store.files()[0]);
-        assert!(ready_blocks_are_right(&store.files()[0]));
+        fill_block(&model_files.files()[0], 1);
+        model_files.close(|| ()).unwrap();
+        drop(model_files);
+        let model_files = disk.open(&old);
+        assert_eq!(model_files.files()[0].ready().count(), 1, "{file_system}");
+        model_files.publish(FileId(0)).unwrap();
+        complete(&model_files.files()[0]);
+        model_files.persist().unwrap();
+        drop(model_files);
+        let model_files = disk.open(&old);
+        assert!(model_files.files()[0].is_complete(), "{file_system}");
+        drop(model_files);
+        let model_files = disk.open(&version(&old, "two"));
+        model_files.publish(FileId(0)).unwrap();
+        complete(&model_files.files()[0]);
+        assert!(ready_blocks_are_right(&model_files.files()[0]));
         let modified = path.metadata().unwrap().modified().unwrap();
         assert_eq!(modified, old.modified, "{file_system}");
     }
@@ -132,21 +132,21 @@ fn a_copy_of_the_disk_has_only_what_was_synced() {
         for synced in [false, true] {
             let disk = Disk::new(file_system);
             let object = blocks("a", 3);
-            let store = disk.open(&object);
-            store.publish(FileId(0)).unwrap();
+            let model_files = disk.open(&object);
+            model_files.publish(FileId(0)).unwrap();
             if synced {
-                complete(&store.files()[0]);
-                store.persist().unwrap();
+                complete(&model_files.files()[0]);
+                model_files.persist().unwrap();
             } else {
-                fill_block(&store.files()[0], 0);
-                store.persist().unwrap();
+                fill_block(&model_files.files()[0], 0);
+                model_files.persist().unwrap();
                 // The names and ready files are on the disk, as they may be at any moment.
                 run(Command::new("sync").arg("--file-system").arg(disk.root()));
-                fill_block(&store.files()[0], 1);
+                fill_block(&model_files.files()[0], 1);
             }
-            let disk = disk.lose_power(file_system, store);
-            let store = disk.open(&object);
-            let file = &store.files()[0];
+            let disk = disk.lose_power(file_system, model_files);
+            let model_files = disk.open(&object);
+            let file = &model_files.files()[0];
             assert_eq!((file.is_complete(), file.ready().is_full()), (synced, synced), "{file_system}");
             assert_eq!(file.path().exists(), synced, "{file_system}");
             assert!(synced || file.ready().count() == 0, "{file_system}");
@@ -163,25 +163,25 @@ fn a_file_system_that_was_shut_down_and_mounted_again_has_only_what_was_synced()
         for synced in [false, true] {
             let disk = Disk::new(file_system);
             let object = blocks("a", 3);
-            let store = disk.open(&object);
-            store.publish(FileId(0)).unwrap();
+            let model_files = disk.open(&object);
+            model_files.publish(FileId(0)).unwrap();
             if synced {
-                complete(&store.files()[0]);
+                complete(&model_files.files()[0]);
             } else {
-                fill_block(&store.files()[0], 0);
+                fill_block(&model_files.files()[0], 0);
             }
-            store.persist().unwrap();
+            model_files.persist().unwrap();
             let source = Command::new("findmnt").args(["-no", "SOURCE"]).arg(disk.root()).output().unwrap();
             let source = String::from_utf8(source.stdout).unwrap().trim().to_owned();
             // While it is open, the loop device keeps its backing file.
             let device = fs::File::open(&source).unwrap();
             // The journal of the file system is written; the pages of files are lost.
             run(Command::new("xfs_io").args(["-x", "-c", "shutdown -f"]).arg(disk.root()));
-            drop(store);
+            drop(model_files);
             unmount(&disk.root());
             run(Command::new("mount").arg(&source).arg(disk.root()));
-            let store = disk.open(&object);
-            let file = &store.files()[0];
+            let model_files = disk.open(&object);
+            let file = &model_files.files()[0];
             assert_eq!((file.is_complete(), file.path().exists()), (synced, synced), "{file_system}");
             assert!(synced || file.ready().count() == 0, "{file_system}");
             assert!(ready_blocks_are_right(file), "{file_system}");
@@ -211,7 +211,7 @@ impl FailingDisk {
     }
 
     fn sync(&self) {
-        // Fails if a write has failed, which the store has to detect by itself.
+        // Fails if a write has failed, which `ModelFiles` has to detect by itself.
         Command::new("sync").arg("--file-system").arg(self.disk.root()).output().unwrap();
     }
 
@@ -231,23 +231,23 @@ fn bytes_that_the_disk_lost_are_not_complete() {
     for files in [1u32, 100] {
         let failing = FailingDisk::new();
         let objects: Vec<Object> = (0..files).map(|n| object(&format!("{n:03}"), 1 << 20)).collect();
-        let store = Store::open(&failing.config(), objects.clone()).unwrap();
-        store.files().iter().for_each(|file| store.publish(file.id()).unwrap());
-        store.files().iter().skip(1).for_each(|file| complete(file));
+        let model_files = ModelFiles::open(&failing.config(), objects.clone()).unwrap();
+        model_files.files().iter().for_each(|file| model_files.publish(file.id()).unwrap());
+        model_files.files().iter().skip(1).for_each(|file| complete(file));
         failing.sync();
         failing.fill_up();
 
-        let file = &store.files()[0];
+        let file = &model_files.files()[0];
         complete(file);
-        let error = store.persist().unwrap_err();
+        let error = model_files.persist().unwrap_err();
         assert!(matches!(&error, Error::Lost { path, .. } if path == file.path()), "{error}");
         assert!(!file.is_complete() && file.ready().count() == 0 && !file.path().exists());
-        assert!(store.files()[1..].iter().all(|file| file.is_complete() && file.path().exists()));
-        drop(store);
+        assert!(model_files.files()[1..].iter().all(|file| file.is_complete() && file.path().exists()));
+        drop(model_files);
         failing.free_up();
-        let store = Store::open(&failing.config(), objects).unwrap();
-        assert_eq!(store.files()[0].ready().count(), 0);
-        assert_eq!(store.report().complete.files, files - 1);
+        let model_files = ModelFiles::open(&failing.config(), objects).unwrap();
+        assert_eq!(model_files.files()[0].ready().count(), 0);
+        assert_eq!(model_files.report().complete.files, files - 1);
     }
 }
 
@@ -256,24 +256,26 @@ fn bytes_that_the_disk_lost_are_not_ready() {
     for (finalized, killed) in [(false, false), (false, true), (true, true)] {
         let failing = FailingDisk::new();
         let objects = [object("a", 1 << 20)];
-        let mut store = Store::open(&failing.config(), objects.to_vec()).unwrap();
-        store.publish(FileId(0)).unwrap();
+        let mut model_files = ModelFiles::open(&failing.config(), objects.to_vec()).unwrap();
+        model_files.publish(FileId(0)).unwrap();
         failing.sync();
         failing.fill_up();
-        fill_block(&store.files()[0], 0);
+        fill_block(&model_files.files()[0], 0);
         if finalized {
-            store.files()[0].finalize().unwrap();
+            model_files.files()[0].finalize().unwrap();
         } else {
-            store.persist().unwrap_or_else(|error| assert!(matches!(error, Error::Lost { .. }), "{error}"));
+            model_files
+                .persist()
+                .unwrap_or_else(|error| assert!(matches!(error, Error::Lost { .. }), "{error}"));
         }
         failing.sync();
         if killed {
-            drop(store);
-            store = Store::open(&failing.config(), objects.to_vec()).unwrap();
+            drop(model_files);
+            model_files = ModelFiles::open(&failing.config(), objects.to_vec()).unwrap();
         } else {
-            drop(store.persist());
+            drop(model_files.persist());
         }
-        let file = &store.files()[0];
+        let file = &model_files.files()[0];
         assert!(
             !file.is_complete() && file.ready().count() == 0 && !file.path().exists(),
             "{finalized} {killed}"

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 
-use super::super::{Config, Error, Store, recorded_objects};
+use super::super::{Config, Error, ModelFiles, recorded_objects};
 use super::scratch::{
     B, BOOT, KINDS, Kind, Mount, Scratch, blocks, complete, fill_block, loaded, object, version,
 };
@@ -64,7 +64,7 @@ fn invalid_object_names_are_rejected() {
 #[test]
 fn unsupported_file_system_is_rejected() {
     let config = Config { model_dir: PathBuf::from("/proc"), block_size: None };
-    let error = Store::open(&config, vec![blocks("a", 1)]).unwrap_err();
+    let error = ModelFiles::open(&config, vec![blocks("a", 1)]).unwrap_err();
     assert_eq!(
         error.to_string(),
         "model directory \"/proc\" is on proc, which ossc does not support; \
@@ -97,9 +97,9 @@ fn model_larger_than_free_space_is_rejected() {
     );
     // Existing blocks need no space again.
     let objects = [blocks("a", 3)];
-    let store = scratch.open(&objects);
-    complete(&store.files()[0]);
-    drop(store);
+    let model_files = scratch.open(&objects);
+    complete(&model_files.files()[0]);
+    drop(model_files);
     assert!(scratch.open(&objects).files()[0].is_complete());
 }
 
@@ -107,10 +107,10 @@ fn model_larger_than_free_space_is_rejected() {
 fn space_that_disappears_later_is_an_error_of_the_write() {
     let scratch = Scratch::new(Kind::Tmpfs);
     let _small = Mount::new(scratch.path(""), "size=8m");
-    let store = scratch.open(&[blocks("a", 3)]);
+    let model_files = scratch.open(&[blocks("a", 3)]);
     fs::write(scratch.path("other"), vec![1; 7 << 20]).unwrap();
-    let error = store.files()[0].write_at(0, &vec![1; 2 << 20]).unwrap_err();
-    assert_eq!(error.to_string(), format!("cannot write {:?} at byte 0", store.files()[0].path()));
+    let error = model_files.files()[0].write_at(0, &vec![1; 2 << 20]).unwrap_err();
+    assert_eq!(error.to_string(), format!("cannot write {:?} at byte 0", model_files.files()[0].path()));
     assert_eq!(errno(&error), Some(Errno::ENOSPC));
 }
 
@@ -135,14 +135,14 @@ fn model_directory_that_is_a_file_is_rejected() {
 #[test]
 fn locked_model_directory_is_rejected() {
     let scratch = Scratch::new(Kind::Disk);
-    let store = scratch.open(&[]);
+    let model_files = scratch.open(&[]);
     let message = format!(
         "model directory \"OUTER/model\" is in use by another ossc-agent (pid {}); to read the same model, start your program \
          without ossc-agent; else stop the other agent or use another model directory",
         std::process::id()
     );
     assert_rejected(&scratch, &[blocks("a", 1)], &message);
-    drop(store);
+    drop(model_files);
     drop(scratch.open(&[blocks("a", 1)]));
 }
 
@@ -203,27 +203,27 @@ fn a_strangers_file_that_appears_late_stays() {
     for kind in KINDS {
         let scratch = Scratch::new(kind);
         let old = blocks("a", 1);
-        let store = scratch.open(std::slice::from_ref(&old));
+        let model_files = scratch.open(std::slice::from_ref(&old));
         fs::write(scratch.path("a"), "mine").unwrap();
-        store.publish(FileId(0)).unwrap_err();
+        model_files.publish(FileId(0)).unwrap_err();
         assert_eq!(fs::read(scratch.path("a")).unwrap(), b"mine");
         fs::remove_file(scratch.path("a")).unwrap();
-        store.publish(FileId(0)).unwrap();
-        complete(&store.files()[0]);
-        drop(store);
+        model_files.publish(FileId(0)).unwrap();
+        complete(&model_files.files()[0]);
+        drop(model_files);
         // Instead of an old version that is to be replaced.
-        let store = scratch.open(&[version(&old, "two")]);
+        let model_files = scratch.open(&[version(&old, "two")]);
         fs::remove_file(scratch.path("a")).unwrap();
         fs::write(scratch.path("a"), "mine").unwrap();
-        let error = store.publish(FileId(0)).unwrap_err();
+        let error = model_files.publish(FileId(0)).unwrap_err();
         assert!(matches!(error, Error::PathOccupied { .. }), "{error}");
         assert_eq!(fs::read(scratch.path("a")).unwrap(), b"mine");
         // Instead of a file that is to be hidden.
         fs::remove_file(scratch.path("a")).unwrap();
-        store.publish(FileId(0)).unwrap();
+        model_files.publish(FileId(0)).unwrap();
         fs::remove_file(scratch.path("a")).unwrap();
         fs::write(scratch.path("a"), "mine").unwrap();
-        store.close(|| ()).unwrap();
+        model_files.close(|| ()).unwrap();
         assert_eq!(fs::read(scratch.path("a")).unwrap(), b"mine");
     }
 }
@@ -270,8 +270,8 @@ fn a_failure_halfway_takes_everything_back() {
 #[test]
 fn misuse_and_limits_of_a_file() {
     let scratch = Scratch::new(Kind::Tmpfs);
-    let store = scratch.open(&[blocks("a", 2)]);
-    let file = &store.files()[0];
+    let model_files = scratch.open(&[blocks("a", 2)]);
+    let file = &model_files.files()[0];
     fill_block(file, 0);
     let error = file.finalize().unwrap_err().to_string();
     assert_eq!(error, format!("{:?} is not complete: 1 of 2 blocks are ready", file.path()));

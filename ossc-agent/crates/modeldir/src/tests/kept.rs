@@ -10,7 +10,9 @@ use std::time::{Duration, SystemTime};
 
 use crc_fast::{CrcAlgorithm, checksum};
 
-use super::super::{StartOptions, Store, hide_incomplete, objects_needing_checksum, open, recorded_objects};
+use super::super::{
+    ModelFiles, StartOptions, hide_incomplete, objects_needing_checksum, open, recorded_objects,
+};
 use super::lifecycle::cut_ready_files;
 use super::scratch::{
     B, BOOT, KINDS, Kind, Mount, Scratch, blocks, complete, fill_block, loaded, object,
@@ -49,17 +51,17 @@ fn a_complete_file_is_kept_if_another_store_has_the_same_bytes() {
     for (polynomial, algorithm) in
         [(Polynomial::Xz, Crc64Xz), (Polynomial::Nvme, Crc64Nvme), (Polynomial::Nvme, Crc64Nvme)]
     {
-        let store = scratch.open(&[moved(polynomial, checksum(algorithm, &bytes))]);
-        assert!(store.files()[0].is_complete(), "{polynomial:?}");
-        store.publish_all().unwrap();
-        store.close(|| ()).unwrap();
+        let model_files = scratch.open(&[moved(polynomial, checksum(algorithm, &bytes))]);
+        assert!(model_files.files()[0].is_complete(), "{polynomial:?}");
+        model_files.publish_all().unwrap();
+        model_files.close(|| ()).unwrap();
     }
     assert_eq!(scratch.path("a").metadata().unwrap().ino(), inode);
     for polynomial in [Polynomial::Nvme, Polynomial::Xz] {
-        let store = scratch.open(&[moved(polynomial, 1)]);
-        assert!(!store.files()[0].is_complete(), "{polynomial:?}");
-        assert_eq!(store.report().replaced, ["a"]);
-        store.roll_back(|| ()).unwrap();
+        let model_files = scratch.open(&[moved(polynomial, 1)]);
+        assert!(!model_files.files()[0].is_complete(), "{polynomial:?}");
+        assert_eq!(model_files.report().replaced, ["a"]);
+        model_files.roll_back(|| ()).unwrap();
     }
 }
 
@@ -69,9 +71,9 @@ fn a_file_that_was_loaded_without_a_checksum_is_proven_once_there_is_one() {
     let scratch = loaded(Kind::Disk, std::slice::from_ref(&object));
     let bytes = fs::read(scratch.path("a")).unwrap();
     for (bytes, is_kept) in [(&b"other"[..], false), (&bytes[..], true)] {
-        let store = scratch.open(&[with_checksum(&object, bytes)]);
-        assert_eq!(store.files()[0].is_complete(), is_kept);
-        store.roll_back(|| ()).unwrap();
+        let model_files = scratch.open(&[with_checksum(&object, bytes)]);
+        assert_eq!(model_files.files()[0].is_complete(), is_kept);
+        model_files.roll_back(|| ()).unwrap();
     }
 }
 
@@ -111,9 +113,9 @@ fn a_complete_file_is_kept_whatever_was_done_to_its_name_and_times() {
         hide_incomplete(&scratch.config.model_dir, Duration::ZERO).unwrap();
         assert_eq!(names(&scratch), BTreeSet::from(["a".to_owned()]), "{what}");
         for _ in 0..2 {
-            let store = scratch.open(&objects);
-            store.publish_all().unwrap();
-            let file = &store.files()[0];
+            let model_files = scratch.open(&objects);
+            model_files.publish_all().unwrap();
+            let file = &model_files.files()[0];
             assert!(file.is_complete() && ready_blocks_are_right(file), "{what}");
             let meta = scratch.path("a").metadata().unwrap();
             assert_eq!(
@@ -121,7 +123,7 @@ fn a_complete_file_is_kept_whatever_was_done_to_its_name_and_times() {
                 (0o444, objects[0].modified),
                 "{what}"
             );
-            store.close(|| ()).unwrap();
+            model_files.close(|| ()).unwrap();
         }
     }
 }
@@ -147,34 +149,34 @@ fn an_edited_file_is_set_aside_or_stays_on_request() {
         hide_incomplete(&scratch.config.model_dir, Duration::ZERO).unwrap();
         for _ in 0..2 {
             let start = StartOptions { keep_edited: true, ..StartOptions::default() };
-            let store = open::open(&scratch.config, objects.to_vec(), start, BOOT).unwrap();
-            store.publish_all().unwrap();
+            let model_files = open::open(&scratch.config, objects.to_vec(), start, BOOT).unwrap();
+            model_files.publish_all().unwrap();
             assert_eq!(
-                (store.files().len(), &*store.report().edited),
+                (model_files.files().len(), &*model_files.report().edited),
                 (1, &["config.json".to_owned()][..]),
                 "{what}"
             );
-            store.close(|| ()).unwrap();
+            model_files.close(|| ()).unwrap();
             assert_eq!(fs::read(scratch.path("config.json")).unwrap(), edited, "{what}");
         }
         // Twice in a day.
         for number in 1..3 {
-            let store = scratch.open(&objects);
+            let model_files = scratch.open(&objects);
             assert_eq!(
                 fs::read(scratch.path("config.json")).unwrap(),
                 edited,
                 "{what}: visible until the new version is published"
             );
-            store.publish_all().unwrap();
-            let file = &store.files()[1];
+            model_files.publish_all().unwrap();
+            let file = &model_files.files()[1];
             complete(file);
-            assert!(ready_blocks_are_right(file) && store.files()[0].is_complete());
-            store.close(|| ()).unwrap();
+            assert!(ready_blocks_are_right(file) && model_files.files()[0].is_complete());
+            model_files.close(|| ()).unwrap();
             let aside: Vec<_> =
                 names(&scratch).into_iter().filter(|name| name.contains(".json.edited-20")).collect();
             assert_eq!(aside.len(), number, "{what}");
             assert!(aside.iter().all(|name| fs::read(scratch.path(name)).unwrap() == edited), "{what}");
-            drop(store);
+            drop(model_files);
             change(&scratch.path("config.json"));
         }
     }
@@ -192,16 +194,16 @@ fn without_its_ready_file_a_complete_file_is_known_by_the_checksum_of_the_object
             cut_ready_files(&scratch);
         }
         assert_eq!(objects_needing_checksum(&scratch.config.model_dir, &objects).unwrap(), [0]);
-        let store = scratch.open(&[object]);
-        assert!(store.files()[0].is_complete());
-        drop(store);
+        let model_files = scratch.open(&[object]);
+        assert!(model_files.files()[0].is_complete());
+        drop(model_files);
         // Without a checksum of the object, the old file is removed when the new one is complete.
         cut_ready_files(&scratch);
-        let store = scratch.open(&objects);
-        assert!(scratch.path("a").exists() && !store.files()[0].is_complete());
-        store.publish_all().unwrap();
-        complete(&store.files()[0]);
-        store.persist().unwrap();
+        let model_files = scratch.open(&objects);
+        assert!(scratch.path("a").exists() && !model_files.files()[0].is_complete());
+        model_files.publish_all().unwrap();
+        complete(&model_files.files()[0]);
+        model_files.persist().unwrap();
         assert_eq!(fs::read_dir(scratch.path(".ossc/incoming")).unwrap().count(), 0);
     }
 }
@@ -221,13 +223,13 @@ fn files_of_other_tools_are_taken_over_by_their_checksums() {
     assert_eq!(objects_needing_checksum(&scratch.config.model_dir, &unknown).unwrap(), [0, 1]);
     let inode = scratch.path("a").metadata().unwrap().ino();
     for _ in 0..2 {
-        let store = scratch.open(&objects);
-        store.publish_all().unwrap();
-        assert_eq!(store.report().complete.files, 3);
-        assert_eq!(store.files()[0].inode().ino, inode);
+        let model_files = scratch.open(&objects);
+        model_files.publish_all().unwrap();
+        assert_eq!(model_files.report().complete.files, 3);
+        assert_eq!(model_files.files()[0].inode().ino, inode);
         let meta = scratch.path("a").metadata().unwrap();
         assert_eq!((meta.mode() & 0o7777, meta.modified().unwrap()), (0o444, objects[0].modified));
-        store.close(|| ()).unwrap();
+        model_files.close(|| ()).unwrap();
     }
     // The error names all files that cannot be taken over.
     fs::remove_dir_all(scratch.path(".ossc")).unwrap();
@@ -253,27 +255,27 @@ fn what_is_not_listed_goes_out_of_sight_first_and_comes_back() {
         let scratch = loaded(kind, &shards);
         fs::write(scratch.path("notes"), "mine").unwrap();
         let one = [blocks("model", 3)];
-        let store = scratch.open(&one);
-        assert_eq!(store.report().unlisted, ["1-of-2", "2-of-2", "index"]);
+        let model_files = scratch.open(&one);
+        assert_eq!(model_files.report().unlisted, ["1-of-2", "2-of-2", "index"]);
         assert_eq!(names(&scratch).len(), 4, "the old model is visible until the new one is published");
-        store.publish_all().unwrap();
+        model_files.publish_all().unwrap();
         assert_eq!(names(&scratch), ["model", "notes"].map(str::to_owned).into());
-        fill_block(&store.files()[0], 0);
-        store.close(|| ()).unwrap();
-        drop(store);
+        fill_block(&model_files.files()[0], 0);
+        model_files.close(|| ()).unwrap();
+        drop(model_files);
         assert_eq!(recorded_objects(&scratch.config.model_dir).unwrap(), one);
 
         // Back to the first model: nothing is fetched again, and the other one, which was never complete, is hidden.
-        let store = scratch.open(&shards);
-        assert!(store.files().iter().all(|file| file.is_complete()), "{kind:?}");
-        store.publish_all().unwrap();
+        let model_files = scratch.open(&shards);
+        assert!(model_files.files().iter().all(|file| file.is_complete()), "{kind:?}");
+        model_files.publish_all().unwrap();
         assert_eq!(names(&scratch).len(), 4);
-        store.close(|| ()).unwrap();
-        drop(store);
-        let store = scratch.open(&one);
-        store.publish_all().unwrap();
-        complete(&store.files()[0]);
-        store.persist().unwrap();
+        model_files.close(|| ()).unwrap();
+        drop(model_files);
+        let model_files = scratch.open(&one);
+        model_files.publish_all().unwrap();
+        complete(&model_files.files()[0]);
+        model_files.persist().unwrap();
         assert_eq!(
             fs::read_dir(scratch.path(".ossc/incoming")).unwrap().count(),
             0,
@@ -290,34 +292,45 @@ fn what_patterns_leave_out_stays_as_it_is() {
         let scratch = Scratch::new(kind);
         let open = |listed: &[Object], excluded: &[Object]| {
             let start = StartOptions { excluded: excluded.to_vec(), ..StartOptions::default() };
-            let store = open::open(&scratch.config, listed.to_vec(), start, BOOT).unwrap();
-            store.publish_all().unwrap();
-            store
+            let model_files = open::open(&scratch.config, listed.to_vec(), start, BOOT).unwrap();
+            model_files.publish_all().unwrap();
+            model_files
         };
-        let store = open(&all, &[]);
-        complete(&store.files()[0]);
-        fill_block(&store.files()[1], 0);
-        fill_block(&store.files()[2], 0);
-        store.close(|| ()).unwrap();
-        drop(store);
+        let model_files = open(&all, &[]);
+        complete(&model_files.files()[0]);
+        fill_block(&model_files.files()[1], 0);
+        fill_block(&model_files.files()[2], 0);
+        model_files.close(|| ()).unwrap();
+        drop(model_files);
         fs::write(scratch.path("notes"), "mine").unwrap();
-        let store = open(&all[2..], &all[..2]);
-        assert_eq!((store.report().unlisted.len(), store.report().resumed.files), (0, 1), "{kind:?}");
-        assert_eq!((store.report().excluded.len(), store.foreign_files()), (2, vec!["notes".to_owned()]));
-        complete(&store.files()[0]);
-        store.close(|| ()).unwrap();
-        drop(store);
+        let model_files = open(&all[2..], &all[..2]);
+        assert_eq!(
+            (model_files.report().unlisted.len(), model_files.report().resumed.files),
+            (0, 1),
+            "{kind:?}"
+        );
+        assert_eq!(
+            (model_files.report().excluded.len(), model_files.foreign_files()),
+            (2, vec!["notes".to_owned()])
+        );
+        complete(&model_files.files()[0]);
+        model_files.close(|| ()).unwrap();
+        drop(model_files);
         assert_eq!(names(&scratch), ["config.json", "notes", "weights"].map(str::to_owned).into());
         let recorded = recorded_objects(&scratch.config.model_dir).unwrap();
         assert_eq!(recorded.len(), 2, "a start without its store does not wait for an incomplete file");
-        let store = open(&all, &[]);
-        assert_eq!((store.report().complete.files, store.report().resumed.bytes), (2, B), "{kind:?}");
-        store.close(|| ()).unwrap();
-        drop(store);
+        let model_files = open(&all, &[]);
+        assert_eq!(
+            (model_files.report().complete.files, model_files.report().resumed.bytes),
+            (2, B),
+            "{kind:?}"
+        );
+        model_files.close(|| ()).unwrap();
+        drop(model_files);
         // The name of another object is no reason to keep a file.
         let other = Object { key: "other/model/config.json".to_owned(), ..all[0].clone() };
-        let store = open(&all[2..], &[other]);
-        assert_eq!(store.report().unlisted, ["config.json"]);
+        let model_files = open(&all[2..], &[other]);
+        assert_eq!(model_files.report().unlisted, ["config.json"]);
     }
 }
 
@@ -329,21 +342,21 @@ fn a_start_that_fails_leaves_the_directory_as_it_was() {
         fs::write(scratch.path("config.json"), "mine").unwrap();
         let before = scratch.listing();
         let new = [version(&old[0], "two"), blocks("c", 1), version(&old[2], "two"), blocks("e", 1)];
-        let store = scratch.open(&new);
+        let model_files = scratch.open(&new);
         if !is_killed {
             // This file has the name of an object that is published last.
             fs::write(scratch.path("e"), "mine").unwrap();
-            store.publish_all().unwrap_err();
+            model_files.publish_all().unwrap_err();
             fs::remove_file(scratch.path("e")).unwrap();
-            store.roll_back(|| ()).unwrap();
+            model_files.roll_back(|| ()).unwrap();
             assert_eq!(scratch.listing(), before);
         }
-        drop(store);
+        drop(model_files);
         hide_incomplete(&scratch.config.model_dir, Duration::ZERO).unwrap();
         assert_eq!(names(&scratch), ["a", "b", "config.json"].map(str::to_owned).into());
-        let store = scratch.open(&old);
-        store.publish_all().unwrap();
-        let complete: Vec<_> = store.files().iter().map(|file| file.is_complete()).collect();
+        let model_files = scratch.open(&old);
+        model_files.publish_all().unwrap();
+        let complete: Vec<_> = model_files.files().iter().map(|file| file.is_complete()).collect();
         assert_eq!(complete, [true, true, false], "{is_killed}");
         assert_eq!(names(&scratch).len(), 4, "the edited file is there");
     }
@@ -355,15 +368,15 @@ fn earlier_versions_give_way_where_the_space_is_needed() {
     let _small = Mount::new(scratch.path(""), "size=16m");
     scratch.config.model_dir = scratch.path("m");
     let old = [blocks("a", 4), blocks("b", 1)];
-    let store = scratch.open(&old);
-    store.publish_all().unwrap();
-    store.files().iter().for_each(|file| complete(file));
-    store.close(|| ()).unwrap();
-    drop(store);
+    let model_files = scratch.open(&old);
+    model_files.publish_all().unwrap();
+    model_files.files().iter().for_each(|file| complete(file));
+    model_files.close(|| ()).unwrap();
+    drop(model_files);
     let too_large = scratch.try_open(BOOT, &[blocks("a", 9)]).unwrap_err();
     assert!(too_large.to_string().starts_with("not enough memory"), "{too_large}");
     assert_eq!(names(&scratch).len(), 2, "nothing is removed in vain");
-    let store: Store = scratch.open(&[blocks("a", 6)]);
-    store.publish(FileId(0)).unwrap();
-    complete(&store.files()[0]);
+    let model_files: ModelFiles = scratch.open(&[blocks("a", 6)]);
+    model_files.publish(FileId(0)).unwrap();
+    complete(&model_files.files()[0]);
 }

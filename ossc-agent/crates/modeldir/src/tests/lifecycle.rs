@@ -9,7 +9,8 @@ use std::time::Duration;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::super::{
-    Error, FileCount, FinalizeOutcome, MAX_SINGLE_SYNCS, OpenReport, Store, hide_incomplete, recorded_objects,
+    Error, FileCount, FinalizeOutcome, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, hide_incomplete,
+    recorded_objects,
 };
 use super::scratch::{
     B, BOOT, KINDS, Kind, Scratch, blocks, complete, fill, fill_block, loaded, object,
@@ -22,18 +23,18 @@ fn files_are_hidden_until_published_and_right_from_then_on() {
     for kind in KINDS {
         let scratch = Scratch::new(kind);
         let objects = [object("sub/дир/a b+c.gguf", 3 * B + 7), object("empty", 0), object("dir/", 0)];
-        let store = scratch.open(&objects);
-        let names: Vec<_> = store.files().iter().map(|f| f.object().name.as_str()).collect();
+        let model_files = scratch.open(&objects);
+        let names: Vec<_> = model_files.files().iter().map(|f| f.object().name.as_str()).collect();
         assert_eq!(names, ["empty", "sub/дир/a b+c.gguf"]);
         assert!(scratch.path("dir").is_dir());
-        let (empty, file) = (&store.files()[0], &store.files()[1]);
+        let (empty, file) = (&model_files.files()[0], &model_files.files()[1]);
         assert!(empty.is_complete() && empty.ready().covers(whole(empty)));
         assert!(!file.is_complete() && !file.path().exists());
 
-        store.publish(FileId(0)).unwrap();
-        store.publish(FileId(1)).unwrap();
-        store.publish(FileId(1)).unwrap();
-        for file in store.files() {
+        model_files.publish(FileId(0)).unwrap();
+        model_files.publish(FileId(1)).unwrap();
+        model_files.publish(FileId(1)).unwrap();
+        for file in model_files.files() {
             let meta = file.path().metadata().unwrap();
             assert_eq!(meta.len(), file.object().size);
             assert_eq!(meta.mode() & 0o7777, 0o444);
@@ -57,30 +58,30 @@ fn a_complete_file_is_used_again_without_io() {
     for kind in KINDS {
         let scratch = Scratch::new(kind);
         let objects = [blocks("a", 3), object("z", 0)];
-        let store = scratch.open(&objects);
-        store.publish(FileId(0)).unwrap();
-        store.publish(FileId(1)).unwrap();
-        complete(&store.files()[0]);
-        let inode = store.files()[0].inode();
+        let model_files = scratch.open(&objects);
+        model_files.publish(FileId(0)).unwrap();
+        model_files.publish(FileId(1)).unwrap();
+        complete(&model_files.files()[0]);
+        let inode = model_files.files()[0].inode();
         // Killed: neither `persist` nor `close` is called.
-        drop(store);
+        drop(model_files);
         assert!(scratch.path("a").exists());
-        let store = scratch.open(&objects);
-        let file = &store.files()[0];
+        let model_files = scratch.open(&objects);
+        let file = &model_files.files()[0];
         assert!(file.is_complete() && file.ready().is_full() && file.path().exists());
         assert_eq!((file.inode(), file.finalize().unwrap()), (inode, FinalizeOutcome::Unverified));
         let complete = FileCount { files: 2, bytes: objects[0].size };
-        assert_eq!(*store.report(), OpenReport { complete, ..OpenReport::default() });
-        store.close(|| ()).unwrap();
+        assert_eq!(*model_files.report(), OpenReport { complete, ..OpenReport::default() });
+        model_files.close(|| ()).unwrap();
         assert!(file.path().exists());
-        drop(store);
+        drop(model_files);
         assert_eq!(recorded_objects(&scratch.config.model_dir).unwrap(), objects);
         // The same version uploaded again: only the time changes.
         let mut again = objects.to_vec();
         again[0].modified += std::time::Duration::from_secs(60);
         for _ in 0..2 {
-            let store = scratch.open(&again);
-            assert!(store.files()[0].is_complete());
+            let model_files = scratch.open(&again);
+            assert!(model_files.files()[0].is_complete());
             assert_eq!(scratch.path("a").metadata().unwrap().modified().unwrap(), again[0].modified);
         }
     }
@@ -90,17 +91,17 @@ fn a_complete_file_is_used_again_without_io() {
 fn a_complete_file_keeps_its_block_size_and_an_incomplete_one_starts_again() {
     let mut scratch = Scratch::new(Kind::Tmpfs);
     let objects = [blocks("a", 3), blocks("b", 3)];
-    let store = scratch.open(&objects);
-    complete(&store.files()[0]);
-    fill_block(&store.files()[1], 1);
-    store.close(|| ()).unwrap();
-    drop(store);
+    let model_files = scratch.open(&objects);
+    complete(&model_files.files()[0]);
+    fill_block(&model_files.files()[1], 1);
+    model_files.close(|| ()).unwrap();
+    drop(model_files);
     scratch.config.block_size = Some(BlockSize::MAX);
-    let store = scratch.open(&objects);
-    assert!(store.files()[0].is_complete());
-    assert_eq!(store.files()[0].layout().block_size(), BlockSize::MIN_AUTOMATIC);
-    assert_eq!(store.files()[1].layout().block_size(), BlockSize::MAX);
-    assert_eq!(store.files()[1].ready().count(), 0);
+    let model_files = scratch.open(&objects);
+    assert!(model_files.files()[0].is_complete());
+    assert_eq!(model_files.files()[0].layout().block_size(), BlockSize::MIN_AUTOMATIC);
+    assert_eq!(model_files.files()[1].layout().block_size(), BlockSize::MAX);
+    assert_eq!(model_files.files()[1].ready().count(), 0);
 }
 
 #[test]
@@ -109,17 +110,17 @@ fn of_a_complete_file_only_its_ready_file_is_kept() {
         let scratch = Scratch::new(kind);
         let objects = [blocks("a", 3)];
         let kept = || fs::read_dir(scratch.path(".ossc/ready")).unwrap().count();
-        let store = scratch.open(&objects);
+        let model_files = scratch.open(&objects);
         for block in 0..2 {
-            fill_block(&store.files()[0], block);
-            store.persist().unwrap();
+            fill_block(&model_files.files()[0], block);
+            model_files.persist().unwrap();
         }
-        complete(&store.files()[0]);
+        complete(&model_files.files()[0]);
         assert!(kept() > 1, "completing a file frees nothing: that may wait for the disk");
         // Killed before it could remove the temporary files.
-        drop(store);
-        let store = scratch.open(&objects);
-        store.persist().unwrap();
+        drop(model_files);
+        let model_files = scratch.open(&objects);
+        model_files.persist().unwrap();
         assert_eq!(kept(), 1, "{kind:?}");
         assert_eq!(recorded_objects(&scratch.config.model_dir).unwrap(), objects);
     }
@@ -131,22 +132,22 @@ fn an_incomplete_file_is_hidden_after_stop_and_crash_and_goes_on() {
         for clean in [true, false] {
             let scratch = Scratch::new(kind);
             let objects = [blocks("d/a", 4)];
-            let store = scratch.open(&objects);
-            store.publish(FileId(0)).unwrap();
-            let file = store.files()[0].clone();
+            let model_files = scratch.open(&objects);
+            model_files.publish(FileId(0)).unwrap();
+            let file = model_files.files()[0].clone();
             fill_block(&file, 2);
-            store.persist().unwrap();
+            model_files.persist().unwrap();
             fill_block(&file, 0);
             if clean {
-                store.close(|| ()).unwrap();
+                model_files.close(|| ()).unwrap();
                 assert!(!file.path().exists());
             }
             let inode = file.inode();
-            drop((store, file));
+            drop((model_files, file));
             assert_eq!(scratch.path("d/a").exists(), !clean);
 
-            let store = scratch.open(&objects);
-            let file = &store.files()[0];
+            let model_files = scratch.open(&objects);
+            let file = &model_files.files()[0];
             assert!(!file.path().exists());
             assert_eq!(file.inode(), inode);
             assert!(ready_blocks_are_right(file));
@@ -155,8 +156,8 @@ fn an_incomplete_file_is_hidden_after_stop_and_crash_and_goes_on() {
                 "known from the journal, though it was not persisted"
             );
             assert!(file.ready().is_ready(BlockIndex(2)) && !file.ready().is_full());
-            assert_eq!(store.report().resumed, FileCount { files: 1, bytes: 2 * B });
-            store.publish(FileId(0)).unwrap();
+            assert_eq!(model_files.report().resumed, FileCount { files: 1, bytes: 2 * B });
+            model_files.publish(FileId(0)).unwrap();
             assert_eq!(file.path().metadata().unwrap().modified().unwrap(), objects[0].modified);
             complete(file);
             assert!(ready_blocks_are_right(file));
@@ -168,22 +169,22 @@ fn an_incomplete_file_is_hidden_after_stop_and_crash_and_goes_on() {
 fn after_a_reboot_only_complete_files_count() {
     let scratch = Scratch::new(Kind::Disk);
     let objects = [blocks("incomplete", 2), blocks("synced", 2), blocks("unsynced", 2)];
-    let store = scratch.open(&objects);
-    for file in store.files() {
-        store.publish(file.id()).unwrap();
+    let model_files = scratch.open(&objects);
+    for file in model_files.files() {
+        model_files.publish(file.id()).unwrap();
     }
-    fill_block(&store.files()[0], 0);
-    complete(&store.files()[1]);
-    store.persist().unwrap();
-    complete(&store.files()[2]);
-    drop(store);
-    let store = scratch.open_in("next boot", &objects);
-    let complete: Vec<_> = store.files().iter().map(|file| file.is_complete()).collect();
+    fill_block(&model_files.files()[0], 0);
+    complete(&model_files.files()[1]);
+    model_files.persist().unwrap();
+    complete(&model_files.files()[2]);
+    drop(model_files);
+    let model_files = scratch.open_in("next boot", &objects);
+    let complete: Vec<_> = model_files.files().iter().map(|file| file.is_complete()).collect();
     // The file that was not synced is found complete by its checksums: the disk had the time to write it.
     assert_eq!(complete, [false, true, true]);
-    let visible: Vec<_> = store.files().iter().map(|file| file.path().exists()).collect();
+    let visible: Vec<_> = model_files.files().iter().map(|file| file.path().exists()).collect();
     assert_eq!(visible, [false, true, true]);
-    assert_eq!(store.files()[0].ready().count(), 0);
+    assert_eq!(model_files.files()[0].ready().count(), 0);
 }
 
 /// Leaves half of each ready file.
@@ -199,13 +200,13 @@ pub(super) fn cut_ready_files(scratch: &Scratch) {
 fn an_incomplete_file_is_known_as_ours_without_its_ready_file() {
     let scratch = Scratch::new(Kind::Disk);
     let objects = [blocks("a", 2)];
-    let store = scratch.open(&objects);
-    store.publish(FileId(0)).unwrap();
-    fill_block(&store.files()[0], 1);
-    drop(store);
+    let model_files = scratch.open(&objects);
+    model_files.publish(FileId(0)).unwrap();
+    fill_block(&model_files.files()[0], 1);
+    drop(model_files);
     cut_ready_files(&scratch);
-    let store = scratch.open(&objects);
-    assert!(!scratch.path("a").exists() && store.files()[0].ready().count() == 0);
+    let model_files = scratch.open(&objects);
+    assert!(!scratch.path("a").exists() && model_files.files()[0].ready().count() == 0);
 }
 
 #[test]
@@ -215,19 +216,19 @@ fn a_changed_object_replaces_the_old_version_when_published() {
         let scratch = loaded(kind, std::slice::from_ref(&old));
         let before = fs::read(scratch.path("a")).unwrap();
         let new = version(&old, "two");
-        let store = scratch.open(std::slice::from_ref(&new));
-        assert_eq!(store.report().replaced, ["a"]);
+        let model_files = scratch.open(std::slice::from_ref(&new));
+        assert_eq!(model_files.report().replaced, ["a"]);
         assert_eq!(fs::read(scratch.path("a")).unwrap(), before, "the old version stays until publish");
         let mut reader = fs::File::open(scratch.path("a")).unwrap();
-        store.publish_all().unwrap();
-        let file = &store.files()[0];
+        model_files.publish_all().unwrap();
+        let file = &model_files.files()[0];
         assert_eq!(scratch.path("a").metadata().unwrap().ino(), file.inode().ino);
         complete(file);
         assert_ne!(fs::read(scratch.path("a")).unwrap(), before);
         let mut kept = Vec::new();
         reader.read_to_end(&mut kept).unwrap();
         assert!(kept == before, "a reader that has the old version open still reads it");
-        store.persist().unwrap();
+        model_files.persist().unwrap();
         assert_eq!(fs::read_dir(scratch.path(".ossc/incoming")).unwrap().count(), 0);
     }
 }
@@ -237,23 +238,23 @@ fn an_incomplete_old_version_is_dropped() {
     for change in ["etag", "size"] {
         let scratch = Scratch::new(Kind::Tmpfs);
         let old = blocks("a", 2);
-        let store = scratch.open(std::slice::from_ref(&old));
-        store.publish(FileId(0)).unwrap();
-        fill_block(&store.files()[0], 0);
-        store.persist().unwrap();
-        drop(store);
+        let model_files = scratch.open(std::slice::from_ref(&old));
+        model_files.publish(FileId(0)).unwrap();
+        fill_block(&model_files.files()[0], 0);
+        model_files.persist().unwrap();
+        drop(model_files);
         let new = if change == "etag" { version(&old, "two") } else { blocks("a", 3) };
-        let store = scratch.open(std::slice::from_ref(&new));
-        assert_eq!(store.files()[0].ready().count(), 0, "{change}");
-        assert_eq!(store.report().new, FileCount { files: 1, bytes: new.size });
+        let model_files = scratch.open(std::slice::from_ref(&new));
+        assert_eq!(model_files.files()[0].ready().count(), 0, "{change}");
+        assert_eq!(model_files.report().new, FileCount { files: 1, bytes: new.size });
     }
 }
 
 #[test]
 fn a_wrong_checksum_is_found_and_the_blocks_can_be_fetched_again() {
     let scratch = Scratch::new(Kind::Tmpfs);
-    let store = scratch.open(&[blocks("a", 3), blocks("b", 3)]);
-    let (a, b) = (&store.files()[0], &store.files()[1]);
+    let model_files = scratch.open(&[blocks("a", 3), blocks("b", 3)]);
+    let (a, b) = (&model_files.files()[0], &model_files.files()[1]);
     fill(a);
     fill(b);
     let right = {
@@ -288,13 +289,13 @@ fn symlinks_are_neither_followed_nor_replaced() {
     assert!(error.contains("model/d\" is in the way of the model: it is a symbolic link"), "{error}");
     fs::remove_file(scratch.path("d")).unwrap();
 
-    let store = scratch.open(&[blocks("d/a", 1), blocks("e", 1)]);
+    let model_files = scratch.open(&[blocks("d/a", 1), blocks("e", 1)]);
     // Planted between layout and publish.
     fs::remove_dir(scratch.path("d")).unwrap();
     symlink(&outside, scratch.path("d")).unwrap();
     symlink(outside.join("f"), scratch.path("e")).unwrap();
-    for file in store.files() {
-        store.publish(file.id()).unwrap_err();
+    for file in model_files.files() {
+        model_files.publish(file.id()).unwrap_err();
     }
     assert_eq!(fs::read_dir(outside).unwrap().count(), 0);
     assert!(scratch.path("e").is_symlink());
@@ -304,8 +305,8 @@ fn symlinks_are_neither_followed_nor_replaced() {
 fn what_is_recorded_during_commits_is_true() {
     let scratch = Scratch::new(Kind::Tmpfs);
     let objects = [blocks("a", 256)];
-    let store = scratch.open(&objects);
-    let file = &store.files()[0];
+    let model_files = scratch.open(&objects);
+    let file = &model_files.files()[0];
     let crc = |block: u32| u64::from(block) + 1;
     std::thread::scope(|scope| {
         for part in 0..4 {
@@ -315,7 +316,7 @@ fn what_is_recorded_during_commits_is_true() {
             });
         }
         while !file.ready().is_full() {
-            store.persist().unwrap();
+            model_files.persist().unwrap();
             let records = super::super::state_dir::read_unlocked(
                 &super::super::model_dir::ModelDir::open_existing(&scratch.config.model_dir).unwrap(),
             );
@@ -323,8 +324,8 @@ fn what_is_recorded_during_commits_is_true() {
             assert!(record.ready_blocks().all(|(block, found)| found == crc(block.0)));
         }
     });
-    store.persist().unwrap();
-    drop(store);
+    model_files.persist().unwrap();
+    drop(model_files);
     assert!(scratch.open(&objects).files()[0].ready().is_full(), "the last commit is not forgotten");
 }
 
@@ -334,15 +335,15 @@ fn ten_thousand_files_are_resumed() {
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
     let scratch = Scratch::new(Kind::Tmpfs);
     let objects: Vec<_> = (0..10_000).map(|n| object(&format!("{}/{n}", n % 100), n)).collect();
-    let store = scratch.open(&objects);
-    assert_eq!(store.files().len(), objects.len());
-    for file in store.files() {
-        store.publish(file.id()).unwrap();
+    let model_files = scratch.open(&objects);
+    assert_eq!(model_files.files().len(), objects.len());
+    for file in model_files.files() {
+        model_files.publish(file.id()).unwrap();
     }
-    store.files().iter().take(5000).for_each(|file| complete(file));
-    drop(store);
-    let store = scratch.open(&objects);
-    let counts = (store.report().complete.files, store.report().resumed.files);
+    model_files.files().iter().take(5000).for_each(|file| complete(file));
+    drop(model_files);
+    let model_files = scratch.open(&objects);
+    let counts = (model_files.report().complete.files, model_files.report().resumed.files);
     assert_eq!(counts, (5000, 5000));
 }
 
@@ -351,34 +352,38 @@ fn files_whose_readers_were_held_stay_visible_and_are_used_as_they_were_open() {
     for kind in KINDS {
         let scratch = Scratch::new(kind);
         let objects = [blocks("a", 3), blocks("b", 3), blocks("c", 3), blocks("d", 3)];
-        let store = scratch.open(&objects);
-        for file in &store.files()[..3] {
-            store.publish(file.id()).unwrap();
+        let model_files = scratch.open(&objects);
+        for file in &model_files.files()[..3] {
+            model_files.publish(file.id()).unwrap();
             fill_block(file, 1);
         }
-        complete(&store.files()[2]);
-        let inodes: Vec<_> = store.files().iter().map(|file| file.inode()).collect();
-        let copy_fds = || store.files().iter().map(|file| file.fd().try_clone_to_owned().unwrap()).collect();
+        complete(&model_files.files()[2]);
+        let inodes: Vec<_> = model_files.files().iter().map(|file| file.inode()).collect();
+        let copy_fds =
+            || model_files.files().iter().map(|file| file.fd().try_clone_to_owned().unwrap()).collect();
         let (same, changed): (Vec<_>, Vec<_>) = (copy_fds(), copy_fds());
-        drop(store);
+        drop(model_files);
 
-        let store = scratch.open_inherited(&objects, same);
-        let visible: Vec<_> = store.files().iter().map(|file| file.path().exists()).collect();
+        let model_files = scratch.open_inherited(&objects, same);
+        let visible: Vec<_> = model_files.files().iter().map(|file| file.path().exists()).collect();
         assert_eq!(visible, [true, true, true, false], "{kind:?}");
-        assert_eq!(store.files().iter().map(|file| file.inode()).collect::<Vec<_>>(), inodes);
-        assert_eq!(store.report().resumed, FileCount { files: 3, bytes: 2 * B });
-        assert!(store.files()[2].is_complete());
-        complete(&store.files()[0]);
-        assert!(ready_blocks_are_right(&store.files()[0]));
-        drop(store);
+        assert_eq!(model_files.files().iter().map(|file| file.inode()).collect::<Vec<_>>(), inodes);
+        assert_eq!(model_files.report().resumed, FileCount { files: 3, bytes: 2 * B });
+        assert!(model_files.files()[2].is_complete());
+        complete(&model_files.files()[0]);
+        assert!(ready_blocks_are_right(&model_files.files()[0]));
+        drop(model_files);
 
         // Incomplete files that cannot be resumed are hidden.
         let new_version = [version(&objects[0], "two"), version(&objects[1], "two")];
-        let store = scratch.open_inherited(&new_version, changed);
+        let model_files = scratch.open_inherited(&new_version, changed);
         assert!(scratch.path("a").exists(), "the complete old version stays until the new one is published");
         assert!(!scratch.path("b").exists());
         assert!(
-            store.files().iter().all(|file| !inodes.contains(&file.inode()) && file.ready().count() == 0)
+            model_files
+                .files()
+                .iter()
+                .all(|file| !inodes.contains(&file.inode()) && file.ready().count() == 0)
         );
     }
 }
@@ -387,14 +392,14 @@ fn files_whose_readers_were_held_stay_visible_and_are_used_as_they_were_open() {
 fn a_dead_agents_incomplete_files_can_be_hidden_by_another_process() {
     let scratch = Scratch::new(Kind::Disk);
     let objects = [blocks("d/a", 2), blocks("b", 2)];
-    let store = Store::open(&scratch.config, objects.to_vec()).unwrap();
-    for file in store.files() {
-        store.publish(file.id()).unwrap();
+    let model_files = ModelFiles::open(&scratch.config, objects.to_vec()).unwrap();
+    for file in model_files.files() {
+        model_files.publish(file.id()).unwrap();
     }
-    complete(&store.files()[1]);
+    complete(&model_files.files()[1]);
     let busy = hide_incomplete(&scratch.config.model_dir, Duration::ZERO);
     assert!(matches!(busy, Err(Error::Busy { .. })), "{busy:?}");
-    drop(store);
+    drop(model_files);
     hide_incomplete(&scratch.config.model_dir, Duration::ZERO).unwrap();
     assert_eq!((scratch.path("d/a").exists(), scratch.path("b").exists()), (true, false));
     for missing in ["", "d"] {
@@ -408,8 +413,8 @@ fn a_dead_agents_incomplete_files_can_be_hidden_by_another_process() {
 #[test]
 fn a_ready_block_is_never_written_over() {
     let scratch = Scratch::new(Kind::Tmpfs);
-    let store = scratch.open(&[blocks("a", 3)]);
-    let file = &store.files()[0];
+    let model_files = scratch.open(&[blocks("a", 3)]);
+    let file = &model_files.files()[0];
     let (right, wrong) = (vec![1; usize::try_from(B).unwrap()], vec![2; 4096]);
     // A slow source has begun with other bytes, and continues with them.
     file.write_at(B, &wrong).unwrap();
@@ -428,8 +433,8 @@ fn a_ready_block_is_never_written_over() {
 fn threads_fill_a_file_at_the_same_time() {
     for kind in KINDS {
         let scratch = Scratch::new(kind);
-        let store = scratch.open(&[blocks("a", 24)]);
-        let file = &store.files()[0];
+        let model_files = scratch.open(&[blocks("a", 24)]);
+        let file = &model_files.files()[0];
         std::thread::scope(|scope| {
             for thread in 0..4 {
                 scope.spawn(move || (thread..24).step_by(4).for_each(|block| fill_block(file, block)));
@@ -437,7 +442,7 @@ fn threads_fill_a_file_at_the_same_time() {
         });
         assert_eq!(file.finalize().unwrap(), FinalizeOutcome::Unverified);
         assert!(ready_blocks_are_right(file));
-        store.publish(FileId(0)).unwrap();
+        model_files.publish(FileId(0)).unwrap();
         assert_eq!(fs::metadata(file.path()).unwrap().modified().unwrap(), file.object().modified);
     }
 }
@@ -446,10 +451,10 @@ fn threads_fill_a_file_at_the_same_time() {
 fn syncing_many_small_files_replaces_no_ready_file() {
     let scratch = Scratch::new(Kind::Disk);
     let objects: Vec<_> = (0..=MAX_SINGLE_SYNCS).map(|number| object(&format!("{number:03}"), 5)).collect();
-    let store = scratch.open(&objects);
-    store.publish_all().unwrap();
-    store.files().iter().for_each(|file| complete(file));
-    store.flush_records().unwrap();
+    let model_files = scratch.open(&objects);
+    model_files.publish_all().unwrap();
+    model_files.files().iter().for_each(|file| complete(file));
+    model_files.flush_records().unwrap();
     let inodes = || -> BTreeSet<_> {
         let ready = fs::read_dir(scratch.path(".ossc/ready")).unwrap();
         ready
@@ -459,9 +464,9 @@ fn syncing_many_small_files_replaces_no_ready_file() {
     };
     let before = inodes();
     // Replacing a ready file frees its blocks, which takes milliseconds on some disks.
-    store.persist().unwrap();
+    model_files.persist().unwrap();
     assert_eq!((before.len(), inodes()), (objects.len(), before));
-    drop(store);
-    let store = scratch.open_in("another boot", &objects);
-    assert_eq!(store.report().complete.files as usize, objects.len(), "synced files survive a reboot");
+    drop(model_files);
+    let model_files = scratch.open_in("another boot", &objects);
+    assert_eq!(model_files.report().complete.files as usize, objects.len(), "synced files survive a reboot");
 }

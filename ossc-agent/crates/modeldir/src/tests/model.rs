@@ -1,11 +1,11 @@
-//! Compares the store with a simple model of its state: sets of block numbers.
+//! Compares `ModelFiles` with a simple model of its state: sets of block numbers.
 
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
 use super::scratch::{Kind, Scratch, blocks, fill, fill_block, ready_blocks_are_right, version};
-use crate::Store;
+use crate::ModelFiles;
 use ossc_base::{BlockIndex, FileId};
 
 const BLOCKS: u32 = 5;
@@ -28,7 +28,7 @@ enum End {
     Clean,
     /// Killed, then the same boot.
     Crash,
-    /// Killed, then another boot. (The page cache survives in the test; the store must not count on it.)
+    /// Killed, then another boot. (The page cache survives in the test; `ModelFiles` must not count on it.)
     PowerLoss,
     /// `close`; the object has another ETag afterwards.
     Changed,
@@ -95,8 +95,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..40)
 }
 
-fn agree(store: &Store, model: &Model) -> Result<(), TestCaseError> {
-    let file = &store.files()[0];
+fn agree(model_files: &ModelFiles, model: &Model) -> Result<(), TestCaseError> {
+    let file = &model_files.files()[0];
     let ready: BTreeSet<_> = (0..BLOCKS).filter(|block| file.ready().is_ready(BlockIndex(*block))).collect();
     prop_assert_eq!(&ready, &model.ready);
     prop_assert_eq!(file.is_complete(), model.completed);
@@ -110,33 +110,33 @@ fn run(kind: Kind, steps: Vec<Step>) -> Result<(), TestCaseError> {
     let (mut boot, mut etag) = (0, 0);
     let mut object = blocks("a", u64::from(BLOCKS));
     let mut model = Model::default();
-    let mut store = scratch.open_in("0", std::slice::from_ref(&object));
+    let mut model_files = scratch.open_in("0", std::slice::from_ref(&object));
     for step in steps {
         match step {
             // Writes after completion are dropped, and there is nothing to commit then.
             Step::Commit(block) if !model.completed => {
-                fill_block(&store.files()[0], block);
+                fill_block(&model_files.files()[0], block);
                 model.ready.insert(block);
                 model.recorded.insert(block);
             }
             Step::Commit(_) => {}
             Step::Fill => {
-                fill(&store.files()[0]);
+                fill(&model_files.files()[0]);
                 model.ready.extend(0..BLOCKS);
                 model.recorded.extend(0..BLOCKS);
             }
             Step::Persist => {
-                store.persist().unwrap();
+                model_files.persist().unwrap();
                 model.persist(kind);
             }
             Step::Publish => {
-                store.publish(FileId(0)).unwrap();
+                model_files.publish(FileId(0)).unwrap();
                 (model.visible, model.old_visible) = (true, false);
             }
             Step::Finalize => {
                 let full = model.ready.len() == BLOCKS as usize;
-                prop_assert_eq!(store.files()[0].finalize().is_ok(), full);
-                store.files()[0].flush_record().unwrap();
+                prop_assert_eq!(model_files.files()[0].finalize().is_ok(), full);
+                model_files.files()[0].flush_record().unwrap();
                 if full && !model.completed {
                     model.completed = true;
                     model.durable = false;
@@ -144,16 +144,16 @@ fn run(kind: Kind, steps: Vec<Step>) -> Result<(), TestCaseError> {
                 }
             }
             Step::Invalidate => {
-                store.files()[0].invalidate();
+                model_files.files()[0].invalidate();
                 model.ready.clear();
                 (model.completed, model.durable) = (false, false);
                 model.record();
             }
             Step::Restart(end) => {
                 if matches!(end, End::Clean | End::Changed) {
-                    store.close(|| ()).unwrap();
+                    model_files.close(|| ()).unwrap();
                 }
-                drop(store);
+                drop(model_files);
                 match end {
                     End::PowerLoss => boot += 1,
                     End::Changed => {
@@ -162,11 +162,11 @@ fn run(kind: Kind, steps: Vec<Step>) -> Result<(), TestCaseError> {
                     }
                     End::Clean | End::Crash => {}
                 }
-                store = scratch.open_in(&boot.to_string(), std::slice::from_ref(&object));
+                model_files = scratch.open_in(&boot.to_string(), std::slice::from_ref(&object));
                 model.restart(end, kind);
             }
         }
-        agree(&store, &model)?;
+        agree(&model_files, &model)?;
     }
     Ok(())
 }

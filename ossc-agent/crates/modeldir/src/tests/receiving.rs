@@ -21,10 +21,10 @@ fn files_with_huge_pages_take_their_bytes_from_a_socket() {
     assert!(!scratch.open(&[object("a", B)]).files()[0].takes_from_sockets());
     let mount = Mount::new(scratch.outer().join("memory"), "huge=within_size,size=64m");
     scratch.config.model_dir = mount.0.join("model");
-    let store = scratch.open(&[object("a", 2 * B), object("small", B - 1)]);
-    assert!(!store.files()[1].takes_from_sockets(), "it has no huge page");
-    store.publish(FileId(0)).unwrap();
-    let file = &store.files()[0];
+    let model_files = scratch.open(&[object("a", 2 * B), object("small", B - 1)]);
+    assert!(!model_files.files()[1].takes_from_sockets(), "it has no huge page");
+    model_files.publish(FileId(0)).unwrap();
+    let file = &model_files.files()[0];
     assert!(file.takes_from_sockets());
     let (mut sender, socket) = UnixStream::pair().unwrap();
     let mut receive = |offset: u64, bytes: &[u8]| {
@@ -61,12 +61,12 @@ fn full_memory_is_an_error_of_the_file() {
     let mut scratch = Scratch::new(Kind::Disk);
     let mount = Mount::new(scratch.outer().join("memory"), "huge=within_size,size=16m");
     scratch.config.model_dir = mount.0.join("model");
-    let store = scratch.open(&[object("a", 4 * B)]);
+    let model_files = scratch.open(&[object("a", 4 * B)]);
     let mut other = fs::File::create(mount.0.join("other")).unwrap();
     while other.write(&[0; 4096]).is_ok() {}
     let (mut sender, socket) = UnixStream::pair().unwrap();
     sender.write_all(b"lost").unwrap();
-    let outcome = store.files()[0].receive_at(socket.as_fd(), 2 * B, 4);
+    let outcome = model_files.files()[0].receive_at(socket.as_fd(), 2 * B, 4);
     assert!(matches!(outcome, Err(ReceiveError::File(_))), "{outcome:?}");
 }
 
@@ -74,10 +74,10 @@ fn full_memory_is_an_error_of_the_file() {
 #[test]
 fn the_modification_time_stands_still_during_a_burst_of_writes() {
     let (scratch, object) = (Scratch::new(Kind::Disk), object("a", B));
-    let store = scratch.open(std::slice::from_ref(&object));
-    store.publish(FileId(0)).unwrap();
+    let model_files = scratch.open(std::slice::from_ref(&object));
+    model_files.publish(FileId(0)).unwrap();
     for offset in 0..100 {
-        store.files()[0].write_at(offset, b"x").unwrap();
+        model_files.files()[0].write_at(offset, b"x").unwrap();
         assert_eq!(scratch.path("a").metadata().unwrap().modified().unwrap(), object.modified, "{offset}");
     }
 }

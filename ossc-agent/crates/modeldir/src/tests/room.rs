@@ -13,9 +13,9 @@ fn an_emptied_file_has_nothing_ready_now_and_at_the_next_start() {
     for kind in KINDS {
         let scratch = Scratch::new(kind);
         let objects = [blocks("a", 3)];
-        let store = scratch.open(&objects);
-        store.publish(FileId(0)).unwrap();
-        let file = &store.files()[0];
+        let model_files = scratch.open(&objects);
+        model_files.publish(FileId(0)).unwrap();
+        let file = &model_files.files()[0];
         assert_eq!(file.evict().unwrap(), EvictOutcome::NotEvictable, "not complete");
         fill(file);
         // Journal entries that a crash during `finalize` leaves: they would mark every block as ready.
@@ -41,16 +41,16 @@ fn an_emptied_file_has_nothing_ready_now_and_at_the_next_start() {
         assert_eq!((meta.len(), meta.blocks(), meta.ino()), (file.object().size, 0, inode.ino));
         assert_eq!(meta.modified().unwrap(), file.object().modified);
         assert!(!file.is_complete() && file.ready().count() == 0);
-        store.persist().unwrap();
-        drop(store);
+        model_files.persist().unwrap();
+        drop(model_files);
 
         // Without a keeper that held its readers, the file is hidden and has no ready block.
-        let store = scratch.open(&objects);
+        let model_files = scratch.open(&objects);
         assert!(!scratch.path("a").exists());
-        let file = &store.files()[0];
+        let file = &model_files.files()[0];
         assert_eq!((file.ready().count(), file.inode()), (0, inode));
         complete(file);
-        store.publish(FileId(0)).unwrap();
+        model_files.publish(FileId(0)).unwrap();
         assert_eq!(fs::read(file.path()).unwrap(), fs::read(&copy).unwrap());
     }
 }
@@ -59,9 +59,9 @@ fn an_emptied_file_has_nothing_ready_now_and_at_the_next_start() {
 fn a_source_that_began_before_an_eviction_completes_no_block() {
     for kind in KINDS {
         let scratch = Scratch::new(kind);
-        let store = scratch.open(&[blocks("a", 3)]);
-        store.publish(FileId(0)).unwrap();
-        let file = &store.files()[0];
+        let model_files = scratch.open(&[blocks("a", 3)]);
+        model_files.publish(FileId(0)).unwrap();
+        let file = &model_files.files()[0];
         // The source has written half of a block when another source completes the file, and the other half after the
         // eviction.
         let (half, generation) = (vec![1; usize::try_from(B / 2).unwrap()], file.generation());
@@ -83,11 +83,11 @@ fn a_source_that_began_before_an_eviction_completes_no_block() {
 #[test]
 fn the_page_cache_of_a_file_that_nobody_has_open_is_released() {
     let scratch = Scratch::new(Kind::Disk);
-    let store = scratch.open(&[blocks("a", 3)]);
-    store.publish(FileId(0)).unwrap();
-    let file = &store.files()[0];
+    let model_files = scratch.open(&[blocks("a", 3)]);
+    model_files.publish(FileId(0)).unwrap();
+    let file = &model_files.files()[0];
     complete(file);
-    store.persist().unwrap();
+    model_files.persist().unwrap();
     assert_eq!(file.resident_bytes(), Some(3 * B));
     let reader = fs::File::open(file.path()).unwrap();
     assert_eq!(file.drop_page_cache().unwrap(), EvictOutcome::InUse);

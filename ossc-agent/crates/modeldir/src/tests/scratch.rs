@@ -1,4 +1,4 @@
-//! Fixtures for the tests of the store. They provide model directories, objects to lay out, and functions that show
+//! Fixtures for the tests of `ModelFiles`. They provide model directories, objects to lay out, and functions that show
 //! what is on disk.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
-use super::super::{Config, Error, File, StartOptions, Store, open};
+use super::super::{Config, Error, File, ModelFiles, StartOptions, open};
 use ossc_base::{BlockIndex, BlockSize, ByteRange, ETag, Object};
 
 pub(super) const B: u64 = 2 << 20;
@@ -55,20 +55,20 @@ impl Scratch {
         self.config.model_dir.join(name)
     }
 
-    pub(super) fn open(&self, objects: &[Object]) -> Store {
+    pub(super) fn open(&self, objects: &[Object]) -> ModelFiles {
         self.open_in(BOOT, objects)
     }
 
-    pub(super) fn open_in(&self, boot_id: &str, objects: &[Object]) -> Store {
+    pub(super) fn open_in(&self, boot_id: &str, objects: &[Object]) -> ModelFiles {
         self.try_open(boot_id, objects).unwrap()
     }
 
-    pub(super) fn try_open(&self, boot_id: &str, objects: &[Object]) -> Result<Store, Error> {
-        Store::open_in_boot(&self.config, objects.to_vec(), boot_id)
+    pub(super) fn try_open(&self, boot_id: &str, objects: &[Object]) -> Result<ModelFiles, Error> {
+        ModelFiles::open_in_boot(&self.config, objects.to_vec(), boot_id)
     }
 
-    /// Opens the store with files that a keeper held.
-    pub(super) fn open_inherited(&self, objects: &[Object], held: Vec<OwnedFd>) -> Store {
+    /// Opens `ModelFiles` with files that a keeper held.
+    pub(super) fn open_inherited(&self, objects: &[Object], held: Vec<OwnedFd>) -> ModelFiles {
         let start = StartOptions { inherited: held, ..StartOptions::default() };
         open::open(&self.config, objects.to_vec(), start, BOOT).unwrap()
     }
@@ -157,10 +157,10 @@ pub(super) fn complete(file: &File) {
 /// A model directory in which these files are complete.
 pub(super) fn loaded(kind: Kind, objects: &[Object]) -> Scratch {
     let scratch = Scratch::new(kind);
-    let store = scratch.open(objects);
-    store.publish_all().unwrap();
-    store.files().iter().for_each(|file| complete(file));
-    store.close(|| ()).unwrap();
+    let model_files = scratch.open(objects);
+    model_files.publish_all().unwrap();
+    model_files.files().iter().for_each(|file| complete(file));
+    model_files.close(|| ()).unwrap();
     scratch
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use sha2::{Digest as _, Sha256};
 
 use super::scratch::{Kind, Scratch, blocks, complete, fill_block, loaded};
-use crate::{File, FinalizeOutcome, Store};
+use crate::{File, FinalizeOutcome, ModelFiles};
 use ossc_base::{Algorithm, BlockIndex, Digest, Object};
 
 /// An object of three blocks with its SHA-256, and a model directory that has loaded it without one.
@@ -24,8 +24,8 @@ fn hash(file: &File) -> usize {
 #[test]
 fn the_digest_follows_the_first_ready_blocks_and_begins_again_after_an_invalidation() {
     let (scratch, (_, object)) = (Scratch::new(Kind::Tmpfs), loaded_without_digest());
-    let store = scratch.open(&[object]);
-    let file = &store.files()[0];
+    let model_files = scratch.open(&[object]);
+    let file = &model_files.files()[0];
     fill_block(file, 1);
     assert_eq!(hash(file), 0);
     file.write_at(0, b"wrong").unwrap();
@@ -61,8 +61,8 @@ fn each_part_of_a_composite_checksum_is_hashed_as_soon_as_it_is_ready() {
             .by_part_sizes(&[first, bytes.len() - first].map(|size| size as u64))
     };
     let scratch = Scratch::new(Kind::Tmpfs);
-    let store = scratch.open(&[Object { digest: Some(digest(first.len() + 1)), ..object }]);
-    let file = &store.files()[0];
+    let model_files = scratch.open(&[Object { digest: Some(digest(first.len() + 1)), ..object }]);
+    let file = &model_files.files()[0];
     (1..3).for_each(|block| fill_block(file, block));
     assert_eq!(hash(file), 2);
     fill_block(file, 0);
@@ -80,10 +80,10 @@ fn a_file_that_was_completed_without_its_digest_is_kept_unread_and_stays_unverif
     // A start that read the file would not keep it.
     let object = Object { digest: Digest::new(Algorithm::Sha256, &[0; 32]), ..object };
     for _ in 0..2 {
-        let store = scratch.open(std::slice::from_ref(&object));
-        assert!(store.files()[0].is_unverified() && hash(&store.files()[0]) == 0);
-        store.publish_all().unwrap();
-        store.close(|| ()).unwrap();
+        let model_files = scratch.open(std::slice::from_ref(&object));
+        assert!(model_files.files()[0].is_unverified() && hash(&model_files.files()[0]) == 0);
+        model_files.publish_all().unwrap();
+        model_files.close(|| ()).unwrap();
     }
 }
 
@@ -91,21 +91,22 @@ fn a_file_that_was_completed_without_its_digest_is_kept_unread_and_stays_unverif
 fn a_file_that_is_marked_as_wrong_never_comes_back() {
     let (scratch, objects) = (Scratch::new(Kind::Tmpfs), [blocks("a", 3)]);
     // In the real boot, which an inspection asks for.
-    let (dir, open) = (&scratch.config.model_dir, || Store::open(&scratch.config, objects.to_vec()).unwrap());
-    let store = open();
-    complete(&store.files()[0]);
-    store.publish_all().and_then(|()| store.close(|| ())).unwrap();
-    drop(store);
+    let (dir, open) =
+        (&scratch.config.model_dir, || ModelFiles::open(&scratch.config, objects.to_vec()).unwrap());
+    let model_files = open();
+    complete(&model_files.files()[0]);
+    model_files.publish_all().and_then(|()| model_files.close(|| ())).unwrap();
+    drop(model_files);
     let inspection = crate::inspect(dir, "", objects.to_vec()).unwrap();
     inspection.files[0].1.as_ref().unwrap().mark_wrong(dir).unwrap();
     // Starts that are rolled back, killed, and stopped.
     for end in 0..4 {
-        let store = open();
-        assert!(!store.files()[0].is_complete(), "{end}");
+        let model_files = open();
+        assert!(!model_files.files()[0].is_complete(), "{end}");
         match end {
-            0 => store.roll_back(|| ()).unwrap(),
+            0 => model_files.roll_back(|| ()).unwrap(),
             1 => {}
-            _ => store.publish_all().and_then(|()| store.close(|| ())).unwrap(),
+            _ => model_files.publish_all().and_then(|()| model_files.close(|| ())).unwrap(),
         }
     }
 }

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The files whose ETags were made in the same way as that of `file`, including itself.
 fn alike<'a>(shared: &'a FetchContext, file: &'a File) -> impl Iterator<Item = &'a Arc<File>> {
-    shared.store.files().iter().filter(|other| other.object().has_etag_like(file.object()))
+    shared.model.files().iter().filter(|other| other.object().has_etag_like(file.object()))
 }
 
 /// Whether another file waits in [`decide`]. Then `file` is not worth a second fetch yet.
@@ -27,7 +27,7 @@ pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
     shared.checksums.undecided.with(|undecided| {
         undecided
             .iter()
-            .filter_map(|id| shared.store.file(*id))
+            .filter_map(|id| shared.model.file(*id))
             .any(|other| other.object().has_etag_like(file.object()))
     })
 }

@@ -19,7 +19,7 @@ use ossc_modeldir::{Condition, FileRecord};
 use ossc_sys::user_path;
 
 /// The files of one commit in a cache.
-pub(crate) struct Contents<'a> {
+pub struct Contents<'a> {
     cache: &'a HubCache,
     commit: &'a str,
     /// Ready files by the version of their object. Identical files share one.
@@ -32,7 +32,8 @@ pub(crate) struct Contents<'a> {
 }
 
 impl<'a> Contents<'a> {
-    pub(crate) fn read(cache: &'a HubCache, commit: &'a str) -> Self {
+    /// Reads the cache as it is at this moment.
+    pub fn read(cache: &'a HubCache, commit: &'a str) -> Self {
         let mut records: HashMap<_, Vec<_>> = HashMap::new();
         // There may be none, and those of another user may be closed.
         for record in ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default() {
@@ -49,14 +50,14 @@ impl<'a> Contents<'a> {
     }
 
     /// The ready file that describes the file of an object, and what it says.
-    pub(crate) fn record_of(&self, object: &Object) -> Option<(&FileRecord, Condition)> {
+    pub fn record_of(&self, object: &Object) -> Option<(&FileRecord, Condition)> {
         let file = locate(self.cache, self.commit, object)?;
         let records = self.records.get(object.etag.as_str())?.iter();
         records.map(|record| (record, record.condition_of(&file))).find(|(_, it)| *it != Condition::Unknown)
     }
 
     /// Whether a load has begun the file of an object, or the snapshot has a link for it.
-    pub(crate) fn is_expected(&self, object: &Object) -> bool {
+    pub fn is_expected(&self, object: &Object) -> bool {
         let mut records = self.records.get(object.etag.as_str()).into_iter().flatten();
         records.any(|record| record.object().name == object.name)
             || self
@@ -68,7 +69,7 @@ impl<'a> Contents<'a> {
     }
 
     /// Whether the file of an object needs no load. `last_commit` has changed the object last.
-    pub(crate) fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
+    pub fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };
         let condition = self.record_of(object).map(|(_, condition)| condition);
         if matches!(condition, Some(Condition::Incomplete | Condition::Damaged)) {
@@ -127,7 +128,7 @@ pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
 
 /// Makes the blob of a large file a hard link to that of another repository, if that has the same owner and the right digest. The
 /// shared store of huggingface_hub 2 would hold such a file once, but lacks the blobs of loads. Returns whether it did.
-pub(crate) fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
+pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
     let link = || {
         let expected = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)?;
         let blob = paths::destination(cache, object).ok()?;
@@ -147,7 +148,7 @@ pub(crate) fn link_from_other_repository(cache: &HubCache, object: &Object) -> b
 }
 
 /// The path by which the client finds the file of an object.
-pub(crate) fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
+pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
     let in_snapshot = cache.folder.join(paths::snapshot(cache, commit)).join(&object.name);
     match paths::destination(cache, object) {
         Ok(blob) if cache.hub == Hub::HuggingFace && !in_snapshot.exists() => cache.folder.join(blob),

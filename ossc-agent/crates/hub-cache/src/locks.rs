@@ -16,19 +16,20 @@ use ossc_config::HubCache;
 const LOCK_MODE: u32 = 0o664;
 
 /// `.locks/models--ORG--NAME` of a cache.
-pub(crate) struct LockFolder {
+pub struct LockFolder {
     folder: Folder,
     /// Locked by the process that downloads the model.
     handle: File,
 }
 
 impl LockFolder {
-    pub(crate) fn path_in(cache: &HubCache) -> PathBuf {
+    /// The path of this folder in a cache.
+    pub fn path_in(cache: &HubCache) -> PathBuf {
         cache.folder.with_file_name(".locks").join(cache.folder.file_name().unwrap_or_default())
     }
 
     /// Creates the folder. Fails on a file system without flock(2), where clients before 1.0 take the mere file for the lock.
-    pub(crate) fn create(cache: &HubCache) -> io::Result<Self> {
+    pub fn create(cache: &HubCache) -> io::Result<Self> {
         let folder = Folder::create(&HubCache { folder: Self::path_in(cache), ..cache.clone() })?;
         let (probe, path) = folder.new_file()?;
         let locked = try_lock(&probe);
@@ -39,17 +40,17 @@ impl LockFolder {
     }
 
     /// Its path as long as it is open.
-    pub(crate) fn path(&self) -> PathBuf {
+    pub fn path(&self) -> PathBuf {
         self.folder.path()
     }
 
     /// Reserves the model for this process, unless another one has it. Some file systems lock no folders.
-    pub(crate) fn try_reserve(&self) -> bool {
+    pub fn try_reserve(&self) -> bool {
         try_lock(&self.handle).unwrap_or(true)
     }
 
     /// Takes the lock file with this name. `None`: a client has it.
-    pub(crate) fn try_take(&self, name: &str) -> io::Result<Option<File>> {
+    pub fn try_take(&self, name: &str) -> io::Result<Option<File>> {
         let path = self.path().join(name);
         let file = match File::create_new(&path) {
             Ok(file) => {

@@ -8,7 +8,7 @@ use ossc_config::{Config, Process};
 
 /// The destination of a download. `names_folder`: the command has no target. A single object gets the name of a target that is a file.
 pub(super) fn resolve(config: &Config, names_folder: bool, objects: &mut [Object]) -> Destination {
-    let (Some(source), target) = (config.sources.first(), &config.store.model_dir) else {
+    let (Some(source), target) = (config.sources.first(), &config.files.model_dir) else {
         return Destination::of(config);
     };
     let single = match objects {

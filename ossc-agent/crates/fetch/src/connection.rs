@@ -29,7 +29,7 @@ pub(super) struct RequestError {
 }
 
 /// One connection, owned by one task.
-pub(super) trait Source {
+pub(super) trait Connection {
     /// Body of a response, which borrows the connection.
     type Body<'a>: Body
     where
@@ -116,7 +116,7 @@ pub(super) trait Body {
     async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError>;
 }
 
-impl Source for ossc_origin::Connection {
+impl Connection for ossc_origin::Connection {
     type Body<'a> = ossc_origin::Body<'a>;
 
     fn set_purpose(&mut self, priority: Priority, attempt: u32) {

@@ -15,48 +15,49 @@ use super::publisher::Publisher;
 use super::shards::{self, ShardCheck};
 use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing, other_users, target};
 use crate::error::Error;
-use crate::hub_cache::{self, HubFiles};
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::{Config, Process};
 use ossc_fetch::FileCounts;
+use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, Condition, File, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
-use ossc_status::{LoadProgress, ProgressReporter};
+use ossc_status::LoadProgress;
 
 /// Interval of progress updates; a progress bar looks live at this rate.
 const TICK: Duration = Duration::from_millis(250);
 /// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a download without a reader timeout waits while no byte arrives.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Where the files go, and when the download ends.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DownloadOptions {
+pub struct DownloadOptions {
     /// Do not use the model directory of the config, but a folder with the name of the model in the current one. A
     /// single object goes into the current folder.
-    pub(crate) names_folder: bool,
+    pub names_folder: bool,
     /// End with an error when no byte has arrived for this time, unless the settings have a shorter one.
-    pub(crate) idle_timeout: Option<Duration>,
+    pub idle_timeout: Option<Duration>,
     /// The same while no file is partly there, so that giving up loses nothing.
-    pub(crate) start_timeout: Option<Duration>,
+    pub start_timeout: Option<Duration>,
 }
 
 /// A download that did not fail.
 #[derive(Debug, Default)]
-pub(crate) struct Download {
+pub struct Download {
     /// False if its observer has ended it.
-    pub(crate) is_complete: bool,
+    pub is_complete: bool,
     /// The directory in which programs find the files.
-    pub(crate) model_dir: PathBuf,
+    pub model_dir: PathBuf,
     /// What is there, and what this run fetched.
-    pub(crate) progress: LoadProgress,
+    pub progress: LoadProgress,
     /// Number of complete files that were compared with no checksum of their source.
-    pub(crate) unverified: usize,
+    pub unverified: usize,
 }
 
 /// Takes part in a download, for programs that wait for its files.
-pub(crate) trait DownloadObserver {
+#[expect(async_fn_in_trait, reason = "a download stays on one thread")]
+pub trait DownloadObserver {
     /// After the listing and before anything is written: may remove objects that this download must not fetch. In the cache of
     /// a hub's clients, these are the objects that the cache lacks, one for each blob.
     fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error>;
@@ -67,14 +68,16 @@ pub(crate) trait DownloadObserver {
 }
 
 /// Fetches the objects of `config` that are missing at its destination. What was fetched before an interruption or an error
-/// is kept, and the next download or agent continues with it.
+/// is kept, and the next download or agent continues with it. `on_progress` is called several times a second while files are fetched,
+/// and with `None` when that ends.
 ///
 /// # Errors
 /// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
-pub(crate) async fn download(
+pub async fn download(
     config: &Config,
     options: DownloadOptions,
     observer: &mut impl DownloadObserver,
+    on_progress: &mut dyn FnMut(Option<&LoadProgress>),
 ) -> Result<Download, Error> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
     loop {
@@ -92,7 +95,9 @@ pub(crate) async fn download(
                 objects.iter().for_each(|object| observer.completed(object));
                 return Ok(download);
             }
-            Some(Ok(Start::Running(running))) => return running.run(observer, &demanded, config).await,
+            Some(Ok(Start::Running(running))) => {
+                return running.run(observer, on_progress, &demanded, config).await;
+            }
             ended => ended.and_then(Result::err),
         };
         destination.finish(None);
@@ -169,11 +174,11 @@ async fn start(
     let files = FileCounts { total: files, complete: files, evicted: 0 };
     let whole = LoadProgress { ready: bytes, total: bytes, files, ..LoadProgress::default() };
     let lacks_nothing = destination.moves_files() && listing.objects.is_empty();
-    let needs_store = |condition| match condition {
+    let needs_load = |condition| match condition {
         Condition::Complete { durable, .. } => config.sync_at_exit && !durable,
         condition => condition == Condition::Unsynced,
     };
-    let is_changed = match destination.prepare(&mut listing, needs_store) {
+    let is_changed = match destination.prepare(&mut listing, needs_load) {
         // The cache may be read-only, or an agent may have it.
         Err(_) if lacks_nothing => false,
         prepared => prepared?,
@@ -207,7 +212,7 @@ async fn start(
     let reader_timeout = config.fetch.reader_timeout.into_iter().chain(options.idle_timeout).min();
     let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
     let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };
-    let load = layout.start(config, client, fetch, Ok)?;
+    let load = layout.start(config, client, fetch, Ok::<_, Error>)?;
     // Files that a cache had are otherwise compared again after each boot.
     let (sync, idle_timeout) = (config.sync_at_exit || lacks_nothing, reader_timeout.unwrap_or(IDLE_TIMEOUT));
     let start_timeout = options.start_timeout.map_or(idle_timeout, |timeout| timeout.min(idle_timeout));
@@ -273,7 +278,7 @@ fn publish(
 struct RunningDownload {
     load: Load,
     started: Instant,
-    /// The progress of the complete model. The cache of a hub's clients may have files that the store lacks.
+    /// The progress of the complete model. The cache of a hub's clients may have files that the load lacks.
     whole: LoadProgress,
     /// End when the disk has stored all files.
     sync: bool,
@@ -286,13 +291,14 @@ impl RunningDownload {
     async fn run(
         mut self,
         observer: &mut impl DownloadObserver,
+        on_progress: &mut dyn FnMut(Option<&LoadProgress>),
         demanded: &[String],
         config: &Config,
     ) -> Result<Download, Error> {
-        let mut reporter = ProgressReporter::start(&self.progress());
+        on_progress(Some(&self.progress()));
         self.fetch_next(demanded);
-        let result = self.fetch(observer, &mut reporter).await;
-        reporter.finish();
+        let result = self.fetch(observer, on_progress).await;
+        on_progress(None);
         if let Some(peers) = &self.load.peers {
             peers.drain();
         }
@@ -303,22 +309,22 @@ impl RunningDownload {
         }
         let mut progress = self.progress();
         if !self.sync || !matches!(result, Ok(true)) {
-            self.load.store.cancel_sync();
+            self.load.model.cancel_sync();
         }
-        let saved = self.load.store.persist();
-        self.load.destination.finish(Some(&self.load.store));
+        let saved = self.load.model.persist();
+        self.load.destination.finish(Some(&self.load.model));
         if config.is_load_optional() && !config.is_command_offline {
-            hub_cache::make_room_for_client(&self.load.store, result.is_err())?;
+            ossc_hub_cache::make_room_for_client(&self.load.model, result.is_err())?;
         }
         let is_complete = result?;
         saved?;
         if is_complete {
-            self.load.shards.run(Some(&self.load.store))?;
+            self.load.shards.run(Some(&self.load.model))?;
         }
         if is_complete && self.load.destination.moves_files() {
             progress = LoadProgress { fetched: progress.fetched, ..self.whole };
         }
-        let unverified = super::count_unverified(&self.load.store);
+        let unverified = super::count_unverified(&self.load.model);
         tracing::info!(
             event = if is_complete { "load_completed" } else { "download_interrupted" },
             files = progress.files.complete,
@@ -335,7 +341,7 @@ impl RunningDownload {
     async fn fetch(
         &mut self,
         observer: &mut impl DownloadObserver,
-        reporter: &mut ProgressReporter,
+        on_progress: &mut dyn FnMut(Option<&LoadProgress>),
     ) -> Result<bool, Error> {
         let mut publisher = Publisher::new(&self.load);
         for file in self.load.pending.others() {
@@ -360,7 +366,7 @@ impl RunningDownload {
                     }
                 }
                 _ = tick.tick() => {
-                    reporter.update(&self.progress());
+                    on_progress(Some(&self.progress()));
                     let timeout = if self.has_partial_file() { self.idle_timeout } else { self.start_timeout };
                     self.load.pending.give_up_if_idle(&self.load.fetcher, timeout);
                 }
@@ -368,7 +374,7 @@ impl RunningDownload {
         }
         if self.sync && publisher.is_update() {
             // Otherwise a power loss could leave neither version.
-            self.load.store.persist()?;
+            self.load.model.persist()?;
         }
         publisher.finish(&self.load)?;
         Ok(true)
@@ -378,18 +384,18 @@ impl RunningDownload {
     fn fetch_next(&self, names: &[String]) {
         let identical = |name: &String| {
             let duplicate = self.load.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
-            self.load.store.files().iter().find(|file| file.object().etag == duplicate.etag)
+            self.load.model.files().iter().find(|file| file.object().etag == duplicate.etag)
         };
         // Each call puts its file in front of all others.
         for file in
-            names.iter().rev().filter_map(|name| self.load.store.find(name).or_else(|| identical(name)))
+            names.iter().rev().filter_map(|name| self.load.model.find(name).or_else(|| identical(name)))
         {
             self.load.fetcher.plan_first(file.id());
         }
     }
 
     fn has_partial_file(&self) -> bool {
-        let complete = self.load.store.files().iter().filter(|file| file.is_complete());
+        let complete = self.load.model.files().iter().filter(|file| file.is_complete());
         self.progress().ready > complete.map(|file| file.object().size).sum()
     }
 

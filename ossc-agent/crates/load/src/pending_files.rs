@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::error::Error;
 use ossc_base::{ByteSize, FileId};
 use ossc_fetch::{Event, Fetcher};
-use ossc_modeldir::{File, Store};
+use ossc_modeldir::{File, ModelFiles};
 use ossc_status::RefusedFile;
 
 /// Most files that an error message names.
@@ -19,8 +19,8 @@ const MAX_IN_STATUS: usize = 1000;
 
 /// The files of a load that have not been complete yet.
 #[derive(Debug)]
-pub(crate) struct PendingFiles {
-    store: Arc<Store>,
+pub struct PendingFiles {
+    model: Arc<ModelFiles>,
     incomplete: BTreeSet<FileId>,
     /// Files that the object store refuses or that failed, with the reason.
     refused: BTreeMap<FileId, String>,
@@ -30,10 +30,10 @@ pub(crate) struct PendingFiles {
 
 impl PendingFiles {
     /// To be called before the fetcher starts, which finalizes full files of an earlier run at once.
-    pub(crate) fn of(store: &Arc<Store>) -> Self {
+    pub fn of(model: &Arc<ModelFiles>) -> Self {
         Self {
-            store: Arc::clone(store),
-            incomplete: store
+            model: Arc::clone(model),
+            incomplete: model
                 .files()
                 .iter()
                 .filter(|file| !file.is_complete())
@@ -45,22 +45,22 @@ impl PendingFiles {
     }
 
     /// Number of the files.
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.incomplete.len()
     }
 
     /// The files that need no event of the fetcher.
-    pub(crate) fn others(&self) -> impl Iterator<Item = &Arc<File>> {
-        self.store.files().iter().filter(|file| !self.incomplete.contains(&file.id()))
+    pub fn others(&self) -> impl Iterator<Item = &Arc<File>> {
+        self.model.files().iter().filter(|file| !self.incomplete.contains(&file.id()))
     }
 
     /// Records an event of the fetcher. Returns the file that became complete, which may have been evicted before.
-    pub(crate) fn on_event(&mut self, event: Event) -> Option<Arc<File>> {
+    pub fn on_event(&mut self, event: Event) -> Option<Arc<File>> {
         match event {
             Event::Complete(id) => {
                 self.incomplete.remove(&id);
                 self.refused.remove(&id);
-                let file = self.store.file(id)?;
+                let file = self.model.file(id)?;
                 let (name, bytes) = (&file.object().name, ByteSize(file.layout().size()));
                 tracing::info!(event = "file_completed", file = %name, %bytes, "file complete");
                 return Some(Arc::clone(file));
@@ -72,7 +72,7 @@ impl PendingFiles {
     }
 
     /// Gives up all files if the fetcher has not advanced for `timeout`. To be called several times a second.
-    pub(crate) fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeout: Duration) {
+    pub fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeout: Duration) {
         let (steps, failure) = fetcher.activity();
         if steps != self.last_activity.0 {
             self.last_activity = (steps, Instant::now());
@@ -86,19 +86,19 @@ impl PendingFiles {
     }
 
     fn name(&self, file: FileId) -> Option<String> {
-        self.store.file(file).map(|file| file.object().name.clone())
+        self.model.file(file).map(|file| file.object().name.clone())
     }
 
     /// The first refused files, for the status.
-    pub(crate) fn refused(&self) -> Vec<RefusedFile> {
+    pub fn refused(&self) -> Vec<RefusedFile> {
         let refused =
             |(file, why): (&FileId, &String)| Some(RefusedFile { name: self.name(*file)?, why: why.clone() });
         self.refused.iter().filter_map(refused).take(MAX_IN_STATUS).collect()
     }
 
     /// The error that ends the load, if all of the files are refused.
-    pub(crate) fn completion_error(&self) -> Option<Error> {
-        let Self { store, incomplete, refused, .. } = self;
+    pub fn completion_error(&self) -> Option<Error> {
+        let Self { model, incomplete, refused, .. } = self;
         if incomplete.is_empty() || !incomplete.iter().all(|file| refused.contains_key(file)) {
             return None;
         }
@@ -109,6 +109,6 @@ impl PendingFiles {
         if let more @ 1.. = incomplete.len().saturating_sub(MAX_NAMED) {
             files.push_str(&format!("; and {more} more"));
         }
-        Some(Error::Missing { missing: incomplete.len(), all: store.files().len(), files })
+        Some(Error::Missing { missing: incomplete.len(), all: model.files().len(), files })
     }
 }

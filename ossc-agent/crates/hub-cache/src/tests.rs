@@ -177,8 +177,8 @@ fn a_model_directory_that_becomes_a_link_is_still_the_one_that_is_filled() {
     fs::rename(cache.model_dir(), &moved).unwrap();
     symlink(&other, cache.model_dir()).unwrap();
     let config = ossc_modeldir::Config { model_dir: cache.model_dir(), block_size: None };
-    let store = ossc_modeldir::Store::open_with(&config, vec![object("a", 'a')], start).unwrap();
-    store.publish_all().unwrap();
+    let model = ossc_modeldir::ModelFiles::open_with(&config, vec![object("a", 'a')], start).unwrap();
+    model.publish_all().unwrap();
     assert!(moved.join("a").exists());
     assert_eq!(fs::read_dir(other).unwrap().count(), 0);
 }

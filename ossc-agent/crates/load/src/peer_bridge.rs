@@ -6,26 +6,26 @@ use crate::error::Error;
 use ossc_base::{BlockIndex, FileId};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
-use ossc_modeldir::Store;
+use ossc_modeldir::ModelFiles;
 use ossc_origin::AuditLog;
 use ossc_peer::{BlockProvider, Peers};
 
 /// Starts the exchange of blocks with peers, if it is configured. A complete model is served to peers, too.
 pub(super) fn start(
     config: &Config,
-    store: &Arc<Store>,
+    model: &Arc<ModelFiles>,
     audit: Option<AuditLog>,
 ) -> Result<Option<Peers>, Error> {
     let Some(peers) = &config.peers else { return Ok(None) };
     let buckets: Vec<String> = config.sources.iter().map(ossc_origin::Config::bucket_id).collect();
-    Ok(Some(Peers::start(peers, &buckets, Arc::clone(store), config.fetch.peer_slots(), audit)?))
+    Ok(Some(Peers::start(peers, &buckets, Arc::clone(model), config.fetch.peer_slots(), audit)?))
 }
 
 /// Lets peers request blocks that this node must fetch first.
-pub(super) fn attach(peers: Option<&Peers>, store: &Arc<Store>, fetcher: &Fetcher) {
+pub(super) fn attach(peers: Option<&Peers>, model: &Arc<ModelFiles>, fetcher: &Fetcher) {
     if let Some(peers) = peers {
         peers.set_block_provider(Arc::new(PeerFetchBridge {
-            store: Arc::clone(store),
+            model: Arc::clone(model),
             fetcher: fetcher.clone(),
         }));
     }
@@ -33,13 +33,13 @@ pub(super) fn attach(peers: Option<&Peers>, store: &Arc<Store>, fetcher: &Fetche
 
 /// Fetches blocks for peers.
 struct PeerFetchBridge {
-    store: Arc<Store>,
+    model: Arc<ModelFiles>,
     fetcher: Fetcher,
 }
 
 impl BlockProvider for PeerFetchBridge {
     fn fetch_block(&self, file: FileId, block: BlockIndex, done: Box<dyn FnOnce(bool) + Send>) {
-        match self.store.file(file) {
+        match self.model.file(file) {
             Some(found) => {
                 let range = found.layout().range_of(block);
                 self.fetcher.plan_then(file, range, Box::new(move |result| done(result.is_ok())));

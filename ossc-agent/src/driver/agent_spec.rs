@@ -28,7 +28,7 @@ const SAMPLE_SOURCES: [&str; 3] =
 /// Configuration file and environment of an agent, without its directories and peers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Source {
+pub(super) struct AgentSpec {
     pub(super) config: Map<String, Value>,
     pub(super) env: Variables,
     /// The agent also gets the driver's own environment, with the role of its service account.
@@ -65,7 +65,7 @@ pub(super) struct Connected {
     pub(super) client: Client,
 }
 
-impl Source {
+impl AgentSpec {
     /// A model of the chart, with the chart's credentials.
     pub(super) fn of_model(model: &Model, settings: &Settings) -> Self {
         let env = settings.env.clone().into_iter().chain(settings.credentials()).collect();
@@ -116,13 +116,13 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
     let check_volume = |from: &str| {
         let mut config = settings.config.clone();
         config.insert("from".to_owned(), from.into());
-        Source { config, env: settings.env.clone(), has_identity: false }.check()
+        AgentSpec { config, env: settings.env.clone(), has_identity: false }.check()
     };
     let [first, others @ ..] = SAMPLE_SOURCES.map(check_volume);
     if others.iter().all(Result::is_err) {
         first.map_err(invalid("defaults.config or volumes.env".to_owned()))?;
     }
-    let check = |model: &Model| Source::of_model(model, settings).check();
+    let check = |model: &Model| AgentSpec::of_model(model, settings).check();
     settings
         .models
         .iter()

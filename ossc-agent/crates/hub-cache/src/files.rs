@@ -13,18 +13,19 @@ use super::{Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, Process};
-use ossc_modeldir::{Condition, FileRole, Store};
+use ossc_modeldir::{Condition, FileRole, ModelFiles};
 
 /// What the cache of a hub's clients shows of a load.
 #[derive(Debug)]
-pub(crate) struct HubFiles {
-    pub(crate) cache: HubCache,
+pub struct HubFiles {
+    /// The cache.
+    pub cache: HubCache,
     /// The commit that is loaded.
-    pub(crate) commit: String,
-    /// Files that the cache has, from a client or from an earlier load. They are not in the store.
-    pub(crate) downloaded: Vec<Object>,
+    pub commit: String,
+    /// Files that the cache has, from a client or from an earlier load. They are not in the load.
+    pub downloaded: Vec<Object>,
     /// Files that are identical to one of the load, and share its blob.
-    pub(crate) duplicates: Vec<Object>,
+    pub duplicates: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
     /// The commit that changed each file last, if the client keeps an index of these.
@@ -37,7 +38,7 @@ pub(crate) struct HubFiles {
 impl HubFiles {
     /// Moves the objects that the load does not need to the excluded ones. None: engines do not look for the model in the
     /// cache of a hub's clients.
-    pub(crate) async fn select(
+    pub async fn select(
         config: &Config,
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
@@ -73,7 +74,7 @@ impl HubFiles {
     }
 
     /// A commit of which nothing is known yet.
-    pub(crate) fn new(cache: &HubCache, commit: String) -> Self {
+    pub fn new(cache: &HubCache, commit: String) -> Self {
         let (downloaded, duplicates, linked, last_commits, has_only_blobs) = Default::default();
         let (cache, reference) = (cache.clone(), Reference::Move);
         Self { cache, commit, downloaded, duplicates, linked, last_commits, reference, has_only_blobs }
@@ -81,7 +82,7 @@ impl HubFiles {
 
     /// Selects among the `objects` that earlier loads have recorded for the commit that the cache has of the revision. Returns whether
     /// they describe that commit; if not, a client has downloaded it. `None`: the cache has no such commit, or only a part of it.
-    pub(crate) fn select_recorded(
+    pub fn select_recorded(
         cache: &HubCache,
         objects: &mut Vec<Object>,
         excluded: &mut Vec<Object>,
@@ -94,12 +95,12 @@ impl HubFiles {
     }
 
     /// The folder in which engines read the files.
-    pub(crate) fn snapshot_dir(&self) -> PathBuf {
+    pub fn snapshot_dir(&self) -> PathBuf {
         super::snapshot_dir(&self.cache, &self.commit)
     }
 
     /// Moves the objects whose files the cache has to the excluded ones.
-    pub(crate) fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
+    pub fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
         let is_there = |object: &mut Object| contents.has(object, self.last_commits.get(&object.name));
         let downloaded: Vec<_> = objects.extract_if(.., is_there).collect();
@@ -127,12 +128,7 @@ impl HubFiles {
 
     /// Adds `.gitattributes` and other files of tools, unless patterns leave them out. Without them, the client takes the
     /// snapshot for incomplete when it is offline.
-    pub(crate) fn add_tool_files(
-        &mut self,
-        config: &Config,
-        objects: &mut Vec<Object>,
-        excluded: &mut Vec<Object>,
-    ) {
+    pub fn add_tool_files(&mut self, config: &Config, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let Some(source) = config.sources.first().filter(|source| source.include.is_empty()) else { return };
         let is_added = |object: &mut Object| {
             ossc_origin::is_default_excluded(&object.name)
@@ -152,11 +148,7 @@ impl HubFiles {
 
     /// Changes the selection for `verify` to what the cache should have: also the files that it has or that a load has begun, but
     /// none that the last load has left out. Returns the names of these.
-    pub(crate) fn select_loaded(
-        &mut self,
-        objects: &mut Vec<Object>,
-        excluded: &mut Vec<Object>,
-    ) -> Vec<String> {
+    pub fn select_loaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) -> Vec<String> {
         let (cache, commit) = (self.cache.clone(), self.commit.clone());
         let contents = Contents::read(&cache, &commit);
         let known: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
@@ -175,7 +167,7 @@ impl HubFiles {
 
     /// See [`super::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
     /// objects are those of the hub, and not of earlier records. Returns whether it has changed the model directory.
-    pub(crate) fn prepare(
+    pub fn prepare(
         &mut self,
         objects: &mut Vec<Object>,
         excluded: &mut Vec<Object>,
@@ -195,7 +187,7 @@ impl HubFiles {
     }
 
     /// Opens the files that the cache has. Returns them with their names and sizes.
-    pub(crate) fn open_downloaded(&self) -> Vec<(String, u64, File)> {
+    pub fn open_downloaded(&self) -> Vec<(String, u64, File)> {
         let open = |object: &Object| {
             let file = ossc_sys::user_path::open(&super::path(&self.cache, &self.commit, object)).ok()?;
             Some((object.name.clone(), file.metadata().ok()?.len(), file))
@@ -203,47 +195,47 @@ impl HubFiles {
         self.downloaded.iter().filter_map(open).collect()
     }
 
-    /// Removes what the cache shows of versions that the files of the store are about to replace.
-    pub(crate) fn withdraw(&self, store: &Store) -> Result<(), Error> {
-        if store.files().is_empty() {
+    /// Removes what the cache shows of versions that the files of the load are about to replace.
+    pub fn withdraw(&self, model: &ModelFiles) -> Result<(), Error> {
+        if model.files().is_empty() {
             return Ok(());
         }
-        super::remove_replaced(&self.cache, store, &self.linked)?;
-        super::withdraw(&self.cache, &self.commit, &objects_of(store))
+        super::remove_replaced(&self.cache, model, &self.linked)?;
+        super::withdraw(&self.cache, &self.commit, &objects_of(model))
     }
 
-    /// Names of the hidden files of the store of which the snapshot has an earlier version. ModelScope has one snapshot for all commits of
+    /// Names of the hidden files of the load of which the snapshot has an earlier version. ModelScope has one snapshot for all commits of
     /// a branch.
-    pub(crate) fn outdated<'a>(&self, store: &'a Store) -> Vec<&'a str> {
+    pub fn outdated<'a>(&self, model: &'a ModelFiles) -> Vec<&'a str> {
         let hidden =
-            store.files().iter().filter(|file| self.cache.hub == Hub::ModelScope && !file.is_visible());
+            model.files().iter().filter(|file| self.cache.hub == Hub::ModelScope && !file.is_visible());
         let snapshot = self.snapshot_dir();
         hidden.map(|file| file.object().name.as_str()).filter(|name| snapshot.join(name).exists()).collect()
     }
 
     /// Removes these earlier versions.
-    pub(crate) fn remove_outdated(&self, store: &Store) -> Result<(), Error> {
-        let mut names = self.outdated(store);
+    pub fn remove_outdated(&self, model: &ModelFiles) -> Result<(), Error> {
+        let mut names = self.outdated(model);
         names.sort_by_key(|name| Reverse(FileRole::of(name)));
         super::remove_from_snapshot(&self.cache, &self.commit, &names)
     }
 
-    /// Shows all files of the store, which are visible, in the cache. The incomplete ones are behind a gate.
-    pub(crate) fn show_store(&self, store: &Store) -> Result<(), Error> {
+    /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate.
+    pub fn show_all(&self, model: &ModelFiles) -> Result<(), Error> {
         let mut staged = Vec::new();
-        for file in store.files() {
-            if !(file.is_complete() && super::hand_over(&self.cache, file)?) {
+        for file in model.files() {
+            if !(file.is_complete() && super::place_file(&self.cache, file)?) {
                 staged.push(file.object().clone());
             }
         }
         super::link_staged(&self.cache, &staged)?;
-        self.show(store.files())
+        self.show(model.files())
     }
 
     /// Shows one complete file of a download in the cache, under all of its names.
-    pub(crate) fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
+    pub fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
         let object = file.object();
-        if super::hand_over(&self.cache, file)? {
+        if super::place_file(&self.cache, file)? {
             super::unstage(&self.cache, file)?;
         } else {
             super::link_staged(&self.cache, std::slice::from_ref(object))?;
@@ -257,7 +249,7 @@ impl HubFiles {
     }
 
     /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
-    pub(crate) fn show(&self, loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
+    pub fn show(&self, loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
         let all = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
         if all().next().is_none() {
@@ -312,6 +304,6 @@ impl HubFiles {
 }
 
 /// The objects of a load.
-fn objects_of(store: &Store) -> Vec<Object> {
-    store.files().iter().map(|file| file.object().clone()).collect()
+fn objects_of(model: &ModelFiles) -> Vec<Object> {
+    model.files().iter().map(|file| file.object().clone()).collect()
 }

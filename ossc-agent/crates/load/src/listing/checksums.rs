@@ -1,6 +1,6 @@
 //! Gets the checksums of objects whose files exist already.
 //!
-//! With them, the store can take a matching file over. A bucket names the checksum in its answer to HEAD.
+//! With them, `ModelFiles` can take a matching file over. A bucket names the checksum in its answer to HEAD.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use ossc_base::Object;
 const MAX_PARALLEL: usize = 32;
 
 /// Adds the checksums of the objects whose file exists already. An object that has changed since the listing gets none.
-pub(crate) async fn add_checksums(
+pub async fn add_checksums(
     client: &ossc_origin::Client,
     model_dir: &Path,
     objects: &mut [Object],

@@ -19,6 +19,7 @@ use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, linkat};
 
 use ossc_config::HubCache;
+use ossc_modeldir::Owner;
 use ossc_sys::privileges::{self, Capability};
 use ossc_sys::{file, small_file, user_path};
 
@@ -40,13 +41,15 @@ pub(super) struct Folder {
     file: File,
     /// See [`HubCache::has_user_umask`].
     has_user_umask: bool,
+    /// See [`HubCache::caller`].
+    caller: Option<Owner>,
 }
 
 impl Folder {
     /// Opens a folder that exists, for reading.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path)?;
-        Ok(Self { file, has_user_umask: false })
+        Ok(Self { file, has_user_umask: false, caller: None })
     }
 
     /// Opens the folder of a model, for changes.
@@ -57,7 +60,7 @@ impl Folder {
     /// Opens a folder that exists, for changes. Refuses it if `path` leads to it by a link, and the user who may have made the
     /// link cannot write there. So no user has the agent write where only root may.
     fn enter_at(cache: &HubCache, path: &Path) -> io::Result<Self> {
-        let folder = Self { has_user_umask: cache.has_user_umask, ..Self::open(path)? };
+        let folder = Self { has_user_umask: cache.has_user_umask, caller: cache.caller, ..Self::open(path)? };
         match user_path::redirecting_user(path, &folder.file)? {
             Some(user) if !may_write(user, &folder.file.metadata()?) => Err(io::Error::other(format!(
                 "the path leads to {}, where its user ({user}) may not write; give the user that folder, or name another \
@@ -148,9 +151,10 @@ impl Folder {
         if !is_privileged() {
             return Ok((None, inherited));
         }
-        let id = |name| std::env::var(name).ok()?.parse::<u32>().ok();
-        Ok(match id("SUDO_UID").filter(|user| *user != 0 && may_write(*user, &here)) {
-            Some(user) => (Some(Uid::from_raw(user)), inherited.or(id("SUDO_GID").map(Gid::from_raw))),
+        Ok(match self.caller.filter(|caller| caller.user != 0 && may_write(caller.user, &here)) {
+            Some(Owner { user, group }) => {
+                (Some(Uid::from_raw(user)), inherited.or(Some(Gid::from_raw(group))))
+            }
             None => (Some(Uid::from_raw(here.uid())), Some(group)),
         })
     }
@@ -335,7 +339,7 @@ fn ignore_refusal(result: io::Result<()>) -> io::Result<()> {
 }
 
 /// Whether a user may write in a folder.
-pub(crate) fn may_write(user: u32, folder: &fs::Metadata) -> bool {
+pub fn may_write(user: u32, folder: &fs::Metadata) -> bool {
     let has = |bit| folder.mode() & bit != 0;
     let is_member = || {
         let user = User::from_uid(Uid::from_raw(user)).ok().flatten()?;

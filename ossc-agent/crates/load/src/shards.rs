@@ -15,7 +15,7 @@ use crate::error::Error;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_config::Config;
-use ossc_modeldir::{FileRole, LoadedFile, Store};
+use ossc_modeldir::{FileRole, LoadedFile, ModelFiles};
 use ossc_origin::Client;
 
 /// Largest index that is read. That of DeepSeek-V3 has 9 MB.
@@ -45,7 +45,7 @@ struct Gap {
 
 /// Fails if the listing lacks shards, and its load would change a directory that has weights. `keeps_others`: the files of other URLs
 /// stay.
-pub(crate) async fn check_update(
+pub async fn check_update(
     config: &Config,
     destination: &Destination,
     client: &Client,
@@ -104,7 +104,7 @@ pub(crate) async fn check_update(
 }
 
 /// The complete model of an earlier load, for a program that starts although [`check_update`] has failed with `refusal`.
-pub(crate) fn keep_loaded_version(
+pub fn keep_loaded_version(
     config: &Config,
     destination: &Destination,
     refusal: Error,
@@ -119,7 +119,7 @@ pub(crate) fn keep_loaded_version(
 
 /// The indexes of a load, and the files that they may name.
 #[derive(Debug, Default)]
-pub(crate) struct ShardCheck {
+pub struct ShardCheck {
     url: String,
     model_dir: PathBuf,
     indexes: Vec<String>,
@@ -145,12 +145,12 @@ impl ShardCheck {
         }
     }
 
-    /// Fails if an index of the complete load names a shard that neither the source nor the directory has. With a `store`, reads through
+    /// Fails if an index of the complete load names a shard that neither the source nor the directory has. With a `model`, reads through
     /// its descriptors, which no gate holds.
-    pub(crate) fn run(&self, store: Option<&Store>) -> Result<(), Error> {
+    pub fn run(&self, model: Option<&ModelFiles>) -> Result<(), Error> {
         let read = |name: &str| {
-            let Some(store) = store else { return fs::read(self.model_dir.join(name)).ok() };
-            let file = store.find(name)?;
+            let Some(model) = model else { return fs::read(self.model_dir.join(name)).ok() };
+            let file = model.find(name)?;
             let mut bytes = vec![0; usize::try_from(file.object().size).ok()?];
             file.read_at(0, &mut bytes).ok().map(|_| bytes)
         };

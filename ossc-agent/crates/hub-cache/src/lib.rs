@@ -1,20 +1,21 @@
 //! Shows a model in the cache of its hub's clients, where engines look for it.
 //!
 //! The model directory is `ossc` in the model's folder of the cache, and has the files that are being loaded. Behind a gate,
-//! their entries in the cache are symbolic links into it. A complete file replaces its link (`hand_over`), so after a load the
+//! their entries in the cache are symbolic links into it. A complete file replaces its link (`placement`), so after a load the
 //! cache is that of a client, and the model directory has only the ready files. A model in memory keeps its links.
 //!
 //! A load calls this through its destination, and through the [`HubFiles`] of its listing.
 
 mod choice;
 mod contents;
+mod error;
 mod files;
 mod folder;
-mod hand_over;
 mod index;
 mod links;
 mod locks;
 mod paths;
+mod placement;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -25,19 +26,19 @@ use std::time::Duration;
 use nix::unistd::{AccessFlags, eaccess};
 
 use self::contents::shared_blobs;
-pub(crate) use self::contents::{Contents, link_from_other_repository, path};
-pub(crate) use self::files::HubFiles;
+pub use self::contents::{Contents, link_from_other_repository, path};
+pub use self::error::Error;
+pub use self::files::HubFiles;
 use self::folder::Folder;
-pub(crate) use self::folder::may_write;
-use self::hand_over::{Listed, prepare, remove_replaced};
-pub(crate) use self::hand_over::{hand_over, leave, make_room_for_client, take_back, unstage};
+pub use self::folder::may_write;
 use self::index::Index;
 use self::links::{remove_broken_links, remove_links};
-pub(crate) use self::locks::LockFolder;
-pub(crate) use self::paths::blob_of;
+pub use self::locks::LockFolder;
+pub use self::paths::blob_of;
 use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
-use crate::error::Error;
+use self::placement::{Listed, prepare, remove_replaced};
+pub use self::placement::{leave, make_room_for_client, place_file, take_back, unstage};
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;
@@ -45,7 +46,7 @@ use ossc_sys::file::FileSystem;
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
 /// writers use the descriptor.
-pub(crate) fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
+pub fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
     let open = || {
         let folder = Folder::create(cache)?;
         if cache.hub == Hub::HuggingFace {
@@ -61,7 +62,7 @@ pub(crate) fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
 }
 
 /// Fails if no agent can load files into the cache, because it is read-only or its file system holds no readers. Writes nothing.
-pub(crate) fn check_loadable(cache: &HubCache) -> Result<(), Error> {
+pub fn check_loadable(cache: &HubCache) -> Result<(), Error> {
     let model_dir = cache.model_dir();
     let existing = folder::nearest_folder(&model_dir);
     let examine = || {
@@ -84,14 +85,14 @@ fn is_free(cache: &HubCache) -> bool {
 }
 
 /// A file name that tells the folder of a model from all others.
-pub(crate) fn id_of(cache: &HubCache) -> String {
+pub fn id_of(cache: &HubCache) -> String {
     let mut hash = Crc64::default();
     hash.update(cache.folder.as_os_str().as_encoded_bytes());
     format!("{:016x}", hash.value())
 }
 
 /// The cache that a model directory is in, with the revision of its last load.
-pub(crate) fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
+pub fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
     of_folder(model_dir.parent()?, model_dir)
 }
 
@@ -112,7 +113,7 @@ fn is_plain(revision: &str) -> bool {
 }
 
 /// The folder in which engines read the files of a commit.
-pub(crate) fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
+pub fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
     cache.folder.join(paths::snapshot(cache, commit)).components().collect()
 }
 
@@ -160,7 +161,7 @@ fn remove_from_snapshot(cache: &HubCache, commit: &str, names: &[&str]) -> Resul
 }
 
 /// Removes all links into the model directory, so that the clients fetch these files themselves.
-pub(crate) fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
+pub fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
     let unlink =
         |folder: Folder| remove_links(&folder, |_, target, _| target.starts_with(HubCache::MODEL_DIR));
     Folder::enter(cache).and_then(unlink).map_err(failed(cache))?;

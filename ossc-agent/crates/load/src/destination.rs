@@ -12,10 +12,10 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use super::Listing;
 use crate::error::Error;
-use crate::hub_cache;
+
 use ossc_base::error_chain;
 use ossc_config::{Config, HubCache};
-use ossc_modeldir::{Condition, File, Owner, StartOptions, Store};
+use ossc_modeldir::{Condition, File, ModelFiles, Owner, StartOptions};
 use ossc_sys::file::open_beneath;
 
 /// Folder of the state directory with the empty model directories of caches that take no load.
@@ -23,7 +23,8 @@ const UNUSED_MODEL_DIRS: &str = "complete-models";
 
 /// Where programs find the files of a load.
 #[derive(Debug, Clone)]
-pub(crate) enum Destination {
+#[expect(missing_docs, reason = "the variants explain the fields")]
+pub enum Destination {
     /// In the model directory itself.
     Directory(PathBuf),
     /// In the cache of a hub's clients. The model directory is in that cache, and has the files while they are loaded.
@@ -34,8 +35,8 @@ pub(crate) enum Destination {
 
 impl Destination {
     /// The destination that the settings name. Changes nothing.
-    pub(crate) fn of(config: &Config) -> Self {
-        let model_dir = config.store.model_dir.clone();
+    pub fn of(config: &Config) -> Self {
+        let model_dir = config.files.model_dir.clone();
         match config.hub_cache.clone() {
             Some(cache) => Self::HubCache { cache, model_dir },
             None => Self::Directory(model_dir),
@@ -43,12 +44,12 @@ impl Destination {
     }
 
     /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache, and those of the caller of sudo.
-    pub(crate) fn for_readers(config: &Config) -> Result<Self, Error> {
+    pub fn for_readers(config: &Config) -> Result<Self, Error> {
         match Self::of(config) {
             Self::HubCache { cache, .. }
-                if !config.in_memory && hub_cache::check_loadable(&cache).is_err() =>
+                if !config.in_memory && ossc_hub_cache::check_loadable(&cache).is_err() =>
             {
-                let model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(hub_cache::id_of(&cache));
+                let model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(ossc_hub_cache::id_of(&cache));
                 Ok(Self::CompleteCache { cache, model_dir })
             }
             Self::Directory(model_dir) => {
@@ -64,7 +65,7 @@ impl Destination {
     }
 
     /// The same destination, whose model directory has this path as well.
-    pub(crate) fn by_path(mut self, path: &Path) -> Self {
+    pub fn by_path(mut self, path: &Path) -> Self {
         let (Self::Directory(model_dir)
         | Self::HubCache { model_dir, .. }
         | Self::CompleteCache { model_dir, .. }) = &mut self;
@@ -73,7 +74,7 @@ impl Destination {
     }
 
     /// The directory that has the state of the load.
-    pub(crate) fn model_dir(&self) -> &Path {
+    pub fn model_dir(&self) -> &Path {
         let (Self::Directory(model_dir)
         | Self::HubCache { model_dir, .. }
         | Self::CompleteCache { model_dir, .. }) = self;
@@ -94,27 +95,25 @@ impl Destination {
     }
 
     /// Whether complete files leave the model directory.
-    pub(crate) fn moves_files(&self) -> bool {
+    pub fn moves_files(&self) -> bool {
         matches!(self, Self::HubCache { .. })
     }
 
     /// Creates and opens the model directory, if another user can change where its path leads.
-    pub(crate) fn open(&self) -> Result<Option<fs::File>, Error> {
-        self.target().map(hub_cache::open_model_dir).transpose()
+    pub fn open(&self) -> Result<Option<fs::File>, Error> {
+        Ok(self.target().map(ossc_hub_cache::open_model_dir).transpose()?)
     }
 
     /// Prepares the model directory for a listing. Files that have left it join the load again if their condition is `wanted`. Returns
     /// whether anything was written.
-    pub(crate) fn prepare(
-        &self,
-        listing: &mut Listing,
-        wanted: impl Fn(Condition) -> bool,
-    ) -> Result<bool, Error> {
+    pub fn prepare(&self, listing: &mut Listing, wanted: impl Fn(Condition) -> bool) -> Result<bool, Error> {
         let Listing { objects, excluded, is_recorded, hub } = listing;
         match (self, hub) {
-            (Self::HubCache { .. }, Some(hub)) => hub.prepare(objects, excluded, !*is_recorded, wanted),
+            (Self::HubCache { .. }, Some(hub)) => {
+                Ok(hub.prepare(objects, excluded, !*is_recorded, wanted)?)
+            }
             (Self::CompleteCache { cache, .. }, _) if !objects.is_empty() => {
-                hub_cache::check_loadable(cache).map(|()| false)
+                Ok(ossc_hub_cache::check_loadable(cache).map(|()| false)?)
             }
             _ => Ok(false),
         }
@@ -136,26 +135,26 @@ impl Destination {
     }
 
     /// Gives a complete, visible file its place.
-    pub(crate) fn place(&self, file: &File) -> Result<(), Error> {
-        self.target().map_or(Ok(()), |cache| hub_cache::hand_over(cache, file).map(drop))
+    pub fn place(&self, file: &File) -> Result<(), Error> {
+        Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::place_file(cache, file).map(drop))?)
     }
 
     /// Removes the name in the model directory of a file that has its place elsewhere.
-    pub(crate) fn unstage(&self, file: &File) -> Result<(), Error> {
-        self.target().map_or(Ok(()), |cache| hub_cache::unstage(cache, file))
+    pub fn unstage(&self, file: &File) -> Result<(), Error> {
+        Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::unstage(cache, file))?)
     }
 
     /// Undoes [`Self::place`], before the file is evicted.
-    pub(crate) fn take_back(&self, file: &File) -> Result<(), Error> {
-        self.target().map_or(Ok(()), |cache| hub_cache::take_back(cache, file))
+    pub fn take_back(&self, file: &File) -> Result<(), Error> {
+        Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
     }
 
-    /// Leaves the place to its user when a load ends. Without the `store` of a load, does nothing while another process has the model
+    /// Leaves the place to its user when a load ends. Without the `model` of a load, does nothing while another process has the model
     /// directory.
-    pub(crate) fn finish(&self, store: Option<&Store>) {
+    pub fn finish(&self, model: Option<&ModelFiles>) {
         if let Some(cache) = self.target() {
-            hub_cache::leave(cache, store);
-        } else if let Some(Err(error)) = store.map(Store::give_to_owner) {
+            ossc_hub_cache::leave(cache, model);
+        } else if let Some(Err(error)) = model.map(ModelFiles::give_to_owner) {
             tracing::warn!(
                 event = "model_dir_not_given",
                 error = error_chain(&error),
@@ -176,7 +175,7 @@ fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
     )?);
     for part in path.strip_prefix(existing).unwrap_or(Path::new("")) {
         let above = folder.metadata()?;
-        if !hub_cache::may_write(owner.user, &above) {
+        if !ossc_hub_cache::may_write(owner.user, &above) {
             break;
         }
         let mode = Mode::from_bits_truncate(0o755);

@@ -9,12 +9,12 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub(crate) use self::checksums::add_checksums;
+pub use self::checksums::add_checksums;
 use super::Destination;
 use crate::error::Error;
-use crate::hub_cache::HubFiles;
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::{Config, Process, is_commit};
+use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, InspectedFile};
 use ossc_sys::file::FileSystem;
 
@@ -23,19 +23,20 @@ use ossc_sys::file::FileSystem;
 const RUN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The objects of a model.
-pub(crate) struct Listing {
-    pub(crate) objects: Vec<Object>,
+pub struct Listing {
+    /// Objects to load.
+    pub objects: Vec<Object>,
     /// Objects that patterns leave out.
-    pub(crate) excluded: Vec<Object>,
+    pub excluded: Vec<Object>,
     /// An earlier load has recorded them, so the bucket may have others now.
-    pub(crate) is_recorded: bool,
+    pub is_recorded: bool,
     /// What the cache of a hub's clients shows of them; None: not in such a cache, or as it is.
-    pub(crate) hub: Option<HubFiles>,
+    pub hub: Option<HubFiles>,
 }
 
 impl Listing {
     /// Logs a listing that was requested at `started`.
-    pub(crate) fn log(&self, destination: &Destination, started: Instant) {
+    pub fn log(&self, destination: &Destination, started: Instant) {
         let (objects, bytes) = self.totals();
         tracing::info!(
             event = "objects_listed",
@@ -48,7 +49,7 @@ impl Listing {
     }
 
     /// Number and size of all objects of the model, also of those that need no load.
-    pub(crate) fn totals(&self) -> (usize, u64) {
+    pub fn totals(&self) -> (usize, u64) {
         let others = self.hub.iter().flat_map(|hub| hub.downloaded.iter().chain(&hub.duplicates));
         let add =
             |(count, bytes): (usize, u64), object: &Object| (count + 1, bytes.saturating_add(object.size));
@@ -57,7 +58,7 @@ impl Listing {
 }
 
 /// The complete model of an earlier load, if its source cannot have changed: a commit of a hub.
-pub(crate) fn pinned_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
+pub fn pinned_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
     if !destination.cache().is_some_and(|cache| is_commit(&cache.revision)) {
         return Ok(None);
     }
@@ -65,7 +66,7 @@ pub(crate) fn pinned_listing(config: &Config, destination: &Destination) -> Resu
 }
 
 /// The model of an earlier load, if it is complete.
-pub(crate) fn complete_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
+pub fn complete_listing(config: &Config, destination: &Destination) -> Result<Option<Listing>, Error> {
     let Ok(listing) = recorded_listing(config, destination) else { return Ok(None) };
     if listing.objects.is_empty() {
         return Ok(Some(listing));
@@ -75,7 +76,7 @@ pub(crate) fn complete_listing(config: &Config, destination: &Destination) -> Re
 }
 
 /// The model as an earlier load has recorded it.
-pub(crate) fn recorded_listing(config: &Config, destination: &Destination) -> Result<Listing, Error> {
+pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Listing, Error> {
     let listing = |objects, excluded, hub| Listing { objects, excluded, is_recorded: true, hub };
     let copy_dir = copy_dir(config, destination);
     let Some(cache) = destination.cache() else {
@@ -115,7 +116,7 @@ fn recorded_objects(
 }
 
 /// The objects of which a model directory has no complete file.
-pub(crate) fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>, Error> {
+pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Object>, Error> {
     let is_complete = |object: &Object, file: &InspectedFile| {
         matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag
     };
@@ -125,11 +126,7 @@ pub(crate) fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Ve
 }
 
 /// Whether the copy on a disk has a complete file for each of these objects.
-pub(crate) fn is_copied(
-    config: &Config,
-    destination: &Destination,
-    objects: Vec<Object>,
-) -> Result<bool, Error> {
+pub fn is_copied(config: &Config, destination: &Destination, objects: Vec<Object>) -> Result<bool, Error> {
     match copy_dir(config, destination) {
         _ if objects.is_empty() => Ok(true),
         Some(copy_dir) => Ok(missing_files(copy_dir, objects)?.is_empty()),
@@ -145,12 +142,12 @@ pub(super) fn copy_dir<'a>(config: &'a Config, destination: &Destination) -> Opt
 }
 
 /// Number of connections with which a load begins, from a near store and from a distant one.
-pub(crate) fn initial_connections(config: &Config) -> RangeInclusive<u32> {
+pub fn initial_connections(config: &Config) -> RangeInclusive<u32> {
     config.fetch.initial_connections()..=config.fetch.distant_connections(u64::MAX)
 }
 
 /// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
-pub(crate) async fn list(
+pub async fn list(
     config: &Config,
     client: &ossc_origin::Client,
     connections: RangeInclusive<u32>,

@@ -20,7 +20,7 @@ pub(super) const REFS: &str = "refs";
 pub(super) const LOADED: &str = ".ossc-commit";
 
 /// Name of the version of a file in `blobs`: the id that the hub lists, which has the length of a SHA-1 or a SHA-256.
-pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
+pub fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
     let id = object.etag.as_str().trim_matches('"');
     if ![40, 64].contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(io::Error::other(format!(
@@ -74,5 +74,5 @@ pub(super) fn is_mounted(cache: &HubCache) -> bool {
 }
 
 pub(super) fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
-    |source| Error::HubCache { path: cache.folder.clone(), source }
+    |source| Error::Folder { path: cache.folder.clone(), source }
 }

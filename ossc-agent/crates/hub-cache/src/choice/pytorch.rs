@@ -17,7 +17,7 @@ const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", "
 const TRAINING: [&str; 7] =
     ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
 
-pub(in crate::hub_cache) fn is_setting(name: &str) -> bool {
+pub(crate) fn is_setting(name: &str) -> bool {
     SETTINGS.iter().any(|end| name.ends_with(end))
 }
 /// Names of the weights for transformers and diffusers, in the preferred format and in the other one.

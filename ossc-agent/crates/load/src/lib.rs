@@ -1,16 +1,17 @@
 //! The steps of every load: connect, list, lay out, fetch and verify.
 //!
-//! A load is told its [`Destination`], and handles no signal. `agent` puts a gate in front of its files and shows them at once.
+//! A load is told its [`Destination`], and knows no signals, environment or terminal. `agent` puts a gate in front of its files and shows them at once.
 //! `download` shows them when they are verified. Both begin with [`lay_out`] and [`Layout::start`].
 
 mod destination;
-pub(crate) mod download;
-pub(crate) mod listing;
-pub(crate) mod other_users;
+pub mod download;
+mod error;
+pub mod listing;
+pub mod other_users;
 mod peer_bridge;
 mod pending_files;
 mod publisher;
-pub(crate) mod shards;
+pub mod shards;
 mod target;
 
 use std::fs;
@@ -22,16 +23,16 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
-pub(crate) use self::destination::Destination;
-pub(crate) use self::listing::Listing;
-pub(crate) use self::pending_files::PendingFiles;
+pub use self::destination::Destination;
+pub use self::error::Error;
+pub use self::listing::Listing;
+pub use self::pending_files::PendingFiles;
 use self::shards::ShardCheck;
-use crate::error::Error;
-use crate::hub_cache::HubFiles;
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
-use ossc_modeldir::{Location, StartOptions, Store};
+use ossc_hub_cache::HubFiles;
+use ossc_modeldir::{Location, ModelFiles, StartOptions};
 use ossc_origin::{AuditLog, Client, Observers};
 use ossc_peer::Peers;
 
@@ -39,7 +40,7 @@ use ossc_peer::Peers;
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 
 /// The event loop of a command that has no readers.
-pub(crate) fn runtime() -> Result<Runtime, Error> {
+pub fn runtime() -> Result<Runtime, Error> {
     Ok(Builder::new_current_thread()
         .enable_all()
         .build()
@@ -47,7 +48,7 @@ pub(crate) fn runtime() -> Result<Runtime, Error> {
 }
 
 /// The client of all sources of the model.
-pub(crate) fn connect(config: &Config, observers: Observers) -> Result<Client, Error> {
+pub fn connect(config: &Config, observers: Observers) -> Result<Client, Error> {
     Ok(Client::for_sources(config.sources.iter(), observers)?)
 }
 
@@ -60,7 +61,7 @@ fn locations(config: &Config) -> Vec<Location> {
 
 /// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
 /// must ask the service manager for more time.
-pub(crate) async fn lay_out(
+pub async fn lay_out(
     config: &Config,
     destination: &Destination,
     listing: Listing,
@@ -69,7 +70,7 @@ pub(crate) async fn lay_out(
 ) -> Result<Layout, Error> {
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
-    let has_descriptors = required_descriptors(&listing.objects, config.store.block_size) <= limit;
+    let has_descriptors = required_descriptors(&listing.objects, config.files.block_size) <= limit;
     // A gate needs a descriptor of each file, and so does the move into a cache.
     if !has_descriptors && (!start.is_download || destination.moves_files()) {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
@@ -90,10 +91,10 @@ pub(crate) async fn lay_out(
         other_copies: config.other_copies.clone(),
         ..start
     };
-    let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.store };
-    let store = on_thread(move || Store::open_with(&files, objects, start)).await??;
-    log_store_report(store.report(), started);
-    Ok(Layout { store: Arc::new(store), destination: destination.clone(), shards, hub, has_descriptors })
+    let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.files };
+    let model = on_thread(move || ModelFiles::open_with(&files, objects, start)).await??;
+    log_report(model.report(), started);
+    Ok(Layout { model: Arc::new(model), destination: destination.clone(), shards, hub, has_descriptors })
 }
 
 /// Does work that may read all files, on a thread that the end of the process does not wait for.
@@ -109,8 +110,9 @@ async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static)
 }
 
 /// Files that are laid out. The new ones are hidden.
-pub(crate) struct Layout {
-    pub(crate) store: Arc<Store>,
+pub struct Layout {
+    /// The files.
+    pub model: Arc<ModelFiles>,
     destination: Destination,
     shards: ShardCheck,
     hub: Option<HubFiles>,
@@ -119,45 +121,50 @@ pub(crate) struct Layout {
 }
 
 /// How a load fetches.
-pub(crate) struct FetchOptions {
-    pub(crate) settings: ossc_fetch::Config,
-    pub(crate) peers: PeerUse,
-    pub(crate) audit: Option<AuditLog>,
+pub struct FetchOptions {
+    /// The settings of the fetch threads.
+    pub settings: ossc_fetch::Config,
+    /// Whether peers take part.
+    pub peers: PeerUse,
+    /// The log of the requests among peers.
+    pub audit: Option<AuditLog>,
     /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
-    pub(crate) is_takeover: bool,
+    pub is_takeover: bool,
 }
 
 /// Whether a load exchanges blocks with the peers of its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PeerUse {
+pub enum PeerUse {
+    /// Never.
     Off,
     /// Not if the exchange cannot start, for example because an agent on this machine has the address.
     Optional,
+    /// The load fails if the exchange cannot start.
     Required,
 }
 
 impl Layout {
     /// Starts the threads that fetch and verify the files, and passes the load to `show`. If either fails, undoes the layout.
-    pub(crate) fn start<T>(
+    pub fn start<T, E: From<Error>>(
         self,
         config: &Config,
         client: Client,
         options: FetchOptions,
-        show: impl FnOnce(Load) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        let (store, destination, is_takeover) =
-            (Arc::clone(&self.store), self.destination.clone(), options.is_takeover);
-        self.fetch(config, client, options).and_then(show).or_else(|error| {
-            store.roll_back(|| ())?;
+        show: impl FnOnce(Load) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let (model, destination, is_takeover) =
+            (Arc::clone(&self.model), self.destination.clone(), options.is_takeover);
+        self.fetch(config, client, options).map_err(E::from).and_then(show).or_else(|error| {
+            model.roll_back(|| ()).map_err(Error::from)?;
             if !is_takeover {
-                destination.finish(Some(&store));
+                destination.finish(Some(&model));
             }
             Err(error)
         })
     }
 
     fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load, Error> {
-        let Self { store, destination, shards, hub, has_descriptors } = self;
+        let Self { model, destination, shards, hub, has_descriptors } = self;
         if !has_descriptors && config.peers.is_some() {
             tracing::warn!(
                 event = "peers_unavailable",
@@ -165,7 +172,7 @@ impl Layout {
             );
         }
         let peers = match (options.peers != PeerUse::Off && has_descriptors)
-            .then(|| peer_bridge::start(config, &store, options.audit))
+            .then(|| peer_bridge::start(config, &model, options.audit))
         {
             Some(Err(error)) if options.peers == PeerUse::Optional => {
                 tracing::warn!(
@@ -177,51 +184,52 @@ impl Layout {
             }
             started => started.transpose()?.flatten(),
         };
-        let (pending, (sender, events)) = (PendingFiles::of(&store), unbounded_channel());
+        let (pending, (sender, events)) = (PendingFiles::of(&model), unbounded_channel());
         let fetcher =
-            Fetcher::start(&options.settings, Arc::clone(&store), client, peers.clone(), sender.clone())?;
-        peer_bridge::attach(peers.as_ref(), &store, &fetcher);
+            Fetcher::start(&options.settings, Arc::clone(&model), client, peers.clone(), sender.clone())?;
+        peer_bridge::attach(peers.as_ref(), &model, &fetcher);
         if let Some(hub) = &hub {
-            hub.withdraw(&store)?;
+            hub.withdraw(&model)?;
         }
-        Ok(Load { store, destination, fetcher, peers, pending, events, sender, shards, hub })
+        Ok(Load { model, destination, fetcher, peers, pending, events, sender, shards, hub })
     }
 }
 
 /// A load whose fetch threads run.
-pub(crate) struct Load {
-    pub(crate) store: Arc<Store>,
-    pub(crate) destination: Destination,
-    pub(crate) fetcher: Fetcher,
-    pub(crate) peers: Option<Peers>,
+#[expect(missing_docs, reason = "the types explain the fields")]
+pub struct Load {
+    pub model: Arc<ModelFiles>,
+    pub destination: Destination,
+    pub fetcher: Fetcher,
+    pub peers: Option<Peers>,
     /// The files that `events` will report as complete or failed.
-    pub(crate) pending: PendingFiles,
-    pub(crate) events: UnboundedReceiver<Event>,
-    pub(crate) sender: UnboundedSender<Event>,
+    pub pending: PendingFiles,
+    pub events: UnboundedReceiver<Event>,
+    pub sender: UnboundedSender<Event>,
     /// To be run when every file is complete.
-    pub(crate) shards: ShardCheck,
+    pub shards: ShardCheck,
     hub: Option<HubFiles>,
 }
 
 impl Load {
     /// Lets programs find all files at the destination. They are visible in the model directory, the incomplete ones behind a gate.
-    pub(crate) fn show_gated(&self) -> Result<(), Error> {
-        self.hub.as_ref().map_or(Ok(()), |hub| hub.show_store(&self.store))
+    pub fn show_gated(&self) -> Result<(), Error> {
+        Ok(self.hub.as_ref().map_or(Ok(()), |hub| hub.show_all(&self.model))?)
     }
 
-    /// Opens the files of the model that the destination has outside of the store. Returns them with their names and sizes.
-    pub(crate) fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
+    /// Opens the files of the model that the destination has outside of the load. Returns them with their names and sizes.
+    pub fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
         self.hub.iter().flat_map(HubFiles::open_downloaded).collect()
     }
 }
 
 /// Number of complete files that were compared with no checksum of their source.
-pub(crate) fn count_unverified(store: &Store) -> usize {
-    store.files().iter().filter(|file| file.is_unverified()).count()
+pub fn count_unverified(model: &ModelFiles) -> usize {
+    model.files().iter().filter(|file| file.is_unverified()).count()
 }
 
 /// What the last line of a load adds if it has such files.
-pub(crate) fn unverified_note(files: usize) -> String {
+pub fn unverified_note(files: usize) -> String {
     match files {
         0 => String::new(),
         1 => "; 1 file was not compared with a checksum".to_owned(),
@@ -237,8 +245,8 @@ fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u6
     (objects.len() as u64).saturating_add(journals as u64).saturating_add(DESCRIPTORS_BESIDES_FILES)
 }
 
-/// Logs which files the store found, and which of them it replaces, hides or keeps.
-fn log_store_report(report: &ossc_modeldir::OpenReport, started: Instant) {
+/// Logs which files `ModelFiles` found, and which of them it replaces, hides or keeps.
+fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
     tracing::info!(
         event = "files_laid_out",
         new = report.new.files,

@@ -23,13 +23,13 @@ impl Publisher {
         let (mut first, waiting) = (Vec::new(), Vec::new());
         let is_update = if let Destination::Directory(_) = load.destination {
             let (visible, hidden): (Vec<_>, Vec<_>) =
-                load.store.files().iter().partition(|file| file.is_visible());
+                load.model.files().iter().partition(|file| file.is_visible());
             let is_index = |file: &&Arc<File>| FileRole::of(&file.object().name) == FileRole::Index;
             first.extend(hidden.into_iter().filter(is_index).cloned());
             // A further index may turn engines away from the weights that are there.
-            load.store.is_update() || !first.is_empty() && !visible.iter().all(is_index)
+            load.model.is_update() || !first.is_empty() && !visible.iter().all(is_index)
         } else {
-            load.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.store).is_empty())
+            load.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.model).is_empty())
         };
         for index in &first {
             load.fetcher.plan_first(index.id());
@@ -53,21 +53,21 @@ impl Publisher {
     pub(super) fn finish(&mut self, load: &Load) -> Result<(), Error> {
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
-            load.store.flush_records()?;
+            load.model.flush_records()?;
         }
         if let Some(hub) = load.hub.as_ref().filter(|_| self.is_update) {
-            hub.remove_outdated(&load.store)?;
+            hub.remove_outdated(&load.model)?;
             self.show_waiting(load)?;
         }
-        load.store.publish_all()?;
-        load.hub.as_ref().map_or(Ok(()), |hub| hub.show(load.store.files()))
+        load.model.publish_all()?;
+        Ok(load.hub.as_ref().map_or(Ok(()), |hub| hub.show(load.model.files()))?)
     }
 
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>, Error> {
         let mut files = std::mem::take(&mut self.waiting);
         files.sort_by_key(|file| FileRole::of(&file.object().name));
         for file in &files {
-            load.store.publish(file.id())?;
+            load.model.publish(file.id())?;
             if let Some(hub) = &load.hub {
                 hub.show_file(file)?;
             }

@@ -17,14 +17,14 @@ const OPEN_TO_OTHERS: u32 = 0o001;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a load has not been completed, and neither an agent nor a keeper looks after it.
-pub(crate) fn is_abandoned(model_dir: &Path) -> bool {
+pub fn is_abandoned(model_dir: &Path) -> bool {
     fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
         && !UsageLock::is_held(model_dir)
 }
 
 /// Whether the state directory belongs to another user and is closed, which it is from the start of a load until its completion.
 /// Only that user can ask its agent.
-pub(crate) fn is_loaded_by_other_user(model_dir: &Path) -> bool {
+pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     fs::metadata(&state).is_ok_and(|state| state.uid() != geteuid().as_raw()) && fs::read_dir(state).is_err()
 }
@@ -59,7 +59,7 @@ async fn has_other_download(model_dir: &Path) -> bool {
 
 /// Waits for the end of the download that has caused this error. Returns false if there is none.
 pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> bool {
-    let Error::Store(error) = error else { return false };
+    let Error::ModelDir(error) = error else { return false };
     if !has_other_download(model_dir).await {
         // The other one may have ended since.
         let has_ended = matches!(error, DirError::Busy { .. }) && !ossc_modeldir::is_locked(model_dir);
@@ -78,9 +78,9 @@ pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> 
 }
 
 /// Replaces the error of a download that the closed state directory of an abandoned load has caused.
-pub(crate) fn explain(error: Error, model_dir: &Path) -> Error {
+pub fn explain(error: Error, model_dir: &Path) -> Error {
     match error {
-        Error::Store(_) if is_loaded_by_other_user(model_dir) && is_abandoned(model_dir) => {
+        Error::ModelDir(_) if is_loaded_by_other_user(model_dir) && is_abandoned(model_dir) => {
             Error::AbandonedLoad { model_dir: model_dir.to_owned() }
         }
         error => error,

@@ -21,14 +21,14 @@ use super::paths::{self, failed, is_mounted};
 use crate::error::Error;
 use ossc_base::{Object, error_chain};
 use ossc_config::{Hub, HubCache};
-use ossc_modeldir::{Condition, FileRecord, STATE_DIR, Staging, Store};
+use ossc_modeldir::{Condition, FileRecord, ModelFiles, STATE_DIR, Staging};
 
 /// Mode bits (inode(7)). The files of a load are read-only until they are handed over.
 const OWNER_WRITE: u32 = 0o200;
 const OTHERS_READ: u32 = 0o004;
 
 /// Gives a complete, visible file of a load its place in the cache. Returns false for a model in memory, whose files stay.
-pub(crate) fn hand_over(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, Error> {
+pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, Error> {
     if is_mounted(cache) {
         return Ok(false);
     }
@@ -42,7 +42,7 @@ pub(crate) fn hand_over(cache: &HubCache, file: &ossc_modeldir::File) -> Result<
 }
 
 /// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it.
-pub(crate) fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
     let unstage = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, staged) = (paths::destination(cache, object)?, paths::staged(object));
@@ -84,7 +84,7 @@ fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
 
 /// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with holes
 /// for the file. Fails if the eviction would destroy what the user has made of it.
-pub(crate) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
     let take_back = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, opened) =
@@ -113,9 +113,9 @@ pub(crate) fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<
     take_back().map_err(|error| ossc_sys::Error::context("take a file back from the cache")(error).into())
 }
 
-/// Removes the destinations of files that the store has found to be damaged, and fetches again.
-pub(crate) fn remove_replaced(cache: &HubCache, store: &Store, linked: &[Object]) -> Result<(), Error> {
-    let replaced = linked.iter().filter_map(|object| store.find(&object.name));
+/// Removes the destinations of files that `ModelFiles` has found to be damaged, and fetches again.
+pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<(), Error> {
+    let replaced = linked.iter().filter_map(|object| model.find(&object.name));
     let mut replaced = replaced.filter(|file| file.lacks_bytes());
     replaced
         .try_for_each(|file| Folder::enter(cache)?.remove(&paths::destination(cache, file.object())?))
@@ -163,7 +163,7 @@ pub(crate) fn prepare(
     let may_link = !is_on_overlay || listed.others.is_some_and(|[missing, _]| !missing.is_empty());
     let to_link = |record: &FileRecord| {
         let file = destination_of(&folder, cache, record).filter(|_| is_in(&cached, record))?;
-        // The store opens it for writing, and an eviction would empty it under all of its names.
+        // `ModelFiles` opens it for writing, and an eviction would empty it under all of its names.
         let is_own = |about: fs::Metadata| {
             about.nlink() == 1 && (is_privileged() || about.uid() == geteuid().as_raw())
         };
@@ -244,8 +244,8 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
 }
 
 /// Leaves the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
-/// user can remove the rest. Without the `store` of a load, does nothing while an agent has the model directory.
-pub(crate) fn leave(cache: &HubCache, store: Option<&Store>) {
+/// user can remove the rest. Without the `model` of a load, does nothing while an agent has the model directory.
+pub fn leave(cache: &HubCache, model: Option<&ModelFiles>) {
     let leave = || -> Result<(), Error> {
         let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
         let model_dir = Path::new(HubCache::MODEL_DIR);
@@ -253,11 +253,11 @@ pub(crate) fn leave(cache: &HubCache, store: Option<&Store>) {
         if folder.find(&model_dir.join(STATE_DIR)).is_err() {
             return remove_broken_links(&folder).map_err(failed(cache));
         }
-        let staging = match store {
-            Some(store) => {
+        let staging = match model {
+            Some(model) => {
                 // The last save may have set the time of a file, which would count as edited. It has reported any error.
-                store.flush_records().unwrap_or_default();
-                store.staging()
+                model.flush_records().unwrap_or_default();
+                model.staging()
             }
             None => {
                 let root = folder.open_mount(HubCache::MODEL_DIR).map_err(failed(cache))?;
@@ -272,7 +272,7 @@ pub(crate) fn leave(cache: &HubCache, store: Option<&Store>) {
         // It would lead to a directory without files.
         ossc_modeldir::model_link::remove(&cache.model_dir());
         settled
-            .and(folder.find(model_dir).and_then(|model_dir| give_contents(&model_dir)))
+            .and(folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir)))
             .map_err(failed(cache))
     };
     if let Err(error) = leave() {
@@ -287,13 +287,13 @@ pub(crate) fn leave(cache: &HubCache, store: Option<&Store>) {
 
 /// Discards the incomplete files of a load that has ended, if the hub's client needs their space: it `is_next`, or the disk cannot
 /// hold them a second time. Otherwise the next load continues them.
-pub(crate) fn make_room_for_client(store: &Store, is_next: bool) -> Result<(), Error> {
-    let incomplete = store.files().iter().filter(|file| !file.is_complete());
+pub fn make_room_for_client(model: &ModelFiles, is_next: bool) -> Result<(), Error> {
+    let incomplete = model.files().iter().filter(|file| !file.is_complete());
     let needed = incomplete.map(|file| file.object().size).fold(0, u64::saturating_add);
     let free =
-        statvfs(store.model_dir()).map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
+        statvfs(model.model_dir()).map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
     if is_next || free.is_ok_and(|free| free < needed) {
-        let staging = store.staging();
+        let staging = model.staging();
         staging.discard(staging.records()?.iter().filter(|record| !record.is_complete()))?;
     }
     Ok(())
@@ -301,7 +301,7 @@ pub(crate) fn make_room_for_client(store: &Store, is_next: bool) -> Result<(), E
 
 /// Removes the empty folders of a model directory, and gives the others and the state to the users of the cache. The next load takes
 /// the state over again.
-fn give_contents(model_dir: &Folder) -> io::Result<()> {
+fn chown_contents(model_dir: &Folder) -> io::Result<()> {
     let team = model_dir.team_bits(0o070)?;
     let is_own = |about: &fs::Metadata| about.uid() == geteuid().as_raw();
     let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);

@@ -1,0 +1,25 @@
+//! Errors of the cache of a hub's clients.
+
+use std::io;
+use std::path::PathBuf;
+
+/// Why a model cannot be shown in the cache.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum Error {
+    /// Engines would not find the model of a hub by its name.
+    #[error(
+        "cannot show the model in {}, the cache in which engines look for it; make the folder writable, name another with \
+         HF_HOME, or give --model-dir and start the engine with that path", path.display()
+    )]
+    Folder { path: PathBuf, source: io::Error },
+    /// The store refused a request or cannot be reached.
+    #[error(transparent)]
+    Origin(#[from] ossc_origin::Error),
+    /// The model directory cannot be used.
+    #[error(transparent)]
+    ModelDir(#[from] ossc_modeldir::Error),
+    /// The operating system refused something that should always work.
+    #[error(transparent)]
+    System(#[from] ossc_sys::Error),
+}

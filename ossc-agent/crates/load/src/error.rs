@@ -1,0 +1,78 @@
+//! Errors that end a load.
+
+use std::path::PathBuf;
+
+/// Why a load failed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum Error {
+    /// The store refused a request or cannot be reached.
+    #[error(transparent)]
+    Origin(#[from] ossc_origin::Error),
+    /// A hub is too slow for a program that waits.
+    #[error("the hub has not listed {url} within {seconds} s")]
+    ListingTimeout { url: String, seconds: u64 },
+    /// The model directory cannot be used.
+    #[error(transparent)]
+    ModelDir(#[from] ossc_modeldir::Error),
+    /// Some files cannot be loaded, so a load with `--exit-when-complete` cannot be completed.
+    #[error(
+        "cannot complete the load: {missing} of {all} files cannot be loaded: {files}; fix the cause or leave them out \
+         with --exclude, and start again (the files loaded so far are kept)"
+    )]
+    Missing { missing: usize, all: usize, files: String },
+    /// The files of the source are loaded, but are not a whole checkpoint.
+    #[error(
+        "{url} is not a whole model: {missing}; start again when the upload has ended, or leave that file out with --exclude (the \
+         files loaded so far are kept)"
+    )]
+    MissingShards { url: String, missing: String },
+    /// The source has a part of a checkpoint, which must not replace the loaded one.
+    #[error(
+        "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or leave that \
+         file out with --exclude", model_dir.display()
+    )]
+    IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
+    /// Only root or the other user can continue the load.
+    #[error(
+        "another user's load into {} has ended before it was complete; `ossc-agent run --sudo` continues it",
+        model_dir.display()
+    )]
+    AbandonedLoad { model_dir: PathBuf },
+    /// An offline start needs an earlier load.
+    #[error(
+        "cannot start offline: {} has no files of this model from an earlier load; start without --offline",
+        model_dir.display()
+    )]
+    NothingRecorded { model_dir: PathBuf },
+    /// The agent keeps a descriptor open for each file.
+    #[error(
+        "cannot open the {files} files of the model: this process may open only {limit} descriptors; raise the \
+         limit (ulimit -n, or LimitNOFILE= in the unit)"
+    )]
+    TooManyFiles { files: usize, limit: u64 },
+    /// Engines would not find the model of a hub by its name.
+    #[error(transparent)]
+    HubCache(ossc_hub_cache::Error),
+    /// The fetch threads cannot be started.
+    #[error(transparent)]
+    Fetch(#[from] ossc_fetch::StartError),
+    /// The exchange with peers cannot be started.
+    #[error(transparent)]
+    Peer(#[from] ossc_peer::Error),
+    /// The operating system refused something that should always work.
+    #[error(transparent)]
+    System(#[from] ossc_sys::Error),
+}
+
+/// Each kind of error has one variant, so that callers can match it.
+impl From<ossc_hub_cache::Error> for Error {
+    fn from(error: ossc_hub_cache::Error) -> Self {
+        match error {
+            ossc_hub_cache::Error::Origin(error) => error.into(),
+            ossc_hub_cache::Error::ModelDir(error) => error.into(),
+            ossc_hub_cache::Error::System(error) => error.into(),
+            ossc_hub_cache::Error::Folder { .. } => Self::HubCache(error),
+        }
+    }
+}
