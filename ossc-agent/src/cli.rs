@@ -1,6 +1,7 @@
 //! Command-line interface of the agent. It parses the arguments, sets up logging, runs the agent and turns the outcome
 //! into an exit status. It is thin on purpose: every decision is made in `config`, `agent` or `run`.
 
+mod agent_options;
 mod csi;
 mod doctor;
 mod download;

@@ -6,12 +6,13 @@ use std::time::Instant;
 
 use clap::Args;
 
+use super::agent_options::{agent_options, has_log_file};
 use super::exit::{self, Exit};
 use super::message::{print_message, print_result};
 use super::verify;
 use crate::agent::{self, Outcome};
 use ossc_base::ByteSize;
-use ossc_config::{AccessFlags, Flags, LogLevel, OnChange, Process};
+use ossc_config::{AccessFlags, Flags, LogLevel, Process};
 use ossc_load::download::{Download as Downloaded, DownloadOptions};
 use ossc_load::unverified_note;
 use ossc_sys::privileges;
@@ -97,28 +98,15 @@ impl Download {
 /// An option of the command line whose effect a download cannot have, and what to do instead. Variables and the configuration file may
 /// be meant for the node's agent. Options about readers, such as deadlines, hold because a download has none.
 fn unusable_option(flags: &Flags) -> Option<(&'static str, &'static str)> {
-    let agent = "leave it out, or load with `ossc-agent --exit-when-complete`, which needs root";
-    let service = "it is for an agent that stays and serves readers";
     let options = [
         (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the files that are there"),
         (!flags.command.is_empty(), "a PROGRAM", "`ossc-agent run` starts one"),
-        (
-            flags.log_path.as_ref().is_some_and(|path| path != "-" && path != "/dev/stderr"),
-            "--log-path",
-            "redirect its standard error",
-        ),
+        (has_log_file(flags), "--log-path", "redirect its standard error"),
         (flags.in_memory, "--in-memory", "name a directory on a tmpfs, such as /dev/shm"),
-        (flags.copy_dir.is_some(), "--copy-dir", agent),
-        (flags.audit_path.is_some(), "--audit-path", agent),
-        (flags.otlp.is_some(), "--otlp", agent),
-        (flags.http.is_some(), "--http", agent),
-        (flags.on_change == Some(OnChange::Restart), "--on-change restart", agent),
-        (flags.memory_budget.is_some(), "--memory-budget", service),
-        (flags.expire_time_sec.is_some_and(|seconds| seconds > 0), "--expire-time", service),
-        (!flags.pids.is_empty(), "--pid", service),
-        (!flags.cgroups.is_empty(), "--cgroup", service),
     ];
-    options.into_iter().find_map(|(is_given, option, advice)| is_given.then_some((option, advice)))
+    let agent = "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`";
+    let own = options.into_iter().find_map(|(is_given, option, advice)| is_given.then_some((option, advice)));
+    own.or_else(|| Some((agent_options(flags).next()?, agent)))
 }
 
 fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {

@@ -77,7 +77,7 @@ impl Manifest {
 
 impl Create {
     fn run(self) -> Exit {
-        let config = match verify::resolve_config(&verify::errors_only(self.access)) {
+        let config = match verify::resolve_access(self.access) {
             Ok(config) => config,
             Err(exit) => return exit,
         };

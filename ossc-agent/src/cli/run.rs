@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use clap::Args;
 
+use super::agent_options::agent_options;
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
@@ -82,7 +83,8 @@ impl Run {
             Err(_) if self.sudo => Privileges::Sudo,
             Err(_) => Privileges::None,
         };
-        let launch = Launch { options: run::download_options(&config, &flags), config, log };
+        let agent_options = agent_options(&flags).collect();
+        let launch = Launch { agent_options, options: run::download_options(&config, &flags), config, log };
         launch.start(privileges, "use --sudo to start it during the download")
     }
 }
@@ -105,6 +107,8 @@ fn names_a_source(flags: &Flags, environment: &Environment) -> bool {
 struct Launch {
     config: Config,
     options: DownloadOptions,
+    /// Options of the command line that only a strategy with an agent follows.
+    agent_options: Vec<&'static str>,
     log: Option<Arc<LogFile>>,
 }
 
@@ -116,6 +120,9 @@ impl Launch {
         if !matches!(strategy, Strategy::Gate | Strategy::Sudo | Strategy::Downloader(_)) {
             if config.in_memory {
                 tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
+            }
+            for option in &self.agent_options {
+                tracing::warn!(event = "option_ignored", "{option} has no effect here: {advice}");
             }
             match run::withdraw_abandoned_load(config) {
                 Ok(None) => {}

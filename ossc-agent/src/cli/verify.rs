@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use clap::Args;
 
+use super::agent_options::{agent_options, has_log_file};
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::{one_line, print_message};
@@ -32,7 +33,7 @@ impl Verify {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
         let (deep, json) = (self.deep, self.json);
-        let config = match resolve_config(&errors_only(self.access)) {
+        let config = match resolve_access(self.access) {
             Ok(config) => config,
             Err(exit) => return exit,
         };
@@ -49,9 +50,21 @@ impl Verify {
     }
 }
 
-/// The flags, with a log that has only errors unless they say otherwise.
-pub(super) fn errors_only(AccessFlags(flags): AccessFlags) -> Flags {
-    Flags { log_level: flags.log_level.or(Some(LogLevel::Error)), ..flags }
+/// [`resolve_config`] for a command that compares files with their source. It takes the command line of the load as it is, and names
+/// the options that it cannot follow. Its log has only errors, unless the flags say otherwise.
+pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
+    if flags.offline {
+        print_message(
+            "a comparison with the source cannot use --offline; `ossc-agent manifest verify` sends no requests",
+        );
+        return Err(Exit::USAGE);
+    }
+    let others = [(has_log_file(&flags), "--log-path"), (!flags.command.is_empty(), "the PROGRAM")];
+    let others = others.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
+    for option in agent_options(&flags).chain(others) {
+        print_message(format_args!("{option} is for a load, and has no effect here"));
+    }
+    resolve_config(&Flags { log_level: flags.log_level.or(Some(LogLevel::Error)), ..flags })
 }
 
 /// Resolves the settings of a subcommand that works on a model and its objects, and starts logging to standard error.

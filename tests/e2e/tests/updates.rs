@@ -253,6 +253,30 @@ fn a_snapshot_of_modelscope_keeps_its_version_until_the_new_one_is_complete() ->
 }
 
 #[test]
+fn a_snapshot_of_modelscope_loses_the_files_that_the_hub_has_dropped() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::ModelScope)?;
+    let snapshot = site.node.model_dir().join("models/org--name/snapshots/master");
+    let start = site.node.agent().env_remove("MODEL_DIR").env("MODELSCOPE_CACHE", site.node.model_dir());
+    let download = start.clone().subcommand("download").arg(site.node.origin().path());
+    let agent = start.arg("--exit-when-complete");
+    let own = Files::from([("notes.txt".to_owned(), "mine".to_owned())]);
+    fs::create_dir_all(&snapshot)?;
+    fs::write(snapshot.join("notes.txt"), "mine")?;
+    for (version, start) in [
+        (checkpoint("v1", 0), &download),
+        (checkpoint("v2", 2), &download),
+        (checkpoint("v3", 0), &agent),
+        (without(&checkpoint("v3", 0), &[CONFIG]), &download),
+    ] {
+        site.upload(&version);
+        start.run()?.expect_status(exit::OK)?;
+        expect_in(&snapshot, &version.into_iter().chain(own.clone()).collect())?;
+        agent.clone().arg("--offline").run()?.expect_status(exit::OK)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_first_download_shows_no_shard_before_the_index() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     site.upload(&checkpoint("v1", 2));

@@ -157,7 +157,7 @@ pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
 }
 
 /// An `O_PATH` descriptor of the regular file at that path.
-fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
+pub(crate) fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
     let found =
         File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(path(cache, commit, object));
     found.ok().filter(|file| file.metadata().is_ok_and(|about| about.is_file()))

@@ -6,9 +6,11 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::stale_files::find_stale;
 use super::{Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
@@ -28,6 +30,10 @@ pub struct HubFiles {
     pub duplicates: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
+    /// Files of earlier loads that the hub has dropped. They go with the version that they belong to.
+    stale: Vec<Object>,
+    /// The beginning of all keys that the hub was asked for.
+    prefix: String,
     /// The commit that changed each file last, if the client keeps an index of these.
     last_commits: Index,
     reference: Reference,
@@ -61,7 +67,8 @@ impl HubFiles {
         } else {
             Reference::Create
         };
-        let mut hub = Self { last_commits, reference, has_only_blobs, ..Self::new(cache, commit) };
+        let prefix = config.key_prefix().to_owned();
+        let mut hub = Self { prefix, last_commits, reference, has_only_blobs, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.weights.is_some() && !listing.objects.is_empty() {
             let shared = super::shared_blobs(cache);
@@ -75,9 +82,21 @@ impl HubFiles {
 
     /// A commit of which nothing is known yet.
     pub fn new(cache: &HubCache, commit: String) -> Self {
-        let (downloaded, duplicates, linked, last_commits, has_only_blobs) = Default::default();
+        let (downloaded, duplicates, linked, stale, prefix, last_commits, has_only_blobs) =
+            Default::default();
         let (cache, reference) = (cache.clone(), Reference::Move);
-        Self { cache, commit, downloaded, duplicates, linked, last_commits, reference, has_only_blobs }
+        Self {
+            cache,
+            commit,
+            downloaded,
+            duplicates,
+            linked,
+            stale,
+            prefix,
+            last_commits,
+            reference,
+            has_only_blobs,
+        }
     }
 
     /// Selects among the `objects` that earlier loads have recorded for the commit that the cache has of the revision. Returns whether
@@ -174,6 +193,16 @@ impl HubFiles {
         is_listed: bool,
         wanted: impl Fn(Condition) -> bool,
     ) -> Result<bool, Error> {
+        if is_listed {
+            let stale = find_stale(&self.cache, &self.commit, &self.prefix, objects.iter().chain(&*excluded));
+            if objects.is_empty() && !stale.is_empty() && super::is_free(&self.cache) {
+                self.remove_from_snapshot(stale.iter().map(|object| object.name.as_str()).collect())?;
+            } else {
+                // So their ready files outlast an interruption.
+                excluded.extend(stale.iter().cloned());
+                self.stale = stale;
+            }
+        }
         let others = is_listed.then_some([&objects[..], &excluded[..]]);
         let listed =
             Listed { commit: &self.commit, cached: &self.downloaded, duplicates: &self.duplicates, others };
@@ -204,31 +233,45 @@ impl HubFiles {
         super::withdraw(&self.cache, &self.commit, &objects_of(model))
     }
 
-    /// Names of the hidden files of the load of which the snapshot has an earlier version. ModelScope has one snapshot for all commits of
-    /// a branch.
-    pub fn outdated<'a>(&self, model: &'a ModelFiles) -> Vec<&'a str> {
-        let hidden =
-            model.files().iter().filter(|file| self.cache.hub == Hub::ModelScope && !file.is_visible());
+    /// Names of the files in the snapshot that belong to an earlier version. ModelScope has one snapshot for all commits of a branch.
+    pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a str> {
         let snapshot = self.snapshot_dir();
-        hidden.map(|file| file.object().name.as_str()).filter(|name| snapshot.join(name).exists()).collect()
+        let is_replaced = |file: &&Arc<ossc_modeldir::File>| {
+            let is_other = |found: std::fs::Metadata| !file.is_visible() || found.ino() != file.inode().ino;
+            self.cache.hub == Hub::ModelScope
+                && snapshot.join(&file.object().name).metadata().is_ok_and(is_other)
+        };
+        let replaced = model.files().iter().filter(is_replaced).map(|file| file.object());
+        replaced.chain(&self.stale).map(|object| object.name.as_str()).collect()
     }
 
-    /// Removes these earlier versions.
+    /// Removes these files.
     pub fn remove_outdated(&self, model: &ModelFiles) -> Result<(), Error> {
-        let mut names = self.outdated(model);
+        self.remove_from_snapshot(self.outdated(model))?;
+        if !self.stale.is_empty() {
+            let stale: HashSet<&String> = self.stale.iter().map(|object| &object.name).collect();
+            let staging = model.staging();
+            staging
+                .discard(staging.records()?.iter().filter(|record| stale.contains(&record.object().name)))?;
+        }
+        Ok(())
+    }
+
+    fn remove_from_snapshot(&self, mut names: Vec<&str>) -> Result<(), Error> {
         names.sort_by_key(|name| Reverse(FileRole::of(name)));
-        super::remove_from_snapshot(&self.cache, &self.commit, &names)
+        if names.is_empty() { Ok(()) } else { super::remove_from_snapshot(&self.cache, &self.commit, &names) }
     }
 
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate.
     pub fn show_all(&self, model: &ModelFiles) -> Result<(), Error> {
-        let mut staged = Vec::new();
-        for file in model.files() {
+        self.remove_outdated(model)?;
+        let mut files: Vec<_> = model.files().iter().collect();
+        files.sort_by_key(|file| FileRole::of(&file.object().name));
+        for file in files {
             if !(file.is_complete() && super::place_file(&self.cache, file)?) {
-                staged.push(file.object().clone());
+                super::link_staged(&self.cache, file.object())?;
             }
         }
-        super::link_staged(&self.cache, &staged)?;
         self.show(model.files())
     }
 
@@ -238,7 +281,7 @@ impl HubFiles {
         if super::place_file(&self.cache, file)? {
             super::unstage(&self.cache, file)?;
         } else {
-            super::link_staged(&self.cache, std::slice::from_ref(object))?;
+            super::link_staged(&self.cache, object)?;
         }
         let duplicates = self.duplicates.iter().filter(|duplicate| duplicate.etag == object.etag);
         self.link_snapshot(duplicates.chain([object]))

@@ -16,6 +16,7 @@ mod links;
 mod locks;
 mod paths;
 mod placement;
+mod stale_files;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -168,9 +169,9 @@ pub fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
     tidy(cache)
 }
 
-/// Lets the clients find visible files of the model directory through symbolic links, unless they are handed over.
-fn link_staged(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
-    let link = |object: &Object| {
+/// Lets the clients find a visible file of the model directory through a symbolic link, unless it is handed over.
+fn link_staged(cache: &HubCache, object: &Object) -> Result<(), Error> {
+    let link = || {
         let (folder, destination) = (Folder::enter(cache)?, paths::destination(cache, object)?);
         // A blob is the same file, whoever has made it. A snapshot of ModelScope may have an earlier version.
         if cache.hub == Hub::ModelScope || !folder.path().join(&destination).exists() {
@@ -178,7 +179,7 @@ fn link_staged(cache: &HubCache, objects: &[Object]) -> Result<(), Error> {
         }
         Ok(())
     };
-    objects.iter().try_for_each(link).map_err(failed(cache))
+    link().map_err(failed(cache))
 }
 
 /// Links the names of these objects in the snapshot to their blobs, if these exist. An entry that a client or an editor has

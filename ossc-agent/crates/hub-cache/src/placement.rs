@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
@@ -18,6 +18,7 @@ use super::contents::Contents;
 use super::folder::{Folder, is_privileged};
 use super::links::remove_broken_links;
 use super::paths::{self, failed, is_mounted};
+use super::stale_files::is_unedited;
 use crate::error::Error;
 use ossc_base::{Object, error_chain};
 use ossc_config::{Hub, HubCache};
@@ -35,14 +36,18 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, 
     // After a kill, a blob whose ready file is incomplete counts as damaged.
     file.flush_record()?;
     let place = || {
-        let opened = File::from(file.fd().try_clone_to_owned()?);
+        let opened = file.open()?;
         place(&Folder::enter(cache)?, cache, file.object(), &opened)
     };
     place().map(|()| true).map_err(failed(cache))
 }
 
-/// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it.
+/// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it, and
+/// until [`leave`] if the load opens the file by that name.
 pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+    if !file.keeps_descriptor() {
+        return Ok(());
+    }
     let unstage = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
         let (destination, staged) = (paths::destination(cache, object)?, paths::staged(object));
@@ -90,9 +95,7 @@ pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Err
         let (destination, opened) =
             (paths::destination(cache, object)?, File::from(file.fd().try_clone_to_owned()?));
         let (about, is_placed) = (opened.metadata()?, is_at(&folder, &destination, &opened));
-        let seconds =
-            |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        if about.len() != object.size || seconds(about.modified()?) != seconds(object.modified) {
+        if !is_unedited(&opened, object) {
             return Err(io::Error::other("the file was edited since it was loaded"));
         }
         let is_staged = is_at(&folder, &paths::staged(object), &opened);
@@ -149,13 +152,16 @@ pub(crate) fn prepare(
         lists.into_iter().flatten().map(|object| (object.name.as_str(), object)).collect()
     }
     let (cached, duplicates) = (versions([listed.cached]), versions([listed.duplicates]));
-    let others = listed.others.map(versions);
+    let (others, missing) =
+        (listed.others.map(versions), versions(listed.others.map(|[missing, _]| missing)));
     let is_in = |objects: &HashMap<&str, &Object>, record: &FileRecord| {
         objects.get(record.object().name.as_str()).is_some_and(|listed| listed.etag == record.object().etag)
     };
     let is_needless = |record: &FileRecord| match &others {
         _ if is_in(&cached, record) => !record.is_complete(),
         _ if is_in(&duplicates, record) => true,
+        // Until the layout replaces it, the ready file tells that a load has made the file in the snapshot.
+        _ if cache.hub == Hub::ModelScope && missing.contains_key(record.object().name.as_str()) => false,
         others => others.as_ref().is_some_and(|others| !is_in(others, record)),
     };
     // overlayfs copies a file of a lower layer when it gets a hard link.

@@ -41,7 +41,7 @@ fn loaded(names: &[&str]) -> (tempfile::TempDir, HubCache) {
 
 /// Shows the files of a load behind a gate.
 fn show(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
-    link_staged(cache, objects)?;
+    objects.iter().try_for_each(|object| link_staged(cache, object))?;
     link_snapshot(cache, commit, objects)?;
     set_commit(cache, commit, Reference::Move).and_then(|()| tidy(cache))
 }

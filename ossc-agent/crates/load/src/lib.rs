@@ -71,8 +71,8 @@ pub async fn lay_out(
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     let has_descriptors = required_descriptors(&listing.objects, config.files.block_size) <= limit;
-    // A gate needs a descriptor of each file, and so does the move into a cache.
-    if !has_descriptors && (!start.is_download || destination.moves_files()) {
+    // A gate needs a descriptor of each file.
+    if !has_descriptors && !start.is_download {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
     // A file may take a second descriptor for its journal.

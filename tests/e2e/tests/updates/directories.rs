@@ -12,7 +12,7 @@ use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
-use super::{CONFIG, Files, SINGLE, Site, checkpoint, shard, without};
+use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, without};
 use crate::download::MISSING;
 
 /// The group of a team.
@@ -291,6 +291,35 @@ fn a_download_has_more_files_than_descriptors() -> anyhow::Result<()> {
     files.insert("0.txt".to_owned(), "another text".to_owned());
     site.update(&files, &download.arg("--fsync"))?;
     ensure!(site.fetched().iter().eq(["0.txt"]), "fetched: {:?}", site.fetched());
+    Ok(())
+}
+
+#[test]
+fn the_cache_of_a_hub_takes_more_files_than_descriptors() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::HuggingFace)?;
+    site.upload(&(0..530).map(|number| (format!("{number}.txt"), format!("text {number}"))).collect());
+    let download = site.node.agent().subcommand("download").arg(site.node.origin().path()).arg("--fsync");
+    let download = download.env("HF_HUB_CACHE", site.node.model_dir());
+    let limited = download.wrapped_by([&["prlimit", "--nofile=520:520"][..], &user::SETPRIV].concat());
+    limited.run()?.expect_status(exit::OK)?;
+    let model = site.node.model_dir().join("models--org--name");
+    expect_in(&model.join("snapshots").join(fs::read_to_string(model.join("refs/main"))?), &site.uploaded)?;
+    expect_in(&model.join("ossc"), &Files::new())
+}
+
+#[test]
+fn verify_and_run_name_an_option_that_they_cannot_follow() -> anyhow::Result<()> {
+    let site = Site::with_download(&checkpoint("v1", 0))?;
+    let verify = site.node.agent().subcommand("verify");
+    verify.clone().arg("--offline").run()?.expect_status(exit::USAGE)?;
+    for command in [verify, site.run_as_user()] {
+        let ended = command.option("--http", "0").option("--memory-budget", "1G").run()?;
+        ended.expect_status(exit::OK)?;
+        let log = ended.log_text();
+        for option in ["--http", "--memory-budget"] {
+            ensure!(log.lines().any(|line| line.contains(option) && line.contains("has no effect")), "{log}");
+        }
+    }
     Ok(())
 }
 

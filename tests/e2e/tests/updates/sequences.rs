@@ -23,7 +23,7 @@ use oss_server::Dialect;
 use super::directories::{give_to_team, member};
 use super::{CONFIG, Files, INDEX, SINGLE, Site, files_in, shard, without};
 use crate::download::MISSING;
-use crate::keeper::wait_keeper_exit;
+use crate::keeper::wait_keeper_exit_of;
 
 const STEPS: usize = 6;
 /// Large enough for a renamed shard to be copied.
@@ -37,16 +37,36 @@ enum Place {
     OfUser,
     OfTeam,
     OfRoot,
-    HubCache,
+    HuggingFace,
+    ModelScope,
 }
 
-const PLACES: [Place; 4] = [Place::OfUser, Place::OfTeam, Place::OfRoot, Place::HubCache];
+const PLACES: [Place; 5] =
+    [Place::OfUser, Place::OfTeam, Place::OfRoot, Place::HuggingFace, Place::ModelScope];
+
+impl Place {
+    /// The variable that names the cache, and the folder of the model in it.
+    fn cache(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::HuggingFace => Some(("HF_HUB_CACHE", "models--org--name")),
+            Self::ModelScope => Some(("MODELSCOPE_CACHE", "models/org--name")),
+            _ => None,
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     Download,
     Run,
+    RunAsRoot,
     Agent,
+}
+
+impl Way {
+    fn has_gate(self) -> bool {
+        matches!(self, Self::RunAsRoot | Self::Agent)
+    }
 }
 
 /// What happens to a load.
@@ -71,11 +91,13 @@ struct Sequence<'a> {
 
 /// The folder in which an engine looks for the model.
 fn folder(dir: &Path, place: Place) -> io::Result<PathBuf> {
-    if place != Place::HubCache {
-        return Ok(dir.to_owned());
-    }
-    let model = dir.join("models--org--name");
-    Ok(model.join("snapshots").join(fs::read_to_string(model.join("refs/main"))?))
+    let Some((_, model)) = place.cache() else { return Ok(dir.to_owned()) };
+    let model = dir.join(model);
+    let snapshot = match place {
+        Place::ModelScope => "master".to_owned(),
+        _ => fs::read_to_string(model.join("refs/main"))?,
+    };
+    Ok(model.join("snapshots").join(snapshot))
 }
 
 /// Reads a model as transformers does, which prefers the single file to the index. Fails if a name changes meanwhile, because no
@@ -164,22 +186,26 @@ impl Sequence<'_> {
     }
 
     fn command(&mut self, way: Way) -> AgentCommand {
-        let (agent, url) = (self.site.node.agent(), self.site.node.origin().path());
+        let (dir, url) = (self.site.node.model_dir(), self.site.node.origin().path());
+        let agent = match self.place.cache() {
+            Some((variable, _)) => self.site.node.agent().env_remove("MODEL_DIR").env(variable, &dir),
+            None => self.site.node.agent(),
+        };
+        // It has no client that could fetch a file, and reads all that it finds.
+        let read_all = r#"find "$0" -name '*ossc*' -prune -o -name '*.*' ! -type d -exec cat {} + >/dev/null 2>&1; true"#;
+        let program =
+            ["env", "HF_HUB_OFFLINE=1", "sh", "-c", read_all, &dir.to_string_lossy()].map(str::to_owned);
         let start = match way {
-            Way::Download if self.place == Place::HubCache => {
-                agent.subcommand("download").arg(url).env("HF_HUB_CACHE", self.site.node.model_dir())
-            }
+            Way::Download if self.place.cache().is_some() => agent.subcommand("download").arg(url),
             Way::Download => self.site.download(),
-            Way::Run => agent.subcommand("run").command(["true"]),
-            Way::Agent => agent
-                .arg("--exit-when-complete")
-                .option("--restart-deadline", "0")
-                .option("--takeover-deadline", "1"),
+            Way::Run | Way::RunAsRoot => agent.subcommand("run").command(program),
+            Way::Agent => agent.arg("--exit-when-complete"),
         };
         match self.place {
-            Place::OfUser | Place::HubCache => start.wrapped_by(user::SETPRIV),
+            _ if way.has_gate() => start.option("--restart-deadline", "0").option("--takeover-deadline", "1"),
             Place::OfTeam => start.wrapped_by(member(self.pick(&[1, 2]))),
             Place::OfRoot => start.wrapped_by([""; 0]),
+            _ => start.wrapped_by(user::SETPRIV),
         }
     }
 
@@ -194,8 +220,8 @@ impl Sequence<'_> {
         let was_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&before);
         let way = match self.place {
             Place::OfUser | Place::OfTeam => self.pick(&[Way::Download, Way::Download, Way::Run]),
-            Place::OfRoot => self.pick(&[Way::Download, Way::Agent]),
-            Place::HubCache => Way::Download,
+            Place::OfRoot => self.pick(&[Way::Download, Way::RunAsRoot, Way::Agent]),
+            _ => self.pick(&[Way::Download, Way::Run, Way::RunAsRoot, Way::Agent]),
         };
         let stops = [Signal::SIGTERM, Signal::SIGKILL].map(Event::Stop);
         let event = match self.pick(&[
@@ -209,8 +235,8 @@ impl Sequence<'_> {
         ]) {
             _ if step + 1 == STEPS => Event::Nothing,
             // A hub shows only whole commits, and an agent does not wait for another load.
-            Event::HalfUpload if self.place == Place::HubCache || self.weights.len() == 1 => Event::Nothing,
-            Event::SecondLoad if way == Way::Agent => Event::Nothing,
+            Event::HalfUpload if self.place.cache().is_some() || self.weights.len() == 1 => Event::Nothing,
+            Event::SecondLoad if way.has_gate() => Event::Nothing,
             event => event,
         };
         history.push(format!("{way:?} of {:?}: {event:?}", self.weights));
@@ -221,18 +247,21 @@ impl Sequence<'_> {
         let statuses = self.load(way, event)?;
         let after = self.files();
         let is_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&after);
+        let is_run = matches!(way, Way::Run | Way::RunAsRoot);
         for (status, log) in statuses {
             let is_right = match (event, status) {
                 (Event::HalfUpload, Some(status)) => {
-                    (status == MISSING || way == Way::Run && status == exit::OK)
-                        && (!was_whole || after == before)
+                    (status == MISSING || is_run && status == exit::OK) && (!was_whole || after == before)
+                }
+                // The client of a hub may succeed where a load cannot.
+                (_, Some(exit::OK)) if log.contains("starting the program alone") => {
+                    let has_cause = event != Event::Nothing || log.contains("another user's load");
+                    has_cause && self.place.cache().is_some() && (!was_whole || after == before)
                 }
                 (_, Some(exit::OK)) => after == version,
                 (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
                 // An agent shows the new version at once, and hides its incomplete files at its end.
-                (Event::Stop(Signal::SIGTERM), None | Some(143)) => {
-                    !was_whole || is_whole || way == Way::Agent
-                }
+                (Event::Stop(Signal::SIGTERM), None | Some(143)) => !was_whole || is_whole || way.has_gate(),
                 (Event::Stop(Signal::SIGKILL), None) => true,
                 _ => false,
             };
@@ -267,8 +296,9 @@ impl Sequence<'_> {
             running[0].process().signal(signal)?;
         }
         let ended: Vec<_> = running.into_iter().map(e2e::agent::Agent::wait).collect::<Result<_, _>>()?;
-        if way == Way::Agent {
-            wait_keeper_exit(&self.site.node)?;
+        if way.has_gate() {
+            let (dir, cache) = (self.site.node.model_dir(), self.place.cache());
+            wait_keeper_exit_of(&cache.map_or(dir.clone(), |(_, model)| dir.join(model).join("ossc")))?;
         }
         if event == Event::FullDisk {
             fs::remove_dir_all(ballast)?;
@@ -279,7 +309,11 @@ impl Sequence<'_> {
 
 fn run_sequence(seed: u64) -> anyhow::Result<()> {
     let place = PLACES[usize::try_from(seed)? % PLACES.len()];
-    let site = Site::new(if place == Place::HubCache { Dialect::HuggingFace } else { Dialect::Oss })?;
+    let site = Site::new(match place {
+        Place::HuggingFace => Dialect::HuggingFace,
+        Place::ModelScope => Dialect::ModelScope,
+        _ => Dialect::Oss,
+    })?;
     let (dir, options) = (site.node.model_dir(), format!("size=12m,mode=755,uid={}", user::ID));
     run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&dir))?;
     if place == Place::OfTeam {

@@ -19,7 +19,9 @@ pub(crate) enum Descriptor {
 }
 
 impl File {
-    pub(super) fn keeps_descriptor(&self) -> bool {
+    /// Whether the file stays open. Otherwise it is opened by its name in the model directory.
+    #[must_use]
+    pub fn keeps_descriptor(&self) -> bool {
         matches!(self.descriptor, Descriptor::Kept(_))
     }
 
@@ -32,7 +34,7 @@ impl File {
     }
 
     /// A descriptor for one operation.
-    pub(super) fn open(&self) -> io::Result<Arc<fs::File>> {
+    pub fn open(&self) -> io::Result<Arc<fs::File>> {
         let mut shared = match &self.descriptor {
             Descriptor::Kept(file) => return Ok(Arc::clone(file)),
             Descriptor::OnDemand(shared) => lock(shared),

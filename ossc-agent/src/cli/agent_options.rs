@@ -1,0 +1,24 @@
+//! The options that only an agent follows, and that other commands refuse or name.
+
+use ossc_config::{Flags, OnChange};
+
+/// Those on this command line. Variables and the configuration file may be meant for the node's agent.
+pub(super) fn agent_options(flags: &Flags) -> impl Iterator<Item = &'static str> + use<> {
+    let options = [
+        (flags.copy_dir.is_some(), "--copy-dir"),
+        (flags.audit_path.is_some(), "--audit-path"),
+        (flags.otlp.is_some(), "--otlp"),
+        (flags.http.is_some(), "--http"),
+        (flags.on_change == Some(OnChange::Restart), "--on-change restart"),
+        (flags.memory_budget.is_some(), "--memory-budget"),
+        (flags.expire_time_sec.is_some_and(|seconds| seconds > 0), "--expire-time"),
+        (!flags.pids.is_empty(), "--pid"),
+        (!flags.cgroups.is_empty(), "--cgroup"),
+    ];
+    options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option))
+}
+
+/// Whether the command line sends the log to another place than the standard error.
+pub(super) fn has_log_file(flags: &Flags) -> bool {
+    flags.log_path.as_ref().is_some_and(|path| path != "-" && path != "/dev/stderr")
+}
