@@ -129,6 +129,8 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         Error::Origin(_) => 3,
         Error::ModelDir(_)
         | Error::AbandonedLoad { .. }
+        | Error::OfOtherUser { .. }
+        | Error::Overtaken { .. }
         | Error::NothingRecorded { .. }
         | Error::TooManyFiles { .. }
         | Error::HubCache(_) => 4,

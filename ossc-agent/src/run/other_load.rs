@@ -118,7 +118,7 @@ fn warn_if_outdated(config: &Config, objects: Vec<Object>) {
         tracing::warn!(
             event = "served_version_outdated",
             file = %object.name,
-            "{} has changed since the other ossc-agent loaded it, so the program reads the earlier version; for the new one, stop that \
+            "the other ossc-agent serves an earlier version of {} or only a part of it, which the program reads; for the new one, stop that \
              agent first, or give another --model-dir",
             config.urls()
         );

@@ -1,19 +1,19 @@
 //! Tests of updates: a program finds a whole checkpoint of one version, or an error.
 
 mod directories;
+mod failures;
 mod reuse;
 mod sequences;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::chown;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, FILE_COMPLETE, TIMEOUT, exit};
 use e2e::origin::{PREFIX, from_store};
-use e2e::scratch::{FileSystem, Scratch, run};
+use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use e2e::user;
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
@@ -46,6 +46,14 @@ fn checkpoint(version: &str, shards: usize) -> Files {
 
 fn without(files: &Files, names: &[&str]) -> Files {
     files.clone().into_iter().filter(|(name, _)| !names.contains(&name.as_str())).collect()
+}
+
+fn only(files: &Files, names: &[&str]) -> Files {
+    files.clone().into_iter().filter(|(name, _)| names.contains(&name.as_str())).collect()
+}
+
+fn with(files: &Files, name: &str, text: &str) -> Files {
+    files.clone().into_iter().chain([(name.to_owned(), text.to_owned())]).collect()
 }
 
 /// The visible files of a directory.
@@ -183,6 +191,36 @@ fn files_that_the_source_has_lost_are_removed_and_others_stay() -> anyhow::Resul
 }
 
 #[test]
+fn weights_from_another_url_replace_those_of_the_same_name_in_any_number_of_shards() -> anyhow::Result<()> {
+    let site = Site::with_download(&checkpoint("v1", 0))?;
+    let origin = site.node.origin();
+    for (folder, shards) in [("v2", 2), ("v3", 3), ("v4", 0)] {
+        let version = checkpoint(folder, shards);
+        for (name, text) in &version {
+            origin.server().put(&format!("models/{folder}/{name}"), Object::bytes(text.clone()));
+        }
+        site.download_from(&origin.path().replace("test/", &format!("{folder}/")))
+            .run()?
+            .expect_status(exit::OK)?;
+        site.expect(&version)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn files_that_stay_from_an_earlier_version_are_named() -> anyhow::Result<()> {
+    let mut site = Site::with_download(&checkpoint("v1", 2))?;
+    site.upload(&checkpoint("v2", 2));
+    site.download()
+        .option("--include", "*.json")
+        .run()?
+        .expect_event("excluded_file_outdated", &["-of-00002"])?;
+    fs::write(site.node.model_dir().join(SINGLE), "of another tool")?;
+    site.download().run()?.expect_event("other_file_kept", &[SINGLE])?;
+    Ok(())
+}
+
+#[test]
 fn a_repository_removes_only_its_own_files_from_a_directory() -> anyhow::Result<()> {
     let (mut site, mut other) = (Site::new(Dialect::HuggingFace)?, Site::new(Dialect::ModelScope)?);
     site.upload(&checkpoint("v1", 0));
@@ -248,7 +286,12 @@ fn a_snapshot_of_modelscope_keeps_its_version_until_the_new_one_is_complete() ->
     site.upload(&checkpoint("v2", 2));
     site.interrupt(&download, &shard(2, 2), || expect_in(&snapshot, &old))?;
     download.run()?.expect_status(exit::OK)?;
-    ensure!(site.fetched() == BTreeSet::from([shard(2, 2)]), "fetched: {:?}", site.fetched());
+    // An update reads the index before it changes anything.
+    ensure!(
+        site.fetched() == BTreeSet::from([shard(2, 2), INDEX.to_owned()]),
+        "fetched: {:?}",
+        site.fetched()
+    );
     expect_in(&snapshot, &site.uploaded)
 }
 
@@ -336,6 +379,11 @@ fn a_half_uploaded_checkpoint_replaces_no_whole_one() -> anyhow::Result<()> {
         (without(&new, &[&third, INDEX]), "one of 3 shards"),
         (index_first, &second),
         (without(&old, &[&shard(1, 2)]), &shard(1, 2)),
+        (only(&new, &[CONFIG]), "no weights"),
+        (without(&new, &[INDEX]), "no index"),
+        (with(&new, &third, ""), &third),
+        (with(&without(&new, &[&third]), INDEX, "{"), "one of 3 shards"),
+        (old.clone().into_iter().chain(only(&new, &[CONFIG, &second])).collect(), "one of 3 shards"),
     ] {
         site.upload(&half);
         for start in [site.download(), site.node.agent().arg("--exit-when-complete")] {
@@ -387,41 +435,6 @@ fn a_first_load_names_the_shards_that_are_absent() -> anyhow::Result<()> {
         .expect_status(exit::OK)?;
     site.expect(&without(&whole, &[&last]))?;
     wait_keeper_exit(&site.node)
-}
-
-#[test]
-fn the_old_version_gives_up_its_space_only_if_that_frees_it() -> anyhow::Result<()> {
-    let mut site = Site::new(Dialect::Oss)?;
-    let dir = site.node.model_dir();
-    let options = format!("size=5m,mode=755,uid={}", user::ID);
-    run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&dir))?;
-    let large = |version: &str| {
-        let mut files = checkpoint(version, 0);
-        files.insert(SINGLE.to_owned(), version.repeat(3 << 19));
-        files
-    };
-    let (old, new) = (large("v1"), large("v2"));
-    site.upload(&old);
-    site.download().run()?.expect_status(exit::OK)?;
-    site.upload(&new);
-    let expect_refusal = |start: AgentCommand| {
-        let ended = start.run()?;
-        ended.expect_status(exit::LOCAL)?;
-        site.expect(&old)?;
-        ensure!(ended.log_text().contains("which a program has open"), "{}", ended.log_text());
-        Ok(())
-    };
-    fs::hard_link(dir.join(SINGLE), dir.join(".ossc/backup"))?;
-    expect_refusal(site.download())?;
-    fs::remove_file(dir.join(".ossc/backup"))?;
-    let engine = File::open(dir.join(SINGLE))?;
-    expect_refusal(site.download())?;
-    expect_refusal(site.node.agent().arg("--exit-when-complete"))?;
-    drop(engine);
-    site.node.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
-    site.expect(&new)?;
-    wait_keeper_exit(&site.node)?;
-    e2e::scratch::unmount(&dir)
 }
 
 #[test]

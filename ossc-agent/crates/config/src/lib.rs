@@ -109,7 +109,7 @@ pub struct Config {
     pub command: Vec<OsString>,
     /// The job of this process.
     pub process: Process,
-    /// The user of `run --sudo`, in the agent that sudo has started.
+    /// The user who has called sudo, for `run --sudo` and `sudo ossc-agent download`.
     pub caller: Option<ossc_modeldir::Owner>,
     /// Log settings.
     pub log: Log,

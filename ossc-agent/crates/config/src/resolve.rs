@@ -139,7 +139,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         process: flags.process,
-        caller: env.sudo_caller().filter(|_| matches!(flags.process, Process::RunElevated(_))),
+        caller: env
+            .sudo_caller()
+            .filter(|_| matches!(flags.process, Process::RunElevated(_) | Process::Download)),
         log: log(settings),
         status_address: status_page::address(settings)?,
         status_hosts: status_page::hosts(settings)?,

@@ -233,6 +233,18 @@ impl HubFiles {
         super::withdraw(&self.cache, &self.commit, &objects_of(model))
     }
 
+    /// Whether programs find another version under the revision than that of this listing.
+    pub fn replaces_version(&self, objects: &[Object], excluded: &[Object]) -> bool {
+        let Self { cache, commit, prefix, .. } = self;
+        super::cached_commit(cache).is_some_and(|cached| match cache.hub {
+            Hub::HuggingFace => cached != *commit,
+            Hub::ModelScope => {
+                objects.iter().any(|object| self.snapshot_dir().join(&object.name).exists())
+                    || !find_stale(cache, commit, prefix, objects.iter().chain(excluded)).is_empty()
+            }
+        })
+    }
+
     /// Names of the files in the snapshot that belong to an earlier version. ModelScope has one snapshot for all commits of a branch.
     pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a str> {
         let snapshot = self.snapshot_dir();
@@ -265,6 +277,9 @@ impl HubFiles {
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate.
     pub fn show_all(&self, model: &ModelFiles) -> Result<(), Error> {
         self.remove_outdated(model)?;
+        if self.reference == Reference::Move && model.files().iter().any(|file| !file.is_complete()) {
+            super::reference::remember(&self.cache, &self.commit)?;
+        }
         let mut files: Vec<_> = model.files().iter().collect();
         files.sort_by_key(|file| FileRole::of(&file.object().name));
         for file in files {

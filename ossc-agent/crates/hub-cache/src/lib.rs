@@ -16,6 +16,7 @@ mod links;
 mod locks;
 mod paths;
 mod placement;
+mod reference;
 mod stale_files;
 
 use std::collections::HashMap;
@@ -40,6 +41,7 @@ use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
 pub use self::placement::{leave, make_room_for_client, place_file, take_back, unstage};
+pub use self::reference::confirm_update;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;

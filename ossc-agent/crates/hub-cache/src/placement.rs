@@ -18,6 +18,7 @@ use super::contents::Contents;
 use super::folder::{Folder, is_privileged};
 use super::links::remove_broken_links;
 use super::paths::{self, failed, is_mounted};
+use super::reference;
 use super::stale_files::is_unedited;
 use crate::error::Error;
 use ossc_base::{Object, error_chain};
@@ -273,7 +274,13 @@ pub fn leave(cache: &HubCache, model: Option<&ModelFiles>) {
                 }
             }
         };
-        let settled = settle(&folder, cache, &staging.records()?).and(remove_broken_links(&folder));
+        let records = staging.records()?;
+        let is_complete = match model {
+            Some(model) => model.files().iter().all(|file| file.is_complete()),
+            None => records.iter().all(FileRecord::is_complete),
+        };
+        let concluded = reference::conclude(&folder, is_complete);
+        let settled = concluded.and(settle(&folder, cache, &records)).and(remove_broken_links(&folder));
         staging.share()?;
         // It would lead to a directory without files.
         ossc_modeldir::model_link::remove(&cache.model_dir());

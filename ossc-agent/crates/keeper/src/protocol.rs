@@ -25,8 +25,7 @@ use ossc_modeldir::{ControlSocket, Inode};
 use ossc_sys::unix_socket;
 
 /// Socket through which an agent reaches the keeper of a model directory.
-pub(super) const SOCKET: ControlSocket = ControlSocket::seqpacket(SOCKET_NAME);
-pub(super) const SOCKET_NAME: &str = "keeper";
+pub(super) const SOCKET: ControlSocket = ControlSocket::KEEPER;
 /// Time limit for an answer of the keeper. It answers at once, unless it is failing readers at this moment.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Increased when messages or the list of held readers change their meaning. A new message that an older end may ignore

@@ -52,15 +52,19 @@ impl Destination {
                 let model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(ossc_hub_cache::id_of(&cache));
                 Ok(Self::CompleteCache { cache, model_dir })
             }
-            Self::Directory(model_dir) => {
-                if let Some(caller) = config.caller
-                    && let Err(error) = create_for(caller, &model_dir)
-                {
-                    tracing::debug!(event = "model_dir_not_given", %error, "cannot create the model directory for its user");
-                }
-                Ok(Self::Directory(model_dir))
+            named => {
+                named.create_for_caller(config);
+                named.open().map(|_| named)
             }
-            named => named.open().map(|_| named),
+        }
+    }
+
+    /// Creates a model directory as that of the caller of sudo, if there is one.
+    pub(super) fn create_for_caller(&self, config: &Config) {
+        if let (Self::Directory(model_dir), Some(caller)) = (self, config.caller)
+            && let Err(error) = create_for(caller, model_dir)
+        {
+            tracing::debug!(event = "model_dir_not_given", %error, "cannot create the model directory for its user");
         }
     }
 
@@ -149,6 +153,17 @@ impl Destination {
         Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
     }
 
+    /// Makes an update final whose files are all complete. After a failure, [`Self::finish`] does it.
+    pub fn confirm(&self) {
+        if let Some(Err(error)) = self.target().map(ossc_hub_cache::confirm_update) {
+            tracing::debug!(
+                event = "update_not_confirmed",
+                error = error_chain(&error),
+                "cannot confirm the update"
+            );
+        }
+    }
+
     /// Leaves the place to its user when a load ends. Without the `model` of a load, does nothing while another process has the model
     /// directory.
     pub fn finish(&self, model: Option<&ModelFiles>) {
@@ -158,7 +173,7 @@ impl Destination {
             tracing::warn!(
                 event = "model_dir_not_given",
                 error = error_chain(&error),
-                "the files stay root's; the next `run --sudo` gives them to their user"
+                "the files stay root's; the next load with sudo gives them to their user"
             );
         }
     }

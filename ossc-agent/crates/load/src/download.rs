@@ -27,6 +27,8 @@ use ossc_status::LoadProgress;
 const TICK: Duration = Duration::from_millis(250);
 /// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a download begins again after the load of another node has replaced its files.
+const MAX_RESTARTS: u32 = 8;
 /// How long a download without a reader timeout waits while no byte arrives.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -80,6 +82,8 @@ pub async fn download(
     on_progress: &mut dyn FnMut(Option<&LoadProgress>),
 ) -> Result<Download, Error> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
+    // The locks of a downloader are taken once.
+    let mut restarts = if matches!(config.process, Process::RunDownloader(_)) { MAX_RESTARTS } else { 0 };
     loop {
         let Some(listed) = unless_ended(observer, &mut demanded, list(config, options, started)).await else {
             return Ok(Download::default());
@@ -96,7 +100,17 @@ pub async fn download(
                 return Ok(download);
             }
             Some(Ok(Start::Running(running))) => {
-                return running.run(observer, on_progress, &demanded, config).await;
+                match running.run(observer, on_progress, &demanded, config).await {
+                    Err(Error::Overtaken { .. }) if restarts < MAX_RESTARTS => {
+                        tracing::info!(
+                            event = "download_overtaken",
+                            "another node loads into this directory; comparing its files"
+                        );
+                        restarts += 1;
+                        continue;
+                    }
+                    result => return result,
+                }
             }
             ended => ended.and_then(Result::err),
         };
@@ -178,6 +192,11 @@ async fn start(
         Condition::Complete { durable, .. } => config.sync_at_exit && !durable,
         condition => condition == Condition::Unsynced,
     };
+    let is_cache = listing.hub.is_some();
+    if is_cache {
+        shards::check_update(config, destination, &client, &listing, true).await?;
+    }
+    let shard_check = ShardCheck::of(config, destination, &listing);
     let is_changed = match destination.prepare(&mut listing, needs_load) {
         // The cache may be read-only, or an agent may have it.
         Err(_) if lacks_nothing => false,
@@ -195,12 +214,15 @@ async fn start(
             destination.finish(None);
         }
         listing.hub.iter().try_for_each(|hub| hub.show(&[]))?;
-        ShardCheck::of(config, destination, &listing).run(None)?;
+        shard_check.run(None)?;
         let model_dir = visible_dir(destination, listing.hub.as_ref());
         let download = Download { is_complete: true, model_dir, progress: whole, unverified };
         return Ok(Start::Complete(download, listing.objects));
     }
-    shards::check_update(config, destination, &client, &listing, true).await?;
+    if !is_cache {
+        shards::check_update(config, destination, &client, &listing, true).await?;
+        destination.create_for_caller(config);
+    }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
     let start = StartOptions {
         is_download: true,
@@ -297,7 +319,11 @@ impl RunningDownload {
     ) -> Result<Download, Error> {
         on_progress(Some(&self.progress()));
         self.fetch_next(demanded);
-        let result = self.fetch(observer, on_progress).await;
+        let result =
+            self.fetch(observer, on_progress).await.map_err(|error| match self.load.model.is_overtaken() {
+                true => Error::Overtaken { model_dir: self.load.destination.model_dir().to_owned() },
+                false => error,
+            });
         on_progress(None);
         if let Some(peers) = &self.load.peers {
             peers.drain();

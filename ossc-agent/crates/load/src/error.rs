@@ -29,16 +29,22 @@ pub enum Error {
     MissingShards { url: String, missing: String },
     /// The source has a part of a checkpoint, which must not replace the loaded one.
     #[error(
-        "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or leave that \
-         file out with --exclude", model_dir.display()
+        "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended. If it has \
+         ended, leave that file out with --exclude, or remove the old version", model_dir.display()
     )]
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
     /// Only root or the other user can continue the load.
     #[error(
-        "another user's load into {} has ended before it was complete; `ossc-agent run --sudo` continues it",
+        "another user's load into {} has ended before it was complete; that user or `ossc-agent run --sudo` continues it",
         model_dir.display()
     )]
     AbandonedLoad { model_dir: PathBuf },
+    /// The locks of a shared file system do not keep the loads of two nodes apart.
+    #[error("the load of another node has replaced files of this one in {}; start again when it has ended", model_dir.display())]
+    Overtaken { model_dir: PathBuf },
+    /// The state directory is another user's.
+    #[error("cannot update {}: {cause}, or use another directory", model_dir.display())]
+    OfOtherUser { model_dir: PathBuf, cause: &'static str },
     /// An offline start needs an earlier load.
     #[error(
         "cannot start offline: {} has no files of this model from an earlier load; start without --offline",

@@ -11,6 +11,7 @@ pub mod other_users;
 mod peer_bridge;
 mod pending_files;
 mod publisher;
+mod rollback;
 pub mod shards;
 mod target;
 
@@ -27,6 +28,7 @@ pub use self::destination::Destination;
 pub use self::error::Error;
 pub use self::listing::Listing;
 pub use self::pending_files::PendingFiles;
+pub use self::rollback::EarlierVersion;
 use self::shards::ShardCheck;
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_config::Config;

@@ -62,7 +62,8 @@ pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> 
     let Error::ModelDir(error) = error else { return false };
     if !has_other_download(model_dir).await {
         // The other one may have ended since.
-        let has_ended = matches!(error, DirError::Busy { .. }) && !ossc_modeldir::is_locked(model_dir);
+        let has_ended = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
+            && !ossc_modeldir::is_locked(model_dir);
         tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;
         return has_ended;
     }
@@ -77,11 +78,24 @@ pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> 
     true
 }
 
-/// Replaces the error of a download that the closed state directory of an abandoned load has caused.
+/// Replaces the error of a download that the state directory of another user has caused.
 pub fn explain(error: Error, model_dir: &Path) -> Error {
     match error {
         Error::ModelDir(_) if is_loaded_by_other_user(model_dir) && is_abandoned(model_dir) => {
             Error::AbandonedLoad { model_dir: model_dir.to_owned() }
+        }
+        Error::ModelDir(DirError::UntrustedStateDir { path, .. })
+            if !geteuid().is_root()
+                && fs::metadata(&path).is_ok_and(|state| state.uid() != geteuid().as_raw()) =>
+        {
+            let cause = if UsageLock::is_held(model_dir) {
+                "an ossc-agent of another user serves it; restart that agent"
+            } else if eaccess(model_dir, AccessFlags::W_OK).is_err() {
+                "this user may not write in it; ask its owner to update it"
+            } else {
+                "another user has loaded it; ask that user to update it or to share it with your group (chgrp -R, chmod -R g+rwX, chmod g+s)"
+            };
+            Error::OfOtherUser { model_dir: model_dir.to_owned(), cause }
         }
         error => error,
     }

@@ -1,8 +1,8 @@
 //! Detects a checkpoint of which the source has only some shards.
 //!
 //! A bucket has no commits, so a listing may fall into an upload. Before an update, [`check_update`] reads the indexes from the source.
-//! A first load has nothing to lose and does not wait for that: [`ShardCheck`] reads them when they are loaded. A hub's cache needs neither,
-//! because it shows the commit that the client would fetch.
+//! A first load has nothing to lose and does not wait for that: [`ShardCheck`] reads them when they are loaded. Neither applies to a
+//! program whose own client asks the hub.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -15,7 +15,8 @@ use crate::error::Error;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_config::Config;
-use ossc_modeldir::{FileRole, LoadedFile, ModelFiles};
+use ossc_hub_cache::HubFiles;
+use ossc_modeldir::{FileRole, LoadedFile, ModelFiles, Shardings};
 use ossc_origin::Client;
 
 /// Largest index that is read. That of DeepSeek-V3 has 9 MB.
@@ -24,6 +25,9 @@ const MAX_INDEX_BYTES: u64 = 40 << 20;
 const MAX_NAMED: usize = 10;
 /// Ends of the files with weights that are split into shards.
 const WEIGHTS: [&str; 4] = [".safetensors", ".bin", ".gguf", ".pth"];
+/// Ends of the files that accompany weights.
+const SETTINGS: [&str; 9] =
+    [".json", ".txt", ".md", ".model", ".jinja", ".py", ".tiktoken", ".yaml", "LICENSE"];
 
 /// Paths of the files that a program finds after the load, or would find without its patterns.
 type Names = BTreeSet<String>;
@@ -52,9 +56,11 @@ pub async fn check_update(
     listing: &Listing,
     keeps_others: bool,
 ) -> Result<(), Error> {
-    let is_part = |object: &Object| is_index(object) || series_of(&object.name).is_some();
-    if !applies(config, destination, listing) || !listing.objects.iter().any(is_part) {
+    if !applies(config, listing) {
         return Ok(());
+    }
+    if let Some(hub) = &listing.hub {
+        return check_commit(config, client, listing, hub).await;
     }
     let directories = [Some(destination.model_dir()), listing::copy_dir(config, destination)];
     let mut found = directories
@@ -73,13 +79,18 @@ pub async fn check_update(
     let is_replaced =
         |object: &Object| loaded.contains_key(object.name.as_str()) && current(object).is_none();
     let (mut names, locations) = (names_of(listing), super::locations(config));
-    let others = loaded.values().filter(|file| keeps_others && !file.is_from(&locations));
+    let shardings = Shardings::of(listing.objects.iter().map(|object| object.name.as_str()));
+    let stays = |file: &&&LoadedFile| !file.is_from(&locations) && !shardings.supersede(&file.object().name);
+    let others = loaded.values().filter(|file| keeps_others && stays(file));
     names.extend(others.map(|file| file.object().name.clone()));
-    let gives_up_files =
-        listing.objects.iter().any(is_replaced) || loaded.keys().any(|name| !names.contains(*name));
+    let gone =
+        || loaded.values().map(|file| file.object()).filter(|it| it.size > 0 && !names.contains(&it.name));
+    let gives_up_files = listing.objects.iter().any(is_replaced) || gone().next().is_some();
     let refuse = |missing| {
         Err(Error::IncompleteUpdate { url: config.urls(), missing, model_dir: directory.to_owned() })
     };
+    let new = listing.objects.iter().filter(|object| gives_up_files && current(object).is_none());
+    let mut new: Names = new.map(|object| object.name.clone()).collect();
     for index in listing.objects.iter().filter(|object| is_index(object)) {
         let local = match current(index) {
             Some(_) if !gives_up_files => continue,
@@ -91,6 +102,9 @@ pub async fn check_update(
             Some(bytes) => bytes,
             None => client.read(index).await?,
         };
+        if shards_of(&index.name, &bytes).is_empty() {
+            new.remove(&index.name);
+        }
         // The index of an upload may come before its first shard, while the bucket still has the old ones.
         if let Some(gap) =
             find_gap(&index.name, &bytes, &names).filter(|gap| !gap.has_other_weights || is_replaced(index))
@@ -99,8 +113,46 @@ pub async fn check_update(
         }
     }
     // The index may also come last.
-    let new = listing.objects.iter().filter(|object| gives_up_files && current(object).is_none());
-    find_short_series(new.map(|object| object.name.as_str()), &names).map_or(Ok(()), refuse)
+    let missing = find_short_series(&new, &names)
+        .or_else(|| find_without_successor(gone().map(|object| object.name.as_str()), &names));
+    if let Some(missing) = missing {
+        return refuse(missing);
+    }
+    for object in
+        listing.excluded.iter().filter(|object| gives_up_files && is_replaced(object)).take(MAX_NAMED)
+    {
+        tracing::warn!(
+            event = "excluded_file_outdated",
+            file = %object.name,
+            "file is left out of this load, and stays at its earlier version; load or remove it, or engines may read two versions"
+        );
+    }
+    Ok(())
+}
+
+/// The same for the cache of a hub. Large uploads to a hub take several commits.
+async fn check_commit(
+    config: &Config,
+    client: &Client,
+    listing: &Listing,
+    hub: &HubFiles,
+) -> Result<(), Error> {
+    if !hub.replaces_version(&listing.objects, &listing.excluded) {
+        return Ok(());
+    }
+    let names = names_of(listing);
+    for index in listing.objects.iter().chain(&hub.downloaded).filter(|object| is_index(object)) {
+        let is_cached = hub.downloaded.iter().any(|object| object.name == index.name);
+        let bytes = match is_cached.then(|| fs::read(ossc_hub_cache::path(&hub.cache, &hub.commit, index))) {
+            Some(Ok(bytes)) => bytes,
+            _ => client.read(index).await?,
+        };
+        if let Some(gap) = find_gap(&index.name, &bytes, &names).filter(|gap| !gap.has_other_weights) {
+            let (url, model_dir) = (config.urls(), hub.cache.folder.clone());
+            return Err(Error::IncompleteUpdate { url, missing: gap.description, model_dir });
+        }
+    }
+    Ok(())
 }
 
 /// The complete model of an earlier load, for a program that starts although [`check_update`] has failed with `refusal`.
@@ -124,6 +176,8 @@ pub struct ShardCheck {
     model_dir: PathBuf,
     indexes: Vec<String>,
     names: Names,
+    /// The client of a hub takes such a commit, too.
+    only_warns: bool,
 }
 
 impl ShardCheck {
@@ -131,15 +185,20 @@ impl ShardCheck {
         let indexes: Vec<_> = listing
             .objects
             .iter()
+            .chain(listing.hub.iter().flat_map(|hub| &hub.downloaded))
             .filter(|object| is_index(object))
             .map(|index| index.name.clone())
             .collect();
-        if indexes.is_empty() || !applies(config, destination, listing) {
+        if indexes.is_empty() || !applies(config, listing) {
             return Self::default();
         }
         Self {
             url: config.urls(),
-            model_dir: destination.model_dir().to_owned(),
+            model_dir: listing
+                .hub
+                .as_ref()
+                .map_or_else(|| destination.model_dir().to_owned(), HubFiles::snapshot_dir),
+            only_warns: listing.hub.is_some(),
             indexes,
             names: names_of(listing),
         }
@@ -149,22 +208,37 @@ impl ShardCheck {
     /// its descriptors, which no gate holds.
     pub fn run(&self, model: Option<&ModelFiles>) -> Result<(), Error> {
         let read = |name: &str| {
-            let Some(model) = model else { return fs::read(self.model_dir.join(name)).ok() };
-            let file = model.find(name)?;
+            let Some(file) = model.and_then(|model| model.find(name)) else {
+                return fs::read(self.model_dir.join(name)).ok();
+            };
             let mut bytes = vec![0; usize::try_from(file.object().size).ok()?];
             file.read_at(0, &mut bytes).ok().map(|_| bytes)
         };
         for (index, bytes) in self.indexes.iter().filter_map(|index| Some((index, read(index)?))) {
             let mut names = self.names.clone();
             let shards = shards_of(index, &bytes).into_iter().filter(|shard| !self.names.contains(shard));
-            names.extend(shards.filter(|shard| self.model_dir.join(shard).exists()));
+            names.extend(
+                shards.filter(|shard| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0)),
+            );
+            let single = index.strip_suffix(".index.json").filter(|single| !self.names.contains(*single));
+            if let Some(single) = single.filter(|single| self.model_dir.join(single).exists()) {
+                tracing::warn!(
+                    event = "other_file_kept",
+                    file = single,
+                    "file is not from this source, and transformers reads it instead of the shards; remove it if it is outdated"
+                );
+            }
             match find_gap(index, &bytes, &names) {
                 Some(Gap { description, has_other_weights: true }) => tracing::warn!(
                     event = "index_without_shards",
                     "{description}; the folder has other weights, so the model counts as whole"
                 ),
                 Some(gap) => {
-                    return Err(Error::MissingShards { url: self.url.clone(), missing: gap.description });
+                    let error = Error::MissingShards { url: self.url.clone(), missing: gap.description };
+                    if !self.only_warns {
+                        return Err(error);
+                    }
+                    tracing::warn!(event = "shards_missing", "{error}");
                 }
                 None => {}
             }
@@ -174,16 +248,20 @@ impl ShardCheck {
 }
 
 /// Whether the listing has all that the source has of the model, under the names of the files.
-fn applies(config: &Config, destination: &Destination, listing: &Listing) -> bool {
+fn applies(config: &Config, listing: &Listing) -> bool {
     let is_named = |object: &Object| config.sources.iter().any(|source| source.prefix == object.key);
-    matches!(destination, Destination::Directory(_))
+    (!config.is_load_optional() || config.is_command_offline)
         && config.volume.is_none()
         && !listing.is_recorded
-        && !listing.objects.iter().all(is_named)
+        && (listing.hub.is_some() || !listing.objects.iter().all(is_named))
 }
 
+/// Some uploaders create an empty object first.
 fn names_of(listing: &Listing) -> Names {
-    listing.objects.iter().chain(&listing.excluded).map(|object| object.name.clone()).collect()
+    let all = listing.objects.iter().chain(&listing.excluded);
+    all.filter(|object| object.size > 0 || !is_weights(&object.name))
+        .map(|object| object.name.clone())
+        .collect()
 }
 
 fn is_index(object: &Object) -> bool {
@@ -227,16 +305,12 @@ fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> {
     })
 }
 
-/// What the names of all parts have in common, and their number, for a name such as `model-00001-of-00003.safetensors`.
 fn series_of(name: &str) -> Option<((&str, &str), usize)> {
-    let (first, rest) = name.rsplit_once("-of-").filter(|_| is_weights(name))?;
-    let stem = first.trim_end_matches(|letter: char| letter.is_ascii_digit());
-    let count = rest.split('.').next()?.parse().ok().filter(|_| stem.len() < first.len())?;
-    Some(((stem, rest), count))
+    ossc_modeldir::series_of(name).filter(|_| is_weights(name))
 }
 
-/// Describes a series of one of the `new` files that lacks parts, in a folder that has neither an index nor other whole weights.
-fn find_short_series<'a>(new: impl Iterator<Item = &'a str>, names: &Names) -> Option<String> {
+/// Describes a series of one of the `new` files that lacks parts, in a folder that gets neither a new index nor other new, whole weights.
+fn find_short_series(new: &Names, names: &Names) -> Option<String> {
     let mut found = BTreeMap::<_, usize>::new();
     for (series, _) in names.iter().filter_map(|name| series_of(name)) {
         *found.entry(series).or_default() += 1;
@@ -247,10 +321,44 @@ fn find_short_series<'a>(new: impl Iterator<Item = &'a str>, names: &Names) -> O
         FileRole::of(name) == FileRole::Index
             || is_weights(name) && parts(name).is_none_or(|(found, count)| found >= count)
     };
-    let whole: BTreeSet<&str> = names.iter().filter(is_whole).map(|name| folder_of(name)).collect();
-    new.filter(|name| !whole.contains(folder_of(name))).find_map(|name| {
+    let whole: BTreeSet<&str> = new.iter().filter(is_whole).map(|name| folder_of(name)).collect();
+    new.iter().filter(|name| !whole.contains(folder_of(name))).find_map(|name| {
         let (found, count) = parts(name)?;
         Some(escape_control(&format!("{name} is one of {count} shards, and only {found} of them exist")))
+    })
+}
+
+/// Describes one of the `gone` files for which the source has no successor yet: weights whose folder has only a configuration and
+/// other settings, or an index whose folder has only shards.
+fn find_without_successor<'a>(mut gone: impl Iterator<Item = &'a str>, names: &Names) -> Option<String> {
+    let mut folders = HashMap::<_, Vec<&str>>::new();
+    for name in names {
+        folders.entry(folder_of(name)).or_default().push(name);
+    }
+    let is_setting =
+        |name: &str| SETTINGS.iter().any(|end| name.ends_with(end)) || name.ends_with("training_args.bin");
+    let mut examined = BTreeSet::new();
+    gone.find_map(|name| {
+        let is_index = FileRole::of(name) == FileRole::Index;
+        if !(is_index || is_weights(name)) || !examined.insert((folder_of(name), is_index)) {
+            return None;
+        }
+        let found = folders.get(folder_of(name))?;
+        let has = |role| found.iter().any(|name| FileRole::of(name) == role);
+        let mut others = found.iter().filter(|name| !is_setting(name)).peekable();
+        let missing = match others.peek().copied() {
+            None if !is_index && has(FileRole::Configuration) => "no weights",
+            // llama.cpp needs no index.
+            Some(_)
+                if is_index
+                    && !has(FileRole::Index)
+                    && others.all(|it| series_of(it).is_some() && !it.ends_with(".gguf")) =>
+            {
+                "shards, but no index"
+            }
+            _ => return None,
+        };
+        Some(escape_control(&format!("it has {missing} in place of {name}")))
     })
 }
 
@@ -289,8 +397,30 @@ mod tests {
             ("m-00001-of-00002.gguf m.gguf", false),
             ("m-00001-of-00002.gguf m.bin.index.json", false),
         ] {
-            let short = find_short_series(["m-00001-of-00002.gguf"].into_iter(), &names(found));
+            let short = find_short_series(&names(found), &names(found));
             assert_eq!(short.is_some(), is_short, "{found}");
+        }
+        assert!(find_short_series(&names("m-1-of-2.bin"), &names("m-1-of-2.bin m.bin")).is_some());
+    }
+
+    #[test]
+    fn weights_and_an_index_go_only_for_a_successor() {
+        for (gone, found, is_refused) in [
+            ("m.bin", "config.json README.md d/m.bin", true),
+            ("m.bin", "config.json m.onnx", false),
+            ("m.bin", "README.md d/config.json d/m.bin", false),
+            ("d/m.bin", "config.json m.bin", false),
+            ("vocab.txt", "config.json", false),
+            ("m.bin.index.json", "config.json m-1-of-2.bin m-2-of-2.bin", true),
+            ("m.bin.index.json", "config.json m-1-of-2.gguf m-2-of-2.gguf", false),
+            ("m.bin.index.json", "n.bin.index.json n-1-of-1.bin", false),
+            ("m.bin.index.json", "config.json m.bin", false),
+        ] {
+            assert_eq!(
+                find_without_successor([gone].into_iter(), &names(found)).is_some(),
+                is_refused,
+                "{gone}: {found}"
+            );
         }
     }
 }

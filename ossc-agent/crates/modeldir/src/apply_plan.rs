@@ -66,6 +66,9 @@ pub(super) fn apply_plan(
     if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
         let (earlier, current) = (earlier_name(&name.hash()), directories.state.data_name(&name));
         directories.state.rename_data(&earlier, &current)?;
+        if plan.former().is_some() {
+            directories.state.make_record_earlier(&name.hash())?;
+        }
         let directories = Arc::clone(directories);
         rollback
             .push(move || directories.state.rename_data(&current, &earlier).map_err(std::io::Error::other));

@@ -45,6 +45,9 @@ pub enum ConnectOutcome {
 }
 
 impl ControlSocket {
+    /// That of the keeper.
+    pub const KEEPER: Self = Self::seqpacket("keeper");
+
     /// A socket that keeps messages whole.
     #[must_use]
     pub const fn seqpacket(name: &'static str) -> Self {
@@ -55,6 +58,12 @@ impl ControlSocket {
     #[must_use]
     pub const fn stream(name: &'static str) -> Self {
         Self { name, kind: SockType::Stream }
+    }
+
+    /// Its name in the state directory.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        self.name
     }
 
     /// Listens on the socket, and replaces an existing one. The caller must hold the lock of the model directory, so

@@ -52,9 +52,9 @@ pub enum Error {
     },
     /// The new version fits only in the space of files whose removal would not free it.
     #[error(
-        "not enough space for the new version in {path:?}: {} needed, {} free, and removing the old version would not free {name:?}, \
-         which a program has open or which has another hard link; stop that program, or free other space. The old version is \
-         unchanged", ByteSize(*need), ByteSize(*have)
+        "not enough space for the new version in {path:?}: {} needed, {} free, and removing the old version may not free {name:?}, \
+         which a program has open, which has a hard link or a clone, or which belongs to another user or to an image; stop that program, \
+         remove the old files, or free other space. The old version is unchanged", ByteSize(*need), ByteSize(*have)
     )]
     SpaceInUse {
         path: PathBuf,
@@ -98,15 +98,15 @@ pub enum Error {
         /// The other agent, if its pid could be read.
         pid: Option<u32>,
     },
-    /// A file or directory that no agent made has the path of a file or directory of the model.
+    /// A foreign file, or an entry of another kind, has the path of a file or directory of the model.
     #[error(
-        "{path:?} is in the way of the model: it is {what} and was not made by ossc-agent; move it away or use \
+        "{path:?} is in the way of the model: it is {what}, which ossc-agent does not replace; move it away or use \
          another model directory"
     )]
     PathOccupied { path: PathBuf, what: &'static str },
     /// Several such paths.
     #[error(
-        "{} paths are in the way of the model and were not made by ossc-agent: {}; move them away or use another \
+        "{} paths are in the way of the model, and ossc-agent does not replace them: {}; move them away or use another \
          model directory",
         obstacles.len(), listed(obstacles)
     )]
@@ -114,6 +114,11 @@ pub enum Error {
         /// Each path that is taken, and its kind.
         obstacles: Vec<(PathBuf, &'static str)>,
     },
+    /// Only an agent can continue this load before the keeper's deadline.
+    #[error(
+        "the keeper of an agent that has ended holds readers in {path:?}; start that agent again, or wait for its --takeover-deadline"
+    )]
+    HeldByKeeper { path: PathBuf },
     /// Another user could have prepared the state directory.
     #[error("state directory {path:?} cannot be trusted: {problem}; remove it and start again")]
     UntrustedStateDir { path: PathBuf, problem: &'static str },

@@ -126,7 +126,11 @@ impl ModelDir {
     /// image to the writable layer before any change.
     pub(super) fn is_unchangeable(&self, stat: &FileStat) -> bool {
         let user = geteuid();
-        self.file_system == FileSystem::Other("overlayfs") || stat.uid != user.as_raw() && !user.is_root()
+        self.is_on_overlay() || stat.uid != user.as_raw() && !user.is_root()
+    }
+
+    pub(super) fn is_on_overlay(&self) -> bool {
+        self.file_system == FileSystem::Other("overlayfs")
     }
 
     /// The cache epoch: the boot and the mount in which unsynced bytes stay in the page cache.

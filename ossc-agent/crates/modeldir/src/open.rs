@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::apply_plan::{PlannedFile, apply_plan, block_layout};
 use super::config::Config;
+use super::control_socket::{ConnectOutcome, ControlSocket};
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::loaded::Location;
@@ -21,7 +22,7 @@ use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath, STATE_DIR};
 use super::owner::Owner;
 use super::publish::PendingStart;
-use super::ready_file::ReadyRecord;
+use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{self, FilePlan, VersionRecords};
 use super::rename::Directories;
 use super::report::OpenReport;
@@ -111,6 +112,9 @@ pub(super) fn open(
     let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
     let records = state.read_records(model.path_len())?;
+    if is_download && has_held_files(&model, &records) {
+        return Err(Error::HeldByKeeper { path: model.path().to_owned() });
+    }
     for (path, reason) in &records.damaged {
         tracing::warn!(
             event = "ready_file_ignored",
@@ -239,6 +243,20 @@ pub(super) fn open(
         is_sync_cancelled: AtomicBool::new(false),
         owner,
     })
+}
+
+/// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, with the lock that the keeper needs
+/// to release them.
+fn has_held_files(model: &ModelDir, records: &Records) -> bool {
+    let is_visible = |record: &ReadyRecord| {
+        model
+            .find(&record.name)
+            .ok()
+            .flatten()
+            .is_some_and(|entry| Identity::of(&entry.stat) == record.identity)
+    };
+    records.by_hash.values().filter(|record| record.completion.is_none()).any(is_visible)
+        && matches!(ControlSocket::KEEPER.connect_to_query(model.path()), Ok(ConnectOutcome::Connected(_)))
 }
 
 /// Hides every visible, incomplete file that an agent made. Called by a keeper whose agent died, and by an agent before

@@ -59,7 +59,7 @@ impl ModelFiles {
                     }
                 }
                 // Programs may still have an incomplete file open.
-                if file.is_complete() { owner.take(&file.fd().try_clone_to_owned()?.into()) } else { Ok(()) }
+                if file.is_complete() { owner.take(&*file.open()?) } else { Ok(()) }
             };
             give().map_err(Error::io("change the owner of", file.path()))?;
         }

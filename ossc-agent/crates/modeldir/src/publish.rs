@@ -100,6 +100,12 @@ impl ModelFiles {
         has_unlisted || self.files.iter().any(|file| file.has_former())
     }
 
+    /// Whether the load of another node has removed a hidden file, or has taken its name. That needs locks that hold only within a node.
+    #[must_use]
+    pub fn is_overtaken(&self) -> bool {
+        !self.directories.model.is_local() && self.files.iter().any(|file| file.is_overtaken())
+    }
+
     /// Makes one file visible under its name. The caller has marked it for the gate, or it is complete. Does nothing if
     /// it is visible already, or if the id is unknown.
     pub fn publish(&self, id: FileId) -> Result<(), Error> {

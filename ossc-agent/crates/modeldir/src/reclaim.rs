@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -75,16 +76,22 @@ pub(super) fn free_space(
     if needed.check(space, model.path()).is_ok() {
         return Ok(());
     }
-    // A file keeps its space while a program has it open, or while it has another name.
+    // A file keeps its space while a program has it open, while it has another name or a clone, and in a lower layer of overlayfs.
     let is_pinned = |dir: &File, path: &Path| {
         let open = |flags| file::open_beneath(dir.as_fd(), path, flags, Mode::empty());
         let Ok(about) = open(path_only_flags()).and_then(|found| found.metadata()) else { return false };
-        let is_open = || {
-            open(OFlag::O_RDONLY | OFlag::O_NONBLOCK).and_then(|file| lease::is_open_elsewhere(file.as_fd()))
+        // Only the owner may ask for a lease (fcntl(2)), so the file of another user may be open.
+        let may_be_open = |file: &File| {
+            lease::is_open_elsewhere(file.as_fd())
+                .unwrap_or_else(|error| error.kind() == ErrorKind::PermissionDenied)
         };
+        let is_in_use =
+            |file| file::has_shared_extents(&file) || model.has_local_leases() && may_be_open(&file);
         // Opening the file of a keeper would wait for a gate.
-        let may_ask = model.has_local_leases() && !inherited.contains(about.ino());
-        about.nlink() > 1 || may_ask && is_open().unwrap_or(false)
+        about.nlink() > 1
+            || model.is_on_overlay()
+            || !inherited.contains(about.ino())
+                && open(OFlag::O_RDONLY | OFlag::O_NONBLOCK).is_ok_and(is_in_use)
     };
     let earlier =
         unused.earlier.iter().filter(|(name, _)| !is_pinned(directories.state.incoming(), name.as_ref()));

@@ -312,8 +312,7 @@ pub(super) fn plan_hidden(
             return Ok(FilePlan::Resume { record, missing: missing(stat), visible: false, former });
         }
     }
-    if former.is_none()
-        && let Some(entry) = directories.state.find_earlier(expected.name)?.filter(|entry| entry.is_ours)
+    if let Some(entry) = directories.state.find_earlier(expected.name)?.filter(|entry| entry.is_ours)
         && let Some(record) = known.earlier.take_if(|record| expected.is_complete(record, &entry.stat))
     {
         // The mark has it written as the current ready file.

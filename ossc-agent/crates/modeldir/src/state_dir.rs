@@ -191,6 +191,14 @@ impl StateDir {
         self.write_record_as(&earlier_name(&record.name.hash()), record, false, true)
     }
 
+    /// Makes the current ready file of a name, if there is one, that of its earlier version.
+    pub(super) fn make_record_earlier(&self, hash: &str) -> Result<(), Error> {
+        match renameat2(&*self.ready, hash, &*self.ready, earlier_name(hash).as_str(), RenameFlags::empty()) {
+            Err(Errno::ENOENT) => Ok(()),
+            renamed => renamed.map_err(Error::io("rename", &self.path.join(READY_DIR).join(hash))),
+        }
+    }
+
     /// Keeps the checksums of a file that was read, so that no later start reads it again.
     pub(super) fn write_compared(&self, record: &ReadyRecord) -> Result<(), Error> {
         self.write_record_as(&format!("{}{COMPARED_SUFFIX}", record.name.hash()), record, false, true)

@@ -8,6 +8,7 @@ mod aligned_buffer;
 mod device;
 mod direct;
 mod evict;
+mod extents;
 mod write_speed;
 
 use std::ffi::{CStr, CString};
@@ -30,6 +31,7 @@ pub use aligned_buffer::{ALIGNMENT, AlignedBuffer};
 pub use device::{device_instance, disk_stat_path};
 pub use direct::reopen_direct;
 pub use evict::{cached_bytes, cached_bytes_in_range, drop_page_cache, punch_hole};
+pub use extents::has_shared_extents;
 pub use write_speed::measure_write_speed;
 
 /// Extended attribute of every file that the agent creates. Only a process with CAP_SYS_ADMIN can set or read

@@ -61,6 +61,27 @@ fn engines_read_right_bytes_while_another_node_loads_the_same_blobs() -> anyhow:
 }
 
 #[test]
+fn both_downloads_succeed_if_locks_hold_only_within_a_node() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let (site, dir) = (&machine.site, machine.site.model_dir());
+    run(Command::new("mount").args(["-t", "ramfs", "-o", "mode=777", "ramfs"]).arg(&dir))?;
+    let download = machine.run().subcommand("download").arg(site.origin().path()).arg(&dir);
+    let stall = site.origin().server().faults().add(Machine::stall("*.bin"));
+    let first = download.spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    let mut second = on_other_node(&machine, download, &[&dir.join(".ossc/lock")])?;
+    second.wait_for("files_laid_out")?;
+    second.process().signal(Signal::SIGSTOP)?;
+    stall.remove();
+    let first = first.wait();
+    second.process().signal(Signal::SIGCONT)?;
+    first?.expect_status(exit::OK)?;
+    second.wait()?.expect_status(exit::OK)?;
+    site.verify_files()?;
+    unmount(&dir)
+}
+
+#[test]
 fn a_download_whose_file_another_one_has_replaced_publishes_no_holes() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     let (site, dir) = (&machine.site, machine.site.model_dir());

@@ -21,6 +21,7 @@ use nix::sys::signal::Signal;
 use oss_server::Dialect;
 
 use super::directories::{give_to_team, member};
+use super::failures::denial;
 use super::{CONFIG, Files, INDEX, SINGLE, Site, files_in, shard, without};
 use crate::download::MISSING;
 use crate::keeper::wait_keeper_exit_of;
@@ -77,6 +78,8 @@ enum Event {
     SecondLoad,
     FullDisk,
     HalfUpload,
+    /// The source refuses the bytes of the last file with weights.
+    Denial,
 }
 
 struct Sequence<'a> {
@@ -231,11 +234,13 @@ impl Sequence<'_> {
             Event::SecondLoad,
             Event::FullDisk,
             Event::HalfUpload,
+            Event::Denial,
             Event::Nothing,
         ]) {
             _ if step + 1 == STEPS => Event::Nothing,
-            // A hub shows only whole commits, and an agent does not wait for another load.
-            Event::HalfUpload if self.place.cache().is_some() || self.weights.len() == 1 => Event::Nothing,
+            // A program behind a gate reports its own errors, and an agent does not wait for another load.
+            Event::Denial if way == Way::RunAsRoot => Event::Nothing,
+            Event::HalfUpload if self.weights.len() == 1 => Event::Nothing,
             Event::SecondLoad if way.has_gate() => Event::Nothing,
             event => event,
         };
@@ -250,15 +255,28 @@ impl Sequence<'_> {
         let is_run = matches!(way, Way::Run | Way::RunAsRoot);
         for (status, log) in statuses {
             let is_right = match (event, status) {
+                // Root was killed before it had a keeper that could return the cache to its user.
+                (_, Some(exit::OK | exit::LOCAL)) if log.contains("another user's load") => {
+                    let is_kill = |line: &String| {
+                        line.contains("SIGKILL") && (line.contains("Agent") || line.contains("Root"))
+                    };
+                    history.iter().any(is_kill) && (!was_whole || after == before)
+                }
                 (Event::HalfUpload, Some(status)) => {
-                    (status == MISSING || is_run && status == exit::OK) && (!was_whole || after == before)
+                    (status == MISSING
+                        || status == exit::OK && (is_run || !was_whole && self.place.cache().is_some()))
+                        && (!was_whole || after == before)
                 }
                 // The client of a hub may succeed where a load cannot.
                 (_, Some(exit::OK)) if log.contains("starting the program alone") => {
-                    let has_cause = event != Event::Nothing || log.contains("another user's load");
+                    let has_cause = event != Event::Nothing;
                     has_cause && self.place.cache().is_some() && (!was_whole || after == before)
                 }
                 (_, Some(exit::OK)) => after == version,
+                // An agent cannot keep the old files in ModelScope's single snapshot.
+                (Event::Denial, Some(MISSING)) => {
+                    !was_whole || after == before || way == Way::Agent && self.place == Place::ModelScope
+                }
                 (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
                 // An agent shows the new version at once, and hides its incomplete files at its end.
                 (Event::Stop(Signal::SIGTERM), None | Some(143)) => !was_whole || is_whole || way.has_gate(),
@@ -286,16 +304,21 @@ impl Sequence<'_> {
                 usize::try_from(space.blocks_available() * space.fragment_size())?.saturating_sub(left);
             fs::write(ballast.join("zeros"), vec![0; bytes])?;
         }
-        let mut running = vec![self.command(way).spawn()?];
-        if event == Event::SecondLoad {
-            running.push(self.command(way).spawn()?);
-        }
+        let (starts, delay) = ([self.command(way), self.command(way)], self.below(MAX_DELAY_MS) as u64);
+        let last = self.site.uploaded.keys().rfind(|name| name.ends_with(".safetensors"));
+        let faults = self.site.node.origin().server().faults();
+        let denied = last.filter(|_| event == Event::Denial).map(|name| faults.add(denial(name)));
+        let starts = starts.iter().take(if event == Event::SecondLoad { 2 } else { 1 });
+        let mut running = starts.map(AgentCommand::spawn).collect::<Result<Vec<_>, _>>()?;
         if let Event::Stop(signal) = event {
             running[0].wait_for("objects_listed")?;
-            thread::sleep(Duration::from_millis(self.below(MAX_DELAY_MS) as u64));
+            thread::sleep(Duration::from_millis(delay));
             running[0].process().signal(signal)?;
         }
         let ended: Vec<_> = running.into_iter().map(e2e::agent::Agent::wait).collect::<Result<_, _>>()?;
+        if let Some(denied) = denied {
+            denied.remove();
+        }
         if way.has_gate() {
             let (dir, cache) = (self.site.node.model_dir(), self.place.cache());
             wait_keeper_exit_of(&cache.map_or(dir.clone(), |(_, model)| dir.join(model).join("ossc")))?;

@@ -15,7 +15,7 @@ use nix::sys::stat::fstatat;
 
 use super::{AgentState, KeeperProcess, POLL_INTERVAL, Phase};
 use crate::connection::Connection;
-use crate::protocol::{Message, SOCKET, SOCKET_NAME};
+use crate::protocol::{Message, SOCKET};
 use crate::service;
 use crate::shutdown::Shutdown;
 use crate::takeover::{Takeover, take_over};
@@ -41,7 +41,7 @@ impl Listener {
 }
 
 fn socket_inode(state_dir: &File) -> Option<u64> {
-    fstatat(state_dir, SOCKET_NAME, AtFlags::AT_SYMLINK_NOFOLLOW).ok().map(|stat| stat.st_ino)
+    fstatat(state_dir, SOCKET.name(), AtFlags::AT_SYMLINK_NOFOLLOW).ok().map(|stat| stat.st_ino)
 }
 
 impl KeeperProcess {

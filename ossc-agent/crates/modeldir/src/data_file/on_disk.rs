@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use super::{DiskState, File};
 use crate::error::Error;
+use crate::model_dir::Entry;
 use crate::ready_file::{Completion, Identity, ReadyRecord};
 use crate::rollback::UndoStep;
 use ossc_base::{ByteRange, Object, SourceId, lock};
@@ -130,6 +131,15 @@ impl File {
     /// Whether another file has its visible name until it is published.
     pub(crate) fn has_former(&self) -> bool {
         self.lock().former.is_some()
+    }
+
+    /// See [`ModelFiles::is_overtaken`](crate::ModelFiles::is_overtaken).
+    pub(crate) fn is_overtaken(&self) -> bool {
+        let (former, directories) = (self.lock().former.map(|former| former.identity), &self.directories);
+        let is_other = |found: Entry| found.stat.is_file && Some(Identity::of(&found.stat)) != former;
+        !self.is_visible()
+            && (matches!(directories.state.find_data(&self.name), Ok(None))
+                || directories.model.find(&self.name).ok().flatten().is_some_and(is_other))
     }
 
     /// Hides the file that has its visible name. The returned step shows that file again.
@@ -284,7 +294,7 @@ impl File {
         if let Err(error) = self.write_record(disk, false) {
             tracing::warn!(
                 event = "progress_save_failed",
-                %error,
+                error = ossc_base::error_chain(&error),
                 "cannot write a ready file; the next checkpoint retries"
             );
         }

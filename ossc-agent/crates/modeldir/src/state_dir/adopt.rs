@@ -76,11 +76,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
             continue;
         };
         move_files(&from, &to).map_err(failed())?;
-        if name == INCOMING_DIR {
-            change_owner(&to).map_err(failed())?;
-        } else if !geteuid().is_root() {
-            copy_files_of_others(&to).map_err(failed())?;
-        }
+        if name == INCOMING_DIR { change_owner(&to) } else { copy_files_of_others(&to) }.map_err(failed())?;
         unlinkat(old, name, UnlinkatFlags::RemoveDir).unwrap_or_default();
     }
     // The files are moved, and a start that is interrupted here continues with the new directory.
@@ -136,11 +132,14 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces the ready files of other users by copies that this one can change. Removes those that it cannot read.
+/// Replaces the ready files of other users by copies that this one can change, unless it can become their owner: the fetch threads of
+/// root have no capabilities. Removes those that it cannot read.
 fn copy_files_of_others(ready: &File) -> io::Result<()> {
     for name in file_names(ready)? {
         let open = |flags| file::open_beneath(ready.as_fd(), Path::new(&name), flags, FILE_MODE);
-        if open(path_only_flags())?.metadata()?.uid() == geteuid().as_raw() {
+        if open(path_only_flags())?.metadata()?.uid() == geteuid().as_raw()
+            || fchownat(ready, name.as_str(), Some(geteuid()), None, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok()
+        {
             continue;
         }
         let bytes = read_whole(ready, &name);

@@ -172,7 +172,7 @@ fn occupied_paths_are_rejected() {
         fs::create_dir(&scratch.config.model_dir).unwrap();
         plant(&scratch.path(name));
         let message = format!(
-            "\"OUTER/{message} and was not made by ossc-agent; move it away or use another model directory"
+            "\"OUTER/{message}, which ossc-agent does not replace; move it away or use another model directory"
         );
         assert_rejected(&scratch, &[blocks("a", 1), blocks("b/c", 1)], &message);
     }
@@ -183,7 +183,7 @@ fn occupied_paths_are_rejected() {
     assert_rejected(
         &scratch,
         &[blocks("a", 1), blocks("b", 1), blocks("c", 1)],
-        "2 paths are in the way of the model and were not made by ossc-agent: \
+        "2 paths are in the way of the model, and ossc-agent does not replace them: \
          \"OUTER/model/a\" is a file of another size than the object, \"OUTER/model/b\" is a directory; move \
          them away or use another model directory",
     );
@@ -193,7 +193,7 @@ fn occupied_paths_are_rejected() {
     assert_rejected(
         &scratch,
         &[object("d/", 0)],
-        "\"OUTER/model/d\" is in the way of the model: it is a file and was not made by ossc-agent; move it away \
+        "\"OUTER/model/d\" is in the way of the model: it is a file, which ossc-agent does not replace; move it away \
          or use another model directory",
     );
 }

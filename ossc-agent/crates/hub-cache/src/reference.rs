@@ -1,0 +1,51 @@
+//! Moves a branch back to its earlier commit when an agent's update ends incomplete.
+//!
+//! An agent lets the branch name the new snapshot at once. Without this, offline programs would lose the whole model that they had.
+
+use std::io;
+use std::path::Path;
+
+use super::folder::Folder;
+use super::paths::{REFS, SNAPSHOTS, failed};
+use super::{cached_commit, is_plain};
+use crate::error::Error;
+use ossc_config::{Hub, HubCache, is_commit};
+
+/// File with the lines branch, earlier commit and new commit, during an update.
+const UPDATE: &str = ".ossc-update";
+
+/// The branch, its earlier commit and its new one.
+fn read(folder: &Folder) -> Option<[String; 3]> {
+    let text = String::from_utf8(folder.read_bytes(UPDATE.as_ref(), 4096)?).ok()?;
+    let lines: [String; 3] = text.lines().map(str::to_owned).collect::<Vec<_>>().try_into().ok()?;
+    Some(lines).filter(|[branch, earlier, _]| is_plain(branch) && is_commit(earlier))
+}
+
+/// Records the commit that the branch names, before it moves to `commit`.
+pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<(), Error> {
+    let is_other = |earlier: &String| cache.hub == Hub::HuggingFace && earlier != commit;
+    let Some(named) = cached_commit(cache).filter(is_other) else { return Ok(()) };
+    let remember = |folder: Folder| {
+        // An agent takes over from one whose commit is still incomplete.
+        let unfinished = read(&folder).filter(|[branch, _, new]| *branch == cache.revision && *new == named);
+        let earlier = unfinished.map_or(named, |[_, earlier, _]| earlier);
+        folder.write(UPDATE.as_ref(), format!("{}\n{earlier}\n{commit}\n", cache.revision).as_bytes())
+    };
+    Folder::enter(cache).and_then(remember).map_err(failed(cache))
+}
+
+/// Keeps the branch at the commit of a load that has become complete.
+pub fn confirm_update(cache: &HubCache) -> Result<(), Error> {
+    Folder::enter(cache).and_then(|folder| conclude(&folder, true)).map_err(failed(cache))
+}
+
+/// Ends a recorded update. Unless it is complete, or a client has moved the branch since, the branch names its earlier commit again.
+pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
+    let Some([branch, earlier, new]) = read(folder) else { return Ok(()) };
+    let reference = Path::new(REFS).join(branch);
+    let has_snapshot = folder.find(&Path::new(SNAPSHOTS).join(&earlier)).is_ok();
+    if !is_complete && has_snapshot && folder.read(&reference).is_some_and(|named| named == new) {
+        folder.write(&reference, earlier.as_bytes())?;
+    }
+    folder.remove(UPDATE.as_ref())
+}
