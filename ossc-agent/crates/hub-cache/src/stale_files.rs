@@ -33,7 +33,7 @@ pub(crate) fn find_stale<'a>(
             && locate(cache, commit, object).is_some_and(|file| match record.condition_of(&file) {
                 Condition::Edited => false,
                 // An interrupted update was about to replace the file, or the cache is a copy.
-                Condition::Unknown => was_interrupted || is_unedited(&file, object),
+                Condition::Unknown => was_interrupted || !record.is_complete() || is_unedited(&file, object),
                 _ => true,
             })
     };

@@ -92,6 +92,8 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
                 "an ossc-agent of another user serves it; restart that agent"
             } else if eaccess(model_dir, AccessFlags::W_OK).is_err() {
                 "this user may not write in it; ask its owner to update it"
+            } else if fs::metadata(&path).is_ok_and(|state| state.uid() == 0) {
+                "root has loaded it; update it with sudo"
             } else {
                 "another user has loaded it; ask that user to update it or to share it with your group (chgrp -R, chmod -R g+rwX, chmod g+s)"
             };

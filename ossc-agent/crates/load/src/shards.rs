@@ -2,7 +2,7 @@
 //!
 //! A bucket has no commits, so a listing may fall into an upload. Before an update, [`check_update`] reads the indexes from the source.
 //! A first load has nothing to lose and does not wait for that: [`ShardCheck`] reads them when they are loaded. Neither applies to a
-//! program whose own client asks the hub.
+//! program whose own client asks Hugging Face for the newest commit.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -14,7 +14,7 @@ use super::{Destination, Listing, listing};
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
-use ossc_config::Config;
+use ossc_config::{Config, Hub};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{FileRole, LoadedFile, ModelFiles, Shardings};
 use ossc_origin::Client;
@@ -250,7 +250,8 @@ impl ShardCheck {
 /// Whether the listing has all that the source has of the model, under the names of the files.
 fn applies(config: &Config, listing: &Listing) -> bool {
     let is_named = |object: &Object| config.sources.iter().any(|source| source.prefix == object.key);
-    (!config.is_load_optional() || config.is_command_offline)
+    let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
+    !(has_commits && config.is_load_optional() && !config.is_command_offline)
         && config.volume.is_none()
         && !listing.is_recorded
         && (listing.hub.is_some() || !listing.objects.iter().all(is_named))

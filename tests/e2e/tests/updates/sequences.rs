@@ -256,7 +256,9 @@ impl Sequence<'_> {
         for (status, log) in statuses {
             let is_right = match (event, status) {
                 // Root was killed before it had a keeper that could return the cache to its user.
-                (_, Some(exit::OK | exit::LOCAL)) if log.contains("another user's load") => {
+                (_, Some(exit::OK | exit::LOCAL))
+                    if log.contains("another user's load") || log.contains("root has loaded") =>
+                {
                     let is_kill = |line: &String| {
                         line.contains("SIGKILL") && (line.contains("Agent") || line.contains("Root"))
                     };
