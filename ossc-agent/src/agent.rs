@@ -138,6 +138,10 @@ pub fn run(
     if config.in_memory {
         destination.finish(None);
     }
+    if let Err(Error::Interrupted(signal)) = result {
+        ossc_sys::process::end_by_signal(signal as i32);
+        return Ok(Outcome::Interrupted(signal));
+    }
     result.map(|(outcome, _)| outcome)
 }
 
@@ -209,6 +213,13 @@ fn load(
     rotation.flush_audit();
     if let Some(spans) = &spans {
         spans.shutdown(rotation::FLUSH_TIMEOUT);
+    }
+    if let Err(Error::Interrupted(_)) = end {
+        // The thread that lays out the files has the lock until it is done.
+        let deadline = Instant::now() + ossc_modeldir::LOCK_TIMEOUT;
+        while ossc_modeldir::UsageLock::is_held(destination.model_dir()) && Instant::now() < deadline {
+            std::thread::sleep(TAKEOVER_RETRY);
+        }
     }
     if !*is_visible && !is_takeover {
         destination.finish(None);

@@ -16,6 +16,9 @@ pub enum Error {
     /// The files cannot be listed, fetched or stored.
     #[error(transparent)]
     Load(#[from] LoadError),
+    /// A signal has ended the start, before any file was visible.
+    #[error("the start was interrupted by {0}")]
+    Interrupted(nix::sys::signal::Signal),
     /// The source of a volume has other objects than those that its pods were given.
     #[error("{url} has changed since its load began; a new pod gets the new version")]
     VersionChanged { url: String },

@@ -34,13 +34,16 @@ pub(super) async fn prepare(
     let started = Instant::now();
     std::fs::create_dir_all(&config.state_dir)
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
+    // The default action would leave root's state in the cache of a user.
+    let is_in_cache = destination.moves_files() && inherited.is_none();
+    let mut early_signals = is_in_cache.then(Signals::listen).transpose().unwrap_or_default();
     let mut wait = NetworkWait::default();
     let status_listener = loop {
         match super::status_server::listen(config) {
             Err(Error::Http { source, .. })
                 if source.kind() == ErrorKind::AddrNotAvailable && service::is_service(config) =>
             {
-                wait.pause(&source).await;
+                unless_stopped(&mut early_signals, wait.pause(&source)).await?;
             }
             result => break result?,
         }
@@ -48,22 +51,17 @@ pub(super) async fn prepare(
     let (spans, audit) = (observers.spans.clone(), observers.audit.clone());
     let client = ossc_load::connect(config, observers)?;
     let requests = client.metrics();
-    let listing = with_span(
-        spans.as_ref(),
-        "list",
-        listing::find_objects(config, destination, &client, inherited.is_some()),
-    )
-    .await?;
+    let list = listing::find_objects(config, destination, &client, inherited.is_some());
+    let listing = unless_stopped(&mut early_signals, with_span(spans.as_ref(), "list", list)).await??;
     let probes = observe::start(config);
     let (is_recorded, excluded) = (listing.is_recorded, listing.excluded.clone());
-    let (layout, order) = tokio::join!(
-        with_span(
-            spans.as_ref(),
-            "lay out",
-            lay_out(config, destination, listing, inherited.as_ref(), started)
-        ),
-        shared_order::download(&client, &excluded)
+    let layout = with_span(
+        spans.as_ref(),
+        "lay out",
+        lay_out(config, destination, listing, inherited.as_ref(), started),
     );
+    let both = async { tokio::join!(layout, shared_order::download(&client, &excluded)) };
+    let (layout, order) = unless_stopped(&mut early_signals, both).await?;
     let layout = layout?;
     // The store may not be reachable then.
     let is_from_copy = is_recorded && needs_copy(config, destination, &layout.model)?;
@@ -74,7 +72,8 @@ pub(super) async fn prepare(
         is_takeover: inherited.is_some(),
     };
     // From here on, a signal must not end the process before it has dealt with its readers.
-    let signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"));
+    let signals =
+        early_signals.map_or_else(Signals::listen, Ok).map_err(ossc_sys::Error::context("receive signals"));
     layout.start(config, client, fetch, move |load| {
         let signals = signals?;
         let initial_bytes_ready = load.fetcher.progress().bytes_ready;
@@ -115,6 +114,21 @@ pub(super) async fn prepare(
             visible_since,
         })
     })
+}
+
+/// Does `work`, unless one of these signals ends the start. SIGHUP only reopens the log.
+async fn unless_stopped<T>(signals: &mut Option<Signals>, work: impl Future<Output = T>) -> Result<T, Error> {
+    let Some(signals) = signals else { return Ok(work.await) };
+    let mut work = std::pin::pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            caught = signals.next() => if caught.0 != nix::sys::signal::Signal::SIGHUP {
+                return Err(Error::Interrupted(caught.0));
+            },
+            done = &mut work => return Ok(done),
+        }
+    }
 }
 
 /// Creates or resumes the files.

@@ -114,7 +114,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
         | Error::DirectoryNotEmpty { .. } => 4,
         Error::Gate(_) => 5,
         Error::Command { .. } => 127,
-        Error::Keeper(_) => 1,
+        Error::Keeper(_) | Error::Interrupted(_) => 1,
         Error::Log { .. } | Error::Audit { .. } | Error::StateDir { .. } | Error::Http { .. } => 2,
     })
 }

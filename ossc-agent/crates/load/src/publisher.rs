@@ -67,6 +67,8 @@ impl Publisher {
         let mut files = std::mem::take(&mut self.waiting);
         files.sort_by_key(|file| FileRole::of(&file.object().name));
         for file in &files {
+            // After a kill, the next load hides a file whose ready file is incomplete. A failed write is repeated at the end.
+            file.flush_record().unwrap_or_default();
             load.model.publish(file.id())?;
             if let Some(hub) = &load.hub {
                 hub.show_file(file)?;

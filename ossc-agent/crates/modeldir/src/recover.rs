@@ -6,6 +6,8 @@
 //! be complete stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file
 //! whose object moved to a store with other checksums.
 
+use nix::unistd::geteuid;
+
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
@@ -303,7 +305,11 @@ pub(super) fn plan_hidden(
     mut known: VersionRecords,
     former: Option<VisibleFile>,
 ) -> Result<FilePlan, Error> {
-    if let Some(entry) = directories.state.find_data(expected.name)?.filter(|entry| entry.is_ours) {
+    // Only its owner can continue the file of another member.
+    let model = &directories.model;
+    let is_usable =
+        |entry: &Entry| entry.is_ours && !(model.is_team() && entry.stat.uid != geteuid().as_raw());
+    if let Some(entry) = directories.state.find_data(expected.name)?.filter(is_usable) {
         let stat = &entry.stat;
         if let Some(record) = known.current.take_if(|record| expected.is_complete(record, stat)) {
             return Ok(FilePlan::Keep { record, location: FileLocation::Hidden, former });

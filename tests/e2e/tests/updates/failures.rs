@@ -141,6 +141,23 @@ fn a_branch_of_a_hub_keeps_its_whole_commit() -> anyhow::Result<()> {
 }
 
 #[test]
+fn root_returns_the_cache_to_its_user_after_a_signal_in_the_start() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::HuggingFace)?;
+    let start = site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", site.node.model_dir());
+    let download =
+        start.clone().subcommand("download").arg(site.node.origin().path()).wrapped_by(user::SETPRIV);
+    site.upload(&checkpoint("v1", 0));
+    download.run()?.expect_status(exit::OK)?;
+    site.upload(&checkpoint("v2", 0));
+    let stall = site.node.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
+    let agent = start.spawn()?;
+    ensure!(stall.wait_held(1, e2e::agent::TIMEOUT), "no request");
+    agent.terminate()?;
+    stall.remove();
+    download.run()?.expect_status(exit::OK)
+}
+
+#[test]
 fn a_download_waits_for_the_keeper_of_a_killed_agent() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     site.upload(&checkpoint("v1", 2));

@@ -88,6 +88,8 @@ struct Sequence<'a> {
     random: u64,
     /// Numbers that stand for the bytes of each shard.
     weights: Vec<usize>,
+    /// Whether the last step has loaded its version.
+    is_loaded: bool,
     /// Every version so far, whole.
     versions: &'a Mutex<Vec<Files>>,
 }
@@ -253,6 +255,7 @@ impl Sequence<'_> {
         let after = self.files();
         let is_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&after);
         let is_run = matches!(way, Way::Run | Way::RunAsRoot);
+        let has_loaded = statuses.iter().all(|(status, _)| *status == Some(exit::OK)) && after == version;
         for (status, log) in statuses {
             let is_right = match (event, status) {
                 // Root was killed before it had a keeper that could return the cache to its user.
@@ -275,9 +278,11 @@ impl Sequence<'_> {
                     has_cause && self.place.cache().is_some() && (!was_whole || after == before)
                 }
                 (_, Some(exit::OK)) => after == version,
-                // An agent cannot keep the old files in ModelScope's single snapshot.
+                // An agent switches back only to a version that is recorded as complete, and not in ModelScope's single snapshot.
                 (Event::Denial, Some(MISSING)) => {
-                    !was_whole || after == before || way == Way::Agent && self.place == Place::ModelScope
+                    let cannot_restore =
+                        self.place == Place::ModelScope || self.place == Place::OfRoot && !self.is_loaded;
+                    !was_whole || after == before || way == Way::Agent && cannot_restore
                 }
                 (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
                 // An agent shows the new version at once, and hides its incomplete files at its end.
@@ -292,6 +297,7 @@ impl Sequence<'_> {
                 describe(&after)
             );
         }
+        self.is_loaded = has_loaded;
         Ok(())
     }
 
@@ -312,8 +318,10 @@ impl Sequence<'_> {
         let denied = last.filter(|_| event == Event::Denial).map(|name| faults.add(denial(name)));
         let starts = starts.iter().take(if event == Event::SecondLoad { 2 } else { 1 });
         let mut running = starts.map(AgentCommand::spawn).collect::<Result<Vec<_>, _>>()?;
-        if let Event::Stop(signal) = event {
-            running[0].wait_for("objects_listed")?;
+        // A `run` that leaves the load to its program lists nothing.
+        if let Event::Stop(signal) = event
+            && running[0].wait_for("objects_listed").is_ok()
+        {
             thread::sleep(Duration::from_millis(delay));
             running[0].process().signal(signal)?;
         }
@@ -345,7 +353,8 @@ fn run_sequence(seed: u64) -> anyhow::Result<()> {
         give_to_team(&dir)?;
     }
     let (versions, is_over, mut history) = (Mutex::default(), AtomicBool::new(false), Vec::new());
-    let mut sequence = Sequence { site, place, random: seed, weights: vec![1, 2], versions: &versions };
+    let mut sequence =
+        Sequence { site, place, random: seed, weights: vec![1, 2], is_loaded: false, versions: &versions };
     let result = thread::scope(|scope| {
         let engine = scope.spawn(|| observe(&dir, place, &versions, &is_over));
         let loaded = (0..STEPS).try_for_each(|step| sequence.step(step, &mut history));
