@@ -89,12 +89,21 @@ impl<'a> Contents<'a> {
             was_loaded(object.name.as_ref()) && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
         };
         let is_indexed = last_commit.is_some() && self.index.get(&object.name) == last_commit;
+        // Only a load gives such a file a ready file again, without which it would stay when the hub drops it.
+        let is_update_taken_back = || {
+            let is_other = |record: &&FileRecord| {
+                record.object().name == object.name && record.object().etag != object.etag
+            };
+            self.records()
+                .find(is_other)
+                .is_some_and(|it| !it.is_complete() || loaded_commit(self.cache).is_none())
+        };
         // ModelScope's snapshot of a branch may have the file of an earlier commit.
         self.cache.hub == Hub::HuggingFace
             || condition.is_some()
             || is_indexed
             || is_replaced()
-            || self.has_digest(object)
+            || !is_update_taken_back() && self.has_digest(object)
     }
 
     fn has_digest(&self, object: &Object) -> bool {
