@@ -18,6 +18,7 @@ mod evictor;
 mod header_prefetch;
 mod holes;
 mod in_memory;
+mod joined_programs;
 mod learn;
 mod listing;
 mod load;
@@ -40,6 +41,7 @@ mod warmup;
 mod way;
 
 pub use crate::error::{Error, ManifestError};
+pub use joined_programs::{has_joined_program, join_load};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use ossc_hub_cache::leave_abandoned_cache;
 pub use service::ListenFds;

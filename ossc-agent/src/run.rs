@@ -7,18 +7,15 @@ mod blob_locks;
 mod other_load;
 pub(crate) mod sudo;
 
-use std::ffi::OsString;
 use std::time::Duration;
 
 pub(crate) use self::abandoned_load::withdraw_abandoned_load;
 pub(crate) use self::blob_locks::{download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
-use ossc_config::{Config, Flags, Hub, OnChange, Process, Targets};
+use ossc_config::{Config, Flags, OnChange, Process, Targets};
 use ossc_load::download::DownloadOptions;
 use ossc_load::other_users::is_loaded_by_other_user;
 
-/// Options with which llama.cpp reads from Hugging Face. Its client takes no locks (`common/download.cpp`).
-const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
 /// How long a program waits for a download that receives nothing. Its client may have a way to the hub that the agent lacks.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same in the middle of a file, which the client would begin again. That is twice as long as the client itself waits there:
@@ -103,11 +100,12 @@ fn needs_agent(config: &Config) -> bool {
 
 impl Reader {
     fn of(config: &Config) -> Self {
-        let is_llama_cpp = |word: &OsString| word.to_str().is_some_and(|word| LLAMA_OPTIONS.contains(&word));
-        match config.hub_cache.as_ref().filter(|_| !config.is_command_offline).map(|cache| cache.hub) {
-            Some(Hub::HuggingFace) if !config.command.iter().any(is_llama_cpp) => Self::LockingClient,
-            Some(_) => Self::Client,
-            None => Self::Files,
+        if config.has_locking_client() {
+            Self::LockingClient
+        } else if config.has_online_client() {
+            Self::Client
+        } else {
+            Self::Files
         }
     }
 }

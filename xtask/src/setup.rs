@@ -5,6 +5,7 @@
 //! folder. On other distributions no system packages are installed, and the error names those that are needed.
 
 mod ebpf;
+mod hub_clients;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -196,6 +197,7 @@ pub(crate) fn tests() -> Result<()> {
     programs(&TEST_DEPENDENCIES)?;
     programs(&CONTAINER_DEPENDENCIES)?;
     python(&[DEMO_PACKAGES, TEST_PACKAGES])?;
+    hub_clients::install()?;
     nextest()?;
     model()?;
     tracefs()

@@ -13,6 +13,7 @@ use std::process::ExitStatus;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::joined_programs::has_joined_program;
 use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
 use super::way::{READY_LINE, RUN_TARGET, Way};
@@ -36,6 +37,8 @@ pub(super) struct LoadCommand<'a> {
     is_stopped: bool,
     /// Its exit status, and the programs that it left behind.
     ended: Option<(ExitStatus, RemainingPrograms)>,
+    /// Whether the log has said that the load continues for the program of another `run`.
+    is_join_logged: bool,
 }
 
 impl<'a> LoadCommand<'a> {
@@ -49,7 +52,8 @@ impl<'a> LoadCommand<'a> {
             Process::RunElevated(launcher) => Some(launcher),
             _ => None,
         };
-        Self { config, launcher, is_waiting, inherited, child: None, is_stopped: false, ended: None }
+        let (child, is_stopped, ended, is_join_logged) = Default::default();
+        Self { config, launcher, is_waiting, inherited, child, is_stopped, ended, is_join_logged }
     }
 
     /// Starts the program, unless it was started. `watch` is called before the program runs, with the id of the process
@@ -135,7 +139,10 @@ impl<'a> LoadCommand<'a> {
         if self.launcher.is_some() && status.code().is_some() {
             interrupt_when_launcher_asks();
         }
-        self.ended = Some((status, RemainingPrograms::after_command(status.success() && !self.has_client())));
+        self.ended = Some((
+            status,
+            RemainingPrograms::after_command(status.success() && !self.config.has_online_client()),
+        ));
         if self.has_promised_model() && !is_load_complete {
             tracing::info!(
                 target: RUN_TARGET,
@@ -145,23 +152,28 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Whether a hub's client would download the model for the program if the agent did not.
-    fn has_client(&self) -> bool {
-        self.config.is_load_optional() && !self.config.is_command_offline
-    }
-
-    /// Whether such a program has succeeded, as `hf download` or a start script does. Its client has returned paths that must stay
+    /// Whether a program with a hub's client has succeeded, as `hf download` or a start script does. Its client has returned paths that must stay
     /// readable, so the load has to be completed.
     pub(super) fn has_promised_model(&self) -> bool {
-        self.has_client()
+        self.config.has_online_client()
             && !self.is_stopped
             && self.ended.as_ref().is_some_and(|(status, _)| status.success())
     }
 
     /// The status of a program that has exited, and what remains of it. After a signal that ended the program, that is
-    /// nothing. `is_awaited`: the load is incomplete and continues for programs that remain.
+    /// only the program of another `run`. `is_awaited`: the load is incomplete and continues for programs that remain.
     pub(super) fn ended(&mut self, readers: &[u32], is_awaited: bool) -> Option<(ExitStatus, Remaining)> {
         let (status, programs) = self.ended.as_mut()?;
+        if is_awaited && self.config.process.is_run() && has_joined_program(&self.config.files.model_dir) {
+            if !std::mem::replace(&mut self.is_join_logged, true) {
+                tracing::info!(
+                    target: RUN_TARGET,
+                    event = "load_continued",
+                    "the program has ended; completing the files for the program of another `run`; a signal ends the load now"
+                );
+            }
+            return Some((*status, Remaining::Programs));
+        }
         let remaining = if self.is_stopped { Remaining::Nothing } else { programs.find(readers, is_awaited) };
         Some((*status, remaining))
     }

@@ -45,6 +45,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
         return start(log);
     }
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
+    // The load works without the probes and the kernel lock. `doctor` names what they lack.
+    let hidden = ["ossc_bpf", "ossc_agent::agent::observe"].map(|target| (target, Level::ERROR));
     // The line of the way names the cause if the retries of a listing fail.
     let is_retry = |about: &Metadata<'_>| {
         about.target() == "ossc_origin::session" && about.fields().field("error").is_some()
@@ -53,8 +55,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
         tracing_subscriber::fmt().log_internal_errors(false).with_writer(|| Terminal).with_ansi(false);
     let subscriber = builder.fmt_fields(TextFields).event_format(BriefLines).finish();
     subscriber
-        .with(Targets::new().with_default(Level::WARN).with_targets(shown))
-        .with(filter_fn(move |about| !is_retry(about)))
+        .with(Targets::new().with_default(Level::WARN).with_targets(shown).with_targets(hidden))
+        .with(filter_fn(move |about| !is_retry(about) && about.name() != "kernel_lock_missing"))
         .init();
     Ok(None)
 }

@@ -130,6 +130,9 @@ impl Launch {
                 Err(error) => return self.report(&error),
             }
         }
+        let join = || agent::join_load(&config.files.model_dir);
+        // The own downloader is no other load.
+        let joined = (strategy == Strategy::Locks).then(join);
         match strategy {
             Strategy::Gate => return self.with_gate(),
             Strategy::Sudo => return self.with_sudo(),
@@ -152,6 +155,7 @@ impl Launch {
                 }
             }
         }
+        let _joined = joined.unwrap_or_else(join);
         execute(&config.command, self.log.is_none())
     }
 

@@ -6,12 +6,16 @@
 //! the lock file 20 times a second, so inotify(7) names the files that it needs next.
 
 use std::collections::HashMap;
+use std::ffi::{CString, OsString};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::process::parent_id;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid};
 
 use crate::agent::Way;
 use crate::agent::download::with_progress;
@@ -29,16 +33,52 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Tells the downloader the process group of its program, which may have ended before the downloader can ask.
+const GROUP_VARIABLE: &str = "OSSC_RUN_GROUP";
+
 /// This program with the same arguments, as the downloader for this process.
 pub(crate) fn start_downloader() -> io::Result<()> {
     let (name, value) = Process::RunDownloader(std::process::id()).variable();
+    let settings = [(name, value), (GROUP_VARIABLE, getpgrp().to_string())];
     // By its path, because ps(1) shows the name of the link otherwise.
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(std::env::args_os().skip(1)).env(name, value).stdin(Stdio::null()).stdout(Stdio::null());
+    let (program, arguments) = (std::env::current_exe()?.into_os_string(), std::env::args_os().skip(1));
+    if std::process::id() == 1 {
+        let variables =
+            settings.map(|(name, value)| (name.into(), value.into())).into_iter().chain(std::env::vars_os());
+        let environment = variables.map(|(name, value)| [name, value].join("=".as_ref()));
+        let arguments = c_strings([program].into_iter().chain(arguments))?;
+        return ossc_sys::spawn::spawn_detached_from_init(&arguments, &c_strings(environment)?);
+    }
+    let mut command = Command::new(program);
+    command.args(arguments).envs(settings).stdin(Stdio::null()).stdout(Stdio::null());
     ossc_sys::spawn::spawn_detached(&mut command)
 }
 
-/// Downloads the model into `cache` until it is complete, or until the process `program` has ended and no client waits. If another
+/// Whether the program is alive, or a process that it has left in the background, as a start script does.
+///
+/// Such a process is in the program's group, and was adopted by the parent of this process. If that parent is the shell of the session, as
+/// in a container, they cannot be told from the other programs of a pipeline.
+fn has_clients(program: u32) -> bool {
+    let has_orphans = || {
+        let group = Pid::from_raw(Environment::from_process().get(GROUP_VARIABLE)?.parse().ok()?);
+        let is_orphan = |id: &u32| {
+            let pid = Pid::from_raw(id.cast_signed());
+            pid != group
+                && getpgid(Some(pid)) == Ok(group)
+                && procfs::parent_pid(*id).is_ok_and(|parent| parent == parent_id())
+                && getsid(Some(pid)) != getsid(Some(getppid()))
+                && procfs::is_alive(*id)
+        };
+        Some(procfs::process_ids().ok()?.iter().any(is_orphan))
+    };
+    procfs::is_alive(program) || has_orphans() == Some(true)
+}
+
+fn c_strings(words: impl Iterator<Item = OsString>) -> io::Result<Vec<CString>> {
+    words.map(|word| Ok(CString::new(word.into_vec())?)).collect()
+}
+
+/// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes have ended and no client waits. If another
 /// `run` downloads it, continues when that one ends.
 ///
 /// # Errors
@@ -58,7 +98,7 @@ pub(crate) fn download_behind_locks(
         Way::announce_other_load(&config.url());
     }
     while is_taken() {
-        if !procfs::is_alive(program) {
+        if !has_clients(program) {
             return Ok(Download::default());
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -67,9 +107,12 @@ pub(crate) fn download_behind_locks(
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     block_on(async {
         let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let (held, demands, last_wait) = Default::default();
-        let mut locks = BlobLocks { cache, folder, program, stop, is_announced, held, demands, last_wait };
-        with_progress(config, options, &mut locks).await
+        let (commit, held, demands, last_wait) = Default::default();
+        let mut locks =
+            BlobLocks { cache, folder, program, stop, is_announced, commit, held, demands, last_wait };
+        let download = with_progress(config, options, &mut locks).await?;
+        while download.is_complete && !locks.held.is_empty() && locks.next_demand().await.is_some() {}
+        Ok(download)
     })
 }
 
@@ -81,6 +124,7 @@ struct BlobLocks<'a> {
     stop: StopSignals,
     /// Whether the line of the way is printed.
     is_announced: bool,
+    commit: String,
     /// By the name of the lock file.
     held: HashMap<String, Lock>,
     demands: Option<Inotify>,
@@ -92,6 +136,8 @@ struct Lock {
     _file: File,
     /// Name of the model's file, until the client has asked for it.
     undemanded: Option<String>,
+    /// The complete file, if the lock stays until the client asks for it. Without symbolic links, the client would copy the blob.
+    unlinked: Option<Object>,
 }
 
 impl BlobLocks<'_> {
@@ -106,17 +152,13 @@ impl BlobLocks<'_> {
             return Ok(true);
         }
         let blob = self.cache.folder.join("blobs").join(name.trim_end_matches(".lock"));
-        // Clients before 1.0 continue such a file.
-        if fs::metadata(blob.with_extension("incomplete")).is_ok_and(|part| part.len() > 0) {
-            return Ok(false);
-        }
         let folder = self.folder.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
         let Some(file) = folder.try_take(&name)? else { return Ok(false) };
         // The client may have completed it since the listing.
         if fs::symlink_metadata(&blob).is_ok_and(|blob| blob.is_file()) {
             return Ok(false);
         }
-        self.held.insert(name, Lock { _file: file, undemanded: Some(object.name.clone()) });
+        self.held.insert(name, Lock { _file: file, undemanded: Some(object.name.clone()), unlinked: None });
         Ok(true)
     }
 
@@ -128,6 +170,11 @@ impl BlobLocks<'_> {
         let demand = |name| {
             let lock = self.held.get_mut(&name)?;
             self.last_wait = Some(Instant::now());
+            if let Some(object) = &lock.unlinked {
+                // After an error, the client makes its copy.
+                ossc_hub_cache::link_snapshot(self.cache, &self.commit, [object]).ok();
+                return self.held.remove(&name)?.undemanded;
+            }
             lock.undemanded.take()
         };
         names.filter_map(demand).collect()
@@ -142,8 +189,7 @@ impl DownloadObserver for BlobLocks<'_> {
                 path: LockFolder::path_in(self.cache),
                 source,
             })? {
-                // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
-                objects.push(Object { modified: SystemTime::now(), ..object });
+                objects.push(object);
             }
         }
         // Without inotify, the files arrive in their usual order.
@@ -178,9 +224,18 @@ impl DownloadObserver for BlobLocks<'_> {
     }
 
     fn completed(&mut self, object: &Object) {
-        if let Ok(name) = self.name_of(object) {
+        let name = self.name_of(object).unwrap_or_default();
+        let Some(lock) = self.held.get_mut(&name) else { return };
+        ossc_hub_cache::remove_partial_files(self.cache, object, true);
+        if self.cache.has_no_symlinks && lock.undemanded.is_some() && self.demands.is_some() {
+            lock.unlinked = Some(object.clone());
+        } else {
             self.held.remove(&name);
         }
+    }
+
+    fn listed_commit(&mut self, commit: &str) {
+        commit.clone_into(&mut self.commit);
     }
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
@@ -191,7 +246,7 @@ impl DownloadObserver for BlobLocks<'_> {
             }
             // The client of an engine in the background, or of a second server, would have to begin the file again.
             let is_awaited = self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT);
-            if !is_awaited && !procfs::is_alive(self.program) {
+            if !is_awaited && !has_clients(self.program) {
                 return None;
             }
             if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {

@@ -35,18 +35,21 @@ pub(crate) fn download_or_join(
     advice: &str,
 ) -> Result<Outcome, Error> {
     block_on(async {
-        let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+        let listen = || StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"));
+        let (mut stop, mut listed) =
+            (listen()?, Listed { advice: Some(advice), objects: Vec::new(), stop: listen()? });
+        // A running download gets the signal first, and ends in order.
         tokio::select! {
             biased;
-            _ = stop.next_demand() => Ok(stop.received.map_or(Outcome::Stopped, Outcome::Interrupted)),
-            result = provide(config, options, advice) => result.map(|()| Outcome::Complete),
+            result = provide(config, options, &mut listed) => result?,
+            _ = stop.next_demand() => {}
         }
+        Ok(stop.received.or(listed.stop.received).map_or(Outcome::Complete, Outcome::Interrupted))
     })
 }
 
-async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Result<(), Error> {
+async fn provide(config: &Config, options: DownloadOptions, listed: &mut Listed<'_>) -> Result<(), Error> {
     let (url, model_dir) = (config.url(), config.files.model_dir.clone());
-    let mut listed = Listed { advice: Some(advice), objects: Vec::new() };
     loop {
         if is_served(config).await? {
             if !config.is_load_optional() {
@@ -55,10 +58,10 @@ async fn provide(config: &Config, options: DownloadOptions, advice: &str) -> Res
             Way::announce_other_load(&url);
             return Ok(());
         }
-        match with_progress(config, options, &mut listed).await {
+        match with_progress(config, options, listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
-                warn_if_outdated(config, listed.objects);
+                warn_if_outdated(config, std::mem::take(&mut listed.objects));
                 Way::announce_other_load(&url);
                 return Ok(());
             }
@@ -129,6 +132,7 @@ fn warn_if_outdated(config: &Config, objects: Vec<Object>) {
 struct Listed<'a> {
     advice: Option<&'a str>,
     objects: Vec<Object>,
+    stop: StopSignals,
 }
 
 impl Listed<'_> {
@@ -163,6 +167,6 @@ impl DownloadObserver for Listed<'_> {
     fn completed(&mut self, _: &Object) {}
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
-        std::future::pending().await
+        self.stop.next_demand().await
     }
 }

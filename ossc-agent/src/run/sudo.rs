@@ -21,7 +21,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::READY_LINE;
+use crate::agent::{READY_LINE, has_joined_program};
 use crate::error::Error;
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
@@ -146,9 +146,10 @@ impl ElevatedAgent {
             status.success() && !is_stopped && config.is_load_optional() && !agent.is_finished();
         // The agent may continue for programs that remain. The write fails if it has ended already.
         pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
+        let is_unneeded = is_stopped && !has_joined_program(&config.files.model_dir);
         let of_agent = tokio::select! {
             ended = &mut agent => ended,
-            () = async { while !is_stopped && !signals.next().await.is_shutdown() {} } => {
+            () = async { while !is_unneeded && !signals.next().await.is_shutdown() {} } => {
                 drop(pipe);
                 agent.await
             }

@@ -36,7 +36,14 @@ pub fn directories() -> Vec<PathBuf> {
     let prefixes =
         [interpreter, installed].into_iter().filter_map(|path| Some(path?.parent()?.parent()?.to_owned()));
     let scripts = ["tests", "../../xtask/demo"].map(|path| Path::new(env!("CARGO_MANIFEST_DIR")).join(path));
-    prefixes.chain(scripts).collect()
+    prefixes.chain(scripts).chain([hub_clients()]).collect()
+}
+
+/// The folder with further clients of Hugging Face, which `cargo xtask setup` installs beside the virtual environment.
+#[must_use]
+pub fn hub_clients() -> PathBuf {
+    let interpreter = PathBuf::from(std::env::var_os(VARIABLE).unwrap_or_default());
+    interpreter.ancestors().nth(3).unwrap_or(Path::new("/")).join("tools/hub-clients")
 }
 
 /// GGUF file that llama.cpp can run.

@@ -1,11 +1,15 @@
 //! Tests of `ossc-agent run`: each way, and what the program gets in it.
 
 mod abandoned;
+mod conda;
 mod differential;
+mod engines;
+mod first_minute;
 mod lifetime;
 mod llama;
 mod machine;
 mod offline;
+mod partial_files;
 mod programs;
 mod settings;
 mod shared_cache;
@@ -145,7 +149,7 @@ fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers() -> anyhow::Re
 fn a_blob_of_the_shared_store_is_left_to_the_client() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     ensure!(machine.alone(&VLLM)?.status.success(), "the client has failed");
-    // The client makes this layout only after a download with Xet, which the test hub lacks.
+    // The client makes this layout after a download with Xet.
     let script = format!(
         "cd .cache/huggingface/hub; mv models--org--name models--org--copy; blob=$(realpath models--org--copy/snapshots/*/{}); \
          mkdir -p blobs/ab; mv $blob blobs/ab/abc; ln -s ../../blobs/ab/abc $blob",

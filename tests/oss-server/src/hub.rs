@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::address::Address;
 use crate::clock;
+use crate::config::Config;
 use crate::dialect::Dialect;
 use crate::error::OssError;
 use crate::get::{self, ResponseFault};
@@ -19,6 +20,7 @@ use crate::objects::{Object, git_id};
 use crate::request::{Request, decode_path};
 use crate::response::Response;
 use crate::service::Service;
+use crate::xet;
 
 /// Start of the paths in the storage.
 const STORAGE: &str = "/storage/";
@@ -36,11 +38,13 @@ pub struct HubConfig {
     pub gated: bool,
     /// Whether this is a mirror, which sends all files itself, and their ETags only in responses to HEAD.
     pub mirror: bool,
+    /// Whether clients with hf_xet get the files of the storage through Xet.
+    pub xet: bool,
 }
 
 impl Default for HubConfig {
     fn default() -> Self {
-        Self { stored_from: 1 << 20, lifetime: 3600, gated: false, mirror: false }
+        Self { stored_from: 1 << 20, lifetime: 3600, gated: false, mirror: false, xet: false }
     }
 }
 
@@ -66,7 +70,7 @@ pub(crate) fn answer(
     service: &Service,
     request: &Request,
     key: &str,
-    mut fault: ResponseFault,
+    fault: ResponseFault,
     now: i64,
 ) -> Result<Response, OssError> {
     let dialect = service.config.dialect;
@@ -83,7 +87,19 @@ pub(crate) fn answer(
             return Err(OssError::of("AccessDenied").with_message(message));
         }
         let object = service.objects.resolve(key)?;
+        if request.param("xorb").is_some() {
+            return get::answer(request, &xet::xorb(&object)?, fault, dialect);
+        }
         return get::answer(request, &object, fault, dialect);
+    }
+    if let Some(path) = request.path.strip_prefix(xet::CAS) {
+        let objects = service.objects.read();
+        let hash = path.strip_prefix("/v1/reconstructions/").unwrap_or_default();
+        let found = objects.iter().find(|(_, object)| xet::hash(&file_id(service, object)) == hash);
+        return Ok(found.map_or(Response::empty(404), |(key, object)| {
+            let url = signed_address(service, request, key, now) + "&xorb=1";
+            xet::reconstruction(request, hash, object.size(), &url)
+        }));
     }
     if let Some(location) = other_case(request, repository) {
         let mut response = Response::empty(307);
@@ -104,9 +120,14 @@ pub(crate) fn answer(
         let files: Vec<_> = ids.iter().map(file).collect();
         return Ok(document(request, &json!({"Code": 200, "Data": {"Files": files}, "Success": true})));
     }
-    if key.is_empty() && path.contains("/revision/") {
+    if key.is_empty() && path.contains(xet::TOKEN) {
+        return Ok(xet::token(request.header("host").unwrap_or_default(), now + hub.lifetime));
+    }
+    if key.is_empty() && (path.contains("/revision/") || path.ends_with(repository)) {
+        let siblings: Vec<_> = objects.keys().map(|key| json!({"rfilename": key})).collect();
         let modified = objects.values().map(|object| object.last_modified).max().unwrap_or(0);
-        let info = json!({"id": repository, "sha": commit, "lastModified": clock::listing_date(modified), "gated": hub.gated});
+        let info = json!({"id": repository, "sha": commit, "lastModified": clock::listing_date(modified), "gated": hub.gated, "siblings": siblings,
+            "private": !service.config.public, "downloads": 0, "likes": 0, "tags": []});
         return Ok(document(request, &info));
     }
     if key.is_empty() && path.ends_with("/refs") {
@@ -120,6 +141,9 @@ pub(crate) fn answer(
             if is_stored(service, object) {
                 file["lfs"] = json!({"oid": id, "size": object.size(), "pointerSize": 134});
                 file["oid"] = git_id(&[id]).into();
+                if hub.xet {
+                    file["xetHash"] = xet::hash(id).into();
+                }
             }
             file
         };
@@ -137,21 +161,31 @@ pub(crate) fn answer(
     }
     drop(ids);
     drop(objects);
+    answer_for_file(service, request, key, commit, fault, now)
+}
+
+/// Answers a request for a file of this commit.
+fn answer_for_file(
+    service: &Service,
+    request: &Request,
+    key: &str,
+    commit: String,
+    mut fault: ResponseFault,
+    now: i64,
+) -> Result<Response, OssError> {
+    let Config { dialect, hub, bucket: repository, .. } = &service.config;
+    let is_model_scope = *dialect == Dialect::ModelScope;
     let object = service.objects.resolve(key)?;
     let stored = is_stored(service, &object);
     let id = file_id(service, &object);
-    let key = utf8_percent_encode(key, NON_ALPHANUMERIC);
     let location = if hub.mirror {
         None
     } else if stored {
-        // The same server by another name: getaddrinfo(3) takes the address as one number.
-        let (host, port) = request.header("host").and_then(|host| host.split_once(':')).unwrap_or_default();
-        let host = host.parse::<Ipv4Addr>().map_or_else(|_| host.to_owned(), |ip| u32::from(ip).to_string());
-        let ends = now + hub.lifetime;
-        Some(format!("http://{host}:{port}{STORAGE}{key}?Expires={ends}&Signature=STORAGE-SIGNATURE"))
+        Some(signed_address(service, request, key, now))
     } else {
         // Hugging Face sends small files from another path.
         let is_resolve = !is_model_scope && !request.path.starts_with(SMALL_FILES);
+        let key = utf8_percent_encode(key, NON_ALPHANUMERIC);
         is_resolve.then(|| format!("{SMALL_FILES}{repository}/{commit}/{key}"))
     };
     let mut response = if let Some(location) = location {
@@ -162,13 +196,29 @@ pub(crate) fn answer(
         response
     } else {
         fault.ignore_range |= is_model_scope;
-        get::answer(request, &Object::clone(&object).etag(&id), fault, dialect)?
+        get::answer(request, &Object::clone(&object).etag(&id), fault, *dialect)?
     };
+    if stored && hub.xet {
+        let host = request.header("host").unwrap_or_default();
+        response.set_header("X-Xet-Hash", xet::hash(&id));
+        response.set_header(
+            "X-Xet-Refresh-Route",
+            format!("http://{host}/api/models/{repository}{}{commit}", xet::TOKEN),
+        );
+    }
     response.set_header("X-Repo-Commit", commit);
     if hub.mirror && request.method == "GET" {
         response.headers.retain(|(name, _)| *name != "ETag");
     }
     Ok(response)
+}
+
+/// The address of a file in the storage, which is this server by another name: getaddrinfo(3) takes an address as one number.
+fn signed_address(service: &Service, request: &Request, key: &str, now: i64) -> String {
+    let (host, port) = request.header("host").and_then(|host| host.split_once(':')).unwrap_or_default();
+    let host = host.parse::<Ipv4Addr>().map_or_else(|_| host.to_owned(), |ip| u32::from(ip).to_string());
+    let (key, ends) = (utf8_percent_encode(key, NON_ALPHANUMERIC), now + service.config.hub.lifetime);
+    format!("http://{host}:{port}{STORAGE}{key}?Expires={ends}&Signature=STORAGE-SIGNATURE")
 }
 
 /// The right address for a request that has the name of the repository in another letter case.
@@ -208,7 +258,7 @@ fn refuse(
     });
     let (status, code, message) = if token.is_some() && !is_known {
         (401, "", "Invalid credentials in Authorization header")
-    } else if !path.contains(&format!("/{}/", config.bucket)) || !config.public && !is_known {
+    } else if !format!("{path}/").contains(&format!("/{}/", config.bucket)) || !config.public && !is_known {
         (if is_known { 404 } else { 401 }, "RepoNotFound", "Repository not found")
     } else if config.hub.gated && !is_known && !is_listing {
         (401, "GatedRepo", "Access to this model is restricted")

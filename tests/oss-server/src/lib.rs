@@ -51,6 +51,7 @@ mod stream;
 mod sync;
 pub mod synthetic;
 mod tls;
+mod xet;
 mod xml;
 
 pub use auth::{Authorization, Keys};

@@ -21,6 +21,7 @@ pub enum Hub {
 
 /// Where the clients of a hub keep a model, and engines look for it by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct HubCache {
     /// The hub.
     pub hub: Hub,
@@ -32,6 +33,10 @@ pub struct HubCache {
     pub is_flat: bool,
     /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
     pub has_user_umask: bool,
+    /// Whether the client is that of llama.cpp, which takes no locks (`common/download.cpp`).
+    pub is_for_llama_cpp: bool,
+    /// Whether the client keeps the files themselves in its snapshots: `HF_HUB_DISABLE_SYMLINKS`.
+    pub has_no_symlinks: bool,
     /// The user who has started this process through sudo.
     pub caller: Option<ossc_modeldir::Owner>,
 }
@@ -52,10 +57,21 @@ impl HubCache {
         let has_both_names = folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
         let is_in_models = folder.parent().is_some_and(|parent| parent.ends_with("models"));
         let is_flat = hub == Hub::ModelScope && !(has_both_names && is_in_models);
-        Self { hub, folder, revision, is_flat, has_user_umask: false, caller: None }
+        Self {
+            hub,
+            folder,
+            revision,
+            is_flat,
+            has_user_umask: false,
+            is_for_llama_cpp: false,
+            has_no_symlinks: false,
+            caller: None,
+        }
     }
 }
 
+/// Options with which llama.cpp reads from Hugging Face.
+const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
 /// Digits of a commit.
 const COMMIT_LEN: usize = 40;
 
@@ -84,15 +100,23 @@ impl Config {
         self.process.is_run() && self.hub_cache.is_some()
     }
 
+    /// Whether that client may ask the hub, and so fetches what the load lacks.
+    #[must_use]
+    pub fn has_online_client(&self) -> bool {
+        self.is_load_optional() && !self.is_command_offline
+    }
+
+    /// Whether such a client is huggingface_hub, which waits at the lock of a blob, and links the blobs that it finds.
+    #[must_use]
+    pub fn has_locking_client(&self) -> bool {
+        let takes_locks = |cache: &HubCache| cache.hub == Hub::HuggingFace && !cache.is_for_llama_cpp;
+        self.has_online_client() && self.hub_cache.as_ref().is_some_and(takes_locks)
+    }
+
     /// A variable by which the program of `run` gives its client another cache or another hub than `env` does.
     pub(super) fn variable_of_program(&self, env: &Environment) -> Option<&'static str> {
         // An offline program has no other way to the files, so the guess must not keep them from it.
-        let names: &[_] = match self
-            .hub_cache
-            .as_ref()
-            .filter(|_| self.process.is_run() && !self.is_command_offline)?
-            .hub
-        {
+        let names: &[_] = match self.hub_cache.as_ref().filter(|_| self.has_online_client())?.hub {
             Hub::HuggingFace => &["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "HF_ENDPOINT"],
             Hub::ModelScope => &["MODELSCOPE_CACHE", "MODELSCOPE_ENDPOINT"],
         };
@@ -111,18 +135,25 @@ impl Config {
         let hub = if *source.kind == MODELSCOPE { Hub::ModelScope } else { Hub::HuggingFace };
         let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
         let has_user_umask = matches!(self.process, Process::RunElevated(_));
+        let is_for_llama_cpp =
+            self.command.iter().any(|word| LLAMA_OPTIONS.iter().any(|option| word == option));
+        let has_no_symlinks = hub == Hub::HuggingFace
+            && !is_for_llama_cpp
+            && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
         let cache = HubCache {
             has_user_umask,
+            is_for_llama_cpp,
+            has_no_symlinks,
             caller: own_env.sudo_caller(),
             ..HubCache::new(hub, folder, revision)
         };
         self.files.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= clients.offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
-        self.has_local_files_only = script::sets_any(&self.command, &["local_files_only"]);
+        self.has_local_files_only = script::reads_only_local_files(&self.command);
         // Programs of `run` often try the cache with that argument before they ask the hub.
         self.is_command_offline = script::sets_any(&self.command, clients.offline_variables)
-            || self.has_local_files_only && !self.process.is_run();
+            || !self.process.is_run() && script::sets_any(&self.command, &[script::LOCAL_FILES_ONLY]);
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');
         if part.is_empty() {

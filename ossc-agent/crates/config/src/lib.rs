@@ -65,7 +65,7 @@ pub struct Config {
     pub weights: Option<Weights>,
     /// Whether the COMMAND keeps the client of the hub offline, so that it gets only the files of the load.
     pub is_command_offline: bool,
-    /// Whether the COMMAND asks the client for `local_files_only`. Many programs ask the hub if that fails, but not all.
+    /// Whether the COMMAND asks the client for `local_files_only`, and does not seem to ask the hub if that fails.
     pub has_local_files_only: bool,
     /// Threads, connections, source addresses.
     pub fetch: ossc_fetch::Config,

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, mpsc};
@@ -52,6 +52,8 @@ pub(super) struct FetchContext {
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
+    /// See [`Progress::bytes_arrived`](crate::Progress::bytes_arrived).
+    pub(super) bytes_arrived: AtomicU64,
     pub(super) checksums: Checksums,
     pub(super) hashers: Hashers,
     pub(super) rate_limiter: RateLimiter,
@@ -129,6 +131,7 @@ impl FetchContext {
             max_origin_reads: by_rate,
             block_buffers: Semaphore::new(peer_source::BLOCK_BUFFERS),
             has_begun: AtomicBool::new(false),
+            bytes_arrived: AtomicU64::new(0),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
             origin_rate_limiter: ClusterRateLimiter::new(
                 config.origin_max_rate,

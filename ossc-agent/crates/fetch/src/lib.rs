@@ -39,6 +39,7 @@ mod write_slots;
 use std::fmt;
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
@@ -327,6 +328,7 @@ impl Fetcher {
         Progress {
             bytes_total: files.iter().map(|file| file.layout().size()).sum(),
             bytes_ready: files.iter().map(|file| file.ready().bytes()).sum(),
+            bytes_arrived: self.shared.bytes_arrived.load(Ordering::Relaxed),
             counts: self.shared.queue.counts(),
             waiting_readers: self.shared.queue.waiting_readers(),
         }

@@ -8,6 +8,7 @@ mod preemption;
 
 use std::error::Error;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
@@ -234,6 +235,7 @@ impl<'a> Transfer<'a> {
     fn count_bytes(&self, sender: &Sender<'_>, bytes: usize) {
         if let Sender::Origin(request) = sender {
             let now = Instant::now();
+            self.shared.bytes_arrived.fetch_add(bytes as u64, Ordering::Relaxed);
             self.shared.nics.on_bytes(request.nic, bytes as u64, now);
             request.meter.on_bytes(bytes as u64, now);
             self.shared.peers.iter().for_each(|peers| peers.on_origin_bytes(bytes as u64));

@@ -10,6 +10,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::path::PathBuf;
 
 pub(super) use self::pytorch::is_setting;
 use crate::error::Error;
@@ -28,6 +29,8 @@ type Names = BTreeSet<String>;
 struct Repository<'a, R> {
     files: BTreeMap<&'a str, &'a Object>,
     reader: R,
+    /// The folder in which the engine looks before it asks the hub.
+    snapshot: Option<PathBuf>,
 }
 
 /// Reads the small files that name others.
@@ -41,11 +44,12 @@ impl Reader for &Client {
     }
 }
 
-/// Moves the objects that the engine does not read to the excluded ones.
+/// Moves the objects that the engine does not read to the excluded ones. An engine with its own client looks into `snapshot` first.
 pub(super) async fn leave_out_unread(
     config: &Config,
     client: &Client,
     listing: &mut Listing,
+    snapshot: Option<PathBuf>,
 ) -> Result<(), Error> {
     let Some(weights) = &config.weights else {
         for (id, source) in (0..).map(SourceId).zip(&config.sources) {
@@ -55,7 +59,8 @@ pub(super) async fn leave_out_unread(
         }
         return Ok(());
     };
-    let chosen = Repository::new(&listing.objects, client).read_by(weights).await?;
+    let chosen =
+        Repository { snapshot, ..Repository::new(&listing.objects, client) }.read_by(weights).await?;
     if let Some((files, bytes)) = leave_out(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(
             event = "unread_files_skipped",
@@ -116,7 +121,12 @@ fn split_folder(name: &str) -> (&str, &str) {
 
 impl<'a, R: Reader> Repository<'a, R> {
     fn new(objects: &'a [Object], reader: R) -> Self {
-        Self { files: objects.iter().map(|object| (object.name.as_str(), object)).collect(), reader }
+        let files = objects.iter().map(|object| (object.name.as_str(), object)).collect();
+        Self { files, reader, snapshot: None }
+    }
+
+    fn is_in_snapshot(&self, path: &str) -> bool {
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.join(path).exists())
     }
 
     /// The files that an engine with these weights surely reads.

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use super::stale_files::find_stale;
 use super::{Contents, Index, Listed, Reference, choice};
@@ -49,14 +50,18 @@ impl HubFiles {
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>, Error> {
-        choice::leave_out_unread(config, client, listing).await?;
-        let Some(cache) = &config.hub_cache else { return Ok(None) };
+        let Some(cache) = &config.hub_cache else {
+            return choice::leave_out_unread(config, client, listing, None).await.map(|()| None);
+        };
         let commit = match cache.hub {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
+        let snapshot = config.has_locking_client().then(|| super::snapshot_dir(cache, &commit));
+        choice::leave_out_unread(config, client, listing, snapshot).await?;
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
-        let has_only_blobs = matches!(config.process, Process::RunDownloader(_));
+        let has_only_blobs = matches!(config.process, Process::RunDownloader(_))
+            || config.has_locking_client() && !config.has_local_files_only;
         let lacks_weights = || {
             config.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name))
         };
@@ -70,6 +75,10 @@ impl HubFiles {
         let prefix = config.key_prefix().to_owned();
         let mut hub = Self { prefix, last_commits, reference, has_only_blobs, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
+        if config.has_online_client() {
+            // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
+            listing.objects.iter_mut().for_each(|object| object.modified = SystemTime::now());
+        }
         if config.weights.is_some() && !listing.objects.is_empty() {
             let shared = super::shared_blobs(cache);
             let is_shared =
@@ -134,7 +143,8 @@ impl HubFiles {
         excluded: &mut Vec<Object>,
     ) {
         // A start from the copy on a disk knows only the names of the files that were loaded.
-        if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() {
+        let shares_blobs = self.has_only_blobs || !self.cache.has_no_symlinks;
+        if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
             let is_duplicate = |object: &mut Object| {
                 super::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob))
@@ -315,6 +325,7 @@ impl HubFiles {
         }
         self.link_snapshot(all())?;
         for object in downloaded {
+            super::remove_partial_files(cache, object, false);
             let path = super::path(cache, commit, object);
             if path.metadata().is_ok_and(|found| found.len() != object.size) {
                 tracing::warn!(

@@ -14,6 +14,7 @@ mod folder;
 mod index;
 mod links;
 mod locks;
+mod partial_files;
 mod paths;
 mod placement;
 mod reference;
@@ -34,13 +35,14 @@ pub use self::files::HubFiles;
 use self::folder::Folder;
 pub use self::folder::may_write;
 use self::index::Index;
-use self::links::{remove_broken_links, remove_links};
+use self::links::{link_without_symlink, remove_broken_links, remove_links};
 pub use self::locks::LockFolder;
+pub use self::partial_files::{leave_incomplete_files, remove_partial_files, resume_partial_files};
 pub use self::paths::blob_of;
 use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
-pub use self::placement::{leave, make_room_for_client, place_file, take_back, unstage};
+pub use self::placement::{leave, place_file, take_back, unstage};
 pub use self::reference::confirm_update;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
@@ -186,7 +188,10 @@ fn link_staged(cache: &HubCache, object: &Object) -> Result<(), Error> {
 
 /// Links the names of these objects in the snapshot to their blobs, if these exist. An entry that a client or an editor has
 /// made stays.
-fn link_snapshot<'a>(
+///
+/// # Errors
+/// If the folder of the model cannot be changed.
+pub fn link_snapshot<'a>(
     cache: &HubCache,
     commit: &str,
     objects: impl IntoIterator<Item = &'a Object>,
@@ -199,7 +204,11 @@ fn link_snapshot<'a>(
             let at = folder.path().join(&name);
             let is_outdated = cache.hub == Hub::ModelScope && paths::target_of(&at).is_some();
             if name != blob && (is_outdated || !at.exists()) && folder.path().join(&blob).exists() {
-                folder.link(&name, &blob, at.is_symlink())?;
+                if cache.has_no_symlinks && !folder.path().join(&blob).is_symlink() {
+                    link_without_symlink(&folder, &name, &blob)?;
+                } else {
+                    folder.link(&name, &blob, at.is_symlink())?;
+                }
             }
         }
         Ok(())

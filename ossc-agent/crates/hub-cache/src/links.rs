@@ -1,4 +1,4 @@
-//! Removes symbolic links from the folder of a model.
+//! Removes and replaces symbolic links in the folder of a model.
 
 use std::io;
 use std::path::Path;
@@ -26,4 +26,10 @@ pub(super) fn remove_links(
             _ => Ok(()),
         }
     })
+}
+
+/// Gives a blob its name in a snapshot as a hard link, in place of any symbolic one. Moves it on a file system that has neither.
+pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
+    let ((_snapshot, to), (_blobs, from)) = (folder.parent_of(name)?, folder.parent_of(blob)?);
+    folder.hard_link(name, &folder.entry(blob)?, to.is_symlink()).or_else(|_| std::fs::rename(from, to))
 }

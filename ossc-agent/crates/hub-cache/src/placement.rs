@@ -11,12 +11,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
 
 use super::contents::Contents;
 use super::folder::{Folder, is_privileged};
-use super::links::remove_broken_links;
+use super::links::{link_without_symlink, remove_broken_links};
+use super::partial_files::remove_partial_files;
 use super::paths::{self, failed, is_mounted};
 use super::reference;
 use super::stale_files::is_unedited;
@@ -38,7 +38,19 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, 
     file.flush_record()?;
     let place = || {
         let opened = file.open()?;
-        place(&Folder::enter(cache)?, cache, file.object(), &opened)
+        let (folder, object) = (Folder::enter(cache)?, file.object());
+        place(&folder, cache, object, &opened)?;
+        remove_partial_files(cache, object, false);
+        // Behind a gate, the snapshot needed a symbolic link until now.
+        let commit = cache.has_no_symlinks.then(|| paths::loaded_commit(cache)).flatten();
+        let (name, blob) = (
+            commit.map(|it| paths::snapshot(cache, &it).join(&object.name)),
+            paths::destination(cache, object)?,
+        );
+        match name.filter(|name| paths::target_of(&folder.path().join(name)).as_ref() == Some(&blob)) {
+            Some(name) => link_without_symlink(&folder, &name, &blob),
+            None => Ok(()),
+        }
     };
     place().map(|()| true).map_err(failed(cache))
 }
@@ -296,20 +308,6 @@ pub fn leave(cache: &HubCache, model: Option<&ModelFiles>) {
             "cannot clean the cache of the hub's clients; the next load does it"
         );
     }
-}
-
-/// Discards the incomplete files of a load that has ended, if the hub's client needs their space: it `is_next`, or the disk cannot
-/// hold them a second time. Otherwise the next load continues them.
-pub fn make_room_for_client(model: &ModelFiles, is_next: bool) -> Result<(), Error> {
-    let incomplete = model.files().iter().filter(|file| !file.is_complete());
-    let needed = incomplete.map(|file| file.object().size).fold(0, u64::saturating_add);
-    let free =
-        statvfs(model.model_dir()).map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
-    if is_next || free.is_ok_and(|free| free < needed) {
-        let staging = model.staging();
-        staging.discard(staging.records()?.iter().filter(|record| !record.is_complete()))?;
-    }
-    Ok(())
 }
 
 /// Removes the empty folders of a model directory, and gives the others and the state to the users of the cache. The next load takes

@@ -63,6 +63,8 @@ pub trait DownloadObserver {
     /// After the listing and before anything is written: may remove objects that this download must not fetch. In the cache of
     /// a hub's clients, these are the objects that the cache lacks, one for each blob.
     fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error>;
+    /// Before that, in the cache of a hub's clients: the commit that is loaded.
+    fn listed_commit(&mut self, _commit: &str) {}
     /// The file is complete, and clients find it.
     fn completed(&mut self, object: &Object);
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
@@ -90,6 +92,7 @@ pub async fn download(
         };
         let (client, destination, mut listing) = listed?;
         let offered = listing.objects.clone();
+        listing.hub.iter().for_each(|hub| observer.listed_commit(&hub.commit));
         observer.claim(config, &mut listing.objects)?;
         let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
         listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
@@ -339,9 +342,7 @@ impl RunningDownload {
         }
         let saved = self.load.model.persist();
         self.load.destination.finish(Some(&self.load.model));
-        if config.is_load_optional() && !config.is_command_offline {
-            ossc_hub_cache::make_room_for_client(&self.load.model, result.is_err())?;
-        }
+        ossc_hub_cache::leave_incomplete_files(config, &self.load.model, result.is_err())?;
         let is_complete = result?;
         saved?;
         if is_complete {

@@ -94,7 +94,12 @@ pub async fn lay_out(
         ..start
     };
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.files };
-    let model = on_thread(move || ModelFiles::open_with(&files, objects, start)).await??;
+    // Peers must not get bytes that a user of this machine has provided.
+    let cache = destination.cache().filter(|_| config.peers.is_none()).cloned();
+    let resume = move |model: &ModelFiles| {
+        cache.iter().for_each(|cache| ossc_hub_cache::resume_partial_files(cache, model))
+    };
+    let model = on_thread(move || ModelFiles::open_with(&files, objects, start).inspect(resume)).await??;
     log_report(model.report(), started);
     Ok(Layout { model: Arc::new(model), destination: destination.clone(), shards, hub, has_descriptors })
 }

@@ -13,7 +13,7 @@ use ossc_sys::standard_error;
 
 /// Interval between two log lines: short enough to see a stall, long enough for a journal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Least progress for a line. Only whole blocks count, so less than this is the small files of a model, whose rate says nothing.
+/// Least progress for a line. Less than this is the small files of a model, whose rate says nothing.
 const LOG_STEP_BYTES: u64 = 1 << 20;
 
 /// Progress of a load.
@@ -27,6 +27,8 @@ pub struct LoadProgress {
     pub fetched: u64,
     /// Bytes read from the copy on a disk.
     pub copied: u64,
+    /// Bytes from the store in blocks that are not ready yet. On a slow link, the first blocks take a minute.
+    pub in_flight: u64,
     /// Files of the model.
     pub files: FileCounts,
     /// Readers held at this moment.
@@ -37,14 +39,21 @@ impl LoadProgress {
     /// The progress of a fetcher, while `held` readers wait.
     #[must_use]
     pub fn of(fetcher: &Fetcher, held: u64) -> Self {
-        let Progress { bytes_ready: ready, bytes_total: total, counts, .. } = fetcher.progress();
+        let Progress { bytes_ready: ready, bytes_total: total, bytes_arrived, counts, .. } =
+            fetcher.progress();
         let (fetched, copied) = (counts.bytes_fetched, counts.bytes_copied);
-        Self { ready, total, fetched, copied, files: fetcher.file_counts(), held }
+        let in_flight = bytes_arrived.saturating_sub(fetched.saturating_sub(counts.bytes_from_peers));
+        Self { ready, total, fetched, copied, in_flight, files: fetcher.file_counts(), held }
     }
 
     /// Bytes that arrived in this run, from any source.
     fn received(&self) -> u64 {
-        self.fetched.saturating_add(self.copied)
+        self.fetched.saturating_add(self.copied).saturating_add(self.in_flight)
+    }
+
+    /// Bytes of the model that this machine has. Bytes that arrive twice count twice.
+    fn present(&self) -> u64 {
+        self.ready.saturating_add(self.in_flight).min(self.total)
     }
 }
 
@@ -85,7 +94,7 @@ impl ProgressReporter {
             if !standard_error::is_writable() {
                 return;
             }
-            bar.set_position(progress.ready);
+            bar.set_position(progress.present());
             bar.set_message(match progress.held {
                 0 => String::new(),
                 held => format!("{held} readers waiting"),
@@ -130,8 +139,8 @@ fn per_second(bytes: u64, time: Duration) -> ByteSize {
 
 /// The time for the rest at the mean rate since the start, which was `elapsed` ago with `initial` ready bytes.
 fn time_left(progress: &LoadProgress, initial: u64, elapsed: Duration) -> Option<Duration> {
-    let rate = per_second(progress.ready.saturating_sub(initial), elapsed).0;
-    progress.total.saturating_sub(progress.ready).checked_div(rate).map(Duration::from_secs)
+    let rate = per_second(progress.present().saturating_sub(initial), elapsed).0;
+    progress.total.saturating_sub(progress.present()).checked_div(rate).map(Duration::from_secs)
 }
 
 #[cfg(test)]
@@ -140,7 +149,7 @@ mod tests {
 
     #[test]
     fn the_time_left_counts_only_what_this_load_has_added() {
-        let progress = LoadProgress { ready: 600, total: 1000, ..LoadProgress::default() };
+        let progress = LoadProgress { ready: 550, in_flight: 50, total: 1000, ..LoadProgress::default() };
         assert_eq!(time_left(&progress, 500, Duration::from_secs(10)), Some(Duration::from_secs(40)));
         assert_eq!(time_left(&progress, 600, Duration::from_secs(10)), None);
     }

@@ -2,14 +2,18 @@
 //!
 //! In the pause, the probes receive its pid. A program that cannot be executed gives the usual error of a spawn.
 
+use std::ffi::CString;
+use std::fs::File;
 use std::io::{self, Read, Write, pipe};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+use std::ptr;
 
 use nix::errno::Errno;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
-use nix::unistd::{ForkResult, fork, getpid, getppid, setsid};
+use nix::sys::wait::wait;
+use nix::unistd::{ForkResult, dup2_stdin, dup2_stdout, fork, getpid, getppid, pause, setsid};
 
 /// Sent instead of a pid if no child was created.
 const SPAWN_FAILED: u32 = 0;
@@ -86,6 +90,49 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
     // Fails if SIGCHLD is ignored, which leaves no zombie either.
     command.spawn()?.wait().ok();
     Ok(())
+}
+
+/// [`spawn_detached`] for process 1 of a pid namespace, which adopts every orphan. The program's parent is a child without an exit
+/// signal, which wait(2) does not see (`__WCLONE`). That child sleeps until the namespace ends, so that it becomes no zombie.
+/// Standard input and output are /dev/null. A failure of execve(2) goes unnoticed.
+///
+/// # Errors
+/// Those of clone(2).
+pub fn spawn_detached_from_init(arguments: &[CString], environment: &[CString]) -> io::Result<()> {
+    let pointers = |words: &[CString]| words.iter().map(|word| word.as_ptr()).chain([ptr::null()]).collect();
+    let program = arguments.first().ok_or(io::ErrorKind::InvalidInput)?;
+    let (arguments, environment): (Vec<_>, Vec<_>) = (pointers(arguments), pointers(environment));
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    if !clone_process(0)? {
+        return Ok(());
+    }
+    setsid().ok();
+    dup2_stdin(&null).and(dup2_stdout(&null)).ok();
+    // SAFETY: this child never returns, so it uses none of the descriptors again. Before Linux 5.9 the call fails.
+    unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
+    if let Ok(true) = clone_process(libc::SIGCHLD) {
+        // SAFETY: both lists end with a null pointer, and their strings are alive.
+        unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
+        // SAFETY: the call ends the process without running any code of it.
+        unsafe { libc::_exit(1) }
+    }
+    // SAFETY: as for the other descriptors.
+    unsafe { libc::close(libc::STDERR_FILENO) };
+    loop {
+        if wait() == Err(Errno::ECHILD) {
+            pause();
+        }
+    }
+}
+
+/// fork(2) with another exit signal. Returns true in the child, which may only make system calls, and must not return.
+fn clone_process(exit_signal: libc::c_int) -> io::Result<bool> {
+    // SAFETY: without flags and a stack, the child has a copy of the memory. The C library does not know of it, so the only caller
+    // allocates nothing and takes no lock there.
+    let pid = unsafe {
+        libc::syscall(libc::SYS_clone, libc::c_long::from(exit_signal), 0_usize, 0_usize, 0_usize, 0_usize)
+    };
+    Ok(Errno::result(pid)? == 0)
 }
 
 #[cfg(test)]

@@ -73,6 +73,9 @@ impl Load<'_> {
             self.finish_peers().await;
             let saved = self.parts.model.persist();
             self.parts.destination.finish(Some(&self.parts.model));
+            if shutdown == Shutdown::Process {
+                ossc_hub_cache::leave_incomplete_files(self.config, &self.parts.model, false)?;
+            }
             saved?;
         }
         self.save_final_order().await;

@@ -131,6 +131,7 @@ impl FileLock {
                 "kernel lock attached; readers of incomplete files get errors if agent and keeper are both killed"
             ),
             Some(error) => tracing::warn!(
+                name: "kernel_lock_missing",
                 event = "kernel_lock_missing",
                 error,
                 "no kernel lock; readers of incomplete files can see zeros if agent and keeper are both killed"

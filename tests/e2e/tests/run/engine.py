@@ -3,6 +3,7 @@
 Usage: engine.py serve ORG/NAME[:QUANTIZATION]. If WAIT_FOR is set, it starts when that file exists.
 """
 
+import contextlib
 import hashlib
 import json
 import os
@@ -14,8 +15,11 @@ print("started", flush=True)
 
 from huggingface_hub import constants, hf_hub_download, list_repo_files
 
-while "WAIT_FOR" in os.environ and not Path(os.environ["WAIT_FOR"]).exists():
-    time.sleep(0.01)
+if "WAIT_FOR" in os.environ:
+    with contextlib.suppress(OSError):
+        Path(os.environ["WAIT_FOR"] + ".ready").touch()
+    while not Path(os.environ["WAIT_FOR"]).exists():
+        time.sleep(0.01)
 repository, _, quantization = sys.argv[2].partition(":")
 
 

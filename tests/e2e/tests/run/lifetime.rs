@@ -2,15 +2,17 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::agent::{Agent, TIMEOUT, exit};
+use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
+use e2e::events::Event;
 use e2e::eventually::eventually;
 use e2e::origin::REPOSITORY;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::signal::Signal;
-use oss_server::{Fault, Operation, Rule, RuleHandle};
+use oss_server::{Entry, Fault, Object, Operation, Rule, RuleHandle};
 
 use super::machine::{
     Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
@@ -19,7 +21,7 @@ use super::sudo::run_as_sudoer;
 use super::{VLLM, expect_model};
 
 pub(super) const HF_DOWNLOAD: [&str; 3] = ["hf", "download", REPOSITORY];
-const BLOCK_BYTES: u64 = 128 << 10;
+pub(super) const BLOCK_BYTES: u64 = 128 << 10;
 
 /// Checks that the snapshot has both shards.
 fn expect_shards(machine: &Machine) -> anyhow::Result<()> {
@@ -31,28 +33,69 @@ fn expect_shards(machine: &Machine) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a program that waits for the file `go`, and returns when the hub withholds the last block of a shard.
-fn start_partial_load(machine: &Machine) -> anyhow::Result<(Agent, [RuleHandle<'_>; 2])> {
+/// Has the hub withhold the last byte of a file.
+pub(super) fn stall_last_byte<'a>(machine: &'a Machine, name: &str) -> [RuleHandle<'a>; 2] {
     let stall = |after| {
-        Rule::new(Fault::Stall { after, time: None })
-            .operation(Operation::Get)
-            .key(SHARDS[1])
-            .at(WEIGHT_BYTES - 1)
+        Rule::new(Fault::Stall { after, time: None }).operation(Operation::Get).key(name).at(WEIGHT_BYTES - 1)
     };
     // Repeated requests get no byte at all.
-    let stall = [stall(Some(WEIGHT_BYTES - 1)).times(1), stall(None)]
-        .map(|rule| machine.site.origin().server().faults().add(rule));
-    let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
-    let running = start.env("WAIT_FOR", machine.site.scratch_dir().join("go")).command(VLLM).spawn()?;
-    machine.wait_for_blobs(3)?;
+    [stall(Some(WEIGHT_BYTES - 1)).times(1), stall(None)]
+        .map(|rule| machine.site.origin().server().faults().add(rule))
+}
+
+/// Waits until a download has written the blocks before that byte.
+pub(super) fn wait_for_partial_load(machine: &Machine) -> anyhow::Result<()> {
     eventually(|| {
         let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.flatten();
         let written =
             hidden.flat_map(|file| fs::read(file.path())).flatten().filter(|byte| *byte != 0).count();
         ensure!(written as u64 > BLOCK_BYTES * 19 / 10, "{written} bytes have arrived");
         Ok(())
+    })
+}
+
+/// Starts a program that waits for the file `go`, and returns when the hub withholds the last block of a shard.
+pub(super) fn start_partial_load(
+    machine: &Machine,
+    has_gate: bool,
+) -> anyhow::Result<(Agent, Vec<RuleHandle<'_>>)> {
+    let spawn = |start: AgentCommand| {
+        let start = start.option("--block-size", BLOCK_BYTES.to_string());
+        start.env("WAIT_FOR", machine.site.scratch_dir().join("go")).command(VLLM).spawn()
+    };
+    if !has_gate {
+        let (stall, running) = (stall_last_byte(machine, SHARDS[1]), spawn(machine.run())?);
+        machine.wait_for_blobs(3)?;
+        wait_for_partial_load(machine)?;
+        return Ok((running, stall.into()));
+    }
+    // A look into the file would wait at the gate. Of many blocks, the first ones have requests of their own.
+    let (server, size) = (machine.site.origin().server(), BLOCK_BYTES * 64);
+    machine.put_object(SHARDS[1], Object::synthetic(1, size));
+    let stall = vec![server.faults().add(Machine::stall(SHARDS[1]).at(size - 1))];
+    let running = spawn(machine.run_as_root().arg(WITH_GATE))?;
+    wait_for_line(&running, "started")?;
+    eventually(|| {
+        let is_first =
+            |entry: &Entry| entry.key == SHARDS[1] && entry.range.as_ref().is_some_and(|it| it.start == 0);
+        ensure!(
+            server.log().select(is_first).iter().any(|entry| entry.sent >= BLOCK_BYTES),
+            "no block was sent"
+        );
+        Ok(())
     })?;
     Ok((running, stall))
+}
+
+/// Bytes of the disk that the incomplete files of a load and the partial files of the client take.
+fn incomplete_bytes(machine: &Machine) -> anyhow::Result<u64> {
+    let list = |folder| fs::read_dir(machine.model().join(folder));
+    let partial = list("blobs")?.flatten().filter(|file| file.path().extension().is_some());
+    list("ossc/.ossc/incoming")?
+        .flatten()
+        .chain(partial)
+        .map(|file| Ok(file.metadata()?.blocks() * 512))
+        .sum()
 }
 
 #[test]
@@ -135,16 +178,48 @@ fn the_download_continues_for_an_engine_in_the_background() -> anyhow::Result<()
 }
 
 #[test]
+fn the_load_continues_for_an_engine_that_asks_after_its_script_has_ended() -> anyhow::Result<()> {
+    for has_gate in [false, true] {
+        let machine = Machine::with_hub(&[])?;
+        let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+        let go = machine.site.scratch_dir().join("go");
+        let start = if has_gate { run_as_sudoer(&machine)?.arg(WITH_GATE) } else { machine.run() };
+        let start = start.option("--from", machine.site.origin().path()).option("--reader-timeout", "3600");
+        let mut running =
+            start.env("WAIT_FOR", &go).command(["sh", "-c", "vllm serve org/name &"]).spawn()?;
+        let mut load = || {
+            if has_gate {
+                running.wait_for("command_exited")?;
+            } else {
+                ensure!(running.process().wait(TIMEOUT)?.success(), "the script has failed");
+            }
+            eventually(|| Ok(fs::metadata(go.with_extension("ready"))?))
+        };
+        let started = load();
+        stall.remove();
+        let loaded = started.and_then(|_| wait_for_end_of_load(&running));
+        // The engine must end also after a failure.
+        fs::write(&go, "")?;
+        let ended = running.wait()?;
+        loaded?;
+        ensure!(machine.sent_weights(&[false]).is_empty(), "the client has fetched weights");
+        expect_model(&machine, &ended)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_second_run_continues_the_load_when_the_first_one_ends() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    let (mut first, stall) = start_partial_load(&machine)?;
+    let (mut first, stall) = start_partial_load(&machine, false)?;
     let go = machine.site.scratch_dir().join("second");
     let start = machine.run().option("--block-size", BLOCK_BYTES.to_string()).env("WAIT_FOR", &go);
     let second = start.command(VLLM).spawn()?;
     expect_way(&second, "present")?;
     first.process().signal(Signal::SIGKILL)?;
-    let laid_out = second.wait_for("files_laid_out")?;
-    ensure!(laid_out.line().contains(r#""resumed":1"#), "{}", laid_out.line());
+    let is_resumed =
+        |line: &Event| line.name() == "partial_file_resumed" || line.line().contains(r#""resumed":1"#);
+    second.log().wait_for("the blocks of the first run", TIMEOUT, is_resumed)?;
     stall.into_iter().rev().for_each(RuleHandle::remove);
     machine.wait_for_blobs(4)?;
     fs::write(go, "")?;
@@ -156,7 +231,7 @@ fn a_second_run_continues_the_load_when_the_first_one_ends() -> anyhow::Result<(
 #[test]
 fn a_link_that_is_dead_in_the_middle_of_a_file_costs_no_progress() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    let (running, stall) = start_partial_load(&machine)?;
+    let (running, stall) = start_partial_load(&machine, false)?;
     // Longer than a download waits for its first block.
     let given_up =
         running.log().wait_for("the end", Duration::from_secs(24), |line| line.str_field("way") == "alone");
@@ -170,9 +245,9 @@ fn a_link_that_is_dead_in_the_middle_of_a_file_costs_no_progress() -> anyhow::Re
 
 #[test]
 fn an_early_end_leaves_the_client_the_space_that_it_needs() -> anyhow::Result<()> {
-    for is_disk_full in [false, true] {
+    for (is_disk_full, has_gate) in [(false, false), (true, false), (true, true)] {
         let machine = Machine::with_hub(&[])?;
-        let (running, _stall) = start_partial_load(&machine)?;
+        let (running, _stall) = start_partial_load(&machine, has_gate)?;
         if is_disk_full {
             let filler = fs::File::create(machine.home().join("filler"))?;
             let disk = nix::sys::statvfs::fstatvfs(&filler)?;
@@ -184,8 +259,7 @@ fn an_early_end_leaves_the_client_the_space_that_it_needs() -> anyhow::Result<()
         }
         running.terminate()?;
         machine.wait_until_idle()?;
-        let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?;
-        let kept = hidden.map(|file| Ok(file?.metadata()?.blocks() * 512)).sum::<anyhow::Result<u64>>()?;
+        let kept = incomplete_bytes(&machine)?;
         ensure!((kept == 0) == is_disk_full, "full: {is_disk_full}, {kept} bytes are kept");
     }
     Ok(())
@@ -198,9 +272,39 @@ fn a_load_takes_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
     let running = machine.run().env("WAIT_FOR", "never").command(VLLM).spawn()?;
     ensure!(stall.wait_held(1, TIMEOUT), "no request");
     machine.wait_for_blobs(2)?;
-    let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?;
-    let taken = hidden.map(|file| Ok(file?.metadata()?.blocks() * 512)).sum::<anyhow::Result<u64>>()?;
+    let taken = incomplete_bytes(&machine)?;
     running.terminate()?;
     ensure!(taken < WEIGHT_BYTES, "{taken} bytes are reserved");
     machine.wait_until_idle()
+}
+
+#[test]
+fn a_second_server_behind_a_gate_keeps_its_files_when_the_first_one_stops() -> anyhow::Result<()> {
+    for has_sudo in [false, true] {
+        let machine = Machine::with_hub(&[])?;
+        let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let mut first = start.arg(WITH_GATE).env("WAIT_FOR", "never").command(VLLM).spawn()?;
+        wait_for_line(&first, "started")?;
+        let second = machine.run().command(VLLM).spawn()?;
+        wait_for_line(&second, SHARDS[0])?;
+        first.process().signal(Signal::SIGTERM)?;
+        let is_decided = |line: &Event| ["load_continued", "load_interrupted"].contains(&line.name());
+        first.log().wait_for("the end of the first program", TIMEOUT, is_decided)?;
+        stall.remove();
+        let (first, second) = (first.wait()?, second.wait()?);
+        ensure!(
+            first.status.signal() == Some(Signal::SIGTERM as i32),
+            "{}\n{}",
+            first.status,
+            first.log_text()
+        );
+        ensure!(
+            machine.sent_weights(&[false]).is_empty(),
+            "the client has fetched weights:\n{}",
+            first.log_text()
+        );
+        expect_model(&machine, &second)?;
+    }
+    Ok(())
 }

@@ -1,20 +1,18 @@
 //! The llama.cpp of conda-forge, and repositories with tiny models for it.
 
 use std::fs;
-use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Context;
 use e2e::origin::{ModelFile, from_store};
 use e2e::python;
-use e2e::scratch::{Scratch, run, unshare_mount_namespace};
+use e2e::scratch::{Scratch, run};
 use oss_server::{Config, Dialect, Object};
 
-use super::machine::Machine;
+use super::conda::{self, PREFIX};
+use super::machine::{Machine, WAIT_IN_SHELL};
 
 const PACKAGE: &str = "llama.cpp=9222=cpu*";
-/// Where the processes of the test find the installation, which is in a closed home directory.
-const PREFIX: &str = "/mnt";
 /// Name of a model that no repository has at first.
 const OTHER_MODEL: &str = "other.gguf";
 
@@ -35,19 +33,7 @@ pub(super) static ROWS: [Row; 3] = [
 
 /// Installs llama.cpp beside the other tools of the project, unless it is there, and mounts it for this test.
 pub(super) fn install() -> anyhow::Result<()> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let cache = cache.or_else(|| Some(std::env::home_dir()?.join(".cache"))).context("no home directory")?;
-    let folder = cache.join("ossc/tools/llama-cpp");
-    let installed = folder.join("installed");
-    if !fs::read_to_string(&installed).is_ok_and(|package| package == PACKAGE) {
-        let mut create = Command::new("micromamba");
-        create.args(["create", "--quiet", "--yes", "--channel=conda-forge", "--prefix"]).arg(&folder);
-        run(create.arg(PACKAGE))
-            .context("install llama.cpp with micromamba (https://mamba.readthedocs.io)")?;
-        fs::write(installed, PACKAGE)?;
-    }
-    unshare_mount_namespace()?;
-    run(Command::new("mount").args(["-o", "bind,ro"]).arg(folder).arg(PREFIX))
+    conda::install("llama-cpp", &[PACKAGE], &[], |_| Ok(()))
 }
 
 impl Row {
@@ -65,13 +51,13 @@ impl Row {
         })?;
         // The files of the repository must outlast `models`.
         for name in self.files {
-            machine.site.origin().server().put(name, Object::bytes(fs::read(models.path().join(name))?));
+            machine.put_object(name, Object::bytes(fs::read(models.path().join(name))?));
         }
         fs::copy(models.path().join(OTHER_MODEL), machine.site.scratch_dir().join(OTHER_MODEL))?;
         let options = "--single-turn --prompt abc --predict 40 --temp 0 --ignore-eos --threads 1";
         let read = self.files.last().context("no file")?;
         let script = format!(
-            "#!/bin/sh -e\ntext=$({PREFIX}/bin/llama-cli \"$@\" {options} < /dev/null)\n\
+            "#!/bin/sh -e\n{WAIT_IN_SHELL}\ntext=$({PREFIX}/bin/llama-cli \"$@\" {options} < /dev/null)\n\
              printf '{read} '; echo \"$text\" | grep -oE '[a-z]{{40,}}'\n"
         );
         machine.install("llama-cli", &script)?;

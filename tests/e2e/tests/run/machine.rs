@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, TIMEOUT};
@@ -14,7 +15,7 @@ use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use e2e::{python, user};
 use nix::unistd::Pid;
-use oss_server::{Config, Dialect, Entry, Fault, Object, Operation, Rule};
+use oss_server::{Config, Dialect, Entry, Fault, Object, Operation, Rule, synthetic};
 
 /// Size of a file of weights: several blocks.
 pub(super) const WEIGHT_BYTES: u64 = 300_000;
@@ -22,17 +23,40 @@ pub(super) const WEIGHT_BYTES: u64 = 300_000;
 pub(super) const SHARDS: [&str; 2] = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"];
 /// A setting that needs the agent, so that a privileged `run` holds the readers of a hub's model in the kernel.
 pub(super) const WITH_GATE: &str = "--http=127.0.0.1:0";
+/// Has a script wait for the file that `WAIT_FOR` names, as the programs in Python do.
+pub(super) const WAIT_IN_SHELL: &str = r#"if test -n "$WAIT_FOR"; then touch "$WAIT_FOR.ready"; until test -e "$WAIT_FOR"; do sleep 0.01; done; fi"#;
 /// The event of the line that names the way.
 pub(super) const WAY_CHOSEN: &str = "way_chosen";
 
+/// The huggingface_hub of the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Client {
+    /// 0.23, which continues partial files.
+    Oldest,
+    /// 0.36, with hf_xet.
+    OldWithXet,
+    Newest,
+    NewestWithXet,
+}
+
 pub(super) struct Machine {
     pub(super) site: TestNode,
+    client: Client,
 }
 
 impl Machine {
+    pub(super) fn with_client(self, client: Client) -> Self {
+        Self { client, ..self }
+    }
+
     /// With a plain repository on a hub, and these further weights.
     pub(super) fn with_hub(further: &[&str]) -> anyhow::Result<Self> {
-        let machine = Self::with_weights(&[&SHARDS, further].concat())?;
+        Self::with_shards(Config::default(), further)
+    }
+
+    /// The same with these settings of the hub.
+    pub(super) fn with_shards(config: Config, further: &[&str]) -> anyhow::Result<Self> {
+        let machine = Self::with_files(config, &[&SHARDS, further].concat())?;
         let index = format!(r#"{{"weight_map": {{"a": "{}", "b": "{}"}}}}"#, SHARDS[0], SHARDS[1]);
         machine.put("model.safetensors.index.json", &index);
         machine.put("config.json", r#"{"model_type": "llama"}"#);
@@ -41,8 +65,17 @@ impl Machine {
 
     /// With a repository of only these weights.
     pub(super) fn with_weights(names: &[&str]) -> anyhow::Result<Self> {
+        Self::with_files(Config::default(), names)
+    }
+
+    /// The same with these settings of the hub.
+    pub(super) fn with_files(config: Config, names: &[&str]) -> anyhow::Result<Self> {
         let files = names.iter().map(|name| ModelFile::synthetic(name, WEIGHT_BYTES)).collect();
-        from_store(Dialect::HuggingFace, || Self::new(Config::default(), files))
+        let machine = from_store(Dialect::HuggingFace, || Self::new(config, files))?;
+        for name in names {
+            machine.put_object(name, Object::synthetic(synthetic::seed_of(name), WEIGHT_BYTES));
+        }
+        Ok(machine)
     }
 
     /// With two files in a bucket.
@@ -52,7 +85,7 @@ impl Machine {
 
     pub(super) fn new(config: Config, files: Vec<ModelFile>) -> anyhow::Result<Self> {
         let disk = Scratch::mounted(FileSystem::Ext4, 256 << 20)?;
-        let machine = Self { site: TestNode::on_disk(disk, config, files)? };
+        let machine = Self { site: TestNode::on_disk(disk, config, files)?, client: Client::Newest };
         for directory in [machine.home(), machine.site.model_dir()] {
             fs::create_dir_all(&directory)?;
             chown(&directory, Some(user::ID), Some(user::ID))?;
@@ -63,13 +96,26 @@ impl Machine {
             machine.install(name, &format!("#!{interpreter}\n{}", include_str!("programs.py")))?;
         }
         let client = Path::new(&interpreter).with_file_name("hf");
-        machine.install("hf", &format!("#!/bin/sh\nexec {} \"$@\"\n", client.display()))?;
+        // The command has another name in the old clients.
+        let old = r#"old=${PYTHONPATH%%:*}/bin/huggingface-cli; ! test -e "$old" || exec "$old" "$@""#;
+        machine.install(
+            "hf",
+            &format!("#!/bin/sh\n{WAIT_IN_SHELL}\n{old}\nexec {} \"$@\"\n", client.display()),
+        )?;
         Ok(machine)
     }
 
     /// Adds a text to the repository, in a new commit.
     pub(super) fn put(&self, name: &str, text: &str) {
-        self.site.origin().server().put(name, Object::bytes(text));
+        self.put_object(name, Object::bytes(text));
+    }
+
+    /// Adds a file to the repository, in a commit of long ago.
+    pub(super) fn put_object(&self, name: &str, object: Object) {
+        self.site
+            .origin()
+            .server()
+            .put(name, object.last_modified(UNIX_EPOCH + Duration::from_secs(1_600_000_000)));
     }
 
     /// Installs a program for the user.
@@ -102,12 +148,20 @@ impl Machine {
         })
     }
 
-    fn variables(&self) -> [(&'static str, String); 4] {
+    fn variables(&self) -> [(&'static str, String); 5] {
         let path = format!("{}:/usr/bin:/bin", self.site.scratch_dir().display());
+        let folders: &[_] = match self.client {
+            Client::Oldest => &["0.23"],
+            Client::OldWithXet => &["0.36", "xet"],
+            Client::Newest => &[],
+            Client::NewestWithXet => &["xet"],
+        };
+        let folder = |name| python::hub_clients().join(name).display().to_string();
         [
+            ("PYTHONPATH", folders.iter().map(folder).collect::<Vec<_>>().join(":")),
             ("HOME", self.home().display().to_string()),
             ("PATH", path),
-            ("HF_HUB_DISABLE_XET", "1".to_owned()),
+            ("HF_HUB_DISABLE_XET", u8::from(!folders.contains(&"xet")).to_string()),
             ("HF_HUB_DISABLE_PROGRESS_BARS", "1".to_owned()),
         ]
     }
@@ -139,15 +193,18 @@ impl Machine {
         Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get).key(pattern)
     }
 
-    /// Sorted names of the weights that were sent, to the agent or else to the client, which asks for no range. A name is there
+    /// Sorted names of the weights that were sent, to the agent or else to the client, whose ranges have no end. A name is there
     /// twice if both got the file.
     pub(super) fn sent_weights(&self, to_agent: &[bool]) -> Vec<String> {
         let is_weight = |entry: &Entry| {
             entry.operation == Operation::Get && entry.sent > 0 && !entry.key.ends_with(".json")
         };
         let entries = self.site.origin().server().log().select(is_weight);
-        let mut sent: Vec<_> =
-            entries.into_iter().map(|entry| (entry.key, entry.range_header.is_some())).collect();
+        let is_agent = |entry: &Entry| {
+            entry.range_header.as_ref().is_some_and(|range| !range.ends_with('-'))
+                && !entry.query.contains("xorb")
+        };
+        let mut sent: Vec<_> = entries.iter().map(|entry| (entry.key.clone(), is_agent(entry))).collect();
         sent.sort();
         sent.dedup();
         sent.into_iter().filter(|(_, is_agent)| to_agent.contains(is_agent)).map(|(name, _)| name).collect()

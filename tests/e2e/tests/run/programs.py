@@ -4,6 +4,7 @@ As `sglang`, it skips the download if the snapshot has any weights (`model_loade
 As `cache-first`, it skips it if the client finds a snapshot. If WAIT_FOR is set, it starts when that file exists.
 """
 
+import contextlib
 import hashlib
 import os
 import sys
@@ -34,8 +35,11 @@ def find_in_cache():
         return None
 
 
-while "WAIT_FOR" in os.environ and not Path(os.environ["WAIT_FOR"]).exists():
-    time.sleep(0.01)
+if "WAIT_FOR" in os.environ:
+    with contextlib.suppress(OSError):
+        Path(os.environ["WAIT_FOR"] + ".ready").touch()
+    while not Path(os.environ["WAIT_FOR"]).exists():
+        time.sleep(0.01)
 found = find_as_sglang() if sys.argv[0].endswith("sglang") else find_in_cache()
 print("looked", flush=True)
 for path in weights_in(found or snapshot_download(REPOSITORY, allow_patterns=WEIGHTS)):

@@ -1,7 +1,9 @@
 //! Tests of what programs find in the cache during a load and after it.
 
+use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -10,7 +12,9 @@ use e2e::origin::REPOSITORY;
 use e2e::{python, user};
 use oss_server::Object;
 
-use super::machine::{Machine, SHARDS, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line};
+use super::machine::{
+    Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
+};
 use super::{VLLM, run_behind_locks};
 
 pub(super) const SGLANG: [&str; 4] = ["sglang", "serve", "--model-path", REPOSITORY];
@@ -62,18 +66,41 @@ fn sglang_gets_all_weights_during_the_load_and_after_it() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_cache_that_sglang_takes_as_it_is_gets_no_further_weights() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&["mtp.safetensors"])?;
+    ensure!(machine.alone(&VLLM)?.status.success(), "no shards");
+    machine.site.origin().server().log().clear();
+    let go = machine.site.scratch_dir().join("go");
+    let running = machine.run().env("WAIT_FOR", &go).command(SGLANG).spawn()?;
+    wait_for_end_of_load(&running)?;
+    fs::write(go, "")?;
+    expect_files(&machine, &running.wait()?, &SGLANG, &SHARDS)?;
+    let sent = machine.sent_weights(&[true, false]);
+    ensure!(sent.is_empty(), "{sent:?}");
+    Ok(())
+}
+
+#[test]
 fn a_program_that_tries_the_cache_first_finds_no_part_of_the_model() -> anyhow::Result<()> {
     let names = ["model.onnx", "model_fp16.onnx"];
-    for has_gate in [false, true] {
-        let machine = Machine::with_weights(&names)?;
+    // `run` searches a script for `local_files_only`, but no program of the PATH.
+    for (has_gate, is_script) in [(false, false), (true, false), (true, true)] {
+        let machine = Machine::with_weights(&[&names[..], &["model.safetensors"]].concat())?;
         machine.put("config.json", "{}");
+        let script = machine.site.scratch_dir().join("cache-first").display().to_string();
+        let program = if is_script { &script } else { "cache-first" };
         let go = machine.site.scratch_dir().join("go");
         let start = if has_gate { machine.run_as_root().arg(WITH_GATE) } else { machine.run() };
         let start = start.option("--from", machine.site.origin().path()).env("WAIT_FOR", &go);
-        let running = start.command(["cache-first"]).spawn()?;
+        let running = start.command([program]).spawn()?;
         wait_for_end_of_load(&running)?;
         fs::write(&go, "")?;
-        expect_files(&machine, &running.wait()?, &["cache-first"], &names)?;
+        expect_files(
+            &machine,
+            &running.wait()?,
+            &["cache-first"],
+            &[names[0], "model.safetensors", names[1]],
+        )?;
     }
     Ok(())
 }
@@ -93,18 +120,50 @@ fn a_cache_without_flock_gets_no_lock_file() -> anyhow::Result<()> {
     machine.wait_until_idle()
 }
 
+/// The snapshot that the branch names.
+fn snapshot(machine: &Machine) -> anyhow::Result<PathBuf> {
+    Ok(machine.model().join("snapshots").join(fs::read_to_string(machine.model().join("refs/main"))?))
+}
+
 #[test]
 fn the_cache_has_the_times_and_the_links_that_the_client_gives_it() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let start = machine.run().env("HF_HUB_DISABLE_SYMLINKS", "1");
     run_behind_locks(&machine, start, || Ok(()))?.expect_status(exit::OK)?;
     machine.wait_until_idle()?;
-    let snapshot =
-        machine.model().join("snapshots").join(fs::read_to_string(machine.model().join("refs/main"))?);
     for name in SHARDS {
-        let about = fs::symlink_metadata(snapshot.join(name))?;
+        let about = fs::symlink_metadata(snapshot(&machine)?.join(name))?;
         let age = about.modified()?.elapsed().unwrap_or(Duration::ZERO);
         ensure!(about.is_file() && age < TIMEOUT * 2, "{about:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_cache_without_symbolic_links_has_each_file_once() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (go, model) = (machine.site.scratch_dir().join("go"), machine.site.origin().path());
+    let offline = [&["env", "HF_HUB_OFFLINE=1"], &VLLM[..]].concat();
+    for start in [
+        machine.run().command(VLLM),
+        machine.run().subcommand("download").arg(&model),
+        machine.run_as_root().option("--from", &model).command(offline),
+    ] {
+        let running = start.env("HF_HUB_DISABLE_SYMLINKS", "1").env("WAIT_FOR", &go).spawn()?;
+        wait_for_end_of_load(&running)?;
+        fs::write(&go, "")?;
+        let ended = running.wait()?;
+        ended.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+        for name in SHARDS {
+            ensure!(fs::symlink_metadata(snapshot(&machine)?.join(name))?.is_file(), "{}", ended.log_text());
+        }
+        let size = format!("{WEIGHT_BYTES}c");
+        let found = machine.alone(&["find", ".cache", "-size", &size, "-printf", "%i\\n"])?.stdout;
+        let inodes: HashSet<_> = std::str::from_utf8(&found)?.lines().collect();
+        ensure!(inodes.len() == SHARDS.len(), "{} files of weights\n{}", inodes.len(), ended.log_text());
+        fs::remove_file(&go)?;
+        fs::remove_dir_all(machine.cache())?;
     }
     Ok(())
 }

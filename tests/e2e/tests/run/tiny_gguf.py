@@ -10,7 +10,7 @@ import gguf
 import numpy as np
 
 WIDTH = 32
-CONTEXT = 256
+CONTEXT = 2048
 TOKENS = ["<|endoftext|>", "ab", *string.ascii_lowercase]
 LAYERS = {
     "output_norm": (WIDTH,),

@@ -12,10 +12,38 @@ use ossc_sys::{small_file, user_path};
 
 /// Largest script that is searched; a larger file is a compiled program.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
+/// The argument of huggingface_hub and transformers that forbids requests.
+pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
 
 /// Whether a word of the command, or a script that it names, sets one of these names to true.
 pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
     lines(command).iter().any(|line| names.iter().any(|name| sets(line, name)))
+}
+
+/// Whether the command asks the client for local files only, and has no second call of the same function for the case that this fails.
+pub(crate) fn reads_only_local_files(command: &[OsString]) -> bool {
+    sets_any(command, &[LOCAL_FILES_ONLY]) && !has_fallback(&lines(command).join("\n"))
+}
+
+/// Whether each Python call with that argument is followed by an `except`, and then by a call of its function without it.
+fn has_fallback(text: &str) -> bool {
+    let is_repeated = |(at, _): (usize, &str)| {
+        let (before, after) = text.split_at_checked(at)?;
+        let mut depth = 0;
+        let is_opening = |letter| {
+            depth += i32::from(letter == ')') - i32::from(letter == '(');
+            depth < 0
+        };
+        let called = before.get(..before.rfind(is_opening)?)?;
+        let function = called.rsplit(|it: char| !it.is_alphanumeric() && it != '_').next()?;
+        let (call, handler) = (format!("{function}("), after.split_once("except")?.1);
+        let is_online = |arguments: &str| !arguments.lines().any(|line| sets(line, LOCAL_FILES_ONLY));
+        handler.split(&call).nth(1).map(is_online)
+    };
+    let is_set = |(at, _): &(usize, &str)| {
+        text.get(*at..).and_then(|rest| rest.lines().next()).is_some_and(|line| sets(line, LOCAL_FILES_ONLY))
+    };
+    text.match_indices(LOCAL_FILES_ONLY).filter(is_set).all(|found| is_repeated(found) == Some(true))
 }
 
 /// The first of these variables to which the command gives another value than `env`. If `env` has the variable, only a literal value
@@ -100,6 +128,21 @@ mod tests {
             ("# DIR=/a", None, false),
         ] {
             assert_eq!(changes(line, "DIR", current), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_fallback_repeats_the_call_without_the_argument() {
+        let first = "try:\n  m = A.load(name(),\n    local_files_only=True)\n";
+        for (rest, expected) in [
+            ("except OSError:\n  m = A.load(name())", true),
+            ("except OSError:\n  m = A.load(name(), local_files_only=False)", true),
+            ("except OSError:\n  m = B.load(other, local_files_only=True)", false),
+            ("except OSError:\n  exit('download it first')", false),
+            ("finally:\n  A.load(other)", false),
+            ("except OSError:\n  A.load(name())\nA.load(other)\nfind(other, local_files_only=True)", false),
+        ] {
+            assert_eq!(has_fallback(&format!("{first}{rest}")), expected, "{rest}");
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
@@ -98,6 +99,7 @@ impl<C: Connection + 'static> Worker<C> {
                 shared.on_block_ready(file);
             }
             offset += bytes.len() as u64;
+            shared.bytes_arrived.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             if let Some(meter) = &meter {
                 meter.on_bytes(bytes.len() as u64, Instant::now());
                 shared.stall_detector.record_progress();

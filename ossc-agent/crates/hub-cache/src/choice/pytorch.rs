@@ -46,9 +46,7 @@ pub(super) async fn files<R: Reader>(
         Weights::Consolidated if has_consolidated(repository) => {
             in_root(repository, |name| is_consolidated(name) || name == "consolidated.safetensors.index.json")
         }
-        Weights::AllSafetensors => {
-            &of_engine(repository).await? | &in_root(repository, |name| name.ends_with(".safetensors"))
-        }
+        Weights::AllSafetensors => of_sglang(repository).await?,
         Weights::Unknown => of_any_program(repository).await?,
         _ => of_engine(repository).await?,
     });
@@ -101,6 +99,17 @@ async fn of_engine<R: Reader>(repository: &Repository<'_, R>) -> Result<Names, E
     let mut formats =
         [".safetensors", ".bin"].into_iter().map(|end| in_root(repository, |name| name.ends_with(end)));
     Ok(formats.find(|names| !names.is_empty()).unwrap_or_default())
+}
+
+/// The weights that SGLang downloads. It skips its download if the snapshot has the shards of the index, and then reads only the other
+/// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
+async fn of_sglang<R: Reader>(repository: &Repository<'_, R>) -> Result<Names, Error> {
+    let needed = of_engine(repository).await?;
+    let is_skipped = !needed.is_empty()
+        && needed.iter().all(|name| name.ends_with(INDEX) || repository.is_in_snapshot(name));
+    let is_read =
+        |name: &str| name.ends_with(".safetensors") && (!is_skipped || repository.is_in_snapshot(name));
+    Ok(&needed | &in_root(repository, is_read))
 }
 
 /// The name of the weights of a folder among these `names`, if it has the file or its index.

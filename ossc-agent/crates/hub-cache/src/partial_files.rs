@@ -1,0 +1,206 @@
+//! Exchanges the beginnings of files with the clients that continue a download.
+//!
+//! Before 1.18, huggingface_hub appends to `blobs/ID.incomplete` (`_download_to_tmp_and_move` in its `file_download.py`), and llama.cpp to
+//! `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes its blocks out of order, so it cannot use such a file itself. It
+//! copies the file at its start, removes it when the blob is complete, and extends it if it ends early.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use nix::sys::statvfs::statvfs;
+
+use super::folder::{Folder, path_of};
+use super::paths;
+use crate::error::Error;
+use ossc_base::{BlockIndex, ByteSize, Object};
+use ossc_config::{Config, Hub, HubCache, Process};
+use ossc_modeldir::ModelFiles;
+use ossc_sys::crc64::Crc64;
+
+const OF_HUGGINGFACE_HUB: &str = "incomplete";
+const OF_LLAMA_CPP: &str = "downloadInProgress";
+/// Of a partial file while it is written here. huggingface_hub since 1.18 leaves such names when it is killed.
+const TEMPORARY: &str = "ossc.incomplete";
+/// How long the copies may delay the end of a `run` that its user waits for.
+const COPY_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn name_of(cache: &HubCache, object: &Object, suffix: &str) -> Option<PathBuf> {
+    let blob = paths::destination(cache, object).ok().filter(|_| cache.hub == Hub::HuggingFace)?;
+    Some(blob.with_extension(suffix))
+}
+
+/// Opens a partial file. The user may have put a link to a file of root in its place.
+fn open(folder: &Folder, name: &Path) -> Option<File> {
+    let entry = folder.entry(name).ok()?;
+    entry.metadata().ok().filter(|about| about.is_file() && about.nlink() == 1)?;
+    File::open(path_of(&entry)).ok()
+}
+
+/// Whether no client writes a partial file. `has_lock`: this process has the client's lock of the blob.
+fn is_idle(partial: &File, has_lock: bool) -> bool {
+    has_lock || ossc_sys::lease::is_open_elsewhere(partial.as_fd()).is_ok_and(|is_open| !is_open)
+}
+
+/// The length of the partial file of an object of this size. 0 if it was not written in order, as by hf_transfer and hf_xet.
+fn valid_length(partial: &File, size: u64) -> io::Result<u64> {
+    let length = partial.metadata()?.len();
+    Ok(if length >= size || ossc_sys::file::has_hole(partial)? { 0 } else { length })
+}
+
+/// Copies the whole blocks of the clients' partial files into the hidden files of a load. The digest of the object checks them.
+pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
+    let Ok(folder) = Folder::enter(cache) else { return };
+    let may_resume = |file: &&ossc_modeldir::File| {
+        file.lacks_bytes() && !file.is_visible() && file.object().digest.is_some()
+    };
+    for file in model.files().iter().map(AsRef::as_ref).filter(may_resume) {
+        let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP].map(|suffix| name_of(cache, file.object(), suffix));
+        for partial in names.iter().flatten().filter_map(|name| open(&folder, name)) {
+            let name = &file.object().name;
+            match copy_blocks(&partial, file) {
+                Ok(0) => {}
+                Ok(bytes) => tracing::info!(
+                    event = "partial_file_resumed",
+                    file = %name,
+                    bytes = %ByteSize(bytes),
+                    "continuing a download of the hub's client"
+                ),
+                Err(error) => tracing::info!(
+                    event = "partial_file_ignored",
+                    file = %name,
+                    %error,
+                    "cannot continue a download of the hub's client; fetching the whole file"
+                ),
+            }
+        }
+    }
+}
+
+/// Returns the number of bytes that the file lacked.
+fn copy_blocks(partial: &File, file: &ossc_modeldir::File) -> io::Result<u64> {
+    let (layout, length, mut bytes) =
+        (file.layout(), valid_length(partial, file.layout().size())?, Vec::new());
+    let before = file.ready().bytes();
+    let blocks =
+        (0..layout.block_count()).map(|block| (BlockIndex(block), layout.range_of(BlockIndex(block))));
+    for (block, range) in
+        blocks.filter(|(block, range)| range.end() <= length && !file.ready().is_ready(*block))
+    {
+        bytes.resize(usize::try_from(range.len()).map_err(io::Error::other)?, 0);
+        partial.read_exact_at(&mut bytes, range.start())?;
+        let mut crc64 = Crc64::new(file.object().polynomial);
+        crc64.update(&bytes);
+        file.write_block_if_missing(block, &bytes, crc64.value()).map_err(io::Error::other)?;
+    }
+    Ok(file.ready().bytes() - before)
+}
+
+/// Removes the partial files of a complete blob, which no client does. `has_lock`: this process has the client's lock of the blob.
+pub fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
+    let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP, TEMPORARY].map(|suffix| name_of(cache, object, suffix));
+    for name in names.iter().flatten().filter(|name| cache.folder.join(name).exists()) {
+        if let Ok(folder) = Folder::enter(cache)
+            && open(&folder, name).is_some_and(|partial| is_idle(&partial, has_lock))
+        {
+            // The cache may be read-only.
+            folder.remove(name).ok();
+        }
+    }
+}
+
+/// Leaves the incomplete files of a `run` that has ended to the hub's client: it gets their beginnings as its partial files.
+///
+/// A file stays for the next load if it has further blocks, unless the client `is_next`, or the disk cannot hold it a second time.
+///
+/// # Errors
+/// If a file cannot be removed.
+pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
+    let Some(cache) =
+        config.hub_cache.as_ref().filter(|cache| config.has_online_client() && !paths::is_mounted(cache))
+    else {
+        return Ok(());
+    };
+    let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
+    let needed = incomplete.iter().map(|file| file.object().size).fold(0, u64::saturating_add);
+    // A client that does not continue a partial file needs the whole size beside it.
+    let has_room = |further: u64| {
+        let free = statvfs(model.model_dir())
+            .map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
+        free.map_or(true, |free| free >= needed.saturating_add(further))
+    };
+    let has_locks = matches!(config.process, Process::RunDownloader(_));
+    let deadline = (!has_locks && !is_next).then(|| Instant::now() + COPY_TIMEOUT);
+    let mut given = Vec::new();
+    for file in incomplete.iter().filter(|file| has_room(file.ready().bytes())) {
+        match write_partial(cache, file, has_locks, deadline) {
+            Ok(length) if length >= file.ready().bytes() => given.push(&file.object().name),
+            Ok(_) => {}
+            Err(error) => tracing::debug!(
+                event = "partial_file_not_written",
+                file = %file.object().name,
+                %error,
+                "cannot leave the beginning of a file to the hub's client"
+            ),
+        }
+    }
+    let is_all_needless = is_next || !has_room(0);
+    if incomplete.is_empty() || given.is_empty() && !is_all_needless {
+        return Ok(());
+    }
+    let (staging, is_given) = (model.staging(), |object: &Object| given.contains(&&object.name));
+    let records = staging.records()?;
+    Ok(staging.discard(
+        records.iter().filter(|it| !it.is_complete() && (is_all_needless || is_given(it.object()))),
+    )?)
+}
+
+/// Makes the ready blocks at the beginning of a file its partial file, unless that is longer or in use. Returns its length.
+fn write_partial(
+    cache: &HubCache,
+    file: &ossc_modeldir::File,
+    has_lock: bool,
+    deadline: Option<Instant>,
+) -> io::Result<u64> {
+    let suffix = if cache.is_for_llama_cpp { OF_LLAMA_CPP } else { OF_HUGGINGFACE_HUB };
+    let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY));
+    // A file that has all blocks is not verified yet, and a client refuses to continue it.
+    let blocks = file.ready().first_missing(0).filter(|blocks| *blocks > 0);
+    let Some(((name, temporary), blocks)) = names.zip(blocks) else { return Ok(0) };
+    let (folder, layout) = (Folder::enter(cache)?, file.layout());
+    let earlier = || {
+        open(&folder, &name).map_or(Ok(0), |partial| {
+            if is_idle(&partial, has_lock) {
+                valid_length(&partial, layout.size())
+            } else {
+                Err(io::Error::other("a client writes it"))
+            }
+        })
+    };
+    let length = earlier()?;
+    if length >= layout.range_of(BlockIndex(blocks)).start() {
+        return Ok(length);
+    }
+    let (blobs, at) = folder.parent_of(&temporary)?;
+    let (mut copy, path) = blobs.new_file()?;
+    fs::rename(path, &at)?;
+    let mut write = || {
+        let (source, mut bytes, mut length) = (file.open()?, Vec::new(), 0);
+        for block in (0..blocks).take_while(|_| deadline.is_none_or(|deadline| Instant::now() < deadline)) {
+            let range = layout.range_of(BlockIndex(block));
+            bytes.resize(usize::try_from(range.len()).map_err(io::Error::other)?, 0);
+            source.read_exact_at(&mut bytes, range.start())?;
+            copy.write_all(&bytes)?;
+            length = range.end();
+        }
+        if length > earlier()? {
+            fs::rename(&at, folder.parent_of(&name)?.1)?;
+        }
+        Ok(length)
+    };
+    let written = write();
+    folder.remove(&temporary).and(written)
+}

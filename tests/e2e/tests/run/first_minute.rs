@@ -1,0 +1,84 @@
+//! Tests of what `run` prints and starts before the program has its model.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::ensure;
+use e2e::agent::{Build, TIMEOUT, exit};
+use e2e::{python, user};
+use nix::mount::{MsFlags, mount};
+use oss_server::{Config, Object};
+
+use super::VLLM;
+use super::machine::{Machine, SHARDS, wait_for_end_of_load};
+use super::sudo::run_as_sudoer;
+use crate::MIB;
+
+/// When the file `go` exists, prints its process id, the children that wait(2) knows, and the zombies after the download.
+const INIT: &str = "
+import glob, os, sys, time
+while not os.path.exists(sys.argv[1]): time.sleep(0.01)
+try: print('child', os.wait())
+except ChildProcessError: pass
+while len(glob.glob('/proc/[0-9]*')) > 2: time.sleep(0.01)
+print(os.getpid(), [stat for stat in glob.glob('/proc/[0-9]*/stat') if ') Z ' in open(stat).read()])
+";
+
+#[test]
+fn a_program_that_is_process_1_gets_no_child() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let go = machine.site.scratch_dir().join("go");
+    let container =
+        [&["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"], &user::SETPRIV[..]].concat();
+    let start = machine.run_as_root().wrapped_by(container).option("--from", machine.site.origin().path());
+    let running =
+        start.command([python::interpreter()?, "-c".into(), INIT.into(), go.clone().into()]).spawn()?;
+    wait_for_end_of_load(&running)?;
+    fs::write(go, "")?;
+    let ended = running.wait()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(ended.output.trim() == "1 []", "{}", ended.output);
+    ensure!(machine.sent_weights(&[true]) == SHARDS, "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn sudo_without_tracefs_prints_one_line() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    run_as_sudoer(&machine)?;
+    // Only the processes of this test see these.
+    for folder in ["/sys/kernel/tracing", "/sys/kernel/debug"].into_iter().filter(|it| Path::new(it).is_dir())
+    {
+        mount(Some("tmpfs"), folder, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    }
+    fs::copy(Build::UnderTest.binary()?, machine.site.scratch_dir().join("ossc-agent"))?;
+    // The program ends when the thread that attaches the probes has ended. The agent is the process that has the state.
+    let program = r#"cat "$MODEL_DIR"/*.bin | wc -c; for agent in $(grep -l "$OSSC_STATE_DIR" /proc/[0-9]*/cmdline); do
+        while grep -qs ossc-attach "${agent%/*}"/task/*/comm; do sleep 0.05; done; done 2> /dev/null"#;
+    let state = machine.site.state_dir().display().to_string();
+    let settings =
+        [format!("MODEL_DIR={}", machine.site.model_dir().display()), format!("OSSC_STATE_DIR={state}")];
+    let start = [&settings[0], &settings[1], "ossc-agent", "run", "--sudo", "sh", "-c", program, &state];
+    let ended = machine.alone(&start)?;
+    let log = String::from_utf8(ended.stderr)?;
+    ensure!(
+        ended.status.success() && log.contains("wait in the kernel") && log.lines().count() == 1,
+        "{log}"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_progress_of_a_slow_link_counts_the_bytes_of_unfinished_blocks() -> anyhow::Result<()> {
+    let machine = Machine::with_shards(Config { rate: 2_000_000, ..Config::default() }, &[])?;
+    // The first of these blocks takes at least 8 s.
+    machine.put_object(SHARDS[1], Object::synthetic(1, 48 * MIB));
+    let start =
+        machine.run().option("--block-size", (16 * MIB).to_string()).option("--reader-timeout", "3600");
+    let running = start.env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    let line = running.log().wait_for("the progress", TIMEOUT, |line| line.name() == "load_progressed")?;
+    running.terminate()?;
+    let has_rate = ["KiB/s", "MiB/s"].iter().any(|unit| line.str_field("rate").ends_with(unit));
+    ensure!(has_rate && !line.str_field("left").is_empty(), "{}", line.line());
+    machine.wait_until_idle()
+}

@@ -1,0 +1,144 @@
+//! Tests of the partial files that loads and clients leave to each other.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use e2e::agent::exit;
+use oss_server::{Fault, Object, Operation, Rule, synthetic};
+
+use super::lifetime::{BLOCK_BYTES, stall_last_byte, start_partial_load, wait_for_partial_load};
+use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load};
+use super::{VLLM, expect_model};
+use crate::MIB;
+
+/// The client writes this many bytes at a time (`DOWNLOAD_CHUNK_SIZE`).
+const CHUNK_BYTES: u64 = 10 * MIB;
+
+/// The entries of `blobs` that are no blobs.
+fn partial_files(machine: &Machine) -> anyhow::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(machine.model().join("blobs"))?.flatten().map(|entry| entry.path());
+    Ok(paths.filter(|path| path.extension().is_some()).collect())
+}
+
+/// The first byte of the second shard that the hub has sent since its log was cleared.
+fn first_sent_byte(machine: &Machine) -> Option<u64> {
+    let log = machine.site.origin().server().log();
+    let sent =
+        log.select(|entry| entry.operation == Operation::Get && entry.key == SHARDS[1] && entry.sent > 0);
+    sent.iter().map(|entry| entry.range.as_ref().map_or(0, |range| range.start)).min()
+}
+
+/// A machine whose client was killed after one chunk of the second shard. `before` is a copy of its cache.
+fn after_killed_client() -> anyhow::Result<Machine> {
+    let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
+    let server = machine.site.origin().server();
+    server.put(SHARDS[1], Object::synthetic(1, CHUNK_BYTES + MIB));
+    let stall = Fault::Stall { after: Some(CHUNK_BYTES + 1), time: None };
+    let stall = server.faults().add(Rule::new(stall).operation(Operation::Get).key(SHARDS[1]));
+    let script = format!(
+        "vllm serve org/name & until find . -size {CHUNK_BYTES}c | grep .; do kill -0 $!; sleep 0.05; done; kill -9 $!; \
+         wait; cp -a .cache before"
+    );
+    let killed = machine.alone(&["sh", "-ec", &script])?;
+    ensure!(killed.status.success(), "{killed:?}");
+    stall.remove();
+    Ok(machine)
+}
+
+fn restore_cache(machine: &Machine) -> anyhow::Result<()> {
+    ensure!(machine.alone(&["sh", "-ec", "rm -r .cache; cp -a before .cache"])?.status.success(), "no cache");
+    machine.site.origin().server().log().clear();
+    Ok(())
+}
+
+#[test]
+fn a_load_continues_the_partial_file_of_a_client() -> anyhow::Result<()> {
+    // This client would begin again.
+    let machine = after_killed_client()?.with_client(Client::Newest);
+    let go = machine.site.scratch_dir().join("go");
+    for start in [machine.run(), machine.run_as_root().arg(WITH_GATE)] {
+        restore_cache(&machine)?;
+        let running = start.env("WAIT_FOR", &go).command(VLLM).spawn()?;
+        wait_for_end_of_load(&running)?;
+        fs::write(&go, "")?;
+        let ended = running.wait()?;
+        fs::remove_file(&go)?;
+        let (first, left) = (first_sent_byte(&machine), partial_files(&machine)?);
+        ensure!(
+            first == Some(CHUNK_BYTES) && left.is_empty(),
+            "from {first:?}, {left:?}\n{}",
+            ended.log_text()
+        );
+        expect_model(&machine, &ended)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again() -> anyhow::Result<()> {
+    let machine = after_killed_client()?;
+    for has_hole in [false, true] {
+        restore_cache(&machine)?;
+        let partial =
+            fs::File::options().write(true).open(partial_files(&machine)?.first().context("no file")?)?;
+        if has_hole {
+            partial.set_len(MIB)?;
+        }
+        partial.write_all_at(b"wrong", CHUNK_BYTES - 5)?;
+        drop(partial);
+        let ended = machine.run().subcommand("download").arg(machine.site.origin().path()).run()?;
+        ended.expect_status(exit::OK)?;
+        ensure!(ended.log_text().contains("checksum_mismatched") != has_hole, "{}", ended.log_text());
+        ensure!(
+            first_sent_byte(&machine) == Some(0) && partial_files(&machine)?.is_empty(),
+            "{}",
+            ended.log_text()
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn the_client_continues_a_file_that_run_has_begun() -> anyhow::Result<()> {
+    for has_gate in [false, true] {
+        let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
+        let (running, stall) = start_partial_load(&machine, has_gate)?;
+        let ended = running.terminate()?;
+        machine.wait_until_idle()?;
+        stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+        machine.site.origin().server().log().clear();
+        let continued = machine.alone(&VLLM)?;
+        let first = first_sent_byte(&machine);
+        ensure!(first >= Some(BLOCK_BYTES), "from {first:?}: {continued:?}\n{}", ended.log_text());
+        fs::remove_dir_all(machine.cache())?;
+        ensure!(
+            continued.status.success() && continued.stdout == machine.alone(&VLLM)?.stdout,
+            "{continued:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn llama_cpp_and_run_continue_a_download_that_was_interrupted() -> anyhow::Result<()> {
+    let name = "m-Q8_0.gguf";
+    let machine = Machine::with_weights(&[name])?;
+    machine.install("llama-server", "#!/bin/sh\n")?;
+    let stall = stall_last_byte(&machine, name);
+    let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
+    let start = start.command(["llama-server", "-hf", "org/name"]);
+    let running = start.spawn()?;
+    wait_for_partial_load(&machine)?;
+    running.interrupt()?;
+    let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
+    let (found, mut expected) = (fs::read(partial)?, vec![0; usize::try_from(WEIGHT_BYTES)?]);
+    synthetic::fill(synthetic::seed_of(name), 0, &mut expected);
+    ensure!(partial.extension().is_some_and(|it| it == "downloadInProgress"), "{}", partial.display());
+    ensure!(!found.is_empty() && expected.starts_with(&found), "{} other bytes", found.len());
+    stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+    start.run()?.expect_event("partial_file_resumed", &[name])?;
+    ensure!(partial_files(&machine)?.is_empty(), "a partial file is left");
+    Ok(())
+}
