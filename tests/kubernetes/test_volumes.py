@@ -110,6 +110,19 @@ class Volumes(ClusterTest):
         reader.start(volume(new)).expect(new)
         first.expect_again(old)
 
+    def test_a_new_configuration_is_all_that_a_second_copy_fetches(self) -> None:
+        old = Model()
+        new = Model(name=old.name)
+        new.files = {**old.files, "config.json": new.files["config.json"]}
+        server = self.serve(old)
+        first = reader.start(volume(old))
+        first.expect(old)
+        server.stop()
+        server = self.serve(new)
+        reader.start(volume(new)).expect(new)
+        self.assertLess(server.sent(), 1024)
+        first.expect_again(old)
+
     def test_a_model_of_a_hub(self) -> None:
         model = Model()
         self.serve(model, port=store.HUB_PORT, repository=f"org/{model.name}")
