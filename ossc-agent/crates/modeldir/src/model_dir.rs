@@ -112,9 +112,13 @@ impl ModelDir {
     /// The same directory, in which new entries are open to its group if that is a team: its members may replace each other's files,
     /// and new files get their group. Not for root, whose writes a member could redirect with hard links.
     pub(super) fn shared_with_team(self) -> Self {
-        let team = (Mode::S_ISGID | Mode::S_IWGRP).bits();
-        let is_team = self.root.metadata().is_ok_and(|it| it.mode() & (team | Mode::S_ISVTX.bits()) == team);
-        Self { is_team: is_team && !geteuid().is_root(), ..self }
+        Self { is_team: self.team().is_some() && !geteuid().is_root(), ..self }
+    }
+
+    /// The group of the directory, if that is a team.
+    pub(super) fn team(&self) -> Option<u32> {
+        let (about, team) = (self.root.metadata().ok()?, (Mode::S_ISGID | Mode::S_IWGRP).bits());
+        (about.mode() & (team | Mode::S_ISVTX.bits()) == team).then(|| about.gid())
     }
 
     /// See [`Self::shared_with_team`].

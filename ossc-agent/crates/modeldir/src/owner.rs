@@ -1,9 +1,9 @@
 //! Leaves the files of a load by root to the user who asked for it.
 
-use std::fs::File;
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use nix::fcntl::AtFlags;
@@ -26,11 +26,19 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Becomes the owner of a directory of root, or of such a file with one name. An inherited group stays. An `O_PATH` descriptor is
-    /// enough.
-    pub(super) fn take(self, entry: &File) -> io::Result<()> {
+    /// Becomes the owner of a directory of root, or of such a file with one name. An inherited group stays, and a team gets the
+    /// owner's rights. An `O_PATH` descriptor is enough.
+    pub(super) fn take(self, entry: &File, is_team: bool) -> io::Result<()> {
         let about = entry.metadata()?;
         if about.uid() == 0 && (about.is_dir() || about.is_file() && about.nlink() == 1) {
+            if is_team {
+                let inherited = if about.is_dir() { Mode::S_ISGID.bits() } else { 0 };
+                let mode = about.mode() | (about.mode() & Mode::S_IRWXU.bits()) >> 3 | inherited;
+                fs::set_permissions(
+                    format!("/proc/self/fd/{}", entry.as_raw_fd()),
+                    Permissions::from_mode(mode),
+                )?;
+            }
             let group = (about.gid() == 0).then_some(Gid::from_raw(self.group));
             fchownat(entry, "", Some(Uid::from_raw(self.user)), group, AtFlags::AT_EMPTY_PATH)?;
         }
@@ -45,6 +53,8 @@ impl ModelFiles {
         let (model, state) = (&self.directories.model, &self.directories.state);
         let has_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
         let Some(owner) = self.owner.filter(has_directory) else { return Ok(()) };
+        let team = model.team();
+        let (owner, is_team) = (Owner { group: team.unwrap_or(owner.group), ..owner }, team.is_some());
         for file in &self.files {
             let give = || {
                 let name =
@@ -55,14 +65,14 @@ impl ModelFiles {
                     if let Ok(entry) = file::open_beneath(root, Path::new(directory), flags, Mode::empty())
                         && entry.metadata()?.is_dir()
                     {
-                        owner.take(&entry)?;
+                        owner.take(&entry, is_team)?;
                     }
                 }
                 // Programs may still have an incomplete file open.
-                if file.is_complete() { owner.take(&*file.open()?) } else { Ok(()) }
+                if file.is_complete() { owner.take(&*file.open()?, is_team) } else { Ok(()) }
             };
             give().map_err(Error::io("change the owner of", file.path()))?;
         }
-        state.give_to(owner)
+        state.give_to(owner, is_team)
     }
 }

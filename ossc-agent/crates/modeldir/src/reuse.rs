@@ -80,13 +80,15 @@ impl LocalFiles {
     }
 }
 
-/// A CRC of 32 bits finds damage, but is too short to tell one of many files from the others.
+/// A CRC of 32 bits finds damage, but is too short to tell one of many files from the others, unless the ETags agree, too.
 fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
     let is_short = object
         .digest
         .as_ref()
         .is_some_and(|it| matches!(it.algorithm(), Algorithm::Crc32 | Algorithm::Crc32c));
-    !is_short && record.object.polynomial == object.polynomial && record.has_digest_of(object) == Some(true)
+    (!is_short || record.object.etag == object.etag)
+        && record.object.polynomial == object.polynomial
+        && record.has_digest_of(object) == Some(true)
 }
 
 /// Copies the file of a record, and returns the metadata of the copy. Reads the copy unless the record still proves the bytes.

@@ -132,15 +132,15 @@ impl StateDir {
     }
 
     /// Makes a user the owner of the directory and its files. Directories come last, because their owner can add hard links.
-    pub(super) fn give_to(&self, owner: Owner) -> Result<(), Error> {
+    pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<(), Error> {
         let give = |dir: &File| {
             for name in file_names(dir)? {
                 let entry = file::open_beneath(dir.as_fd(), name.as_ref(), path_only_flags(), Mode::empty())?;
                 if entry.metadata()?.is_file() {
-                    owner.take(&entry)?;
+                    owner.take(&entry, is_team)?;
                 }
             }
-            owner.take(dir)
+            owner.take(dir, is_team)
         };
         self.access
             .directories()

@@ -174,6 +174,28 @@ fn a_download_waits_for_the_keeper_of_a_killed_agent() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_team_updates_what_a_member_has_loaded_with_sudo() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
+    let dir = site.node.model_dir();
+    give_to_team(&dir)?;
+    chown(&dir, Some(user::ID), None)?;
+    let download = site.node.agent().subcommand("download").arg(site.node.origin().path()).arg(&dir);
+    let id = user::ID.to_string();
+    let with_sudo = download.clone().env("SUDO_UID", &id).env("SUDO_GID", &id);
+    for (version, start) in [
+        ("v1", with_sudo.clone()),
+        ("v2", download.clone().wrapped_by(member(2))),
+        ("v3", with_sudo),
+        ("v4", download.wrapped_by(member(2))),
+    ] {
+        site.upload(&Files::from([("sub/a".to_owned(), version.to_owned())]));
+        start.run()?.expect_status(exit::OK)?;
+        ensure!(fs::read_to_string(dir.join("sub/a"))? == version, "not {version}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_download_with_sudo_leaves_the_directory_to_its_user() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     let dir = site.node.model_dir().join("models/x");

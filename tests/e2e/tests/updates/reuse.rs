@@ -9,7 +9,7 @@ use e2e::origin::from_store;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
 use nix::sys::statvfs::statvfs;
-use oss_server::{Config, Dialect};
+use oss_server::{Algorithm, Config, Dialect, Object};
 
 use super::{CONFIG, Files, SINGLE, Site, expect_in};
 use crate::MIB;
@@ -83,6 +83,22 @@ fn a_new_configuration_is_all_that_the_cache_of_a_hub_fetches() -> anyhow::Resul
         {
             site.expect_fetch(&model(config, &[(SINGLE, "a")]), &start, &[CONFIG])?;
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_moved_object_with_a_short_checksum_is_found_by_its_etag() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::S3)?;
+    let server = site.node.origin().server();
+    let key = |name| format!("{}{name}", site.prefix);
+    for (name, etag, is_fetched) in [("a.dat", "1", true), ("sub/a.dat", "1", false), ("b.dat", "2", true)] {
+        let object = Object::bytes("a".repeat(300_000)).checksum(Algorithm::Crc32, &[])?;
+        server.put(&key(name), object.etag(&format!("\"{}-2\"", etag.repeat(32))));
+        server.log().clear();
+        site.download().run()?.expect_status(exit::OK)?;
+        ensure!(site.fetched().contains(name) == is_fetched, "{name}: {:?}", site.fetched());
+        server.delete(&key(name));
     }
     Ok(())
 }
