@@ -208,6 +208,14 @@ fn weights_from_another_url_replace_those_of_the_same_name_in_any_number_of_shar
 }
 
 #[test]
+fn an_update_of_one_shard_leaves_no_outdated_one_beside_it() -> anyhow::Result<()> {
+    let (mut site, new) = (Site::with_download(&checkpoint("v1", 2))?, checkpoint("v2", 2));
+    site.upload(&new);
+    site.download().option("--exclude", shard(2, 2)).run()?.expect_status(exit::OK)?;
+    site.expect(&without(&new, &[&shard(2, 2)]))
+}
+
+#[test]
 fn files_that_stay_from_an_earlier_version_are_named() -> anyhow::Result<()> {
     let mut site = Site::with_download(&checkpoint("v1", 2))?;
     site.upload(&checkpoint("v2", 2));

@@ -81,7 +81,9 @@ pub async fn lay_out(
     let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
     let shards = ShardCheck::of(config, destination, &listing);
     let start = destination.start_options(&listing, start)?;
-    let Listing { objects, excluded, is_recorded, hub } = listing;
+    let mixed = shards::mixed_shards(destination.model_dir(), &listing);
+    let Listing { objects, mut excluded, is_recorded, hub } = listing;
+    excluded.retain(|object| !mixed.contains(&object.name));
     let keep_edited = start.keep_edited || is_recorded;
     let start = StartOptions {
         excluded,

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
@@ -118,9 +118,9 @@ pub async fn check_update(
     if let Some(missing) = missing {
         return refuse(missing);
     }
-    for object in
-        listing.excluded.iter().filter(|object| gives_up_files && is_replaced(object)).take(MAX_NAMED)
-    {
+    let mixed = mixed_shards(directory, listing);
+    let stays = |object: &&Object| gives_up_files && is_replaced(object) && !mixed.contains(&object.name);
+    for object in listing.excluded.iter().filter(stays).take(MAX_NAMED) {
         tracing::warn!(
             event = "excluded_file_outdated",
             file = %object.name,
@@ -128,6 +128,22 @@ pub async fn check_update(
         );
     }
     Ok(())
+}
+
+/// The outdated shards that patterns leave out of a load which replaces others of their series. They have to go with those.
+pub(super) fn mixed_shards(model_dir: &Path, listing: &Listing) -> Names {
+    if listing.hub.is_some() || !listing.excluded.iter().any(|object| series_of(&object.name).is_some()) {
+        return Names::new();
+    }
+    let loaded = ossc_modeldir::loaded_files(model_dir).unwrap_or_default();
+    let etags: HashMap<_, _> = loaded.iter().map(|file| (&file.object().name, &file.object().etag)).collect();
+    let is_current = |object: &Object| etags.get(&object.name).map(|etag| **etag == object.etag);
+    let fetched = listing.objects.iter().filter(|object| is_current(object) != Some(true));
+    let series: BTreeSet<_> = fetched.filter_map(|object| series_of(&object.name)).collect();
+    let is_mixed = |object: &&Object| {
+        is_current(object) == Some(false) && series_of(&object.name).is_some_and(|own| series.contains(&own))
+    };
+    listing.excluded.iter().filter(is_mixed).map(|object| object.name.clone()).collect()
 }
 
 /// The same for the cache of a hub. Large uploads to a hub take several commits.

@@ -213,7 +213,8 @@ impl StateDir {
     ) -> Result<(), Error> {
         let path = self.path.join(READY_DIR).join(hash);
         let attempt = || -> io::Result<()> {
-            let temporary = format!("{hash}{TEMPORARY_SUFFIX}");
+            // Another node may write the same ready file.
+            let temporary = format!("{hash}{}{TEMPORARY_SUFFIX}", self.data_suffix);
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
             let mut out = file::open_beneath(self.ready.as_fd(), Path::new(&temporary), flags, FILE_MODE)?;
             self.access.open_up(&out)?;
@@ -244,7 +245,8 @@ impl StateDir {
     /// Removes the journal, the temporary ready file and the checksums of a comparison, which a complete file does not
     /// need.
     pub(super) fn remove_temporaries(&self, hash: &str) -> Result<(), Error> {
-        let mut suffixes = [JOURNAL_SUFFIX, TEMPORARY_SUFFIX, COMPARED_SUFFIX].iter();
+        let temporary = format!("{}{TEMPORARY_SUFFIX}", self.data_suffix);
+        let mut suffixes = [JOURNAL_SUFFIX, &temporary, COMPARED_SUFFIX].into_iter();
         suffixes.try_for_each(|suffix| self.remove_ready(&format!("{hash}{suffix}")))
     }
 
