@@ -6,12 +6,14 @@ mod abandoned_load;
 mod blob_locks;
 mod other_load;
 pub(crate) mod sudo;
+mod watchdog;
 
 use std::time::Duration;
 
 pub(crate) use self::abandoned_load::withdraw_abandoned_load;
 pub(crate) use self::blob_locks::{download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
+pub(crate) use self::watchdog::{Watchdog, watch_load};
 use ossc_config::{Config, Flags, OnChange, Process, Targets};
 use ossc_load::download::DownloadOptions;
 use ossc_load::other_users::is_loaded_by_other_user;
@@ -33,6 +35,8 @@ pub(crate) enum Strategy {
     Locks,
     /// It is that downloader, for the program with this process id.
     Downloader(u32),
+    /// It cleans up if the load for the program with this process id is killed.
+    Watchdog(u32),
     /// It downloads the model, or waits for another load, and then becomes the program.
     DownloadFirst,
     /// It becomes the program, whose files another user is loading.
@@ -114,6 +118,7 @@ impl Reader {
 pub(crate) fn choose(facts: Facts) -> Strategy {
     match facts {
         Facts { process: Process::RunDownloader(program), .. } => Strategy::Downloader(program),
+        Facts { process: Process::RunWatchdog(program), .. } => Strategy::Watchdog(program),
         Facts { process: Process::RunElevated(_), .. } => Strategy::Gate,
         // Also with privileges: a path that the client returns is a whole file then, whichever process ends first.
         Facts {
@@ -158,6 +163,7 @@ mod tests {
             (Run, P::Sudo, LockingClient, false, true, Sudo),
             (RunElevated(1), P::Sudo, Files, false, false, Gate),
             (RunDownloader(7), P::Own, LockingClient, false, false, Downloader(7)),
+            (RunWatchdog(7), P::Own, Client, false, false, Strategy::Watchdog(7)),
             (Run, P::None, LockingClient, false, false, Locks),
             (Run, P::None, LockingClient, false, true, Join),
             (Run, P::None, LockingClient, true, true, Offline),

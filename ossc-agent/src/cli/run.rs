@@ -18,7 +18,7 @@ use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
 use crate::agent::{self, Error, Outcome, RUN_TARGET, Way};
-use crate::run::{self, Facts, Privileges, Strategy, sudo};
+use crate::run::{self, Facts, Privileges, Strategy, Watchdog, sudo};
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{AccessFlags, Config, Environment, Flags, Process};
 use ossc_load::download::DownloadOptions;
@@ -61,7 +61,11 @@ impl Run {
         }
         let config = match ossc_config::resolve(&flags, &environment) {
             Ok(config) => config,
-            Err(error) if !error.is_no_model() && names_a_source(&flags, &environment) => {
+            // A file of the settings may have changed since the launcher has read it. Only the launcher starts the program.
+            Err(error)
+                if flags.process != Process::Run
+                    || !error.is_no_model() && names_a_source(&flags, &environment) =>
+            {
                 return exit::report(&error.into(), false);
             }
             Err(error) => {
@@ -117,7 +121,10 @@ impl Launch {
     fn start(&self, privileges: Privileges, advice: &str) -> Exit {
         let config = &self.config;
         let strategy = run::choose(Facts::of(config, privileges));
-        if !matches!(strategy, Strategy::Gate | Strategy::Sudo | Strategy::Downloader(_)) {
+        if !matches!(
+            strategy,
+            Strategy::Gate | Strategy::Sudo | Strategy::Downloader(_) | Strategy::Watchdog(_)
+        ) {
             if config.in_memory {
                 tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
             }
@@ -137,6 +144,10 @@ impl Launch {
             Strategy::Gate => return self.with_gate(),
             Strategy::Sudo => return self.with_sudo(),
             Strategy::Downloader(program) => return self.download_beside(program),
+            Strategy::Watchdog(program) => {
+                return run::watch_load(config, program)
+                    .map_or_else(|error| self.report(&error), |()| Exit::SUCCESS);
+            }
             Strategy::Offline => {
                 Way::Present.announce("offline; starting the program on the files that are there")
             }
@@ -148,7 +159,7 @@ impl Launch {
             }
             Strategy::DownloadFirst => {
                 Terminal::set_shared(false);
-                match run::download_or_join(config, self.options, advice) {
+                match self.watched(|| run::download_or_join(config, self.options, advice)) {
                     Ok(Outcome::Interrupted(signal)) => return end_like(ExitStatus::from_raw(signal as i32)),
                     Ok(_) => {}
                     Err(error) => return self.fail(&error),
@@ -159,9 +170,15 @@ impl Launch {
         execute(&config.command, self.log.is_none())
     }
 
+    fn watched<T>(&self, load: impl FnOnce() -> T) -> T {
+        let _watchdog = Watchdog::start(&self.config);
+        load()
+    }
+
     fn with_gate(&self) -> Exit {
         let mut has_started = false;
-        match agent::run(&self.config, agent::ListenFds::none(), self.log.clone(), &mut has_started) {
+        let load = || agent::run(&self.config, agent::ListenFds::none(), self.log.clone(), &mut has_started);
+        match self.watched(load) {
             Ok(Outcome::CommandExited(status)) => end_like(status),
             Ok(outcome) => Exit::from(outcome),
             Err(error) if has_started || self.config.process != Process::Run => self.report(&error),

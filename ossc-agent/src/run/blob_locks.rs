@@ -2,13 +2,14 @@
 //!
 //! The client takes `.locks/models--ORG--NAME/ID.lock` by flock(2) before it fetches a blob, and uses the blob if it exists
 //! afterwards (`_hf_hub_download_to_cache_dir` in its `file_download.py`). This process holds the lock of each blob until the blob
-//! is complete. If it ends earlier, the kernel releases the locks, and the client fetches the rest. A waiting client opens
+//! is complete. If it ends earlier, the locks are released, and the client fetches the rest. A waiting client opens
 //! the lock file 20 times a second, so inotify(7) names the files that it needs next.
 
 use std::collections::HashMap;
 use std::ffi::{CString, OsString};
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::parent_id;
 use std::process::{Command, Stdio};
@@ -17,6 +18,7 @@ use std::time::{Duration, Instant};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid};
 
+use super::Watchdog;
 use crate::agent::Way;
 use crate::agent::download::with_progress;
 use crate::agent::download::{StopSignals, block_on};
@@ -107,9 +109,19 @@ pub(crate) fn download_behind_locks(
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     block_on(async {
         let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let (commit, held, demands, last_wait) = Default::default();
-        let mut locks =
-            BlobLocks { cache, folder, program, stop, is_announced, commit, held, demands, last_wait };
+        let (commit, held, demands, last_wait, watchdog) = Default::default();
+        let mut locks = BlobLocks {
+            cache,
+            folder,
+            program,
+            stop,
+            is_announced,
+            commit,
+            held,
+            demands,
+            last_wait,
+            watchdog,
+        };
         let download = with_progress(config, options, &mut locks).await?;
         while download.is_complete && !locks.held.is_empty() && locks.next_demand().await.is_some() {}
         Ok(download)
@@ -130,14 +142,23 @@ struct BlobLocks<'a> {
     demands: Option<Inotify>,
     /// When a client has last tried a lock that is held.
     last_wait: Option<Instant>,
+    /// Has duplicates of all locks, once there is a file to fetch.
+    watchdog: Option<Watchdog>,
 }
 
 struct Lock {
-    _file: File,
+    file: File,
     /// Name of the model's file, until the client has asked for it.
     undemanded: Option<String>,
     /// The complete file, if the lock stays until the client asks for it. Without symbolic links, the client would copy the blob.
     unlinked: Option<Object>,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Otherwise the duplicate of the watchdog would keep it.
+        self.file.unlock().ok();
+    }
 }
 
 impl BlobLocks<'_> {
@@ -158,7 +179,7 @@ impl BlobLocks<'_> {
         if fs::symlink_metadata(&blob).is_ok_and(|blob| blob.is_file()) {
             return Ok(false);
         }
-        self.held.insert(name, Lock { _file: file, undemanded: Some(object.name.clone()), unlinked: None });
+        self.held.insert(name, Lock { file, undemanded: Some(object.name.clone()), unlinked: None });
         Ok(true)
     }
 
@@ -173,7 +194,7 @@ impl BlobLocks<'_> {
             if let Some(object) = &lock.unlinked {
                 // After an error, the client makes its copy.
                 ossc_hub_cache::link_snapshot(self.cache, &self.commit, [object]).ok();
-                return self.held.remove(&name)?.undemanded;
+                return self.held.remove(&name)?.undemanded.take();
             }
             lock.undemanded.take()
         };
@@ -206,6 +227,11 @@ impl DownloadObserver for BlobLocks<'_> {
             {
                 self.completed(&object);
             }
+        }
+        self.watchdog = if objects.is_empty() { None } else { Watchdog::start(config) };
+        if let Some((watchdog, folder)) = self.watchdog.as_ref().zip(self.folder.as_ref().ok()) {
+            watchdog.hold(folder.as_fd());
+            self.held.values().for_each(|lock| watchdog.hold(lock.file.as_fd()));
         }
         if self.is_announced {
             return Ok(());

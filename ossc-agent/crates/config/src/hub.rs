@@ -113,6 +113,12 @@ impl Config {
         self.has_online_client() && self.hub_cache.as_ref().is_some_and(takes_locks)
     }
 
+    /// Whether such a client continues the load after a kill. No agent follows then, unless it restarts itself for a changed object.
+    #[must_use]
+    pub fn is_continued_by_client(&self) -> bool {
+        self.has_online_client() && self.on_change == crate::OnChange::default()
+    }
+
     /// A variable by which the program of `run` gives its client another cache or another hub than `env` does.
     pub(super) fn variable_of_program(&self, env: &Environment) -> Option<&'static str> {
         // An offline program has no other way to the files, so the guess must not keep them from it.

@@ -22,6 +22,8 @@ pub enum Process {
     /// The agent that sudo has started for the launcher with this process id. Its standard input and output are pipes to the
     /// launcher.
     RunElevated(u32),
+    /// Cleans up if the load of the launcher with this process id is killed. Its standard input is a socket to that load.
+    RunWatchdog(u32),
 }
 
 impl Process {
@@ -32,6 +34,7 @@ impl Process {
         match given.and_then(|(role, pid)| Some((role, pid.parse().ok()?))) {
             Some(("downloader", pid)) => Self::RunDownloader(pid),
             Some(("elevated", pid)) => Self::RunElevated(pid),
+            Some(("watchdog", pid)) => Self::RunWatchdog(pid),
             _ => Self::Run,
         }
     }
@@ -49,6 +52,7 @@ impl Process {
             Self::Service | Self::Download | Self::Run => String::new(),
             Self::RunDownloader(pid) => format!("downloader:{pid}"),
             Self::RunElevated(pid) => format!("elevated:{pid}"),
+            Self::RunWatchdog(pid) => format!("watchdog:{pid}"),
         };
         (VARIABLE, value)
     }

@@ -157,6 +157,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         // `run` sends no request that its program would not send.
         config.use_hub_cache(of_engine, if flags.process.is_run() { of_engine } else { env });
     }
+    if config.is_continued_by_client() {
+        // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.
+        config.takeover_deadline = seconds(settings.takeover_deadline_sec, 0);
+    }
     if let Some(name) = config.variable_of_program(of_engine) {
         return Err(Error::SetByProgram { name });
     }

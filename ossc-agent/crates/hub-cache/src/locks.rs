@@ -4,6 +4,7 @@
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 
@@ -65,6 +66,13 @@ impl LockFolder {
             Err(error) => return Err(error),
         };
         Ok(try_lock(&file)?.then_some(file))
+    }
+}
+
+/// The descriptor that has the reservation.
+impl AsFd for LockFolder {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.handle.as_fd()
     }
 }
 

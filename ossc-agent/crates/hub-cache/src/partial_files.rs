@@ -18,7 +18,7 @@ use super::paths;
 use crate::error::Error;
 use ossc_base::{BlockIndex, ByteSize, Object};
 use ossc_config::{Config, Hub, HubCache, Process};
-use ossc_modeldir::ModelFiles;
+use ossc_modeldir::{FileRecord, ModelFiles, StartOptions};
 use ossc_sys::crc64::Crc64;
 
 const OF_HUGGINGFACE_HUB: &str = "incomplete";
@@ -133,7 +133,8 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
         free.map_or(true, |free| free >= needed.saturating_add(further))
     };
     let has_locks = matches!(config.process, Process::RunDownloader(_));
-    let deadline = (!has_locks && !is_next).then(|| Instant::now() + COPY_TIMEOUT);
+    let is_awaited = matches!(config.process, Process::Run | Process::RunElevated(_)) && !is_next;
+    let deadline = is_awaited.then(|| Instant::now() + COPY_TIMEOUT);
     let mut given = Vec::new();
     for file in incomplete.iter().filter(|file| has_room(file.ready().bytes())) {
         match write_partial(cache, file, has_locks, deadline) {
@@ -156,6 +157,39 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     Ok(staging.discard(
         records.iter().filter(|it| !it.is_complete() && (is_all_needless || is_given(it.object()))),
     )?)
+}
+
+/// [`leave_incomplete_files`] for a load whose process is gone.
+///
+/// # Errors
+/// If another load has the model directory, or its files cannot be opened or removed.
+pub fn leave_killed_load(config: &Config, is_next: bool) -> Result<(), Error> {
+    let Some(cache) = config.hub_cache.as_ref().filter(|cache| !paths::is_mounted(cache)) else {
+        return Ok(());
+    };
+    let (complete, incomplete): (Vec<_>, Vec<_>) =
+        ossc_modeldir::file_records(&cache.model_dir())?.into_iter().partition(FileRecord::is_complete);
+    let objects = |records: Vec<FileRecord>| records.iter().map(|record| record.object().clone()).collect();
+    let start = StartOptions {
+        directory: Some(super::open_model_dir(cache)?),
+        excluded: objects(complete),
+        keep_edited: true,
+        is_offline: true,
+        is_download: true,
+        is_staging: true,
+        is_sparse: true,
+        ..StartOptions::default()
+    };
+    match ModelFiles::open_with(&config.files, objects(incomplete), start) {
+        Ok(model) => {
+            super::leave(cache, Some(&model));
+            leave_incomplete_files(config, &model, is_next)
+        }
+        Err(error) => {
+            super::leave(cache, None);
+            Err(error.into())
+        }
+    }
 }
 
 /// Makes the ready blocks at the beginning of a file its partial file, unless that is longer or in use. Returns its length.

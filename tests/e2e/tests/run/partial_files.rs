@@ -6,10 +6,11 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use e2e::agent::exit;
-use oss_server::{Fault, Object, Operation, Rule, synthetic};
+use nix::sys::signal::{Signal, kill};
+use oss_server::{Entry, Fault, Object, Operation, Rule, synthetic};
 
 use super::lifetime::{BLOCK_BYTES, stall_last_byte, start_partial_load, wait_for_partial_load};
-use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load};
+use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load, wait_for_line};
 use super::{VLLM, expect_model};
 use crate::MIB;
 
@@ -102,10 +103,11 @@ fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again() -> anyhow::Resu
 
 #[test]
 fn the_client_continues_a_file_that_run_has_begun() -> anyhow::Result<()> {
-    for has_gate in [false, true] {
+    for (has_gate, signal) in [(false, Signal::SIGTERM), (true, Signal::SIGTERM), (true, Signal::SIGKILL)] {
         let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
-        let (running, stall) = start_partial_load(&machine, has_gate)?;
-        let ended = running.terminate()?;
+        let (mut running, stall) = start_partial_load(&machine, has_gate)?;
+        running.process().signal(signal)?;
+        let ended = running.wait()?;
         machine.wait_until_idle()?;
         stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
         machine.site.origin().server().log().clear();
@@ -122,16 +124,44 @@ fn the_client_continues_a_file_that_run_has_begun() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_waiting_client_continues_the_file_of_a_download_that_is_killed() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
+    let (running, stall) = start_partial_load(&machine, false)?;
+    fs::write(machine.site.scratch_dir().join("go"), "")?;
+    wait_for_line(&running, SHARDS[0])?;
+    kill(*machine.processes("downloader")?.first().context("no download runs")?, Signal::SIGKILL)?;
+    machine.wait_until_idle()?;
+    stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+    let ended = running.wait()?;
+    // Only the client asks for a range without an end.
+    let is_continued = |entry: &Entry| {
+        entry.key == SHARDS[1]
+            && entry.range_header.as_ref().is_some_and(|range| range.ends_with('-'))
+            && entry.range.as_ref().is_some_and(|range| range.start >= BLOCK_BYTES)
+    };
+    ensure!(!machine.site.origin().server().log().select(is_continued).is_empty(), "{}", ended.log_text());
+    let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count();
+    ensure!(hidden == 0 && partial_files(&machine)?.is_empty(), "incomplete files are left");
+    expect_model(&machine, &ended)
+}
+
+#[test]
 fn llama_cpp_and_run_continue_a_download_that_was_interrupted() -> anyhow::Result<()> {
+    [Signal::SIGINT, Signal::SIGKILL].into_iter().try_for_each(continue_after)
+}
+
+fn continue_after(signal: Signal) -> anyhow::Result<()> {
     let name = "m-Q8_0.gguf";
     let machine = Machine::with_weights(&[name])?;
     machine.install("llama-server", "#!/bin/sh\n")?;
     let stall = stall_last_byte(&machine, name);
     let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
     let start = start.command(["llama-server", "-hf", "org/name"]);
-    let running = start.spawn()?;
+    let mut running = start.spawn()?;
     wait_for_partial_load(&machine)?;
-    running.interrupt()?;
+    running.process().signal(signal)?;
+    running.wait()?;
+    machine.wait_until_idle()?;
     let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
     let (found, mut expected) = (fs::read(partial)?, vec![0; usize::try_from(WEIGHT_BYTES)?]);
     synthetic::fill(synthetic::seed_of(name), 0, &mut expected);
