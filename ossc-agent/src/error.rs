@@ -6,6 +6,26 @@ use std::path::PathBuf;
 
 pub(crate) use ossc_load::Error as LoadError;
 
+/// Whether a variable or an option with this name usually has a secret as its value.
+pub(crate) fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    ["token", "key", "secret", "password"].iter().any(|end| name.ends_with(end))
+}
+
+/// A word of a command line for a message: the value of a secret `NAME=VALUE` is left out.
+pub(crate) fn without_secret(word: &str) -> String {
+    let mut is_value = false;
+    let mut hide = |part: &str| {
+        let is_hidden = std::mem::replace(&mut is_value, part.starts_with('-') && is_secret_name(part));
+        match part.split_once('=') {
+            _ if is_hidden => "...".to_owned(),
+            Some((name, _)) if is_secret_name(name) => format!("{name}=..."),
+            _ => part.to_owned(),
+        }
+    };
+    word.split(' ').map(&mut hide).collect::<Vec<_>>().join(" ")
+}
+
 /// Why a run failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
@@ -50,7 +70,7 @@ pub enum Error {
     #[error(transparent)]
     Keeper(#[from] ossc_keeper::Error),
     /// The COMMAND cannot be started.
-    #[error("cannot start {program}")]
+    #[error("cannot start {}", without_secret(program))]
     Command { program: String, source: io::Error },
     /// The log file cannot be opened.
     #[error("cannot append to the log file {}", path.display())]

@@ -45,6 +45,11 @@ pub(crate) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
     }
 }
 
+/// Whether files with holes are visible, and nothing holds their readers.
+pub(super) fn shows_holes(model_dir: &Path) -> bool {
+    is_abandoned(model_dir) && has_holes(model_dir)
+}
+
 /// Whether a file has a hole, or cannot be opened, as behind a kernel lock.
 fn has_holes(model_dir: &Path) -> bool {
     let mut tree = FileTree::default();

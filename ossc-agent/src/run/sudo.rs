@@ -15,14 +15,19 @@ use std::os::fd::AsFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 
+use super::abandoned_load::{shows_holes, withdraw_abandoned_load};
 use crate::agent::{READY_LINE, has_joined_program};
-use crate::error::Error;
+use crate::error::{Error, LoadError};
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::signals::Signals;
@@ -30,6 +35,8 @@ use ossc_sys::{systemd, unix_socket};
 
 /// Longest request. Arguments and environment have at most 6 MiB together (execve(2)), and JSON takes 4 bytes for each.
 const MAX_REQUEST_BYTES: u64 = 32 << 20;
+/// Interval of looks at a load whose agent has ended before the program.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The settings of the launcher.
 #[derive(Serialize, Deserialize)]
@@ -124,23 +131,47 @@ impl ElevatedAgent {
     }
 
     /// Runs the program, and waits until it and the agent have ended.
+    ///
+    /// # Errors
+    /// If the program cannot be started, or if agent and keeper were killed, so that it may have read holes.
     pub(crate) fn run(self, config: &Config) -> Result<ExitStatus, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let program =
             config.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
-        runtime
-            .and_then(|runtime| runtime.block_on(self.supervise(config)))
-            .map_err(|source| Error::Command { program, source })
+        let is_killed = Arc::new(AtomicBool::new(false));
+        let status = runtime
+            .and_then(|runtime| runtime.block_on(self.supervise(config, &is_killed)))
+            .map_err(|source| Error::Command { program, source })?;
+        let model_dir = &config.files.model_dir;
+        if is_killed.load(Ordering::Relaxed) && shows_holes(model_dir) {
+            withdraw_abandoned_load(config)?;
+            return Err(LoadError::AbandonedLoad { model_dir: model_dir.clone() }.into());
+        }
+        Ok(status)
     }
 
-    async fn supervise(mut self, config: &Config) -> io::Result<ExitStatus> {
+    /// Sets `is_killed` if a signal ends the agent. sudo passes that end on (sudo(8), EXIT VALUE).
+    async fn supervise(mut self, config: &Config, is_killed: &Arc<AtomicBool>) -> io::Result<ExitStatus> {
         let mut pipe = self.0.stdin.take();
         // The agent reports its errors itself. The runtime waits for this task, also after an error.
-        let mut agent = tokio::task::spawn_blocking(move || self.0.wait());
+        let killed = Arc::clone(is_killed);
+        let record = move |status: &ExitStatus| killed.store(status.signal().is_some(), Ordering::Relaxed);
+        let mut agent = tokio::task::spawn_blocking(move || self.0.wait().inspect(record));
         let mut signals = Signals::listen()?;
         let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
-        let (status, is_stopped) = program.wait_forwarding(&mut signals).await;
+        let abandoned = async {
+            while !(is_killed.load(Ordering::Relaxed) && shows_holes(&config.files.model_dir)) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let (status, is_stopped) = tokio::select! {
+            ended = program.wait_forwarding(&mut signals) => ended,
+            () = abandoned => {
+                program.forward_signal(Signal::SIGKILL);
+                (program.wait().await, true)
+            }
+        };
         // The agent completes a hub's model after a program that has succeeded, and `run` fails if it cannot.
         let is_agent_decisive =
             status.success() && !is_stopped && config.is_load_optional() && !agent.is_finished();

@@ -343,6 +343,12 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
         ("-- vllm serve org/name", "ossc-agent run -- vllm serve org/name"),
         ("--from hf://org/name", "sudo ossc-agent --from hf://org/name"),
         ("run A=0 vllm bench", "ossc-agent run env A=0 vllm bench"),
+        (
+            "run HF_TOKEN=private vllm bench --api-key private",
+            "run env HF_TOKEN=... vllm bench --api-key ...",
+        ),
+        ("run hf://org/name vllm bench", "ossc-agent run --from hf://org/name vllm bench"),
+        ("run 'vllm bench --api-key private'", "ossc-agent run vllm bench --api-key ..."),
         ("download org/name", "ossc-agent download hf://org/name"),
     ] {
         let binary = Build::UnderTest.binary()?;
@@ -354,7 +360,10 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
             .env("HF_ENDPOINT", "http://127.0.0.1:9")
             .output()?;
         let text = String::from_utf8(output.stderr)?;
-        ensure!(!output.status.success() && text.contains(working), "{typed}: {text}");
+        ensure!(
+            !output.status.success() && text.contains(working) && !text.contains("private"),
+            "{typed}: {text}"
+        );
     }
     Ok(())
 }

@@ -35,6 +35,12 @@ pub enum Error {
         "the program sets {name} itself; to load its model, give ossc-agent the same value: {name}=VALUE ossc-agent run ..."
     )]
     SetByProgram { name: &'static str },
+    /// The program of `run` would not look into the cache of the load.
+    #[error(
+        "the program chooses its own folder with {name}; to load its model there: {} ...",
+        if name.contains("local") { "ossc-agent run --model-dir FOLDER" } else { "HF_HUB_CACHE=FOLDER ossc-agent run" }
+    )]
+    FolderOfProgram { name: &'static str },
     /// The name of a model of a hub, without the hub.
     #[error(
         "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}`, or \
@@ -82,7 +88,10 @@ impl Error {
     pub fn is_no_model(&self) -> bool {
         match self {
             Self::MissingUnderSudo(error) => error.is_no_model(),
-            error => matches!(error, Self::NoModel { .. } | Self::SetByProgram { .. }),
+            error => matches!(
+                error,
+                Self::NoModel { .. } | Self::SetByProgram { .. } | Self::FolderOfProgram { .. }
+            ),
         }
     }
 

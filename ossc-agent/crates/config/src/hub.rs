@@ -129,6 +129,11 @@ impl Config {
         script::changed(&self.command, names, env)
     }
 
+    /// An argument by which the program of `run` has huggingface_hub store the model outside of the cache of `env`.
+    pub(super) fn folder_of_program(&self, env: &Environment) -> Option<&'static str> {
+        self.has_locking_client().then(|| script::own_folder(&self.command, env.get("HF_HUB_CACHE")))?
+    }
+
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
     /// in their folders there. `env` names the cache, and `own_env` may forbid the agent any request.
     pub(super) fn use_hub_cache(&mut self, env: &Environment, own_env: &Environment) {

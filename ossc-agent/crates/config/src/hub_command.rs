@@ -77,7 +77,10 @@ struct Start<'a> {
 pub(super) fn find(command: &[OsString], env: &Environment) -> (Result<NamedModel, NoModel>, Weights) {
     let words: Vec<&str> = command.iter().map(|word| word.to_str().unwrap_or_default()).collect();
     let Some(start) = Start::find(&words) else {
-        let program = escape_control(file_name(words.first().unwrap_or(&"")));
+        // An assignment, or a whole command in quotes, may have a secret.
+        let word = words.first().and_then(|word| word.split('=').next()).unwrap_or_default();
+        let first = word.split(' ').next().filter(|first| !first.contains('/'));
+        let program = escape_control(first.unwrap_or_else(|| file_name(word)));
         let reason = format!("{program} is no known engine, such as `vllm serve` or llama-server");
         return (Err(NoModel { reason, is_of_hub: false }), Weights::Unknown);
     };
@@ -196,6 +199,11 @@ impl<'a> Start<'a> {
             if !hub::has_cache_of(user.unwrap_or_default(), env) {
                 return Some("runuser starts the engine with the cache of another user".to_owned());
             }
+        }
+        if let Some(option) =
+            ["--help", "-h", "--version"].into_iter().find(|option| arguments.is_given(option))
+        {
+            return Some(format!("{option} reads no weights"));
         }
         if arguments.value("--load-format") == Some("dummy") {
             return Some("--load-format dummy reads no weights".to_owned());

@@ -164,6 +164,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if let Some(name) = config.variable_of_program(of_engine) {
         return Err(Error::SetByProgram { name });
     }
+    if let Some(name) = config.folder_of_program(of_engine) {
+        return Err(Error::FolderOfProgram { name });
+    }
     if !is_download {
         choose_for_command(&mut config, weights);
     }

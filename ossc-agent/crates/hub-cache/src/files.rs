@@ -40,6 +40,8 @@ pub struct HubFiles {
     reference: Reference,
     /// The client links the blobs into the snapshot. SGLang takes the weights that it finds there for all that the repository has.
     has_only_blobs: bool,
+    /// The load is that of `run`, whose user also starts programs without ossc.
+    is_of_run: bool,
 }
 
 impl HubFiles {
@@ -73,7 +75,9 @@ impl HubFiles {
             Reference::Create
         };
         let prefix = config.key_prefix().to_owned();
-        let mut hub = Self { prefix, last_commits, reference, has_only_blobs, ..Self::new(cache, commit) };
+        let is_of_run = config.process.is_run();
+        let mut hub =
+            Self { prefix, last_commits, reference, has_only_blobs, is_of_run, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.has_online_client() {
             // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
@@ -105,6 +109,7 @@ impl HubFiles {
             last_commits,
             reference,
             has_only_blobs,
+            is_of_run: false,
         }
     }
 
@@ -287,8 +292,13 @@ impl HubFiles {
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate.
     pub fn show_all(&self, model: &ModelFiles) -> Result<(), Error> {
         self.remove_outdated(model)?;
-        if self.reference == Reference::Move && model.files().iter().any(|file| !file.is_complete()) {
-            super::reference::remember(&self.cache, &self.commit)?;
+        if model.files().iter().any(|file| !file.is_complete()) {
+            if self.reference == Reference::Move {
+                super::reference::remember(&self.cache, &self.commit)?;
+            }
+            if self.is_of_run && self.reference != Reference::Leave {
+                super::reference::remember_absence(&self.cache, &self.commit)?;
+            }
         }
         let mut files: Vec<_> = model.files().iter().collect();
         files.sort_by_key(|file| FileRole::of(&file.object().name));

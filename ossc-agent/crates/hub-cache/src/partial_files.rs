@@ -11,6 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 
 use super::folder::{Folder, path_of};
@@ -114,7 +115,8 @@ pub fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
 
 /// Leaves the incomplete files of a `run` that has ended to the hub's client: it gets their beginnings as its partial files.
 ///
-/// A file stays for the next load if it has further blocks, unless the client `is_next`, or the disk cannot hold it a second time.
+/// A file stays for the next load if most of its blocks are further ones, unless the client `is_next`, or the disk cannot hold it a second
+/// time. A file that has all blocks becomes a blob.
 ///
 /// # Errors
 /// If a file cannot be removed.
@@ -124,6 +126,12 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     else {
         return Ok(());
     };
+    let has_locks = matches!(config.process, Process::RunDownloader(_));
+    let is_awaited = matches!(config.process, Process::Run | Process::RunElevated(_)) && !is_next;
+    let deadline = is_awaited.then(|| Instant::now() + COPY_TIMEOUT);
+    if cache.hub == Hub::HuggingFace && !model.is_overtaken() {
+        place_late_files(cache, model, deadline)?;
+    }
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let needed = incomplete.iter().map(|file| file.object().size).fold(0, u64::saturating_add);
     // A client that does not continue a partial file needs the whole size beside it.
@@ -132,13 +140,12 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
             .map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
         free.map_or(true, |free| free >= needed.saturating_add(further))
     };
-    let has_locks = matches!(config.process, Process::RunDownloader(_));
-    let is_awaited = matches!(config.process, Process::Run | Process::RunElevated(_)) && !is_next;
-    let deadline = is_awaited.then(|| Instant::now() + COPY_TIMEOUT);
+    incomplete.iter().for_each(|file| free_missing_blocks(file));
     let mut given = Vec::new();
     for file in incomplete.iter().filter(|file| has_room(file.ready().bytes())) {
         match write_partial(cache, file, has_locks, deadline) {
-            Ok(length) if length >= file.ready().bytes() => given.push(&file.object().name),
+            // The client never removes the hidden file, which would be a second copy of these bytes.
+            Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(&file.object().name),
             Ok(_) => {}
             Err(error) => tracing::debug!(
                 event = "partial_file_not_written",
@@ -157,6 +164,47 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     Ok(staging.discard(
         records.iter().filter(|it| !it.is_complete() && (is_all_needless || is_given(it.object()))),
     )?)
+}
+
+/// Makes blobs of the hidden files whose last blocks have arrived while the load ended.
+fn place_late_files(cache: &HubCache, model: &ModelFiles, deadline: Option<Instant>) -> Result<(), Error> {
+    let late: Vec<_> =
+        model.files().iter().filter(|file| !file.is_visible() && file.ready().is_full()).collect();
+    for file in &late {
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) && file.hash_next_block()? {}
+        file.finalize()?;
+        if file.is_complete() {
+            model.publish(file.id())?;
+            super::place_file(cache, file)?;
+            super::unstage(cache, file)?;
+        }
+    }
+    if !late.is_empty() {
+        super::leave(cache, Some(model));
+    }
+    Ok(())
+}
+
+/// Frees the space that an agent has reserved for the blocks that a file lacks.
+fn free_missing_blocks(file: &ossc_modeldir::File) {
+    let Ok(opened) = file.open() else { return };
+    let layout = file.layout();
+    let blocks: Vec<_> = (0..layout.block_count())
+        .map(|block| (file.ready().is_ready(BlockIndex(block)), layout.range_of(BlockIndex(block))))
+        .collect();
+    for run in blocks.chunk_by(|one, next| one.0 == next.0) {
+        if let (Some((false, first)), Some((_, last))) = (run.first(), run.last()) {
+            let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+            // Some file systems have no holes.
+            fallocate(
+                &*opened,
+                flags,
+                first.start().cast_signed(),
+                (last.end() - first.start()).cast_signed(),
+            )
+            .ok();
+        }
+    }
 }
 
 /// [`leave_incomplete_files`] for a load whose process is gone.

@@ -1,6 +1,7 @@
 //! Moves a branch back to its earlier commit when an agent's update ends incomplete.
 //!
 //! An agent lets the branch name the new snapshot at once. Without this, offline programs would lose the whole model that they had.
+//! A branch that `run` has created is removed then, so that no program takes a part of the model for the whole.
 
 use std::io;
 use std::path::Path;
@@ -11,14 +12,14 @@ use super::{cached_commit, is_plain};
 use crate::error::Error;
 use ossc_config::{Hub, HubCache, is_commit};
 
-/// File with the lines branch, earlier commit and new commit, during an update.
+/// File with the lines branch, earlier commit and new commit, during an update. A new branch has an empty second line.
 const UPDATE: &str = ".ossc-update";
 
 /// The branch, its earlier commit and its new one.
 fn read(folder: &Folder) -> Option<[String; 3]> {
     let text = String::from_utf8(folder.read_bytes(UPDATE.as_ref(), 4096)?).ok()?;
     let lines: [String; 3] = text.lines().map(str::to_owned).collect::<Vec<_>>().try_into().ok()?;
-    Some(lines).filter(|[branch, earlier, _]| is_plain(branch) && is_commit(earlier))
+    Some(lines).filter(|[branch, earlier, _]| is_plain(branch) && (is_commit(earlier) || earlier.is_empty()))
 }
 
 /// Records the commit that the branch names, before it moves to `commit`.
@@ -34,6 +35,17 @@ pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<(), Error> {
     Folder::enter(cache).and_then(remember).map_err(failed(cache))
 }
 
+/// Records that the branch does not exist, if it is about to be created for `commit`.
+pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<(), Error> {
+    if cache.hub != Hub::HuggingFace || cached_commit(cache).is_some() || is_commit(&cache.revision) {
+        return Ok(());
+    }
+    let text = format!("{}\n\n{commit}\n", cache.revision);
+    Folder::enter(cache)
+        .and_then(|folder| folder.write(UPDATE.as_ref(), text.as_bytes()))
+        .map_err(failed(cache))
+}
+
 /// Keeps the branch at the commit of a load that has become complete.
 pub fn confirm_update(cache: &HubCache) -> Result<(), Error> {
     Folder::enter(cache).and_then(|folder| conclude(&folder, true)).map_err(failed(cache))
@@ -44,8 +56,12 @@ pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
     let Some([branch, earlier, new]) = read(folder) else { return Ok(()) };
     let reference = Path::new(REFS).join(branch);
     let has_snapshot = folder.find(&Path::new(SNAPSHOTS).join(&earlier)).is_ok();
-    if !is_complete && has_snapshot && folder.read(&reference).is_some_and(|named| named == new) {
-        folder.write(&reference, earlier.as_bytes())?;
+    if !is_complete && folder.read(&reference).is_some_and(|named| named == new) {
+        if earlier.is_empty() {
+            folder.remove(&reference)?;
+        } else if has_snapshot {
+            folder.write(&reference, earlier.as_bytes())?;
+        }
     }
     folder.remove(UPDATE.as_ref())
 }

@@ -40,7 +40,7 @@ pub struct Signals(Vec<(nix::sys::signal::Signal, Signal)>);
 impl Signals {
     /// Installs handlers in place of the default actions.
     pub fn listen() -> io::Result<Self> {
-        use nix::sys::signal::Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+        use nix::sys::signal::Signal::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
         for (number, is_key) in &KEYS {
             // kill(2) sends `SI_USER` (sigaction(2)).
             let record =
@@ -48,7 +48,7 @@ impl Signals {
             // SAFETY: the handler only stores an atomic value, which is async-signal-safe.
             unsafe { signal_hook_registry::register_sigaction(*number, record) }?;
         }
-        let kinds = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2].into_iter();
+        let kinds = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM].into_iter();
         let listen = |kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?));
         kinds.map(listen).collect::<io::Result<_>>().map(Self)
     }

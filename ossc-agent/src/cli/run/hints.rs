@@ -7,6 +7,7 @@ use clap::error::{ContextKind, ContextValue};
 use crate::agent::Error;
 use crate::cli::exit::{self, Exit};
 use crate::cli::message::print_message;
+use crate::error::{is_secret_name, without_secret};
 
 /// Reports a mistake in the arguments. If the first one is no subcommand, it probably is a program.
 pub(in crate::cli) fn suggest_for(error: &clap::Error, arguments: &[OsString]) -> Exit {
@@ -21,7 +22,8 @@ pub(in crate::cli) fn suggest_for(error: &clap::Error, arguments: &[OsString]) -
         return exit::of_clap(error);
     }
     print_message(format_args!(
-        "'{typed}' is no command of ossc-agent; to start it as a program: ossc-agent run {}",
+        "'{}' is no command of ossc-agent; to start it as a program: ossc-agent run {}",
+        without_secret(typed),
         shell_words(own)
     ));
     Exit::USAGE
@@ -43,7 +45,8 @@ pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsS
     }
 }
 
-/// Names the command that works if the program of `run` is an assignment, or is not in the `PATH` that sudo has set.
+/// Names the command that works if the program of `run` is an assignment, a URL or a whole command line, or is not in the `PATH` that
+/// sudo has set.
 pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString]) {
     let Error::Command { program, source } = error else { return };
     if source.kind() != std::io::ErrorKind::NotFound {
@@ -51,7 +54,14 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
     }
     let mut words = arguments.get(1..).unwrap_or_default().to_vec();
     let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
-    if program.split_once('=').is_some_and(|(name, _)| !name.contains('/')) {
+    if program.contains("://") && !program.contains(' ') {
+        words.insert(at, "--from".into());
+        words.extend((words.len() == at + 2).then(|| "PROGRAM".into()));
+        print_message(format_args!("to name the model: ossc-agent {}", shell_words(&words)));
+    } else if program.split_once(' ').is_some_and(|(first, _)| !first.contains(['/', '='])) {
+        words.splice(at..=at, program.split_whitespace().map(OsString::from));
+        print_message(format_args!("write the command without quotes: ossc-agent {}", shell_words(&words)));
+    } else if program.split_once('=').is_some_and(|(name, _)| !name.contains('/')) {
         words.insert(at, "env".into());
         print_message(format_args!("to set a variable for the program: ossc-agent {}", shell_words(&words)));
     } else if !program.contains('/') && std::env::var_os("SUDO_COMMAND").is_some() {
@@ -63,11 +73,15 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
     }
 }
 
-/// The words as a shell reads them back.
+/// The words as a shell reads them back, without secrets.
 fn shell_words(words: &[OsString]) -> String {
     let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);
-    let quote = |word: &OsString| match word.to_string_lossy() {
-        word if !word.is_empty() && word.chars().all(is_plain) => word.into_owned(),
+    let mut is_secret = false;
+    let quote = |word: &OsString| match without_secret(&word.to_string_lossy()) {
+        word if std::mem::replace(&mut is_secret, word.starts_with('-') && is_secret_name(&word)) => {
+            "...".to_owned()
+        }
+        word if !word.is_empty() && word.chars().all(is_plain) => word,
         word => format!("'{}'", word.replace('\'', r"'\''")),
     };
     words.iter().map(quote).collect::<Vec<_>>().join(" ")

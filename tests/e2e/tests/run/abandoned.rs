@@ -7,6 +7,7 @@ use e2e::agent::{AgentCommand, FILES_VISIBLE, exit};
 use nix::sys::signal::{Signal, kill};
 
 use super::machine::{Machine, SHARDS, expect_way, wait_for_line};
+use super::sudo::run_as_sudoer;
 use super::{READ_BUCKET, VLLM, expect_bucket, expect_model};
 use crate::keeper::{keepers, kill_agent};
 
@@ -72,6 +73,24 @@ fn no_program_starts_on_the_holes_of_an_abandoned_load() -> anyhow::Result<()> {
         ensure!(refused.output.is_empty() && refused.log_text().contains("--sudo"), "{}", refused.log_text());
     }
     expect_bucket(&machine, &machine.run_as_root().command(READ_BUCKET).run()?)
+}
+
+#[test]
+fn the_program_of_sudo_ends_with_an_error_if_agent_and_keeper_are_killed() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = run_as_sudoer(&machine)?.command(["sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
+    wait_for_line(&running, "started")?;
+    let mut processes = machine.processes("elevated")?;
+    processes.extend(keepers(&machine.site.model_dir())?);
+    // A stopped agent cannot start a new keeper, and a stopped keeper hides no file.
+    processes.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
+    // The keeper may be in the list twice.
+    processes.iter().for_each(|pid| kill(*pid, Signal::SIGKILL).unwrap_or_default());
+    let ended = running.wait()?;
+    ended.expect_status(exit::LOCAL)?;
+    ensure!(ended.log_text().contains("before it was complete"), "{}", ended.log_text());
+    Ok(())
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
 use e2e::events::Event;
 use e2e::eventually::eventually;
@@ -276,6 +276,25 @@ fn a_load_takes_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
     running.terminate()?;
     ensure!(taken < WEIGHT_BYTES, "{taken} bytes are reserved");
     machine.wait_until_idle()
+}
+
+#[test]
+fn a_gated_load_that_ends_early_keeps_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let server = machine.site.origin().server();
+    machine.put_object(SHARDS[1], Object::synthetic(1, BLOCK_BYTES * 1024));
+    let _stall = server.faults().add(Machine::stall(SHARDS[1]).at(0));
+    let _slow = server.faults().add(Rule::new(Fault::Drip { rate: BLOCK_BYTES }).key(SHARDS[1]));
+    let start = machine.run_as_root().arg(WITH_GATE).option("--block-size", BLOCK_BYTES.to_string());
+    let running = start.option("--connections", "2").env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    let is_sent = |entry: &Entry| entry.key == SHARDS[1] && entry.sent >= BLOCK_BYTES;
+    wait_for_line(&running, "started")?;
+    eventually(|| server.log().select(is_sent).pop().context("no block was sent"))?;
+    running.terminate()?;
+    machine.wait_until_idle()?;
+    let kept = incomplete_bytes(&machine)?;
+    ensure!(kept < BLOCK_BYTES * 512, "{kept} bytes are kept");
+    Ok(())
 }
 
 #[test]

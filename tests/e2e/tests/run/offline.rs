@@ -10,7 +10,7 @@ use oss_server::Object;
 use serde_json::{Value, json};
 
 use super::VLLM;
-use super::machine::{Machine, SHARDS, WEIGHT_BYTES, WITH_GATE};
+use super::machine::{Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_line};
 
 /// Weights in a format that the engine does not read.
 const UNREAD: &str = "pytorch_model.bin";
@@ -85,6 +85,21 @@ fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_
     machine.install("vllm", "#!/bin/sh\nexit 2\n")?;
     machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?.expect_status(2)?;
     ensure!(fs::read_to_string(reference)? == complete, "the branch names a commit without weights");
+    Ok(())
+}
+
+#[test]
+fn an_offline_program_that_is_stopped_leaves_no_branch_without_weights() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let start = machine.run_as_root().option("--from", machine.site.origin().path());
+    let running =
+        start.command(["env", "HF_HUB_OFFLINE=1", "sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
+    wait_for_line(&running, "started")?;
+    let reference = machine.model().join("refs/main");
+    ensure!(reference.exists(), "the program finds no model");
+    running.terminate()?;
+    ensure!(!reference.exists(), "the branch names a commit without weights");
     Ok(())
 }
 

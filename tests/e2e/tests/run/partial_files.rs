@@ -124,6 +124,24 @@ fn the_client_continues_a_file_that_run_has_begun() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_file_that_arrives_while_run_ends_does_not_stay_hidden() -> anyhow::Result<()> {
+    let name = "m-Q8_0.gguf";
+    let machine = Machine::with_weights(&[name])?;
+    machine.install("llama-server", "#!/bin/sh\nexec sleep 1000\n")?;
+    let stall = stall_last_byte(&machine, name);
+    let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
+    let mut running = start.command(["llama-server", "-hf", "org/name"]).spawn()?;
+    wait_for_partial_load(&machine)?;
+    running.process().signal(Signal::SIGINT)?;
+    stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+    let ended = running.wait()?;
+    let count = |folder| fs::read_dir(machine.model().join(folder)).map(Iterator::count);
+    // On a busy machine, the last block may be too late, and the blob is a partial file.
+    ensure!((count("ossc/.ossc/incoming")?, count("blobs")?) == (0, 1), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
 fn a_waiting_client_continues_the_file_of_a_download_that_is_killed() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
     let (running, stall) = start_partial_load(&machine, false)?;

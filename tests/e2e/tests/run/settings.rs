@@ -41,6 +41,28 @@ fn a_script_with_a_cache_of_its_own_gets_no_second_copy() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_program_that_names_a_folder_gets_no_second_copy() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    for name in ["cache_dir", "local_dir"] {
+        let folder = machine.home().join(name);
+        let call = format!(
+            "import huggingface_hub as hub; hub.snapshot_download('org/name', {name}='{}')",
+            folder.display()
+        );
+        let start = machine.run().option("--from", machine.site.origin().path());
+        let ended = start.command([e2e::python::interpreter()?, "-c".into(), call.into()]).run()?;
+        ended.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+        let log = ended.log_text();
+        ensure!(
+            machine.sent_weights(&[true]).is_empty() && log.contains(&format!("folder with {name}")),
+            "{log}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn the_hub_and_the_offline_mode_of_llama_cpp_hold() -> anyhow::Result<()> {
     let machine = with_llama(Config::default())?;
     let server = machine.site.origin().server();

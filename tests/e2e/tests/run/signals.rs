@@ -67,6 +67,20 @@ fn the_program_dies_with_the_process_that_was_started() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_program_handles_the_alarm_that_run_gets() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    for start in [run_as_sudoer(&machine)?, machine.run_as_root()] {
+        let script = "trap 'exit 7' ALRM; echo started; while :; do sleep 0.05; done";
+        let mut running = start.command(["sh", "-c", script]).spawn()?;
+        wait_for_line(&running, "started")?;
+        running.process().signal(Signal::SIGALRM)?;
+        running.wait()?.expect_status(7)?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
 fn an_interrupt_reaches_the_program_once_from_the_terminal_and_from_a_process() -> anyhow::Result<()> {
     let (machine, python) = (Machine::with_bucket()?, python::interpreter()?);
     let start = machine.run_as_root().wrapped_by([python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref()]);

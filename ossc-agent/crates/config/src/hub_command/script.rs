@@ -14,6 +14,8 @@ use ossc_sys::{small_file, user_path};
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The argument of huggingface_hub and transformers that forbids requests.
 pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
+/// Arguments of huggingface_hub and transformers, and options of `hf download` and the engines, that replace the cache.
+const FOLDERS: [&str; 5] = ["cache_dir", "local_dir", "--cache-dir", "--local-dir", "--download-dir"];
 
 /// Whether a word of the command, or a script that it names, sets one of these names to true.
 pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
@@ -51,6 +53,25 @@ fn has_fallback(text: &str) -> bool {
 pub(crate) fn changed<'a>(command: &[OsString], names: &[&'a str], env: &Environment) -> Option<&'a str> {
     let lines = lines(command);
     names.iter().copied().find(|name| lines.iter().any(|line| changes(line, name, env.get(name))))
+}
+
+/// The first argument or option by which the command gives its client a folder. `cache` is one that the load uses.
+pub(crate) fn own_folder(command: &[OsString], cache: Option<&str>) -> Option<&'static str> {
+    let lines = lines(command);
+    FOLDERS.into_iter().find(|name| lines.iter().any(|line| names_folder(line, name, cache)))
+}
+
+/// Takes `NAME=VALUE` in a call of Python, and `--NAME VALUE` of a shell.
+fn names_folder(line: &str, name: &str, cache: Option<&str>) -> bool {
+    let is_option = name.starts_with("--");
+    let (line, cache) = (line.trim_start(), cache.filter(|_| !name.contains("local")));
+    if is_option && line == name {
+        // The value is the next word of the command.
+        return cache.is_none();
+    }
+    let line =
+        if is_option { line.replace(&format!("{name} "), &format!("{name}=")) } else { line.to_owned() };
+    changes(&line.replace(&format!("{name}=None"), ""), name, cache)
 }
 
 /// The words of the command, and the lines of the scripts that it names.
@@ -128,6 +149,24 @@ mod tests {
             ("# DIR=/a", None, false),
         ] {
             assert_eq!(changes(line, "DIR", current), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_folder_counts_unless_it_is_the_cache_of_the_load() {
+        for (line, cache, expected) in [
+            ("load(name, cache_dir=args.cache)", None, Some("cache_dir")),
+            ("load(name, cache_dir='/a')", Some("/b"), Some("cache_dir")),
+            ("load(name, cache_dir='/a')", Some("/a"), None),
+            ("load(name, local_dir='/a')", Some("/a"), Some("local_dir")),
+            ("load(name, cache_dir=None, compile_cache_dir='/a')", None, None),
+            ("vllm serve a/b --download-dir /a", None, Some("--download-dir")),
+            ("vllm serve a/b --download-dir /a", Some("/a"), None),
+            ("--local-dir", None, Some("--local-dir")),
+            ("parser.add_argument('--cache-dir')", None, None),
+            ("# load(name, cache_dir='/a')", None, None),
+        ] {
+            assert_eq!(own_folder(&[line.into()], cache), expected, "{line}");
         }
     }
 

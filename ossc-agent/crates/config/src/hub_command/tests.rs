@@ -80,6 +80,8 @@ fn a_command_without_a_model_has_a_reason() {
         ("sglang serve --model-path a/b:Q8_0", "not the name", false),
         ("vllm serve a/b --download_dir=/models", "with --download-dir", true),
         ("vllm serve a/b --load-format dummy", "reads no weights", true),
+        ("hf download a/b --help", "--help reads no weights", true),
+        ("llama-server -hf a/b -h", "-h reads no weights", true),
         ("vllm serve a/b --revision a..b", "--revision", true),
         ("llama-server -hf a/b -m /models/b.gguf", "with -m", true),
         ("env LLAMA_CACHE=/c llama-server -hf a/b", "with LLAMA_CACHE", true),
