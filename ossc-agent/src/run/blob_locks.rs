@@ -204,6 +204,7 @@ impl BlobLocks<'_> {
 
 impl DownloadObserver for BlobLocks<'_> {
     fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), LoadError> {
+        let missing = objects.len();
         for object in std::mem::take(objects) {
             let taken = self.take(&object);
             if taken.map_err(|source| ossc_hub_cache::Error::Folder {
@@ -213,6 +214,7 @@ impl DownloadObserver for BlobLocks<'_> {
                 objects.push(object);
             }
         }
+        let is_left_to_client = objects.len() < missing;
         // Without inotify, the files arrive in their usual order.
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
         let folder = self.folder.as_ref().ok().map(LockFolder::path);
@@ -238,7 +240,9 @@ impl DownloadObserver for BlobLocks<'_> {
         }
         let (url, bytes) =
             (config.url(), objects.iter().map(|object| object.size).fold(0, u64::saturating_add));
-        if objects.is_empty() {
+        if objects.is_empty() && is_left_to_client {
+            Way::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
+        } else if objects.is_empty() {
             Way::Present.announce(format_args!("nothing to download of {url}"));
         } else {
             let size = ByteSize(bytes);

@@ -30,7 +30,7 @@ use crate::agent::{READY_LINE, has_joined_program};
 use crate::error::{Error, LoadError};
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
-use ossc_sys::signals::Signals;
+use ossc_sys::signals::{Signals, defer_interrupt};
 use ossc_sys::{systemd, unix_socket};
 
 /// Longest request. Arguments and environment have at most 6 MiB together (execve(2)), and JSON takes 4 bytes for each.
@@ -101,13 +101,10 @@ impl ElevatedAgent {
 
     fn start_through_sudo() -> Result<Self, Failure> {
         let program = std::env::current_exe()?;
-        let login = Command::new("sudo")
-            .arg("--")
-            .arg(&program)
-            .arg("elevate")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .status()?;
+        let mut login = Command::new("sudo");
+        login.arg("--").arg(&program).arg("elevate").stdin(Stdio::null()).stdout(Stdio::null());
+        // After Ctrl-C at its prompt, sudo can turn the echo on again only while this process keeps the terminal.
+        let login = defer_interrupt(|| login.status())?;
         if !login.success() {
             return Err(Failure::Exited(shell_status(login)));
         }

@@ -2,8 +2,9 @@
 //! command. Used by the event loops of `agent` and `trace`.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, raise, sigaction};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The signals of Ctrl-C and Ctrl-\, and whether the terminal has sent the last one.
@@ -18,8 +19,30 @@ pub(super) fn is_from_terminal(signal: nix::sys::signal::Signal) -> bool {
 /// Unblocks all signals for this thread and those it starts. The signal mask is inherited (signal(7)), for example from
 /// a supervisor, and an agent that SIGTERM does not reach never ends.
 pub fn unblock() -> io::Result<()> {
-    nix::sys::signal::SigSet::all().thread_unblock()?;
+    SigSet::all().thread_unblock()?;
     Ok(())
+}
+
+/// Lets SIGINT take effect only after `work`, which waits for a program that has to restore the terminal first.
+///
+/// # Errors
+/// Those of `work`, and of sigaction(2).
+pub fn defer_interrupt<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    use nix::sys::signal::Signal::SIGINT;
+    static RECEIVED: AtomicI32 = AtomicI32::new(0);
+    extern "C" fn record(number: libc::c_int) {
+        RECEIVED.store(number, Ordering::SeqCst);
+    }
+    let deferring = SigAction::new(SigHandler::Handler(record), SaFlags::SA_RESTART, SigSet::empty());
+    // SAFETY: the handler only stores an atomic value, which is async-signal-safe.
+    let earlier = unsafe { sigaction(SIGINT, &deferring) }?;
+    let result = work();
+    // SAFETY: this action was in place before.
+    unsafe { sigaction(SIGINT, &earlier) }?;
+    if RECEIVED.swap(0, Ordering::SeqCst) != 0 {
+        raise(SIGINT)?;
+    }
+    result
 }
 
 /// Lets a write beyond the limit of file sizes (`ulimit -f`) fail with EFBIG. Otherwise SIGXFSZ ends the process without a

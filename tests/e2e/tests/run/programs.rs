@@ -13,7 +13,7 @@ use e2e::{python, user};
 use oss_server::Object;
 
 use super::machine::{
-    Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
+    Machine, SHARDS, WAY_CHOSEN, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
 };
 use super::{VLLM, run_behind_locks};
 
@@ -103,6 +103,23 @@ fn a_program_that_tries_the_cache_first_finds_no_part_of_the_model() -> anyhow::
         )?;
     }
     Ok(())
+}
+
+#[test]
+fn files_that_a_client_has_begun_are_not_called_present() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    ensure!(machine.alone(&VLLM)?.status.success(), "the client has failed");
+    let blob = fs::canonicalize(snapshot(&machine)?.join(SHARDS[1]))?;
+    fs::remove_file(&blob)?;
+    let locks = machine.cache().join(".locks/models--org--name");
+    let path = locks.join(blob.file_name().unwrap_or_default()).with_extension("lock");
+    let lock = fs::File::create(&path)?;
+    lock.lock()?;
+    user::allow_writes(&path)?;
+    let running = machine.run().env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    running.wait_for(WAY_CHOSEN)?;
+    running.terminate()?.expect_event(WAY_CHOSEN, &["client has begun"])?;
+    machine.wait_until_idle()
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use anyhow::ensure;
@@ -94,6 +95,21 @@ fn a_user_whom_sudo_refuses_gets_the_download() -> anyhow::Result<()> {
     ended.expect_status(exit::OK)?;
     ended.expect_event(WAY_CHOSEN, &["download_first", "sudo"])?;
     expect_bucket(&machine, &ended)
+}
+
+#[test]
+fn an_interrupt_at_the_prompt_ends_run_after_sudo() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    // An orphan has another parent.
+    let sudo =
+        r#"kill -INT $PPID; sleep 0.3; grep -q "^PPid:.$PPID$" /proc/$$/status && touch ~/restored; exit 1"#;
+    machine.install("sudo", &format!("#!/bin/sh\n{sudo}\n"))?;
+    let start =
+        machine.run_as_root().wrapped_by([&["env", "--default-signal=INT"], &user::SETPRIV[..]].concat());
+    let ended = start.arg("--sudo").command(READ_BUCKET).run()?;
+    ensure!(ended.status.signal() == Some(Signal::SIGINT as i32), "{}\n{}", ended.status, ended.log_text());
+    ensure!(machine.home().join("restored").exists(), "run has ended before sudo");
+    Ok(())
 }
 
 #[test]
