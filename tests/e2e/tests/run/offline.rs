@@ -119,6 +119,18 @@ fn an_offline_program_starts_when_the_newest_commit_is_there() -> anyhow::Result
 }
 
 #[test]
+fn an_offline_script_of_the_path_gets_a_file_outside_the_choice() -> anyhow::Result<()> {
+    let machine = machine()?;
+    machine.put("voices/a.txt", "voice");
+    let read = "cat ~/.cache/huggingface/hub/models--*/snapshots/*/voices/a.txt";
+    machine.install("entrypoint.sh", &format!("#!/bin/sh\nexport HF_HUB_OFFLINE=1\n{read}\n"))?;
+    let ended =
+        machine.run().option("--from", machine.site.origin().path()).command(["entrypoint.sh"]).run()?;
+    ensure!(ended.output.trim() == "voice", "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
 fn verify_expects_the_files_that_a_run_has_loaded() -> anyhow::Result<()> {
     let machine = Machine::with_weights(&["m-Q4_K_M.gguf", "m-Q8_0.gguf"])?;
     machine.install("llama-server", "#!/bin/sh\n")?;

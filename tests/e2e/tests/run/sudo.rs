@@ -7,6 +7,7 @@ use std::process::Command;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, exit};
+use e2e::eventually::eventually;
 use e2e::scratch::{run, unshare_mount_namespace};
 use e2e::user;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -14,7 +15,7 @@ use nix::sys::signal::Signal;
 use oss_server::ACCESS_KEY_SECRET;
 
 use super::machine::{Machine, WAY_CHOSEN, expect_way, wait_for_line};
-use super::{READ_BUCKET, expect_bucket, expect_same_state};
+use super::{READ_BUCKET, VLLM, expect_bucket, expect_same_state};
 
 /// `run --sudo` of a user with this rule. Only the processes of this test see the rule.
 fn run_with_rule(machine: &Machine, rule: &str) -> anyhow::Result<AgentCommand> {
@@ -53,6 +54,27 @@ fn only_the_agent_is_elevated() -> anyhow::Result<()> {
     expect_bucket(&machine, &running.wait()?)?;
     machine.wait_until_idle()?;
     expect_same_state(&start, &user::SETPRIV)
+}
+
+#[test]
+fn the_downloader_and_its_watchdog_show_no_token() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+    let start = machine.run().env("MODELSCOPE_API_TOKEN", "private").option("--reader-timeout", "3600");
+    let running = start.env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    expect_way(&running, "locks")?;
+    let wiped = eventually(|| {
+        let processes = machine.processes("")?;
+        ensure!(!processes.is_empty(), "no download runs");
+        processes.iter().try_for_each(|pid| {
+            let environment = fs::read_to_string(format!("/proc/{pid}/environ"))?;
+            let has_token = |entry: &str| entry.split_once("_TOKEN=").is_some_and(|it| !it.1.is_empty());
+            ensure!(!environment.split('\0').any(has_token), "process {pid} shows a token");
+            Ok(())
+        })
+    });
+    running.terminate()?;
+    wiped.and(machine.wait_until_idle())
 }
 
 #[test]

@@ -80,7 +80,9 @@ fn lines(command: &[OsString]) -> Vec<String> {
     for (at, word) in command.iter().enumerate() {
         let text = word.to_string_lossy();
         let is_script = at == 0 && text.contains('/') || text.ends_with(".sh") || text.ends_with(".py");
-        let script = is_script.then(|| read_script(word.as_ref())).flatten().unwrap_or_default();
+        let find =
+            || if at == 0 && !text.contains('/') { read_from_path(word) } else { read_script(word.as_ref()) };
+        let script = is_script.then(find).flatten().unwrap_or_default();
         lines.extend(text.lines().chain(script.lines()).map(str::to_owned));
     }
     lines
@@ -110,6 +112,11 @@ fn changes(line: &str, name: &str, current: Option<&str>) -> bool {
         Some(is_assignment && !is_itself && current.is_none_or(|current| is_literal && !is_current(current)))
     };
     !line.trim_start().starts_with('#') && line.match_indices(name).any(|found| differs(found) == Some(true))
+}
+
+/// The script that execvp(3) finds by this name.
+fn read_from_path(name: &OsString) -> Option<String> {
+    std::env::split_paths(&std::env::var_os("PATH")?).find_map(|folder| read_script(&folder.join(name)))
 }
 
 fn read_script(path: &Path) -> Option<String> {
