@@ -161,9 +161,15 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     }
     let (staging, is_given) = (model.staging(), |object: &Object| given.contains(&&object.name));
     let records = staging.records()?;
-    Ok(staging.discard(
-        records.iter().filter(|it| !it.is_complete() && (is_all_needless || is_given(it.object()))),
-    )?)
+    let needless =
+        records.iter().filter(|it| !it.is_complete() && (is_all_needless || is_given(it.object())));
+    // Their ready files tell which files of the snapshot are stale after the next commit.
+    let snapshot = super::snapshot_dir(cache, &cache.revision);
+    let is_update =
+        |record: &&FileRecord| cache.hub == Hub::ModelScope && snapshot.join(&record.object().name).exists();
+    let (updates, others): (Vec<_>, Vec<_>) = needless.partition(is_update);
+    staging.discard_data(updates)?;
+    Ok(staging.discard(others)?)
 }
 
 /// Makes blobs of the hidden files whose last blocks have arrived while the load ended.

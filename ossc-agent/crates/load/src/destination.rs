@@ -153,6 +153,13 @@ impl Destination {
         Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
     }
 
+    /// After [`Self::finish`], leaves the incomplete files to the client of the program, if it has one. `is_next`: it starts now.
+    pub fn leave_to_client(&self, config: &Config, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
+        Ok(self
+            .target()
+            .map_or(Ok(()), |_| ossc_hub_cache::leave_incomplete_files(config, model, is_next))?)
+    }
+
     /// Makes an update final whose files are all complete. After a failure, [`Self::finish`] does it.
     pub fn confirm(&self) {
         if let Some(Err(error)) = self.target().map(ossc_hub_cache::confirm_update) {

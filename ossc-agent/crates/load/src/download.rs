@@ -342,7 +342,7 @@ impl RunningDownload {
         }
         let saved = self.load.model.persist();
         self.load.destination.finish(Some(&self.load.model));
-        ossc_hub_cache::leave_incomplete_files(config, &self.load.model, result.is_err())?;
+        self.load.destination.leave_to_client(config, &self.load.model, result.is_err())?;
         let is_complete = result?;
         saved?;
         if is_complete {

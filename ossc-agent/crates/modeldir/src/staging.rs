@@ -152,6 +152,14 @@ impl Staging {
 
     /// Removes ready files together with the hidden data files of their names, unless a visible file has the name.
     pub fn discard<'a>(&self, records: impl IntoIterator<Item = &'a FileRecord>) -> Result<(), Error> {
+        self.discard_data(records)?.iter().try_for_each(|hash| self.0.state.remove_record(hash))
+    }
+
+    /// Removes only the hidden data files. Returns the hashes of the names.
+    pub fn discard_data<'a>(
+        &self,
+        records: impl IntoIterator<Item = &'a FileRecord>,
+    ) -> Result<HashSet<String>, Error> {
         let (Directories { model, state }, mut hashes) = (&*self.0, HashSet::new());
         for FileRecord { record, .. } in records {
             if model.find(&record.name)?.is_none() {
@@ -163,7 +171,7 @@ impl Staging {
                 state.remove_data(&name)?;
             }
         }
-        hashes.iter().try_for_each(|hash| state.remove_record(hash))
+        Ok(hashes)
     }
 
     /// Lets other users read the ready files, unless a file is hidden.

@@ -74,7 +74,7 @@ impl Load<'_> {
             let saved = self.parts.model.persist();
             self.parts.destination.finish(Some(&self.parts.model));
             if shutdown == Shutdown::Process {
-                ossc_hub_cache::leave_incomplete_files(self.config, &self.parts.model, false)?;
+                self.parts.destination.leave_to_client(self.config, &self.parts.model, false)?;
             }
             saved?;
         }
