@@ -19,9 +19,9 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid};
 
 use super::Watchdog;
-use crate::agent::Way;
 use crate::agent::download::with_progress;
 use crate::agent::download::{StopSignals, block_on};
+use crate::agent::{Way, has_joined_program};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object};
@@ -80,8 +80,8 @@ fn c_strings(words: impl Iterator<Item = OsString>) -> io::Result<Vec<CString>> 
     words.map(|word| Ok(CString::new(word.into_vec())?)).collect()
 }
 
-/// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes have ended and no client waits. If another
-/// `run` downloads it, continues when that one ends.
+/// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes and the programs of
+/// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends.
 ///
 /// # Errors
 /// Those of a download, and [`ossc_modeldir::Error::Busy`] if an agent or `download` loads this model.
@@ -276,7 +276,7 @@ impl DownloadObserver for BlobLocks<'_> {
             }
             // The client of an engine in the background, or of a second server, would have to begin the file again.
             let is_awaited = self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT);
-            if !is_awaited && !has_clients(self.program) {
+            if !is_awaited && !has_clients(self.program) && !has_joined_program(&self.cache.model_dir()) {
                 return None;
             }
             if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {

@@ -122,10 +122,14 @@ pub fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
 /// If a file cannot be removed.
 pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
     let Some(cache) =
-        config.hub_cache.as_ref().filter(|cache| config.has_online_client() && !paths::is_mounted(cache))
+        config.hub_cache.as_ref().filter(|cache| config.is_load_optional() && !paths::is_mounted(cache))
     else {
         return Ok(());
     };
+    model.files().iter().filter(|file| !file.is_complete()).for_each(|file| free_missing_blocks(file));
+    if !config.has_online_client() {
+        return Ok(());
+    }
     let has_locks = matches!(config.process, Process::RunDownloader(_));
     let is_awaited = matches!(config.process, Process::Run | Process::RunElevated(_)) && !is_next;
     let deadline = is_awaited.then(|| Instant::now() + COPY_TIMEOUT);
@@ -140,7 +144,6 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
             .map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
         free.map_or(true, |free| free >= needed.saturating_add(further))
     };
-    incomplete.iter().for_each(|file| free_missing_blocks(file));
     let mut given = Vec::new();
     for file in incomplete.iter().filter(|file| has_room(file.ready().bytes())) {
         match write_partial(cache, file, has_locks, deadline) {

@@ -11,7 +11,7 @@ use e2e::events::Event;
 use e2e::eventually::eventually;
 use e2e::origin::REPOSITORY;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 use oss_server::{Entry, Fault, Object, Operation, Rule, RuleHandle};
 
 use super::machine::{
@@ -88,7 +88,7 @@ pub(super) fn start_partial_load(
 }
 
 /// Bytes of the disk that the incomplete files of a load and the partial files of the client take.
-fn incomplete_bytes(machine: &Machine) -> anyhow::Result<u64> {
+pub(super) fn incomplete_bytes(machine: &Machine) -> anyhow::Result<u64> {
     let list = |folder| fs::read_dir(machine.model().join(folder));
     let partial = list("blobs")?.flatten().filter(|file| file.path().extension().is_some());
     list("ossc/.ossc/incoming")?
@@ -212,11 +212,13 @@ fn the_load_continues_for_an_engine_that_asks_after_its_script_has_ended() -> an
 fn a_second_run_continues_the_load_when_the_first_one_ends() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (mut first, stall) = start_partial_load(&machine, false)?;
+    let downloader = *machine.processes("downloader")?.first().context("no download runs")?;
     let go = machine.site.scratch_dir().join("second");
     let start = machine.run().option("--block-size", BLOCK_BYTES.to_string()).env("WAIT_FOR", &go);
     let second = start.command(VLLM).spawn()?;
     expect_way(&second, "present")?;
     first.process().signal(Signal::SIGKILL)?;
+    kill(downloader, Signal::SIGTERM)?;
     let is_resumed =
         |line: &Event| line.name() == "partial_file_resumed" || line.line().contains(r#""resumed":1"#);
     second.log().wait_for("the blocks of the first run", TIMEOUT, is_resumed)?;
@@ -226,6 +228,24 @@ fn a_second_run_continues_the_load_when_the_first_one_ends() -> anyhow::Result<(
     let ended = second.wait()?;
     ensure!(machine.sent_weights(&[false]).is_empty(), "the client has fetched weights");
     expect_model(&machine, &ended)
+}
+
+#[test]
+fn a_download_keeps_its_locks_for_the_program_of_a_second_run() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (mut first, stall) = start_partial_load(&machine, false)?;
+    let go = machine.site.scratch_dir().join("second");
+    let second = machine.run().env("WAIT_FOR", &go).command(VLLM).spawn()?;
+    wait_for_line(&second, "started")?;
+    first.process().signal(Signal::SIGKILL)?;
+    // Longer than a download needs to notice the end of its program, and to end.
+    let ended =
+        first.log().wait_for("the end", Duration::from_secs(3), |it| it.name() == "download_interrupted");
+    stall.into_iter().rev().for_each(RuleHandle::remove);
+    fs::write(go, "")?;
+    let second = second.wait()?;
+    ensure!(ended.is_err() && machine.sent_weights(&[false]).is_empty(), "{}", first.wait()?.log_text());
+    expect_model(&machine, &second)
 }
 
 #[test]

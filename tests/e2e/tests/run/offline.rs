@@ -91,7 +91,7 @@ fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_
 #[test]
 fn an_offline_program_that_is_stopped_leaves_no_branch_without_weights() -> anyhow::Result<()> {
     let machine = machine()?;
-    let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let _stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
     let start = machine.run_as_root().option("--from", machine.site.origin().path());
     let running =
         start.command(["env", "HF_HUB_OFFLINE=1", "sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
@@ -100,6 +100,8 @@ fn an_offline_program_that_is_stopped_leaves_no_branch_without_weights() -> anyh
     ensure!(reference.exists(), "the program finds no model");
     running.terminate()?;
     ensure!(!reference.exists(), "the branch names a commit without weights");
+    let taken = super::lifetime::incomplete_bytes(&machine)?;
+    ensure!(taken < WEIGHT_BYTES, "{taken} bytes are reserved");
     Ok(())
 }
 
