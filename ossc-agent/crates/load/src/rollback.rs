@@ -2,12 +2,17 @@
 //!
 //! An agent shows a new version before it has its bytes, and keeps the replaced files hidden until then. A download needs no rollback.
 
+use std::time::{Duration, Instant};
+
 use ossc_base::{Object, error_chain};
 use ossc_config::Config;
 use ossc_modeldir::{ModelFiles, StartOptions};
 
 use super::listing::missing_files;
 use super::{Destination, Error};
+
+/// Interval of looks at the lock of the model directory.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The complete model that a directory has before a load.
 #[derive(Debug)]
@@ -46,6 +51,11 @@ impl EarlierVersion {
     fn switch_back(self) -> Result<bool, Error> {
         if !ossc_modeldir::has_earlier_files(&self.files.model_dir) {
             return Ok(false);
+        }
+        // A thread of the failed load may still have its files.
+        let deadline = Instant::now() + ossc_modeldir::LOCK_TIMEOUT;
+        while ossc_modeldir::is_locked(&self.files.model_dir) && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
         }
         let model = ModelFiles::open_with(&self.files, self.objects, StartOptions::default())?;
         let is_whole = model.files().iter().all(|file| file.is_complete());
