@@ -9,14 +9,14 @@ use std::collections::HashMap;
 use std::ffi::{CString, OsString};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, RawFd};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::process::parent_id;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid};
 
 use super::Watchdog;
 use crate::agent::download::with_progress;
@@ -35,45 +35,35 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Tells the downloader the process group of its program, which may have ended before the downloader can ask.
-const GROUP_VARIABLE: &str = "OSSC_RUN_GROUP";
+/// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
+const FIRST_DESCRIPTOR: RawFd = 10;
 
 /// This program with the same arguments, as the downloader for this process.
+///
+/// Its standard input is a pipe whose other end stays open in this process, so the program and its background processes inherit it.
 pub(crate) fn start_downloader() -> io::Result<()> {
     let (name, value) = Process::RunDownloader(std::process::id()).variable();
-    let settings = [(name, value), (GROUP_VARIABLE, getpgrp().to_string())];
     // By its path, because ps(1) shows the name of the link otherwise.
     let (program, arguments) = (std::env::current_exe()?.into_os_string(), std::env::args_os().skip(1));
     if std::process::id() == 1 {
-        let variables =
-            settings.map(|(name, value)| (name.into(), value.into())).into_iter().chain(std::env::vars_os());
+        let variables = [(name.into(), value.into())].into_iter().chain(std::env::vars_os());
         let environment = variables.map(|(name, value)| [name, value].join("=".as_ref()));
         let arguments = c_strings([program].into_iter().chain(arguments))?;
         return ossc_sys::spawn::spawn_detached_from_init(&arguments, &c_strings(environment)?);
     }
+    let (reader, writer) = io::pipe()?;
     let mut command = Command::new(program);
-    command.args(arguments).envs(settings).stdin(Stdio::null()).stdout(Stdio::null());
-    ossc_sys::spawn::spawn_detached(&mut command)
+    command.args(arguments).env(name, value).stdin(reader).stdout(Stdio::null());
+    ossc_sys::spawn::spawn_detached(&mut command)?;
+    fcntl(writer, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
+    Ok(())
 }
 
 /// Whether the program is alive, or a process that it has left in the background, as a start script does.
-///
-/// Such a process is in the program's group, and was adopted by the parent of this process. If that parent is the shell of the session, as
-/// in a container, they cannot be told from the other programs of a pipeline.
 fn has_clients(program: u32) -> bool {
-    let has_orphans = || {
-        let group = Pid::from_raw(Environment::from_process().get(GROUP_VARIABLE)?.parse().ok()?);
-        let is_orphan = |id: &u32| {
-            let pid = Pid::from_raw(id.cast_signed());
-            pid != group
-                && getpgid(Some(pid)) == Ok(group)
-                && procfs::parent_pid(*id).is_ok_and(|parent| parent == parent_id())
-                && getsid(Some(pid)) != getsid(Some(getppid()))
-                && procfs::is_alive(*id)
-        };
-        Some(procfs::process_ids().ok()?.iter().any(is_orphan))
-    };
-    procfs::is_alive(program) || has_orphans() == Some(true)
+    let input = io::stdin();
+    procfs::is_alive(program)
+        || poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
 }
 
 fn c_strings(words: impl Iterator<Item = OsString>) -> io::Result<Vec<CString>> {

@@ -186,7 +186,7 @@ fn the_load_continues_for_an_engine_that_asks_after_its_script_has_ended() -> an
         let start = if has_gate { run_as_sudoer(&machine)?.arg(WITH_GATE) } else { machine.run() };
         let start = start.option("--from", machine.site.origin().path()).option("--reader-timeout", "3600");
         let mut running =
-            start.env("WAIT_FOR", &go).command(["sh", "-c", "vllm serve org/name &"]).spawn()?;
+            start.env("WAIT_FOR", &go).command(["sh", "-c", "setsid vllm serve org/name &"]).spawn()?;
         let mut load = || {
             if has_gate {
                 running.wait_for("command_exited")?;
