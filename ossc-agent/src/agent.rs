@@ -197,9 +197,6 @@ fn load(
         .on_thread_start(|| privileges::retain_capabilities(privileges::AGENT))
         .build()
         .map_err(ossc_sys::Error::context("start the event loop"))?;
-    // A service goes on trying, and the readers of a takeover have the new version open.
-    let is_download = config.exit_when_complete && !is_takeover;
-    let earlier = is_download.then(|| ossc_load::EarlierVersion::find(config, destination)).flatten();
     let rotation = LogRotation::open(config, log)?;
     let spans = config.otlp_endpoint.as_ref().map(TraceExporter::start).transpose();
     let spans = spans.map_err(ossc_sys::Error::context("start the thread that sends trace spans"))?;
@@ -225,11 +222,6 @@ fn load(
     }
     if !*is_visible && !is_takeover {
         destination.finish(None);
-    }
-    if let (Err(Error::Load(ossc_load::Error::Missing { .. })), Some(earlier)) = (&end, earlier) {
-        // Its tasks have the lock of the model directory.
-        drop(runtime);
-        earlier.restore();
     }
     match end? {
         load::LoadEnd::Finished { outcome, is_model_unneeded } => Ok((outcome, is_model_unneeded)),

@@ -26,6 +26,9 @@ pub(super) async fn find_objects(
     is_takeover: bool,
 ) -> Result<Listing, Error> {
     if config.offline {
+        if !is_takeover {
+            destination.roll_back_abandoned(config);
+        }
         // The layout detects which files are complete.
         return Ok(recorded_listing(config, destination)?);
     }

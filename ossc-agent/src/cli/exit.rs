@@ -132,6 +132,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         | Error::OfOtherUser { .. }
         | Error::Overtaken { .. }
         | Error::NothingRecorded { .. }
+        | Error::MissingOffline { .. }
         | Error::TooManyFiles { .. }
         | Error::HubCache(_) => 4,
         Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,

@@ -149,7 +149,10 @@ impl Launch {
                     .map_or_else(|error| self.report(&error), |()| Exit::SUCCESS);
             }
             Strategy::Offline => {
-                Way::Present.announce("offline; starting the program on the files that are there")
+                if let Err(error) = ossc_load::Destination::of(config).check_offline(config) {
+                    return self.report(&error.into());
+                }
+                Way::Present.announce("offline; starting the program on the files that are there");
             }
             Strategy::Join => Way::announce_other_load(&config.url()),
             Strategy::Locks => {

@@ -3,6 +3,7 @@
 mod directories;
 mod failures;
 mod reuse;
+mod rollback;
 mod sequences;
 
 use std::collections::{BTreeMap, BTreeSet};

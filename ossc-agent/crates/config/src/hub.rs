@@ -134,21 +134,27 @@ impl Config {
         self.has_locking_client().then(|| script::own_folder(&self.command, env.get("HF_HUB_CACHE")))?
     }
 
+    /// The cache in which the clients of the model's hub would have it.
+    pub(super) fn find_hub_cache(&self, env: &Environment) -> Option<HubCache> {
+        let source = self.sources.first()?;
+        let (clients, home) = (source.kind.hub?, home_dir(env, !self.command.is_empty()));
+        let folder = (clients.folder)(&source.bucket, env, home.as_deref())?;
+        let hub = if *source.kind == MODELSCOPE { Hub::ModelScope } else { Hub::HuggingFace };
+        let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
+        Some(HubCache::new(hub, folder, revision))
+    }
+
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
     /// in their folders there. `env` names the cache, and `own_env` may forbid the agent any request.
     pub(super) fn use_hub_cache(&mut self, env: &Environment, own_env: &Environment) {
-        let Some((Some(clients), source)) = self.sources.first_mut().map(|source| (source.kind.hub, source))
-        else {
+        let (Some(found), Some(source)) = (self.find_hub_cache(env), self.sources.first_mut()) else {
             return;
         };
-        let home = home_dir(env, !self.command.is_empty());
-        let Some(folder) = (clients.folder)(&source.bucket, env, home.as_deref()) else { return };
-        let hub = if *source.kind == MODELSCOPE { Hub::ModelScope } else { Hub::HuggingFace };
-        let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
+        let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
         let has_user_umask = matches!(self.process, Process::RunElevated(_));
         let is_for_llama_cpp =
             self.command.iter().any(|word| LLAMA_OPTIONS.iter().any(|option| word == option));
-        let has_no_symlinks = hub == Hub::HuggingFace
+        let has_no_symlinks = found.hub == Hub::HuggingFace
             && !is_for_llama_cpp
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
         let cache = HubCache {
@@ -156,14 +162,14 @@ impl Config {
             is_for_llama_cpp,
             has_no_symlinks,
             caller: own_env.sudo_caller(),
-            ..HubCache::new(hub, folder, revision)
+            ..found
         };
         self.files.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
-        self.offline |= clients.offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
+        self.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
         self.has_local_files_only = script::reads_only_local_files(&self.command);
         // Programs of `run` often try the cache with that argument before they ask the hub.
-        self.is_command_offline = script::sets_any(&self.command, clients.offline_variables)
+        self.is_command_offline = script::sets_any(&self.command, offline_variables)
             || !self.process.is_run() && script::sets_any(&self.command, &[script::LOCAL_FILES_ONLY]);
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');

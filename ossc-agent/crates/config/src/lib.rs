@@ -91,6 +91,8 @@ pub struct Config {
     pub volume: Option<Volume>,
     /// Model directories in which the CSI driver has other versions from the same source.
     pub other_copies: Vec<PathBuf>,
+    /// For a model directory: the model's folder in the cache of its hub's clients, whose equal files are copied.
+    pub cached_copy: Option<HubCache>,
     /// Keep files that were edited after they were loaded, if the bucket still has the same version; else they are renamed.
     pub keep_edited: bool,
     /// Keep the model on a tmpfs, which the agent mounts at the model directory if there is none.

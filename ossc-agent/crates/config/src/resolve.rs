@@ -96,6 +96,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             block_size: block_size(settings.block_size)?,
         },
         hub_cache: None,
+        cached_copy: None,
         named_by: named.as_ref().map(|named| named.argument.clone()),
         weights: None,
         is_command_offline: false,
@@ -156,6 +157,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if is_for_engine || is_download && flags.model_dir.is_none() {
         // `run` sends no request that its program would not send.
         config.use_hub_cache(of_engine, if flags.process.is_run() { of_engine } else { env });
+    } else if config.volume.is_none() {
+        config.cached_copy = config.find_hub_cache(env);
     }
     if config.is_continued_by_client() {
         // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.

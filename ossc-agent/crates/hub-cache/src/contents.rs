@@ -13,9 +13,9 @@ use nix::fcntl::OFlag;
 use super::folder::{Folder, path_of};
 use super::index::{self, Index};
 use super::paths::{self, is_mounted, loaded_commit};
-use ossc_base::{Algorithm, Object};
+use ossc_base::{Algorithm, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
-use ossc_modeldir::{Condition, FileRecord};
+use ossc_modeldir::{Condition, FileRecord, ModelFiles};
 use ossc_sys::user_path;
 
 /// The files of one commit in a cache.
@@ -89,21 +89,12 @@ impl<'a> Contents<'a> {
             was_loaded(object.name.as_ref()) && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
         };
         let is_indexed = last_commit.is_some() && self.index.get(&object.name) == last_commit;
-        // Only a load gives such a file a ready file again, without which it would stay when the hub drops it.
-        let is_update_taken_back = || {
-            let is_other = |record: &&FileRecord| {
-                record.object().name == object.name && record.object().etag != object.etag
-            };
-            self.records()
-                .find(is_other)
-                .is_some_and(|it| !it.is_complete() || loaded_commit(self.cache).is_none())
-        };
         // ModelScope's snapshot of a branch may have the file of an earlier commit.
         self.cache.hub == Hub::HuggingFace
             || condition.is_some()
             || is_indexed
             || is_replaced()
-            || !is_update_taken_back() && self.has_digest(object)
+            || self.has_digest(object)
     }
 
     fn has_digest(&self, object: &Object) -> bool {
@@ -154,6 +145,27 @@ pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
         })
     };
     link().is_some()
+}
+
+/// Fills the new files of a model directory from the equal ones in the cache of their hub's clients.
+pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
+    let staging = fs::canonicalize(cache.model_dir()).ok();
+    for file in model.files().iter().filter(|file| file.lacks_bytes()) {
+        let object = Object { name: file.object().key.clone(), ..file.object().clone() };
+        let copy = || {
+            let found = locate(cache, &cache.revision, &object)?;
+            found.metadata().ok().filter(|about| about.len() == object.size)?;
+            // Opening a file that is being loaded would wait for a gate.
+            let from = fs::read_link(path_of(&found))
+                .ok()
+                .filter(|real| !staging.iter().any(|it| real.starts_with(it)))?;
+            file.fill_from(File::open(path_of(&found)).ok()?).ok()?.then_some(from)
+        };
+        if let Some(from) = copy() {
+            let (file, bytes) = (&file.object().name, ByteSize(object.size));
+            tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an equal file of this machine");
+        }
+    }
 }
 
 /// The path by which the client finds the file of an object.

@@ -4,14 +4,15 @@
 //! `listing` calls this, and `verify`, `download` and the doctor as well.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::stale_files::find_stale;
+use super::previous_snapshot::Update;
+use super::stale_files::LoadedFiles;
 use super::{Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
@@ -32,9 +33,7 @@ pub struct HubFiles {
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
     /// Files of earlier loads that the hub has dropped. They go with the version that they belong to.
-    stale: Vec<Object>,
-    /// The beginning of all keys that the hub was asked for.
-    prefix: String,
+    stale: BTreeSet<String>,
     /// The commit that changed each file last, if the client keeps an index of these.
     last_commits: Index,
     reference: Reference,
@@ -74,10 +73,8 @@ impl HubFiles {
         } else {
             Reference::Create
         };
-        let prefix = config.key_prefix().to_owned();
         let is_of_run = config.process.is_run();
-        let mut hub =
-            Self { prefix, last_commits, reference, has_only_blobs, is_of_run, ..Self::new(cache, commit) };
+        let mut hub = Self { last_commits, reference, has_only_blobs, is_of_run, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.has_online_client() {
             // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
@@ -95,8 +92,7 @@ impl HubFiles {
 
     /// A commit of which nothing is known yet.
     pub fn new(cache: &HubCache, commit: String) -> Self {
-        let (downloaded, duplicates, linked, stale, prefix, last_commits, has_only_blobs) =
-            Default::default();
+        let (downloaded, duplicates, linked, stale, last_commits, has_only_blobs) = Default::default();
         let (cache, reference) = (cache.clone(), Reference::Move);
         Self {
             cache,
@@ -105,7 +101,6 @@ impl HubFiles {
             duplicates,
             linked,
             stale,
-            prefix,
             last_commits,
             reference,
             has_only_blobs,
@@ -122,6 +117,9 @@ impl HubFiles {
     ) -> Option<(Self, bool)> {
         let (has_records, mut hub) = (!objects.is_empty(), Self::new(cache, super::cached_commit(cache)?));
         hub.leave_out_downloaded(objects, excluded);
+        if Update::read(cache).is_some() {
+            return Some((hub, false));
+        }
         let loaded = super::loaded_commit(cache);
         let is_described = has_records && loaded.as_ref() == Some(&hub.commit);
         (loaded.is_some() || objects.is_empty()).then_some((hub, is_described))
@@ -208,15 +206,8 @@ impl HubFiles {
         is_listed: bool,
         wanted: impl Fn(Condition) -> bool,
     ) -> Result<bool, Error> {
-        if is_listed {
-            let stale = find_stale(&self.cache, &self.commit, &self.prefix, objects.iter().chain(&*excluded));
-            if objects.is_empty() && !stale.is_empty() && super::is_free(&self.cache) {
-                self.remove_from_snapshot(stale.iter().map(|object| object.name.as_str()).collect())?;
-            } else {
-                // So their ready files outlast an interruption.
-                excluded.extend(stale.iter().cloned());
-                self.stale = stale;
-            }
+        if is_listed && self.cache.hub == Hub::ModelScope {
+            self.prepare_snapshot(objects, excluded)?;
         }
         let others = is_listed.then_some([&objects[..], &excluded[..]]);
         let listed =
@@ -228,6 +219,30 @@ impl HubFiles {
             objects.extend(self.linked.iter().cloned());
         }
         Ok(linked.is_some())
+    }
+
+    /// Records what an update of ModelScope's snapshot needs later. If no file is missing, removes the stale ones.
+    fn prepare_snapshot(&mut self, missing: &[Object], excluded: &[Object]) -> Result<(), Error> {
+        let (cache, loaded) = (&self.cache, LoadedFiles::read(&self.cache));
+        self.stale = loaded.stale(missing.iter().chain(excluded));
+        if missing.is_empty() {
+            return self.remove_from_snapshot(&in_order_of_removal(self.stale.iter()));
+        }
+        let is_whole = || {
+            let records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
+            records.is_empty()
+                || super::loaded_commit(cache).is_some() && records.iter().all(|it| it.is_complete())
+        };
+        let is_resumed = Update::read(cache).is_some();
+        if !is_resumed
+            && self.reference == Reference::Move
+            && !super::is_mounted(cache)
+            && self.replaces_version(missing, excluded)
+            && is_whole()
+        {
+            Update::begin(cache)?;
+        }
+        loaded.add(missing.iter().chain(&self.downloaded), is_resumed)
     }
 
     /// Opens the files that the cache has. Returns them with their names and sizes.
@@ -248,14 +263,19 @@ impl HubFiles {
         super::withdraw(&self.cache, &self.commit, &objects_of(model))
     }
 
+    /// Whether the snapshot still has files that the hub has dropped.
+    pub fn has_stale_files(&self) -> bool {
+        self.stale.iter().any(|name| self.snapshot_dir().join(name).exists())
+    }
+
     /// Whether programs find another version under the revision than that of this listing.
     pub fn replaces_version(&self, objects: &[Object], excluded: &[Object]) -> bool {
-        let Self { cache, commit, prefix, .. } = self;
+        let Self { cache, commit, .. } = self;
         super::cached_commit(cache).is_some_and(|cached| match cache.hub {
             Hub::HuggingFace => cached != *commit,
             Hub::ModelScope => {
                 objects.iter().any(|object| self.snapshot_dir().join(&object.name).exists())
-                    || !find_stale(cache, commit, prefix, objects.iter().chain(excluded)).is_empty()
+                    || !LoadedFiles::read(cache).stale(objects.iter().chain(excluded)).is_empty()
             }
         })
     }
@@ -268,31 +288,31 @@ impl HubFiles {
             self.cache.hub == Hub::ModelScope
                 && snapshot.join(&file.object().name).metadata().is_ok_and(is_other)
         };
-        let replaced = model.files().iter().filter(is_replaced).map(|file| file.object());
-        replaced.chain(&self.stale).map(|object| object.name.as_str()).collect()
+        let replaced = model.files().iter().filter(is_replaced).map(|file| &file.object().name);
+        in_order_of_removal(replaced.chain(&self.stale))
     }
 
     /// Removes these files.
     pub fn remove_outdated(&self, model: &ModelFiles) -> Result<(), Error> {
-        self.remove_from_snapshot(self.outdated(model))?;
-        if !self.stale.is_empty() {
-            let stale: HashSet<&String> = self.stale.iter().map(|object| &object.name).collect();
-            let staging = model.staging();
-            staging
-                .discard(staging.records()?.iter().filter(|record| stale.contains(&record.object().name)))?;
-        }
-        Ok(())
+        self.remove_from_snapshot(&self.outdated(model))
     }
 
-    fn remove_from_snapshot(&self, mut names: Vec<&str>) -> Result<(), Error> {
-        names.sort_by_key(|name| Reverse(FileRole::of(name)));
-        if names.is_empty() { Ok(()) } else { super::remove_from_snapshot(&self.cache, &self.commit, &names) }
+    fn remove_from_snapshot(&self, names: &[&str]) -> Result<(), Error> {
+        if names.is_empty() { Ok(()) } else { super::remove_from_snapshot(&self.cache, &self.commit, names) }
     }
 
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate.
     pub fn show_all(&self, model: &ModelFiles) -> Result<(), Error> {
-        self.remove_outdated(model)?;
-        if model.files().iter().any(|file| !file.is_complete()) {
+        let is_complete = model.files().iter().all(|file| file.is_complete());
+        // The client of `run` continues an update file by file.
+        match Update::read(&self.cache).filter(|_| !is_complete && self.reference == Reference::Move) {
+            Some(update) => {
+                let names: Vec<_> = model.files().iter().map(|file| file.object().name.as_str()).collect();
+                update.save(&self.cache, &self.outdated(model), &names)?;
+            }
+            None => self.remove_outdated(model)?,
+        }
+        if !is_complete {
             if self.reference == Reference::Move {
                 super::reference::remember(&self.cache, &self.commit)?;
             }
@@ -359,6 +379,9 @@ impl HubFiles {
         let update = || {
             super::add_to_index(cache, all().filter_map(entry))?;
             super::set_commit(cache, commit, self.reference)?;
+            if cache.hub == Hub::ModelScope && loaded.iter().all(|file| file.is_complete()) {
+                super::confirm_update(cache)?;
+            }
             super::tidy(cache)
         };
         match update() {
@@ -380,6 +403,12 @@ impl HubFiles {
         );
         Ok(())
     }
+}
+
+fn in_order_of_removal<'a>(names: impl Iterator<Item = &'a String>) -> Vec<&'a str> {
+    let mut names: Vec<_> = names.map(String::as_str).collect();
+    names.sort_by_key(|name| Reverse(FileRole::of(name)));
+    names
 }
 
 /// The objects of a load.

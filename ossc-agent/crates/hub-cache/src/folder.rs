@@ -13,7 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, RenameFlags, ResolveFlag, openat2, renameat2};
 use nix::sys::stat::Mode;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, linkat};
@@ -110,19 +110,34 @@ impl Folder {
     pub(super) fn child(&self, below: &Path) -> io::Result<Self> {
         let mut folder = Self { file: self.file.try_clone()?, ..*self };
         for part in below.components().filter(|part| matches!(part, Component::Normal(_))) {
-            let created = fs::create_dir(folder.path().join(part));
+            let created = folder.create_folder(part.as_ref());
             let child = match (folder.find(part.as_ref()), &created) {
                 (Err(error), Err(_)) if error.kind() == io::ErrorKind::NotFound => {
                     return created.and(Err(error));
                 }
                 (child, _) => child?,
             };
-            if created.is_ok() && is_privileged() {
-                folder.give(&child.file, folder.added_bits(FOLDER_MODE, 0o070)?)?;
-            }
             folder = child;
         }
         Ok(folder)
+    }
+
+    /// Creates a folder in this one. Root gives it to its user before it has its name, so that no kill locks the user out.
+    fn create_folder(&self, name: &Path) -> io::Result<()> {
+        if !is_privileged() || self.entry(name).is_ok() {
+            return fs::create_dir(self.path().join(name));
+        }
+        let temporary = PathBuf::from(temporary_name() + ".folder");
+        let (from, to) = (self.path().join(&temporary), self.path().join(name));
+        fs::create_dir(&from)?;
+        let given =
+            self.find(&temporary).and_then(|new| self.give(&new.file, self.added_bits(FOLDER_MODE, 0o070)?));
+        let rename = |()| match renameat2(AT_FDCWD, &from, AT_FDCWD, &to, RenameFlags::RENAME_NOREPLACE) {
+            // NFS and others only rename without flags.
+            Err(Errno::EINVAL) => fs::rename(&from, &to),
+            renamed => Ok(renamed?),
+        };
+        given.and_then(rename).inspect_err(|_| _ = fs::remove_dir(&from))
     }
 
     /// The folder that has the entry `name`, and the path of this entry as long as that folder is open.

@@ -17,6 +17,7 @@ mod locks;
 mod partial_files;
 mod paths;
 mod placement;
+mod previous_snapshot;
 mod reference;
 mod stale_files;
 
@@ -29,7 +30,7 @@ use std::time::Duration;
 use nix::unistd::{AccessFlags, eaccess};
 
 use self::contents::shared_blobs;
-pub use self::contents::{Contents, link_from_other_repository, path};
+pub use self::contents::{Contents, copy_cached_files, link_from_other_repository, path};
 pub use self::error::Error;
 pub use self::files::HubFiles;
 use self::folder::Folder;
@@ -45,6 +46,7 @@ use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
 pub use self::placement::{leave, place_file, take_back, unstage};
+pub use self::previous_snapshot::{has_previous_snapshot, roll_back_snapshot};
 pub use self::reference::confirm_update;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
@@ -146,7 +148,12 @@ fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Er
     let new: HashMap<PathBuf, PathBuf> = objects.iter().filter_map(entries).collect();
     let withdraw = || {
         let folder = Folder::enter(cache)?;
-        folder.remove(LOADED.as_ref())?;
+        // The ready files describe this commit from here on. A branch that names another one has all that it had.
+        if cached_commit(cache).is_some_and(|named| named != commit) {
+            folder.write(LOADED.as_ref(), commit.as_bytes())?;
+        } else {
+            folder.remove(LOADED.as_ref())?;
+        }
         // `hf cache rm` removes a model by its snapshots, also one without a complete file. A client that is given the commit
         // would take the empty snapshot for the model.
         if !is_commit(&cache.revision) {
@@ -160,10 +167,13 @@ fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Er
     withdraw().map_err(failed(cache))
 }
 
-/// Removes files from the snapshot of a commit, in this order.
+/// Removes files from the snapshot of a commit, in this order. No rollback is possible afterwards.
 fn remove_from_snapshot(cache: &HubCache, commit: &str, names: &[&str]) -> Result<(), Error> {
     let snapshot = paths::snapshot(cache, commit);
-    let remove = |folder: Folder| names.iter().try_for_each(|name| folder.remove(&snapshot.join(name)));
+    let remove = |folder: Folder| {
+        previous_snapshot::remove(&folder)?;
+        names.iter().try_for_each(|name| folder.remove(&snapshot.join(name)))
+    };
     Folder::enter(cache).and_then(remove).map_err(failed(cache))
 }
 

@@ -165,16 +165,13 @@ pub(crate) fn prepare(
         lists.into_iter().flatten().map(|object| (object.name.as_str(), object)).collect()
     }
     let (cached, duplicates) = (versions([listed.cached]), versions([listed.duplicates]));
-    let (others, missing) =
-        (listed.others.map(versions), versions(listed.others.map(|[missing, _]| missing)));
+    let others = listed.others.map(versions);
     let is_in = |objects: &HashMap<&str, &Object>, record: &FileRecord| {
         objects.get(record.object().name.as_str()).is_some_and(|listed| listed.etag == record.object().etag)
     };
     let is_needless = |record: &FileRecord| match &others {
         _ if is_in(&cached, record) => !record.is_complete(),
         _ if is_in(&duplicates, record) => true,
-        // Until the layout replaces it, the ready file tells that a load has made the file in the snapshot.
-        _ if cache.hub == Hub::ModelScope && missing.contains_key(record.object().name.as_str()) => false,
         others => others.as_ref().is_some_and(|others| !is_in(others, record)),
     };
     // overlayfs copies a file of a lower layer when it gets a hard link.

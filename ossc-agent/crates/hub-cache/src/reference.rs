@@ -46,9 +46,11 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<(), Err
         .map_err(failed(cache))
 }
 
-/// Keeps the branch at the commit of a load that has become complete.
+/// Keeps the version of a load that has become complete.
 pub fn confirm_update(cache: &HubCache) -> Result<(), Error> {
-    Folder::enter(cache).and_then(|folder| conclude(&folder, true)).map_err(failed(cache))
+    Folder::enter(cache)
+        .and_then(|folder| conclude(&folder, true).and(super::previous_snapshot::remove(&folder)))
+        .map_err(failed(cache))
 }
 
 /// Ends a recorded update. Unless it is complete, or a client has moved the branch since, the branch names its earlier commit again.

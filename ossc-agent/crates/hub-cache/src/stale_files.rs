@@ -1,48 +1,118 @@
 //! Finds the files in a snapshot of ModelScope that the hub has dropped.
 //!
 //! ModelScope has one snapshot for all commits of a branch. transformers prefers a stale `model.safetensors` there to the shards of a
-//! later commit.
+//! later commit. A ready file describes only the last version of its name, so a list has all files that loads may have put there.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::fs::File;
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::contents::{Contents, locate};
-use super::paths::loaded_commit;
+use serde::{Deserialize, Serialize};
+
+use super::folder::Folder;
+use super::paths::{self, failed};
+use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord};
 
-/// The objects below `prefix` whose files a load has put into the snapshot, and whose names are not `listed`. Edited files are not among
-/// them.
-pub(crate) fn find_stale<'a>(
-    cache: &HubCache,
-    commit: &str,
-    prefix: &str,
-    listed: impl Iterator<Item = &'a Object>,
-) -> Vec<Object> {
-    if cache.hub != Hub::ModelScope {
-        return Vec::new();
+/// The list, in the folder of the model.
+const LIST: &str = ".ossc-files";
+/// ModelScope lists at most 3,000 files, and a cache has a few revisions.
+const MAX_LIST_BYTES: u64 = 64 << 20;
+
+/// A file as a load leaves it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct LoadedFile {
+    /// Below the folder of the model.
+    path: PathBuf,
+    size: u64,
+    /// Seconds since 1970.
+    modified: u64,
+}
+
+/// The files that loads have put into the snapshots of a cache, or were about to.
+pub(crate) struct LoadedFiles<'a> {
+    cache: &'a HubCache,
+    files: BTreeSet<LoadedFile>,
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+impl<'a> LoadedFiles<'a> {
+    /// Reads the list, and adds what the ready files know: the caches of releases have no list. Empty for Hugging Face.
+    pub(crate) fn read(cache: &'a HubCache) -> Self {
+        let mut loaded = Self { cache, files: BTreeSet::new() };
+        let Some(folder) = Folder::open(&cache.folder).ok().filter(|_| cache.hub == Hub::ModelScope) else {
+            return loaded;
+        };
+        let stored = folder.read_bytes(LIST.as_ref(), MAX_LIST_BYTES);
+        loaded.files = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        let of_record = |record: &FileRecord| {
+            let file = loaded.of(record.object());
+            let found = super::contents::locate(cache, &cache.revision, record.object())?;
+            match record.condition_of(&found) {
+                // A copy of the cache has other inodes.
+                Condition::Edited | Condition::Unknown => Some(file),
+                _ => Some(LoadedFile { modified: seconds(found.metadata().ok()?.modified().ok()?), ..file }),
+            }
+        };
+        let records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
+        let recorded: Vec<_> = records.iter().filter_map(of_record).collect();
+        loaded.files.extend(recorded);
+        loaded
     }
-    let listed: HashSet<&str> = listed.map(|object| object.name.as_str()).collect();
-    let was_interrupted = loaded_commit(cache).is_none();
-    let is_stale = |record: &&FileRecord| {
-        let object = record.object();
-        let is_dropped = object.key.starts_with(prefix) && !listed.contains(object.name.as_str());
-        is_dropped
-            && locate(cache, commit, object).is_some_and(|file| match record.condition_of(&file) {
-                Condition::Edited => false,
-                // An interrupted update was about to replace the file, or the cache is a copy.
-                Condition::Unknown => was_interrupted || !record.is_complete() || is_unedited(&file, object),
-                _ => true,
-            })
-    };
-    Contents::read(cache, commit).records().filter(is_stale).map(|record| record.object().clone()).collect()
+
+    fn of(&self, object: &Object) -> LoadedFile {
+        let path = paths::snapshot(self.cache, &self.cache.revision).join(&object.name);
+        LoadedFile { path, size: object.size, modified: seconds(object.modified) }
+    }
+
+    fn is_there(&self, file: &LoadedFile) -> bool {
+        self.cache.folder.join(&file.path).metadata().is_ok_and(|found| {
+            found.is_file()
+                && found.len() == file.size
+                && found.modified().is_ok_and(|it| seconds(it) == file.modified)
+        })
+    }
+
+    /// Names of the unedited ones in the snapshot.
+    pub(crate) fn present(&self) -> BTreeSet<String> {
+        let snapshot = paths::snapshot(self.cache, &self.cache.revision);
+        let name = |file: &LoadedFile| Some(file.path.strip_prefix(&snapshot).ok()?.to_str()?.to_owned());
+        self.files
+            .iter()
+            .filter(|file| self.is_there(file))
+            .filter_map(name)
+            .filter(|it| super::is_plain(it))
+            .collect()
+    }
+
+    /// Those of them that are not `listed`.
+    pub(crate) fn stale<'b>(&self, listed: impl Iterator<Item = &'b Object>) -> BTreeSet<String> {
+        let mut names = self.present();
+        listed.for_each(|object| _ = names.remove(&object.name));
+        names
+    }
+
+    /// Stores the list with these objects. Files that are gone leave it, unless a rollback may return them.
+    pub(crate) fn add<'b>(
+        &self,
+        objects: impl Iterator<Item = &'b Object>,
+        may_return: bool,
+    ) -> Result<(), Error> {
+        let known = self.files.iter().filter(|file| may_return || self.is_there(file)).cloned();
+        let files: BTreeSet<_> = known.chain(objects.map(|object| self.of(object))).collect();
+        let write = |folder: Folder| folder.write(LIST.as_ref(), &serde_json::to_vec(&files)?);
+        Folder::create(self.cache).and_then(write).map_err(failed(self.cache))
+    }
 }
 
 /// Whether a file has the size of its object, and its time to the second.
 pub(crate) fn is_unedited(file: &File, object: &Object) -> bool {
-    let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     file.metadata().is_ok_and(|about| {
         about.len() == object.size
             && about.modified().is_ok_and(|time| seconds(time) == seconds(object.modified))

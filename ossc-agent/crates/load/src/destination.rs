@@ -161,8 +161,14 @@ impl Destination {
     }
 
     /// Makes an update final whose files are all complete. After a failure, [`Self::finish`] does it.
-    pub fn confirm(&self) {
-        if let Some(Err(error)) = self.target().map(ossc_hub_cache::confirm_update) {
+    pub fn confirm(&self, model: &ModelFiles) {
+        let confirmed: Result<(), Error> = match self.target() {
+            // A start from what the cache shows has not completed the update.
+            Some(_) if model.files().is_empty() => Ok(()),
+            Some(cache) => ossc_hub_cache::confirm_update(cache).map_err(Into::into),
+            None => model.confirm_update().map_err(Into::into),
+        };
+        if let Err(error) = confirmed {
             tracing::debug!(
                 event = "update_not_confirmed",
                 error = error_chain(&error),

@@ -202,7 +202,7 @@ async fn start(
     let shard_check = ShardCheck::of(config, destination, &listing);
     let is_changed = match destination.prepare(&mut listing, needs_load) {
         // The cache may be read-only, or an agent may have it.
-        Err(_) if lacks_nothing => false,
+        Err(_) if lacks_nothing && !listing.hub.as_ref().is_some_and(HubFiles::has_stale_files) => false,
         prepared => prepared?,
     };
     // Another user may have loaded them, so this works without the lock and without a write.
@@ -341,6 +341,9 @@ impl RunningDownload {
             self.load.model.cancel_sync();
         }
         let saved = self.load.model.persist();
+        if !matches!(result, Ok(true)) {
+            self.load.destination.roll_back(&self.load.model);
+        }
         self.load.destination.finish(Some(&self.load.model));
         self.load.destination.leave_to_client(config, &self.load.model, result.is_err())?;
         let is_complete = result?;

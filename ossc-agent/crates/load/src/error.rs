@@ -51,6 +51,12 @@ pub enum Error {
         model_dir.display()
     )]
     NothingRecorded { model_dir: PathBuf },
+    /// An offline program would get a part of the model.
+    #[error(
+        "cannot start offline: {} lacks {missing} of the {files} files of the model, such as {name}; start without --offline",
+        model_dir.display()
+    )]
+    MissingOffline { model_dir: PathBuf, name: String, missing: usize, files: usize },
     /// The agent keeps a descriptor open for each file.
     #[error(
         "cannot open the {files} files of the model: this process may open only {limit} descriptors; raise the \

@@ -28,7 +28,6 @@ pub use self::destination::Destination;
 pub use self::error::Error;
 pub use self::listing::Listing;
 pub use self::pending_files::PendingFiles;
-pub use self::rollback::EarlierVersion;
 use self::shards::ShardCheck;
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_config::Config;
@@ -98,7 +97,9 @@ pub async fn lay_out(
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.files };
     // Peers must not get bytes that a user of this machine has provided.
     let cache = destination.cache().filter(|_| config.peers.is_none()).cloned();
+    let cached_copy = config.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
+        cached_copy.iter().for_each(|cache| ossc_hub_cache::copy_cached_files(cache, model));
         cache.iter().for_each(|cache| ossc_hub_cache::resume_partial_files(cache, model))
     };
     let model = on_thread(move || ModelFiles::open_with(&files, objects, start).inspect(resume)).await??;

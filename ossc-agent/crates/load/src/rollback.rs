@@ -1,70 +1,82 @@
-//! Shows the earlier version again after an agent's update has failed.
+//! Shows the previous version again when an update stays incomplete.
 //!
-//! An agent shows a new version before it has its bytes, and keeps the replaced files hidden until then. A download needs no rollback.
+//! An agent shows a new version before it has its bytes. A branch of Hugging Face returns to its earlier commit after any end
+//! ([`Destination::finish`]). A directory and a snapshot of ModelScope have both versions under the same names, so a program that is still
+//! reading the new one would get a mixture. The caller knows whether there is one.
 
-use std::time::{Duration, Instant};
-
-use ossc_base::{Object, error_chain};
+use ossc_base::error_chain;
 use ossc_config::Config;
-use ossc_modeldir::{ModelFiles, StartOptions};
+use ossc_modeldir::{ModelFiles, NewFiles};
 
-use super::listing::missing_files;
 use super::{Destination, Error};
 
-/// Interval of looks at the lock of the model directory.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+impl Destination {
+    /// Whether a load has a version to return to.
+    pub fn has_previous_version(&self, model: &ModelFiles) -> bool {
+        self.cache().map_or_else(|| model.has_previous_version(), ossc_hub_cache::has_previous_snapshot)
+    }
 
-/// The complete model that a directory has before a load.
-#[derive(Debug)]
-pub struct EarlierVersion {
-    files: ossc_modeldir::Config,
-    objects: Vec<Object>,
+    /// Rolls back a load that ends incomplete, before [`Self::finish`]. The next load continues the update.
+    pub fn roll_back(&self, model: &ModelFiles) {
+        log_failure(match self.cache() {
+            Some(cache) => {
+                ossc_hub_cache::roll_back_snapshot(cache, Some(model.staging())).map_err(Error::from)
+            }
+            None => model.roll_back_update().map_err(Error::from),
+        });
+    }
+
+    /// Rolls back the update of an earlier load, for a start that uses what is there.
+    pub fn roll_back_abandoned(&self, config: &Config) {
+        log_failure(self.roll_back_unlocked(config, NewFiles::Discard).map(drop));
+    }
+
+    /// Returns whether a directory shows its previous version.
+    fn roll_back_unlocked(&self, config: &Config, new_files: NewFiles) -> Result<bool, Error> {
+        match self {
+            Self::Directory(path) => {
+                Ok(ossc_modeldir::roll_back_update(path, config.key_prefix(), new_files)?)
+            }
+            Self::HubCache { cache, .. } if ossc_hub_cache::has_previous_snapshot(cache) => {
+                let result = ossc_hub_cache::roll_back_snapshot(cache, None);
+                self.finish(None);
+                Ok(result.map(|()| false)?)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Prepares the files for a program that starts offline, without an agent. Fails if they are known to be a part of a model.
+    pub fn check_offline(&self, config: &Config) -> Result<(), Error> {
+        // The state may be another user's, or that of a running update.
+        let (Ok(false), Self::Directory(model_dir)) = (self.roll_back_unlocked(config, NewFiles::Keep), self)
+        else {
+            return Ok(());
+        };
+        let mut objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
+        objects.retain(|object| object.key.starts_with(config.key_prefix()));
+        let files = objects.len();
+        // A copy of the directory has other inodes, and a user may have edited a file.
+        objects.retain(|object| !model_dir.join(&object.name).exists());
+        match objects.first() {
+            Some(object) => Err(Error::MissingOffline {
+                name: object.name.clone(),
+                missing: objects.len(),
+                files,
+                model_dir: model_dir.clone(),
+            }),
+            None => Ok(()),
+        }
+    }
 }
 
-impl EarlierVersion {
-    /// `None` if the destination has no complete model, or is the cache of a hub.
-    #[must_use]
-    pub fn find(config: &Config, destination: &Destination) -> Option<Self> {
-        let Destination::Directory(model_dir) = destination else { return None };
-        let objects =
-            ossc_modeldir::recorded_objects(model_dir).ok().filter(|objects| !objects.is_empty())?;
-        let files = ossc_modeldir::Config { model_dir: model_dir.clone(), ..config.files };
-        missing_files(model_dir, objects.clone()).ok()?.is_empty().then_some(Self { files, objects })
-    }
-
-    /// Switches back, unless its files had to make room. The complete files of the new version stay hidden for the next load.
-    pub fn restore(self) {
-        match self.switch_back() {
-            Ok(false) => {}
-            Ok(true) => tracing::warn!(
-                event = "earlier_version_restored",
-                "the update has failed; the model directory shows the earlier version"
-            ),
-            Err(error) => tracing::warn!(
-                event = "earlier_version_not_restored",
-                error = error_chain(&error),
-                "the update has failed, and the earlier version stays hidden; start again to complete the update"
-            ),
-        }
-    }
-
-    fn switch_back(self) -> Result<bool, Error> {
-        if !ossc_modeldir::has_earlier_files(&self.files.model_dir) {
-            return Ok(false);
-        }
-        // A thread of the failed load may still have its files.
-        let deadline = Instant::now() + ossc_modeldir::LOCK_TIMEOUT;
-        while ossc_modeldir::is_locked(&self.files.model_dir) && Instant::now() < deadline {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        let model = ModelFiles::open_with(&self.files, self.objects, StartOptions::default())?;
-        let is_whole = model.files().iter().all(|file| file.is_complete());
-        let shown = if is_whole { model.publish_all().and_then(|()| model.flush_records()) } else { Ok(()) };
-        if is_whole && shown.is_ok() {
-            model.create_link();
-            return Ok(true);
-        }
-        model.roll_back(|| ())?;
-        Ok(shown.map(|()| false)?)
+fn log_failure(result: Result<(), Error>) {
+    match result {
+        Ok(()) | Err(Error::ModelDir(ossc_modeldir::Error::Busy { .. })) => {}
+        Err(error) => tracing::warn!(
+            event = "earlier_version_not_restored",
+            error = error_chain(&error),
+            "cannot show the earlier version; start again to complete the update"
+        ),
     }
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nix::sys::statvfs::statvfs;
 use serde::Deserialize;
 
 use super::{Destination, Listing, listing};
@@ -118,6 +119,13 @@ pub async fn check_update(
     if let Some(missing) = missing {
         return refuse(missing);
     }
+    // A listing does not prove the permission to read, and the old version may have to make room.
+    let fetched = listing.objects.iter().filter(|object| new.contains(&object.name));
+    if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
+        && !has_room(directory, fetched.map(|object| object.size).fold(0, u64::saturating_add))
+    {
+        client.check_readable(largest).await?;
+    }
     let mixed = mixed_shards(directory, listing);
     let stays = |object: &&Object| gives_up_files && is_replaced(object) && !mixed.contains(&object.name);
     for object in listing.excluded.iter().filter(stays).take(MAX_NAMED) {
@@ -128,6 +136,11 @@ pub async fn check_update(
         );
     }
     Ok(())
+}
+
+fn has_room(directory: &Path, bytes: u64) -> bool {
+    statvfs(directory)
+        .map_or(true, |disk| disk.blocks_available().saturating_mul(disk.fragment_size()) >= bytes)
 }
 
 /// The outdated shards that patterns leave out of a load which replaces others of their series. They have to go with those.
@@ -177,6 +190,7 @@ pub fn keep_loaded_version(
     destination: &Destination,
     refusal: Error,
 ) -> Result<Listing, Error> {
+    destination.roll_back_abandoned(config);
     let Some(complete) = listing::complete_listing(config, destination)? else { return Err(refusal) };
     tracing::warn!(
         event = "incomplete_update_skipped",

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::error::Error;
 use super::model_dir::ModelDir;
-use super::object_path::{ObjectPath, STATE_DIR};
+use super::object_path::ObjectPath;
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{Validity, is_same_version, validate};
 use super::state_dir::{self, Records};
@@ -83,17 +83,6 @@ pub fn loaded_files(model_dir: &Path) -> Result<Vec<LoadedFile>, Error> {
         .chain(earlier.into_values().map(|record| [Some(record), None]))
         .filter_map(loaded)
         .collect())
-}
-
-/// Whether hidden files of an earlier version exist.
-#[must_use]
-pub fn has_earlier_files(model_dir: &Path) -> bool {
-    let hidden = std::fs::read_dir(model_dir.join(STATE_DIR).join(state_dir::INCOMING_DIR));
-    hidden
-        .into_iter()
-        .flatten()
-        .flatten()
-        .any(|entry| state_dir::is_earlier(&entry.file_name().to_string_lossy()))
 }
 
 /// Compares the visible files with their objects, without a lock and without a write. Reads those that no ready file proves. Returns

@@ -16,7 +16,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, fchmod, mkdirat};
-use nix::unistd::{UnlinkatFlags, geteuid, syncfs, unlinkat};
+use nix::unistd::{Gid, UnlinkatFlags, fchown, getegid, geteuid, getgroups, syncfs, unlinkat};
 
 use super::error::Error;
 use super::object_path::ObjectPath;
@@ -115,10 +115,22 @@ impl ModelDir {
         Self { is_team: self.team().is_some() && !geteuid().is_root(), ..self }
     }
 
-    /// The group of the directory, if that is a team.
+    /// The group of the directory, if that is a team. Without the set-group-ID bit, this user must be able to pass the group on, and it
+    /// must not be the private group of the owner, which has the same number (`USERGROUPS_ENAB`, login.defs(5)).
     pub(super) fn team(&self) -> Option<u32> {
-        let (about, team) = (self.root.metadata().ok()?, (Mode::S_ISGID | Mode::S_IWGRP).bits());
-        (about.mode() & (team | Mode::S_ISVTX.bits()) == team).then(|| about.gid())
+        let about = self.root.metadata().ok()?;
+        let (mode, group) = (Mode::from_bits_truncate(about.mode()), Gid::from_raw(about.gid()));
+        let is_member =
+            || geteuid().is_root() || getegid() == group || getgroups().is_ok_and(|own| own.contains(&group));
+        let is_inherited =
+            mode.contains(Mode::S_ISGID) || about.gid() != about.uid() && self.is_local() && is_member();
+        (mode & (Mode::S_IWGRP | Mode::S_ISVTX) == Mode::S_IWGRP && is_inherited).then(|| about.gid())
+    }
+
+    /// Gives a new directory the group of the team, if there is one.
+    pub(super) fn pass_group_on(&self, dir: &File) -> nix::Result<()> {
+        let is_other = |team: &u32| self.is_team && dir.metadata().is_ok_and(|about| about.gid() != *team);
+        self.team().filter(is_other).map_or(Ok(()), |team| fchown(dir, None, Some(Gid::from_raw(team))))
     }
 
     /// See [`Self::shared_with_team`].
@@ -278,11 +290,30 @@ impl ModelDir {
             if is_new {
                 // The umask must not keep readers out.
                 let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
-                unless_dictated(fchmod(&*parent, mode), self.is_local())
+                unless_dictated(self.pass_group_on(&parent).and(fchmod(&*parent, mode)), self.is_local())
                     .map_err(Error::io("set the mode of", &path))?;
             }
         }
         Ok(())
+    }
+
+    /// Removes the folder with this name, if it has only empty folders.
+    pub(super) fn remove_empty_folders(&self, name: &ObjectPath) {
+        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
+        let Ok(folder) = file::open_beneath(self.root.as_fd(), name.as_path(), flags, Mode::empty()) else {
+            return;
+        };
+        for entry in
+            fs::read_dir(format!("/proc/self/fd/{}", folder.as_raw_fd())).into_iter().flatten().flatten()
+        {
+            let below = format!("{}/{}", name.as_str(), entry.file_name().to_string_lossy());
+            ObjectPath::new(&below, self.path_len())
+                .iter()
+                .for_each(|below| self.remove_empty_folders(below));
+        }
+        if let Ok(parent) = self.parent_of(name) {
+            unlinkat(&*parent, name.file_name(), UnlinkatFlags::RemoveDir).unwrap_or_default();
+        }
     }
 
     pub(super) fn remove(&self, name: &ObjectPath) -> Result<(), Error> {

@@ -31,7 +31,7 @@ use super::rollback::Rollback;
 use super::space::SpaceNeeded;
 use super::start_plan::{self, PlanOptions, StartPlan};
 use super::state_dir::{self, Records, StateDir};
-use super::{ModelFiles, foreign_files, model_link, reclaim};
+use super::{ModelFiles, foreign_files, model_link, name_conflicts, previous_version, reclaim};
 use ossc_base::{BlockSize, FileId, Object};
 use ossc_sys::pages::page_size;
 
@@ -107,11 +107,10 @@ pub(super) fn open(
 
     let mut rollback = Rollback::default();
     let model = ModelDir::open(&config.model_dir, directory, is_download, &mut rollback)?;
-    // The cache of a hub shares its state itself.
-    let model = if is_download && !is_staging { model.shared_with_team() } else { model };
+    let model = if is_download { model.shared_with_team() } else { model };
     let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
-    let records = state.read_records(model.path_len())?;
+    let mut records = state.read_records(model.path_len())?;
     if is_download && has_held_files(&model, &records) {
         return Err(Error::HeldByKeeper { path: model.path().to_owned() });
     }
@@ -130,11 +129,32 @@ pub(super) fn open(
     for record in records.by_hash.values().filter(|record| record.cache_epoch == *cache_epoch) {
         state.claim_data(&record.name)?;
     }
-    // The cache of a hub has each blob once.
-    let local = if is_staging { LocalFiles::default() } else { LocalFiles::find(&records, &other_copies) };
+    let is_takeover = !inherited.is_empty();
     let mut inherited = InheritedFds::new(inherited, &model)?;
     let directories = Arc::new(Directories { model, state });
     let excluded: HashMap<String, String> = excluded.into_iter().map(|it| (it.name, it.key)).collect();
+    if !is_staging && !is_offline {
+        let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
+        let changes = records.by_hash.values().any(|record| match objects.get(&record.name) {
+            Some(object) => !recover::is_same_version(record, object),
+            None => !record.is_unlisted && !excluded.contains_key(record.name.as_str()),
+        });
+        // An agent continues its update where it is. Any other start would lose the previous version, or leave it hidden.
+        let may_roll_back = !is_takeover && (changes || is_download);
+        if previous_version::prepare(&directories, &records, (changes, may_roll_back), &mut rollback)? {
+            records = directories.state.read_records(directories.model.path_len())?;
+        }
+        let may_go = |record: &ReadyRecord| !is_download || locations.iter().any(|it| it.has_made(record));
+        name_conflicts::resolve(
+            &directories,
+            objects.keys().copied(),
+            (&records, &cache_epoch),
+            may_go,
+            &mut rollback,
+        )?;
+    }
+    // The cache of a hub has each blob once.
+    let local = if is_staging { LocalFiles::default() } else { LocalFiles::find(&records, &other_copies) };
     let options = PlanOptions {
         block_size,
         cache_epoch: &cache_epoch,
@@ -247,7 +267,7 @@ pub(super) fn open(
 
 /// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, with the lock that the keeper needs
 /// to release them.
-fn has_held_files(model: &ModelDir, records: &Records) -> bool {
+pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
     let is_visible = |record: &ReadyRecord| {
         model
             .find(&record.name)

@@ -16,7 +16,7 @@ use super::model_dir::{Entry, ModelDir, is_unsupported};
 use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::Identity;
-use super::rollback::UndoStep;
+use super::rollback::{Rollback, UndoStep};
 use super::state_dir::{StateDir, earlier_name};
 
 /// Longest name of a file, bytes (NAME_MAX, limits.h).
@@ -189,6 +189,24 @@ impl Directories {
             }
         }
         Err(Error::PathOccupied { path, what: "an edited file without a free backup name" })
+    }
+
+    /// Gives the earlier version of a name that name again. A file that has it becomes the hidden one.
+    pub(super) fn show_earlier(&self, name: &ObjectPath) -> Result<(), Error> {
+        let mut created = Rollback::default();
+        self.model.remove_empty_folders(name);
+        self.model.make_directories(name, false, &mut created)?;
+        created.disarm();
+        let (parent, leaf, path) =
+            (self.model.parent_of(name)?, earlier_name(&name.hash()), self.model.path_of(name));
+        placeholder::remove(&parent, name.file_name());
+        let rename =
+            |flags| renameat2(self.state.incoming(), leaf.as_str(), &*parent, name.file_name(), flags);
+        if self.model.find(name)?.is_none() {
+            return rename(RenameFlags::empty()).map_err(Error::io("move back", &path));
+        }
+        rename(RenameFlags::RENAME_EXCHANGE).map_err(Error::io("move back", &path))?;
+        self.state.rename_data(&leaf, &self.state.data_name(name))
     }
 
     /// Hides the file with inode `ino`, which the caller has open, or whose owner mark it has just seen. Does nothing

@@ -127,7 +127,7 @@ impl Staging {
     /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has ended.
     pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self, Error> {
         let mut rollback = Rollback::default();
-        let model = ModelDir::open(model_dir, Some(root), true, &mut rollback)?;
+        let model = ModelDir::open(model_dir, Some(root), true, &mut rollback)?.shared_with_team();
         let state = StateDir::open(&model, timeout, &mut rollback)?;
         rollback.disarm();
         Ok(Self(Arc::new(Directories { model, state })))

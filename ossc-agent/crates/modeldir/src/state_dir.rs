@@ -61,6 +61,8 @@ const JOURNAL_SUFFIX: &str = ".journal";
 const COMPARED_SUFFIX: &str = ".compared";
 /// Suffix of the data file and the ready file of an earlier complete version, which stay until the model is complete.
 const EARLIER_SUFFIX: &str = ".old";
+/// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
+const PREVIOUS: &str = "files.old";
 /// A write of one page is never interrupted.
 const PAGE_BYTES: usize = 4096;
 /// Largest ready file that is read: 25 million blocks, which is an object of 48.8 TiB (the limit of OSS) in blocks of 2 MiB.
@@ -100,7 +102,10 @@ impl StateDir {
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self, Error> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
-        let open = if model.is_team() { trust::open_team_directory } else { open_directory };
+        let open = |parent: &Arc<File>, name, path: &Path, rollback: &mut Rollback| match model.is_team() {
+            true => trust::open_team_directory(model, parent, name, path, rollback),
+            false => open_directory(parent, name, path, rollback),
+        };
         let dir = open(model.root(), STATE_DIR, &path, rollback)?;
         let (dir, has_other_users) = trust::establish(model, dir, &path)?;
         let lock = Lock::acquire(&dir, &path, timeout, has_other_users, rollback)?;
@@ -211,6 +216,25 @@ impl StateDir {
         sync: bool,
         is_last: bool,
     ) -> Result<(), Error> {
+        let bytes =
+            record.encode().map_err(Error::io("write ready file", &self.path.join(READY_DIR).join(hash)))?;
+        self.write_ready(hash, &bytes, sync, is_last)
+    }
+
+    /// Stores the list of the previous version.
+    pub(super) fn write_previous(&self, bytes: &[u8], rollback: &mut Rollback) -> Result<(), Error> {
+        let ready = Arc::clone(&self.ready);
+        rollback.push(move || remove_if_exists(&ready, PREVIOUS));
+        let written = self.write_ready(PREVIOUS, bytes, false, true);
+        self.remove_temporaries(PREVIOUS).and(written)
+    }
+
+    /// Removes that list, if it exists.
+    pub(super) fn remove_previous(&self) -> Result<(), Error> {
+        self.remove_ready(PREVIOUS)
+    }
+
+    fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<(), Error> {
         let path = self.path.join(READY_DIR).join(hash);
         let attempt = || -> io::Result<()> {
             // Another node may write the same ready file.
@@ -218,8 +242,7 @@ impl StateDir {
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
             let mut out = file::open_beneath(self.ready.as_fd(), Path::new(&temporary), flags, FILE_MODE)?;
             self.access.open_up(&out)?;
-            let bytes = record.encode()?;
-            out.write_all(&bytes)?;
+            out.write_all(bytes)?;
             out.set_len(bytes.len() as u64)?;
             if sync {
                 out.sync_data()?;
@@ -277,6 +300,11 @@ pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records, Error> {
 fn open_ready(model: &ModelDir) -> io::Result<File> {
     let (relative, flags) = (Path::new(STATE_DIR).join(READY_DIR), OFlag::O_RDONLY | OFlag::O_DIRECTORY);
     file::open_beneath(model.root().as_fd(), &relative, flags, Mode::empty())
+}
+
+/// Reads the list of the previous version. Needs no lock.
+pub(super) fn read_previous(model: &ModelDir) -> Option<Vec<u8>> {
+    read_whole(&open_ready(model).ok()?, PREVIOUS).ok()
 }
 
 /// Reads what a comparison has recorded of one file. Needs no lock.

@@ -60,7 +60,7 @@ impl Load<'_> {
         }
         if self.complete_at.is_none() {
             self.complete_at = Some(Instant::now());
-            self.parts.destination.confirm();
+            self.parts.destination.confirm(&self.parts.model);
             self.missing_shards = self.parts.shards.run(Some(&self.parts.model)).err().map(Into::into);
             if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.is_download()) {
                 tracing::warn!(event = "shards_missing", "{error}");

@@ -12,6 +12,7 @@ use ossc_config::Config;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
 use ossc_peer::Peers;
+use ossc_sys::procfs;
 
 /// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
 /// in all, and in these, the keeper must have ended as well.
@@ -72,6 +73,7 @@ impl Load<'_> {
             self.release_readers(protection)?;
             self.finish_peers().await;
             let saved = self.parts.model.persist();
+            self.roll_back_update();
             self.parts.destination.finish(Some(&self.parts.model));
             if shutdown == Shutdown::Process {
                 self.parts.destination.leave_to_client(self.config, &self.parts.model, false)?;
@@ -88,6 +90,24 @@ impl Load<'_> {
             );
         }
         Ok(())
+    }
+
+    /// Shows the previous version if this one has stayed incomplete, unless a program that has read this one may read on.
+    fn roll_back_update(&self) {
+        let LoadParts { model, destination, learner, .. } = &self.parts;
+        if model.files().iter().all(|file| file.is_complete()) || !destination.has_previous_version(model) {
+            return;
+        }
+        // A reader in another pid namespace has the number 0.
+        match learner.positions().readers().into_iter().find(|pid| *pid == 0 || procfs::is_alive(*pid)) {
+            None => destination.roll_back(model),
+            Some(pid) => tracing::warn!(
+                event = "earlier_version_hidden",
+                pid,
+                "the update is incomplete, and a running program has read a part of it; start again to complete the update, or with \
+                 --offline to return to the earlier version"
+            ),
+        }
     }
 
     /// Leaves the readers to the keeper. Returns false if the agent has become the last holder while it drained.

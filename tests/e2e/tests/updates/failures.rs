@@ -1,7 +1,7 @@
 //! Tests that an update which fails leaves the old version.
 
-use std::fs::{self, File};
-use std::os::unix::fs::chown;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::process::Command;
 
 use anyhow::ensure;
@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
 use super::directories::{give_to_team, member};
-use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, without};
+use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
 use crate::MIB;
 use crate::download::MISSING;
 use crate::keeper::wait_keeper_exit;
@@ -93,23 +93,21 @@ fn the_old_version_stays_if_a_clone_has_its_blocks() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_agent_whose_update_fails_shows_the_old_version_again() -> anyhow::Result<()> {
-    let (old, new) = (checkpoint("v1", 2), checkpoint("v2", 3));
-    let mut site = Site::with_download(&old)?;
-    site.upload(&new);
-    let denied = site.node.origin().server().faults().add(denial(&shard(3, 3)));
-    let agent = site.node.agent().arg("--exit-when-complete");
-    let failed = agent.run()?;
-    failed.expect_status(MISSING)?;
-    site.expect(&old)?;
-    // It has taken over the state of a user.
-    ensure!(!failed.log_text().contains("progress_save_failed"), "{}", failed.log_text());
-    agent.clone().arg("--offline").run()?.expect_status(exit::OK)?;
-    site.expect(&old)?;
+fn the_old_version_keeps_its_space_if_the_new_one_cannot_be_read() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
+    let (dir, options) = (site.node.model_dir(), format!("size=5m,mode=755,uid={}", user::ID));
+    run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&dir))?;
+    site.upload(&large("v1"));
+    site.download().run()?.expect_status(exit::OK)?;
+    site.upload(&large("v2"));
+    let denied = site.node.origin().server().faults().add(denial(SINGLE));
+    for start in [site.download(), site.node.agent().arg("--exit-when-complete")] {
+        let ended = start.run()?;
+        ensure!(!ended.status.success() && ended.log_text().contains("AccessDenied"), "{}", ended.log_text());
+        site.expect(&large("v1"))?;
+    }
     denied.remove();
-    agent.run()?.expect_status(exit::OK)?;
-    site.expect(&new)?;
-    wait_keeper_exit(&site.node)
+    unmount(&dir)
 }
 
 #[test]
@@ -158,6 +156,17 @@ fn root_returns_the_cache_to_its_user_after_a_signal_in_the_start() -> anyhow::R
 }
 
 #[test]
+fn a_kill_of_root_leaves_no_folder_that_locks_the_user_out() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::HuggingFace)?;
+    let start = site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", site.node.model_dir());
+    let download = start.subcommand("download").arg(site.node.origin().path());
+    site.upload(&checkpoint("v1", 0));
+    let strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "inject=fchownat:signal=SIGKILL"];
+    ensure!(!download.clone().wrapped_by(strace).run()?.status.success(), "no kill");
+    download.wrapped_by(user::SETPRIV).run()?.expect_status(exit::OK)
+}
+
+#[test]
 fn a_download_waits_for_the_keeper_of_a_killed_agent() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     site.upload(&checkpoint("v1", 2));
@@ -191,6 +200,36 @@ fn a_team_updates_what_a_member_has_loaded_with_sudo() -> anyhow::Result<()> {
         site.upload(&Files::from([("sub/a".to_owned(), version.to_owned())]));
         start.run()?.expect_status(exit::OK)?;
         ensure!(fs::read_to_string(dir.join("sub/a"))? == version, "not {version}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_member_continues_after_the_kill_of_another() -> anyhow::Result<()> {
+    for (mode, is_cache) in [(0o2775, true), (0o775, false)] {
+        let mut site = Site::new(Dialect::HuggingFace)?;
+        let dir = site.node.model_dir();
+        give_to_team(&dir)?;
+        fs::set_permissions(&dir, Permissions::from_mode(mode))?;
+        let start =
+            site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", &dir).subcommand("download");
+        let start = if is_cache { start.arg(site.node.origin().path()) } else { site.download() };
+        let with_umask = ["sh", "-c", r#"umask 002; exec "$@""#, "sh"].map(str::to_owned);
+        let of = |number| start.clone().wrapped_by([member(number), with_umask.clone()].concat());
+        site.upload(&with(&checkpoint("v1", 2), "sub/a", "v1"));
+        let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+        let held = site.node.origin().server().faults().add(stall.key(&format!("*{}", shard(2, 2))));
+        let mut killed = of(1).spawn()?;
+        ensure!(held.wait_held(1, e2e::agent::TIMEOUT), "no request");
+        killed.process().signal(Signal::SIGKILL)?;
+        killed.wait()?;
+        held.remove();
+        of(2).run()?.expect_status(exit::OK)?;
+        site.upload(&with(&checkpoint("v2", 2), "sub/a", "v2"));
+        of(1).run()?.expect_status(exit::OK)?;
+        let model = dir.join("models--org--name");
+        let commit = fs::read_to_string(model.join("refs/main"));
+        expect_in(&commit.map_or(dir, |commit| model.join("snapshots").join(commit)), &checkpoint("v2", 2))?;
     }
     Ok(())
 }

@@ -2,11 +2,12 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::process::Command;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, exit};
 use e2e::origin::from_store;
-use e2e::scratch::FileSystem;
+use e2e::scratch::{FileSystem, run};
 use e2e::test_node::TestNode;
 use nix::sys::statvfs::statvfs;
 use oss_server::{Algorithm, Config, Dialect, Object};
@@ -63,6 +64,27 @@ fn equal_files_of_the_last_version_are_copied_under_any_name() -> anyhow::Result
             site.expect_fetch(&version, &start, fetched)?;
             site.expect(&version)?;
         }
+        site.node.agent().subcommand("verify").arg("--deep").run()?.expect_status(exit::OK)?;
+        wait_keeper_exit(&site.node)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_directory_gets_the_right_files_of_the_cache_of_a_hub() -> anyhow::Result<()> {
+    for (store, variable, way) in [
+        (Dialect::HuggingFace, "HF_HUB_CACHE", Site::download as Way),
+        (Dialect::ModelScope, "MODELSCOPE_CACHE", agent),
+    ] {
+        let mut site = Site::new(store)?;
+        let (cache, version) =
+            (site.node.scratch_dir().join("cache"), model("1", &[("a.dat", "a"), ("b.dat", "b")]));
+        let download =
+            site.node.agent().env_remove("MODEL_DIR").subcommand("download").arg(site.node.origin().path());
+        site.expect_fetch(&version, &download.env(variable, &cache), &["a.dat", "b.dat", CONFIG])?;
+        run(Command::new("find").arg(&cache).args(["-name", "b.dat", "-exec", "shred", "-x", "{}", ";"]))?;
+        site.expect_fetch(&version, &way(&site).env(variable, &cache), &["b.dat"])?;
+        site.expect(&version)?;
         site.node.agent().subcommand("verify").arg("--deep").run()?.expect_status(exit::OK)?;
         wait_keeper_exit(&site.node)?;
     }

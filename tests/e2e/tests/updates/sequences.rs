@@ -88,8 +88,6 @@ struct Sequence<'a> {
     random: u64,
     /// Numbers that stand for the bytes of each shard.
     weights: Vec<usize>,
-    /// Whether the last step has loaded its version.
-    is_loaded: bool,
     /// Every version so far, whole.
     versions: &'a Mutex<Vec<Files>>,
 }
@@ -240,9 +238,8 @@ impl Sequence<'_> {
             Event::Nothing,
         ]) {
             _ if step + 1 == STEPS => Event::Nothing,
-            // A program behind a gate reports its own errors, and an agent does not wait for another load.
-            Event::Denial if way == Way::RunAsRoot => Event::Nothing,
             Event::HalfUpload if self.weights.len() == 1 => Event::Nothing,
+            // An agent does not wait for another load.
             Event::SecondLoad if way.has_gate() => Event::Nothing,
             event => event,
         };
@@ -252,10 +249,16 @@ impl Sequence<'_> {
         }
         self.site.upload(&version);
         let statuses = self.load(way, event)?;
+        if statuses.iter().any(|(_, log)| log.contains("earlier_version_hidden"))
+            && self.pick(&[true, event == Event::Denial])
+        {
+            // The engine of this test has read a part of the new version, so the way back is the one that the log names.
+            history.push("Agent with --offline".to_owned());
+            self.command(Way::Agent).arg("--offline").run()?.expect_status(exit::OK)?;
+        }
         let after = self.files();
         let is_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&after);
         let is_run = matches!(way, Way::Run | Way::RunAsRoot);
-        let has_loaded = statuses.iter().all(|(status, _)| *status == Some(exit::OK)) && after == version;
         for (status, log) in statuses {
             let is_right = match (event, status) {
                 // Root was killed before it had a keeper that could return the cache to its user.
@@ -277,16 +280,16 @@ impl Sequence<'_> {
                     let has_cause = event != Event::Nothing;
                     has_cause && self.place.cache().is_some() && (!was_whole || after == before)
                 }
-                (_, Some(exit::OK)) => after == version,
-                // An agent switches back only to a version that is recorded as complete, and not in ModelScope's single snapshot.
-                (Event::Denial, Some(MISSING)) => {
-                    let cannot_restore =
-                        self.place == Place::ModelScope || self.place == Place::OfRoot && !self.is_loaded;
-                    !was_whole || after == before || way == Way::Agent && cannot_restore
+                // The program ignores the error of its read.
+                (Event::Denial, Some(exit::OK)) if way == Way::RunAsRoot && after != version => {
+                    !was_whole || after == before
                 }
+                (_, Some(exit::OK)) => after == version,
+                (Event::Denial, Some(MISSING)) => !was_whole || after == before,
                 (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
-                // An agent shows the new version at once, and hides its incomplete files at its end.
-                (Event::Stop(Signal::SIGTERM), None | Some(143)) => !was_whole || is_whole || way.has_gate(),
+                (Event::Stop(Signal::SIGTERM), None | Some(143)) => {
+                    !was_whole || is_whole || log.contains("earlier_version_hidden")
+                }
                 (Event::Stop(Signal::SIGKILL), None) => true,
                 _ => false,
             };
@@ -297,7 +300,6 @@ impl Sequence<'_> {
                 describe(&after)
             );
         }
-        self.is_loaded = has_loaded;
         Ok(())
     }
 
@@ -353,8 +355,7 @@ fn run_sequence(seed: u64) -> anyhow::Result<()> {
         give_to_team(&dir)?;
     }
     let (versions, is_over, mut history) = (Mutex::default(), AtomicBool::new(false), Vec::new());
-    let mut sequence =
-        Sequence { site, place, random: seed, weights: vec![1, 2], is_loaded: false, versions: &versions };
+    let mut sequence = Sequence { site, place, random: seed, weights: vec![1, 2], versions: &versions };
     let result = thread::scope(|scope| {
         let engine = scope.spawn(|| observe(&dir, place, &versions, &is_over));
         let loaded = (0..STEPS).try_for_each(|step| sequence.step(step, &mut history));

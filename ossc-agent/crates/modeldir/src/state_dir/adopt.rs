@@ -69,8 +69,10 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
             problem: "it belongs to another user",
         });
     }
+    model.pass_group_on(&new).unwrap_or_default();
     for name in [READY_DIR, INCOMING_DIR] {
         let to = open_directory(&new, name, &path.join(name), &mut rollback)?;
+        model.pass_group_on(&to).unwrap_or_default();
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
         let Ok(from) = file::open_beneath(old.as_fd(), Path::new(name), flags, Mode::empty()) else {
             continue;

@@ -33,7 +33,8 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     let other_writers = if is_of_team { Mode::S_IWOTH } else { Mode::S_IWGRP | Mode::S_IWOTH };
     let is_closed = about.mode() & other_writers.bits() == 0;
     let is_open_to_team = is_of_team && about.mode() & Mode::S_IWGRP.bits() != 0;
-    if is_closed && (is_open_to_team || is_own && !adopt::has_files_of_root(&dir)) {
+    let lacks_group = model.is_team() && !is_of_team;
+    if is_closed && (is_open_to_team || is_own && !lacks_group && !adopt::has_files_of_root(&dir)) {
         return Ok((dir, is_of_team));
     }
     // No agent fills such a file system. A new directory would be like this one.
@@ -60,6 +61,7 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
 /// Opens a directory of a team's state. A new one is opened to the team while it is empty, so that another member can remove it if its
 /// creator is killed in between.
 pub(super) fn open_team_directory(
+    model: &ModelDir,
     parent: &Arc<File>,
     name: &str,
     path: &Path,
@@ -70,8 +72,11 @@ pub(super) fn open_team_directory(
         open_directory(parent, name, path, rollback)
     })?;
     if dir.metadata().is_ok_and(|about| about.mode() & 0o777 == DIRECTORY_MODE.bits()) {
-        unless_dictated(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO), false)
-            .map_err(Error::io("set the mode of", path))?;
+        unless_dictated(
+            model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO)),
+            false,
+        )
+        .map_err(Error::io("set the mode of", path))?;
     }
     Ok(dir)
 }

@@ -1,0 +1,170 @@
+//! Keeps the replaced files of a snapshot of ModelScope until an update is complete.
+//!
+//! ModelScope has one snapshot for all commits of a branch, so no reference can return to the earlier one. While the record of an update
+//! exists, the snapshot without the added files, and with the saved ones, is the whole model that the cache had before.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::folder::{Folder, ignore_missing, path_of};
+use super::index::{self, Index};
+use super::paths::{self, LOADED, failed};
+use super::stale_files::LoadedFiles;
+use crate::error::Error;
+use ossc_config::{Hub, HubCache};
+use ossc_modeldir::{Condition, FileRecord, FileRole, Staging};
+
+/// The folder with both of the following.
+const PREVIOUS: &str = ".ossc-previous";
+const RECORD: &str = ".ossc-previous/update.json";
+/// As deep as a snapshot, so that the links of d038c667 still lead to their blobs.
+const SAVED: &str = ".ossc-previous/files";
+/// ModelScope lists at most 3,000 files.
+const MAX_RECORD_BYTES: u64 = 16 << 20;
+/// The write permissions (inode(7)). A file in the model directory that has none was not handed over.
+const WRITABLE: u32 = 0o222;
+
+/// An update that has not been completed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Update {
+    revision: String,
+    /// Names that the snapshot did not have.
+    added: BTreeSet<String>,
+    /// Names of the saved files.
+    replaced: BTreeSet<String>,
+    index: Index,
+}
+
+impl Update {
+    /// The update of this revision, if there is one.
+    pub(crate) fn read(cache: &HubCache) -> Option<Self> {
+        let folder = Folder::open(&cache.folder).ok().filter(|_| cache.hub == Hub::ModelScope)?;
+        let update: Self =
+            serde_json::from_slice(&folder.read_bytes(RECORD.as_ref(), MAX_RECORD_BYTES)?).ok()?;
+        let is_valid = update.added.iter().chain(&update.replaced).all(|name| super::is_plain(name));
+        (is_valid && update.revision == cache.revision).then_some(update)
+    }
+
+    /// Records that the snapshot is whole, before a load changes its ready files.
+    pub(crate) fn begin(cache: &HubCache) -> Result<(), Error> {
+        let begin = |folder: Folder| {
+            remove(&folder)?;
+            let (added, replaced) = Default::default();
+            Self { revision: cache.revision.clone(), added, replaced, index: index::read(&folder) }
+                .write(&folder)
+        };
+        Folder::enter(cache).and_then(begin).map_err(failed(cache))
+    }
+
+    fn write(&self, folder: &Folder) -> io::Result<()> {
+        folder.write(RECORD.as_ref(), &serde_json::to_vec(self)?)
+    }
+
+    /// Takes the `outdated` files from the snapshot, in this order, before it gets the names `new`.
+    pub(crate) fn save(mut self, cache: &HubCache, outdated: &[&str], new: &[&str]) -> Result<(), Error> {
+        let snapshot = paths::snapshot(cache, &cache.revision);
+        let save = |folder: Folder| {
+            self.replaced.extend(
+                outdated.iter().map(|&name| name.to_owned()).filter(|name| !self.added.contains(name)),
+            );
+            let is_added =
+                |name: &String| !self.replaced.contains(name) && folder.entry(&snapshot.join(name)).is_err();
+            self.added.extend(new.iter().map(|&name| name.to_owned()).filter(is_added));
+            self.write(&folder)?;
+            for &name in outdated {
+                if self.added.contains(name) || folder.entry(&saved(name)).is_ok() {
+                    folder.remove(&snapshot.join(name))?;
+                } else {
+                    rename(&folder, &snapshot.join(name), &saved(name)).or_else(ignore_missing)?;
+                }
+            }
+            Ok(())
+        };
+        Folder::enter(cache).and_then(save).map_err(failed(cache))
+    }
+
+    /// Shows the saved files again. The complete files of the new version return to the model directory, for the next load.
+    fn roll_back(&self, cache: &HubCache, folder: &Folder, records: &[FileRecord]) -> io::Result<()> {
+        let snapshot = paths::snapshot(cache, &cache.revision);
+        let mut old: Vec<_> =
+            self.replaced.iter().filter(|name| folder.entry(&saved(name)).is_ok()).collect();
+        old.sort_by_key(|name| FileRole::of(name));
+        let (mut new, loaded) = (Vec::new(), LoadedFiles::read(cache).present());
+        for name in old.iter().copied().chain(&self.added) {
+            let Ok(entry) = folder.entry(&snapshot.join(name)) else { continue };
+            let is_loaded = |record: &&FileRecord| record.condition_of(&entry) != Condition::Unknown;
+            let record = records.iter().filter(|record| record.object().name == *name).find(is_loaded);
+            if !loaded.contains(name) && !entry.metadata()?.is_symlink() {
+                // The client has continued the update.
+                return remove(folder);
+            }
+            new.push((name, record.map(|record| (record, entry))));
+        }
+        if old.is_empty() && new.is_empty() {
+            return Ok(());
+        }
+        folder.remove(LOADED.as_ref())?;
+        new.sort_by_key(|(name, _)| std::cmp::Reverse(FileRole::of(name)));
+        for (name, loaded) in new {
+            if let Some((record, entry)) = loaded {
+                fs::set_permissions(
+                    path_of(&entry),
+                    Permissions::from_mode(entry.metadata()?.mode() & 0o777 & !WRITABLE),
+                )
+                .ok();
+                // Otherwise the file is fetched again.
+                folder.hard_link(&paths::staged(record.object()), &entry, false).ok();
+            }
+            // An index makes engines miss the shards that are absent, so it stays until the old one replaces it.
+            if FileRole::of(name) != FileRole::Index || self.added.contains(name) {
+                folder.remove(&snapshot.join(name))?;
+            }
+        }
+        old.iter().try_for_each(|name| rename(folder, &saved(name), &snapshot.join(name)))?;
+        index::replace(folder, &self.index)?;
+        tracing::warn!(
+            event = "earlier_version_restored",
+            "the update is incomplete; the snapshot shows the earlier version"
+        );
+        Ok(())
+    }
+}
+
+fn saved(name: &str) -> PathBuf {
+    Path::new(SAVED).join(name)
+}
+
+fn rename(folder: &Folder, from: &Path, to: &Path) -> io::Result<()> {
+    let ((_from, from), (_to, to)) = (folder.parent_of(from)?, folder.parent_of(to)?);
+    fs::rename(from, to)
+}
+
+/// Ends an update, and removes its saved files.
+pub(crate) fn remove(folder: &Folder) -> io::Result<()> {
+    folder.remove(RECORD.as_ref())?;
+    fs::remove_dir_all(folder.path().join(PREVIOUS)).or_else(ignore_missing)
+}
+
+/// Whether a snapshot of ModelScope has an unfinished update that can be rolled back.
+pub fn has_previous_snapshot(cache: &HubCache) -> bool {
+    Update::read(cache).is_some()
+}
+
+/// Rolls that update back. Without the `staging` of a load, fails while another process has the model directory.
+pub fn roll_back_snapshot(cache: &HubCache, staging: Option<Staging>) -> Result<(), Error> {
+    if !has_previous_snapshot(cache) {
+        return Ok(());
+    }
+    let staging = match staging {
+        Some(staging) => staging,
+        None => Staging::lock(&cache.model_dir(), super::open_model_dir(cache)?, Duration::ZERO)?,
+    };
+    let (Some(update), records) = (Update::read(cache), staging.records()?) else { return Ok(()) };
+    Folder::enter(cache).and_then(|folder| update.roll_back(cache, &folder, &records)).map_err(failed(cache))
+}

@@ -1,0 +1,219 @@
+//! Rolls an unfinished update back to the version that the directory had before.
+//!
+//! An agent shows a new version before it has its bytes, and keeps the replaced files hidden. A start that changes a whole model first
+//! records its files. A rollback hides the new files and shows these again, which is the state of an interrupted download. So the next
+//! load continues the update.
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::Error;
+use super::file_role::FileRole;
+use super::model_dir::{Entry, ModelDir};
+use super::object_path::ObjectPath;
+use super::open::has_held_files;
+use super::ready_file::{Identity, ReadyRecord};
+use super::rename::Directories;
+use super::rollback::Rollback;
+use super::state_dir::{self, Records, StateDir};
+use super::{ModelFiles, model_link, placeholder};
+
+/// A file of the previous version, as it is stored.
+#[derive(Debug, Serialize, Deserialize)]
+struct PreviousFile {
+    name: String,
+    key: String,
+    identity: Identity,
+}
+
+/// What [`roll_back_update`] does with the bytes of the new version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NewFiles {
+    /// They stay hidden for the next load.
+    Keep,
+    /// They go, and the ready files describe the previous version.
+    Discard,
+}
+
+fn identity_of(found: Result<Option<Entry>, Error>) -> Option<Identity> {
+    found.ok().flatten().filter(|entry| entry.stat.is_file).map(|entry| Identity::of(&entry.stat))
+}
+
+/// The visible files, unless a load is unfinished.
+fn whole_version(directories: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
+    let file = |record: &ReadyRecord| {
+        let is_shown =
+            record.completion.is_some() && directories.state.find_data(&record.name).ok()?.is_none();
+        let identity = identity_of(directories.model.find(&record.name)).filter(|_| is_shown)?;
+        Some(PreviousFile { name: record.name.as_str().to_owned(), key: record.object.key.clone(), identity })
+    };
+    records.by_hash.values().filter(|record| !record.is_unlisted).map(file).collect()
+}
+
+fn read(model: &ModelDir) -> Vec<PreviousFile> {
+    state_dir::read_previous(model).and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+}
+
+/// Records a whole model before a start `changes` it. If an update is unfinished instead, and `may_roll_back`, rolls that back. Returns
+/// whether ready files have changed.
+pub(super) fn prepare(
+    directories: &Directories,
+    records: &Records,
+    (changes, may_roll_back): (bool, bool),
+    rollback: &mut Rollback,
+) -> Result<bool, Error> {
+    let state = &directories.state;
+    match whole_version(directories, records) {
+        Some(files) if changes => {
+            let bytes = serde_json::to_vec(&files).unwrap_or_default();
+            // A full disk is reported later, or gets room from the old version.
+            if state.write_previous(&bytes, rollback).is_ok() {
+                Ok(false)
+            } else {
+                state.remove_previous().map(|()| false)
+            }
+        }
+        Some(_) => state.remove_previous().map(|()| false),
+        None if may_roll_back => switch_back(directories, records, &read(&directories.model)),
+        None => Ok(false),
+    }
+}
+
+/// Whether all of these files exist, visible or hidden.
+fn is_available(directories: &Directories, previous: &[PreviousFile]) -> bool {
+    let exists = |file: &PreviousFile| {
+        ObjectPath::new(&file.name, directories.model.path_len()).is_ok_and(|name| {
+            identity_of(directories.model.find(&name)) == Some(file.identity)
+                || identity_of(directories.state.find_earlier(&name)) == Some(file.identity)
+        })
+    };
+    !previous.is_empty() && previous.iter().all(exists)
+}
+
+/// Shows the hidden ones of these files in place of the new version, in the order of `publish`. Returns whether there were any.
+fn switch_back(
+    directories: &Directories,
+    records: &Records,
+    previous: &[PreviousFile],
+) -> Result<bool, Error> {
+    let Directories { model, state } = directories;
+    // Other file systems cannot exchange names, and no agent fills them.
+    if !model.is_local() || !is_available(directories, previous) {
+        return Ok(false);
+    }
+    let is_visible = |name: &ObjectPath, identity| identity_of(model.find(name)) == Some(identity);
+    let named =
+        |file: &PreviousFile| Some((ObjectPath::new(&file.name, model.path_len()).ok()?, file.identity));
+    let old: HashMap<ObjectPath, Identity> = previous.iter().filter_map(named).collect();
+    let hidden: HashSet<&ObjectPath> =
+        old.iter().filter(|(name, identity)| !is_visible(name, **identity)).map(|(name, _)| name).collect();
+    let is_new = |record: &&ReadyRecord| {
+        old.get(&record.name) != Some(&record.identity) && is_visible(&record.name, record.identity)
+    };
+    let new: HashMap<&ObjectPath, u64> =
+        records.by_hash.values().filter(is_new).map(|record| (&record.name, record.identity.ino)).collect();
+    // A file that a user has put there is not this program's to replace.
+    let is_taken = |name: &&ObjectPath| !new.contains_key(name) && identity_of(model.find(name)).is_some();
+    if hidden.is_empty() || hidden.iter().any(is_taken) {
+        return Ok(false);
+    }
+    let hide = |role| {
+        let mut files = new.iter().filter(|(name, _)| FileRole::of(name.as_str()) == role);
+        files.try_for_each(|(name, ino)| directories.hide(name, *ino))
+    };
+    let show = |role| {
+        hidden.iter().filter(|name| FileRole::of(name.as_str()) == role).try_for_each(|name| {
+            let hash = name.hash();
+            if let Some(record) = records.earlier.get(&hash).filter(|_| !records.by_hash.contains_key(&hash))
+            {
+                state.write_record(record, false)?;
+            }
+            directories.show_earlier(name)
+        })
+    };
+    hide(FileRole::Configuration)?;
+    hide(FileRole::Data)?;
+    show(FileRole::Index)?;
+    hide(FileRole::Index)?;
+    show(FileRole::Data)?;
+    show(FileRole::Configuration)?;
+    placeholder::remove_all(model);
+    tracing::warn!(
+        event = "earlier_version_restored",
+        "the update is incomplete; the model directory shows the earlier version"
+    );
+    Ok(true)
+}
+
+/// Rolls back the update that an earlier load has left unfinished, if the previous version has keys below `prefix`. Returns whether
+/// that version is visible. Does nothing while a keeper holds readers, and fails while a load has the directory.
+pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> Result<bool, Error> {
+    let Ok(model) = ModelDir::open_existing(model_dir) else { return Ok(false) };
+    if !read(&model).iter().any(|file| file.key.starts_with(prefix)) {
+        return Ok(false);
+    }
+    let model = model.shared_with_team();
+    let state = StateDir::open(&model, Duration::ZERO, &mut Rollback::default())?;
+    let (previous, directories) = (read(&model), Directories { model, state });
+    let Directories { model, state } = &directories;
+    let records = state.read_records(model.path_len())?;
+    if has_held_files(model, &records) || whole_version(&directories, &records).is_some() {
+        return Ok(false);
+    }
+    switch_back(&directories, &records, &previous)?;
+    let is_visible = |file: &PreviousFile| {
+        ObjectPath::new(&file.name, model.path_len())
+            .is_ok_and(|it| identity_of(model.find(&it)) == Some(file.identity))
+    };
+    let is_shown = previous.iter().all(is_visible);
+    if is_shown && new_files == NewFiles::Discard {
+        discard_hidden(&directories)?;
+    }
+    Ok(is_shown)
+}
+
+/// Removes the hidden files of a load, and gives the visible ones their ready files back.
+fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Error> {
+    let Records { by_hash, earlier, .. } = state.read_records(model.path_len())?;
+    for (hash, record) in by_hash.iter().filter(|(_, record)| !record.is_unlisted) {
+        let visible = identity_of(model.find(&record.name));
+        match (visible, earlier.get(hash)) {
+            (None, _) => state.remove_record(hash)?,
+            (Some(visible), Some(earlier)) if visible != record.identity => {
+                state.write_record(earlier, false)?;
+                state.remove_temporaries(hash)?;
+            }
+            _ => continue,
+        }
+        state.remove_data(&state.data_name(&record.name))?;
+    }
+    Ok(())
+}
+
+impl ModelFiles {
+    /// Rolls this load back if it is an unfinished update. Its last step: the ready files are written, and no gate holds readers.
+    pub fn roll_back_update(&self) -> Result<(), Error> {
+        let Directories { model, state } = &*self.directories;
+        let previous = read(model);
+        if !previous.is_empty()
+            && switch_back(&self.directories, &state.read_records(model.path_len())?, &previous)?
+        {
+            model_link::create_for(model.root());
+        }
+        Ok(())
+    }
+
+    /// Whether a rollback would have a version to return to.
+    #[must_use]
+    pub fn has_previous_version(&self) -> bool {
+        is_available(&self.directories, &read(&self.directories.model))
+    }
+
+    /// Rules a rollback out, because each file has been complete.
+    pub fn confirm_update(&self) -> Result<(), Error> {
+        self.directories.state.remove_previous()
+    }
+}

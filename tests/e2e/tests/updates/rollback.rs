@@ -1,0 +1,227 @@
+//! Tests that an update behind a gate returns to the old version if it stays incomplete.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::ensure;
+use e2e::agent::{AgentCommand, FILE_COMPLETE, TIMEOUT, exit};
+use nix::sys::signal::Signal;
+use oss_server::{Dialect, Fault, Operation, Rule};
+
+use super::failures::denial;
+use super::{CONFIG, Files, INDEX, SINGLE, Site, checkpoint, expect_in, files_in, shard, with};
+use crate::download::MISSING;
+use crate::keeper::wait_keeper_exit_of;
+
+/// A directory or a snapshot of ModelScope that has `old`, while its source has `new`.
+struct Update {
+    site: Site,
+    /// Where engines read, and the model directory.
+    folders: [PathBuf; 2],
+    start: AgentCommand,
+    download: AgentCommand,
+    old: Files,
+    new: Files,
+}
+
+impl Update {
+    fn new(store: Dialect, old_shards: usize) -> anyhow::Result<Self> {
+        let mut site = Site::new(store)?;
+        let (dir, agent) = (site.node.model_dir(), site.node.agent());
+        let (folders, start, download) = if store.is_hub() {
+            let start = agent.env_remove("MODEL_DIR").env("MODELSCOPE_CACHE", &dir);
+            let download = start.clone().subcommand("download").arg(site.node.origin().path());
+            (
+                ["snapshots/master", "ossc"].map(|name| dir.join("models/org--name").join(name)),
+                start,
+                download,
+            )
+        } else {
+            ([dir.clone(), dir], agent, site.download().wrapped_by([""; 0]))
+        };
+        let (old, new) = (
+            with(&checkpoint("v1", old_shards), "a.txt", "same"),
+            with(&checkpoint("v2", 3), "a.txt", "same"),
+        );
+        site.upload(&old);
+        download.run()?.expect_status(exit::OK)?;
+        site.upload(&new);
+        Ok(Self { site, folders, start, download, old, new })
+    }
+
+    /// Both places, with a single file, with other names for the shards, and with the same.
+    fn all() -> impl Iterator<Item = anyhow::Result<Self>> {
+        [Dialect::Oss, Dialect::ModelScope]
+            .into_iter()
+            .flat_map(|store| [0, 2, 3].map(|shards| (store, shards)))
+            .map(|(store, shards)| Self::new(store, shards))
+    }
+
+    fn agent(&self) -> AgentCommand {
+        self.start.clone().arg("--exit-when-complete").option("--takeover-deadline", "0")
+    }
+
+    fn expect(&self, files: &Files) -> anyhow::Result<()> {
+        wait_keeper_exit_of(&self.folders[1])?;
+        expect_in(&self.folders[0], files)
+    }
+
+    /// Starts a load, and kills it when only the last shard is missing.
+    fn kill(&self, start: &AgentCommand) -> anyhow::Result<()> {
+        let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+        let held = self.site.node.origin().server().faults().add(stall.key(&format!("*{}", shard(3, 3))));
+        let mut running = start.spawn()?;
+        for name in [CONFIG, INDEX, &shard(1, 3), &shard(2, 3)] {
+            running.log().wait_for(name, TIMEOUT, |line| {
+                line.name() == FILE_COMPLETE && line.str_field("file") == name
+            })?;
+        }
+        running.process().signal(Signal::SIGKILL)?;
+        running.wait()?;
+        held.remove();
+        wait_keeper_exit_of(&self.folders[1])
+    }
+
+    /// Runs a load of which the source refuses the last shard.
+    fn fail(&self, start: &AgentCommand, status: i32) -> anyhow::Result<()> {
+        let denied = self.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+        start.run()?.expect_status(status)?;
+        denied.remove();
+        Ok(())
+    }
+}
+
+#[test]
+fn a_failed_update_shows_the_old_version_and_keeps_its_progress() -> anyhow::Result<()> {
+    for (update, is_agent_next) in Update::all().zip([true, false].into_iter().cycle()) {
+        let update = update?;
+        update.fail(&update.agent(), MISSING)?;
+        update.expect(&update.old)?;
+        update.site.node.origin().server().log().clear();
+        if is_agent_next { update.agent() } else { update.download.clone() }
+            .run()?
+            .expect_status(exit::OK)?;
+        update.expect(&update.new)?;
+        let fetched = update.site.fetched();
+        ensure!(fetched.iter().all(|name| *name == shard(3, 3) || name == INDEX), "fetched: {fetched:?}");
+        let left = update.folders[1].with_file_name(".ossc-previous");
+        ensure!(!left.exists(), "the old files are left");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_old_version_returns_after_a_program_that_has_failed() -> anyhow::Result<()> {
+    for store in [Dialect::Oss, Dialect::ModelScope] {
+        let update = Update::new(store, 2)?;
+        let program =
+            ["env", "HF_HUB_OFFLINE=1", "cat", &update.folders[0].join(shard(3, 3)).to_string_lossy()]
+                .map(str::to_owned);
+        update.fail(&update.start.clone().command(program), 1)?;
+        update.expect(&update.old)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_program_that_has_read_new_shards_gets_no_old_ones() -> anyhow::Result<()> {
+    for store in [Dialect::Oss, Dialect::ModelScope] {
+        let update = Update::new(store, 3)?;
+        let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+        let service = update.start.clone().option("--restart-deadline", "0").spawn()?;
+        service.wait_for(e2e::agent::FILES_VISIBLE)?;
+        ensure!(fs::read(update.folders[0].join(shard(3, 3))).is_err(), "a refused file was read");
+        service.terminate()?.expect_event("earlier_version_hidden", &["--offline"])?;
+        denied.remove();
+        let found = files_in(&update.folders[0])?;
+        ensure!(found.iter().all(|(name, text)| update.new.get(name) == Some(text)), "{found:?}");
+        update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
+        update.expect(&update.old)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_old_version_outlasts_a_killed_update_and_a_failed_one() -> anyhow::Result<()> {
+    for (update, is_agent_next) in Update::all().zip([false, true].into_iter().cycle()) {
+        let mut update = update?;
+        update.kill(&update.agent())?;
+        update.site.upload(&checkpoint("v3", 3));
+        update.fail(&if is_agent_next { update.agent() } else { update.download.clone() }, MISSING)?;
+        update.expect(&update.old)?;
+        update.download.run()?.expect_status(exit::OK)?;
+        update.expect(&update.site.uploaded)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_offline_start_gets_the_old_version_after_an_interrupted_update() -> anyhow::Result<()> {
+    for (update, is_agent) in Update::all().zip([true, false].into_iter().cycle()) {
+        let update = update?;
+        update.kill(&if is_agent { update.agent() } else { update.download.clone() })?;
+        for _ in 0..2 {
+            update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
+            update.expect(&update.old)?;
+        }
+        update.download.run()?.expect_status(exit::OK)?;
+        update.expect(&update.new)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_offline_agent_takes_the_branch_of_a_hub_after_an_interrupted_update() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::HuggingFace)?;
+    let start = site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", site.node.model_dir());
+    let download = start.clone().subcommand("download").arg(site.node.origin().path());
+    site.upload(&checkpoint("v1", 2));
+    download.run()?.expect_status(exit::OK)?;
+    site.upload(&checkpoint("v2", 2));
+    site.interrupt(&download, &shard(2, 2), || Ok(()))?;
+    start.arg("--exit-when-complete").arg("--offline").run()?.expect_status(exit::OK)
+}
+
+#[test]
+fn an_offline_program_starts_on_a_whole_version_only() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
+    let offline = site.run_as_user().arg("--offline");
+    site.upload(&checkpoint("v1", 2));
+    site.interrupt(&site.download(), &shard(2, 2), || Ok(()))?;
+    let refused = offline.run()?;
+    refused.expect_status(exit::LOCAL)?;
+    ensure!(refused.log_text().contains(&shard(2, 2)), "{}", refused.log_text());
+    site.download().run()?.expect_status(exit::OK)?;
+    site.upload(&checkpoint("v2", 3));
+    site.interrupt(&site.download(), &shard(3, 3), || Ok(()))?;
+    let started = offline.run()?;
+    started.expect_status(exit::OK)?;
+    ensure!(started.output.contains("of v1"), "{}", started.output);
+    site.node.origin().server().log().clear();
+    site.download().run()?.expect_status(exit::OK)?;
+    ensure!(!site.fetched().contains(&shard(1, 3)), "fetched: {:?}", site.fetched());
+    Ok(())
+}
+
+#[test]
+fn a_file_becomes_a_folder_and_a_folder_a_file() -> anyhow::Result<()> {
+    let mut site = Site::with_download(&with(&checkpoint("v0", 0), "tokenizer", "v0"))?;
+    let (dir, mut before) = (site.node.model_dir(), ("tokenizer", "v0"));
+    let agent = site.node.agent().arg("--exit-when-complete");
+    for (name, version, start) in [
+        ("tokenizer/a/b", "v1", site.download()),
+        ("tokenizer", "v2", site.download()),
+        ("tokenizer/a", "v3", agent.clone()),
+        ("tokenizer", "v4", agent),
+    ] {
+        site.upload(&with(&checkpoint(version, 0), name, version));
+        let denied = site.node.origin().server().faults().add(denial(SINGLE));
+        start.run()?.expect_status(MISSING)?;
+        ensure!(fs::read_to_string(dir.join(before.0))? == before.1, "not {before:?}");
+        denied.remove();
+        start.run()?.expect_status(exit::OK)?;
+        ensure!(fs::read_to_string(dir.join(name))? == version, "not {version}");
+        before = (name, version);
+    }
+    wait_keeper_exit_of(&dir)
+}
