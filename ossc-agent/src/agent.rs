@@ -213,13 +213,6 @@ fn load(
     if let Some(spans) = &spans {
         spans.shutdown(rotation::FLUSH_TIMEOUT);
     }
-    if let Err(Error::Interrupted(_)) = end {
-        // The thread that lays out the files has the lock until it is done.
-        let deadline = Instant::now() + ossc_modeldir::LOCK_TIMEOUT;
-        while ossc_modeldir::UsageLock::is_held(destination.model_dir()) && Instant::now() < deadline {
-            std::thread::sleep(TAKEOVER_RETRY);
-        }
-    }
     if !*is_visible && !is_takeover {
         destination.finish(None);
     }

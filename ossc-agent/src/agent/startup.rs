@@ -61,7 +61,19 @@ pub(super) async fn prepare(
         lay_out(config, destination, listing, inherited.as_ref(), started),
     );
     let both = async { tokio::join!(layout, shared_order::download(&client, &excluded)) };
-    let (layout, order) = unless_stopped(&mut early_signals, both).await?;
+    let mut both = Box::pin(both);
+    let (layout, order) = match unless_stopped(&mut early_signals, &mut both).await {
+        Ok(both) => both,
+        Err(stopped) => {
+            // The thread that lays out the files has their lock until it is done.
+            if let Ok((Ok(layout), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
+                layout.model.roll_back(|| ())?;
+                destination.finish(Some(&layout.model));
+            }
+            return Err(stopped);
+        }
+    };
+    drop(both);
     let layout = layout?;
     // The store may not be reachable then.
     let is_from_copy = is_recorded && needs_copy(config, destination, &layout.model)?;

@@ -13,6 +13,7 @@ use nix::fcntl::OFlag;
 use super::folder::{Folder, path_of};
 use super::index::{self, Index};
 use super::paths::{self, is_mounted, loaded_commit};
+use super::stale_files::LoadedFiles;
 use ossc_base::{Algorithm, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, ModelFiles};
@@ -29,6 +30,7 @@ pub struct Contents<'a> {
     is_mounted: bool,
     /// Of a client without snapshots.
     index: Index,
+    loaded: LoadedFiles<'a>,
 }
 
 impl<'a> Contents<'a> {
@@ -41,7 +43,15 @@ impl<'a> Contents<'a> {
         }
         let model_dir = fs::canonicalize(cache.model_dir()).ok();
         let index = Folder::open(&cache.folder).map(|folder| index::read(&folder)).unwrap_or_default();
-        Self { cache, commit, records, model_dir, is_mounted: is_mounted(cache), index }
+        Self {
+            cache,
+            commit,
+            records,
+            model_dir,
+            is_mounted: is_mounted(cache),
+            index,
+            loaded: LoadedFiles::read(cache),
+        }
     }
 
     /// All ready files.
@@ -86,7 +96,9 @@ impl<'a> Contents<'a> {
         }
         // An editor may have replaced the file of the last load.
         let is_replaced = || {
-            was_loaded(object.name.as_ref()) && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
+            was_loaded(object.name.as_ref())
+                && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
+                && !self.loaded.has_other_version(object)
         };
         let is_indexed = last_commit.is_some() && self.index.get(&object.name) == last_commit;
         // ModelScope's snapshot of a branch may have the file of an earlier commit.

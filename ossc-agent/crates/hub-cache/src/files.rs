@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::previous_snapshot::Update;
+use super::previous_snapshot::{self, Update};
 use super::stale_files::LoadedFiles;
 use super::{Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
@@ -228,21 +228,13 @@ impl HubFiles {
         if missing.is_empty() {
             return self.remove_from_snapshot(&in_order_of_removal(self.stale.iter()));
         }
-        let is_whole = || {
-            let records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
-            records.is_empty()
-                || super::loaded_commit(cache).is_some() && records.iter().all(|it| it.is_complete())
-        };
-        let is_resumed = Update::read(cache).is_some();
-        if !is_resumed
-            && self.reference == Reference::Move
-            && !super::is_mounted(cache)
-            && self.replaces_version(missing, excluded)
-            && is_whole()
-        {
-            Update::begin(cache)?;
+        if previous_snapshot::is_whole(cache) {
+            previous_snapshot::restart(
+                cache,
+                !super::is_mounted(cache) && self.replaces_version(missing, excluded),
+            )?;
         }
-        loaded.add(missing.iter().chain(&self.downloaded), is_resumed)
+        loaded.add(missing.iter().chain(&self.downloaded), Update::read(cache).is_some())
     }
 
     /// Opens the files that the cache has. Returns them with their names and sizes.
@@ -304,8 +296,7 @@ impl HubFiles {
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate.
     pub fn show_all(&self, model: &ModelFiles) -> Result<(), Error> {
         let is_complete = model.files().iter().all(|file| file.is_complete());
-        // The client of `run` continues an update file by file.
-        match Update::read(&self.cache).filter(|_| !is_complete && self.reference == Reference::Move) {
+        match Update::read(&self.cache).filter(|_| !is_complete) {
             Some(update) => {
                 let names: Vec<_> = model.files().iter().map(|file| file.object().name.as_str()).collect();
                 update.save(&self.cache, &self.outdated(model), &names)?;

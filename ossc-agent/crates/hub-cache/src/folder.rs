@@ -189,10 +189,11 @@ impl Folder {
         change_owner(entry, user, group)
     }
 
-    /// Gives a file of a load the owner and the mode of a new file in this folder.
-    pub(super) fn give_file(&self, entry: &File) -> io::Result<()> {
+    /// Gives a file of a load the owner and the mode of a new file in this folder. It tries that in the folder of the `model`,
+    /// because a kill would leave the probe in a snapshot.
+    pub(super) fn give_file(&self, entry: &File, model: &Self) -> io::Result<()> {
         // The mode depends on the umask and on the default ACL, so the client tries it as well.
-        let (probe, path) = self.new_file()?;
+        let (probe, path) = model.new_file()?;
         fs::remove_file(path)?;
         change_mode(entry, probe.metadata()?.mode() & PERMISSIONS)?;
         self.give(entry, 0)

@@ -85,7 +85,7 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
     let about = file.metadata()?;
     // The user may have put another file into the model directory.
     if about.nlink() == 1 && about.mode() & OTHERS_READ != 0 {
-        parent.give_file(file)?;
+        parent.give_file(file, folder)?;
     }
     folder.hard_link(&destination, file, fs::symlink_metadata(&at).is_ok()).or_else(|error| {
         // The file system has no hard links.
@@ -200,6 +200,16 @@ pub(crate) fn prepare(
     let staging = Staging::lock(&cache.model_dir(), root, ossc_modeldir::LOCK_TIMEOUT)?;
     let (records, mut linked) = (staging.records()?, HashSet::new());
     settle(&folder, cache, &records).map_err(failed(cache))?;
+    for record in records.iter().filter(|record| cache.hub == Hub::ModelScope && is_needless(record)) {
+        // A rollback has returned it to the model directory.
+        let staged = paths::staged(record.object());
+        if folder
+            .entry(&staged)
+            .is_ok_and(|file| matches!(record.condition_of(&file), Condition::Complete { .. }))
+        {
+            folder.remove(&staged).map_err(failed(cache))?;
+        }
+    }
     staging.discard(records.iter().filter(|record| is_needless(record)))?;
     for record in records.iter().filter(|record| !is_needless(record)) {
         if to_link(record).is_some_and(|file| staging.link(record, &file).is_ok()) {

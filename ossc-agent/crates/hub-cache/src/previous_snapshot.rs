@@ -48,18 +48,7 @@ impl Update {
         let update: Self =
             serde_json::from_slice(&folder.read_bytes(RECORD.as_ref(), MAX_RECORD_BYTES)?).ok()?;
         let is_valid = update.added.iter().chain(&update.replaced).all(|name| super::is_plain(name));
-        (is_valid && update.revision == cache.revision).then_some(update)
-    }
-
-    /// Records that the snapshot is whole, before a load changes its ready files.
-    pub(crate) fn begin(cache: &HubCache) -> Result<(), Error> {
-        let begin = |folder: Folder| {
-            remove(&folder)?;
-            let (added, replaced) = Default::default();
-            Self { revision: cache.revision.clone(), added, replaced, index: index::read(&folder) }
-                .write(&folder)
-        };
-        Folder::enter(cache).and_then(begin).map_err(failed(cache))
+        (is_valid && update.revision == cache.revision && !is_whole(cache)).then_some(update)
     }
 
     fn write(&self, folder: &Folder) -> io::Result<()> {
@@ -134,6 +123,28 @@ impl Update {
         );
         Ok(())
     }
+}
+
+/// Whether no load is unfinished. A record that exists then is that of an update which was not confirmed, or has changed nothing yet.
+pub(crate) fn is_whole(cache: &HubCache) -> bool {
+    let records = ossc_modeldir::file_records(&cache.model_dir());
+    let is_loaded = |records: Vec<FileRecord>| {
+        records.is_empty()
+            || paths::loaded_commit(cache).is_some() && records.iter().all(FileRecord::is_complete)
+    };
+    records.map_or_else(|_| !cache.model_dir().exists(), is_loaded)
+}
+
+/// Forgets an earlier update of a whole snapshot, before a load changes its ready files. Records that load if it `is_update`.
+pub(crate) fn restart(cache: &HubCache, is_update: bool) -> Result<(), Error> {
+    let restart = |folder: Folder| {
+        remove(&folder)?;
+        let (added, replaced) = Default::default();
+        let update =
+            Update { revision: cache.revision.clone(), added, replaced, index: index::read(&folder) };
+        if is_update { update.write(&folder) } else { Ok(()) }
+    };
+    Folder::create(cache).and_then(restart).map_err(failed(cache))
 }
 
 fn saved(name: &str) -> PathBuf {

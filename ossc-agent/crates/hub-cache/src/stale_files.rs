@@ -27,6 +27,7 @@ const MAX_LIST_BYTES: u64 = 64 << 20;
 struct LoadedFile {
     /// Below the folder of the model.
     path: PathBuf,
+    etag: String,
     size: u64,
     /// Seconds since 1970.
     modified: u64,
@@ -68,7 +69,12 @@ impl<'a> LoadedFiles<'a> {
 
     fn of(&self, object: &Object) -> LoadedFile {
         let path = paths::snapshot(self.cache, &self.cache.revision).join(&object.name);
-        LoadedFile { path, size: object.size, modified: seconds(object.modified) }
+        LoadedFile {
+            path,
+            etag: object.etag.as_str().to_owned(),
+            size: object.size,
+            modified: seconds(object.modified),
+        }
     }
 
     fn is_there(&self, file: &LoadedFile) -> bool {
@@ -77,6 +83,12 @@ impl<'a> LoadedFiles<'a> {
                 && found.len() == file.size
                 && found.modified().is_ok_and(|it| seconds(it) == file.modified)
         })
+    }
+
+    /// Whether the file in the place of this object may be that of another version.
+    pub(crate) fn has_other_version(&self, object: &Object) -> bool {
+        let own = self.of(object);
+        self.files.iter().any(|file| file.path == own.path && file.etag != own.etag && self.is_there(file))
     }
 
     /// Names of the unedited ones in the snapshot.

@@ -95,8 +95,15 @@ impl Load<'_> {
     /// Shows the previous version if this one has stayed incomplete, unless a program that has read this one may read on.
     fn roll_back_update(&self) {
         let LoadParts { model, destination, learner, .. } = &self.parts;
-        if model.files().iter().all(|file| file.is_complete()) || !destination.has_previous_version(model) {
+        if model.files().iter().all(|file| file.is_complete()) {
+            return destination.confirm(model);
+        }
+        if !destination.has_previous_version(model) {
             return;
+        }
+        if self.config.has_online_client() && self.parts.pending.refused().is_empty() {
+            // The client continues an interrupted update with the files that are complete, and would never remove the old ones.
+            return destination.confirm(model);
         }
         // A reader in another pid namespace has the number 0.
         match learner.positions().readers().into_iter().find(|pid| *pid == 0 || procfs::is_alive(*pid)) {

@@ -111,6 +111,20 @@ fn a_failed_update_shows_the_old_version_and_keeps_its_progress() -> anyhow::Res
 }
 
 #[test]
+fn a_source_may_take_an_update_back_and_repeat_it() -> anyhow::Result<()> {
+    for update in Update::all() {
+        let mut update = update?;
+        update.fail(&update.agent(), MISSING)?;
+        for version in [update.old.clone(), update.new.clone()] {
+            update.site.upload(&version);
+            update.download.run()?.expect_status(exit::OK)?;
+            update.expect(&version)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn the_old_version_returns_after_a_program_that_has_failed() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::ModelScope] {
         let update = Update::new(store, 2)?;

@@ -288,7 +288,8 @@ impl Sequence<'_> {
                 (Event::Denial, Some(MISSING)) => !was_whole || after == before,
                 (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
                 (Event::Stop(Signal::SIGTERM), None | Some(143)) => {
-                    !was_whole || is_whole || log.contains("earlier_version_hidden")
+                    let is_left_to_client = way == Way::RunAsRoot && self.place == Place::ModelScope;
+                    !was_whole || is_whole || is_left_to_client || log.contains("earlier_version_hidden")
                 }
                 (Event::Stop(Signal::SIGKILL), None) => true,
                 _ => false,
