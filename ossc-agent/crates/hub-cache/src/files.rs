@@ -228,12 +228,10 @@ impl HubFiles {
         if missing.is_empty() {
             return self.remove_from_snapshot(&in_order_of_removal(self.stale.iter()));
         }
-        if previous_snapshot::is_whole(cache) {
-            previous_snapshot::restart(
-                cache,
-                !super::is_mounted(cache) && self.replaces_version(missing, excluded),
-            )?;
-        }
+        previous_snapshot::begin(
+            cache,
+            !super::is_mounted(cache) && self.replaces_version(missing, excluded),
+        )?;
         loaded.add(missing.iter().chain(&self.downloaded), Update::read(cache).is_some())
     }
 

@@ -18,7 +18,7 @@ use super::paths::{self, LOADED, failed};
 use super::stale_files::LoadedFiles;
 use crate::error::Error;
 use ossc_config::{Hub, HubCache};
-use ossc_modeldir::{Condition, FileRecord, FileRole, Staging};
+use ossc_modeldir::{Condition, FileRecord, FileRole, STATE_DIR, Staging};
 
 /// The folder with both of the following.
 const PREVIOUS: &str = ".ossc-previous";
@@ -31,13 +31,15 @@ const MAX_RECORD_BYTES: u64 = 16 << 20;
 const WRITABLE: u32 = 0o222;
 
 /// An update that has not been completed.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Update {
     revision: String,
     /// Names that the snapshot did not have.
     added: BTreeSet<String>,
     /// Names of the saved files.
     replaced: BTreeSet<String>,
+    /// Names of the files that were shown last.
+    new: Vec<String>,
     index: Index,
 }
 
@@ -47,8 +49,11 @@ impl Update {
         let folder = Folder::open(&cache.folder).ok().filter(|_| cache.hub == Hub::ModelScope)?;
         let update: Self =
             serde_json::from_slice(&folder.read_bytes(RECORD.as_ref(), MAX_RECORD_BYTES)?).ok()?;
+        // A kill may come between its last byte and its confirmation.
+        let snapshot = super::snapshot_dir(cache, &cache.revision);
+        let is_done = || is_loaded(cache) && update.new.iter().all(|name| snapshot.join(name).exists());
         let is_valid = update.added.iter().chain(&update.replaced).all(|name| super::is_plain(name));
-        (is_valid && update.revision == cache.revision && !is_whole(cache)).then_some(update)
+        (is_valid && update.revision == cache.revision && !is_done()).then_some(update)
     }
 
     fn write(&self, folder: &Folder) -> io::Result<()> {
@@ -65,6 +70,7 @@ impl Update {
             let is_added =
                 |name: &String| !self.replaced.contains(name) && folder.entry(&snapshot.join(name)).is_err();
             self.added.extend(new.iter().map(|&name| name.to_owned()).filter(is_added));
+            self.new = new.iter().map(|&name| name.to_owned()).collect();
             self.write(&folder)?;
             for &name in outdated {
                 if self.added.contains(name) || folder.entry(&saved(name)).is_ok() {
@@ -125,26 +131,26 @@ impl Update {
     }
 }
 
-/// Whether no load is unfinished. A record that exists then is that of an update which was not confirmed, or has changed nothing yet.
-pub(crate) fn is_whole(cache: &HubCache) -> bool {
-    let records = ossc_modeldir::file_records(&cache.model_dir());
-    let is_loaded = |records: Vec<FileRecord>| {
-        records.is_empty()
-            || paths::loaded_commit(cache).is_some() && records.iter().all(FileRecord::is_complete)
+/// Records an update of a whole snapshot, before a load changes its ready files. An unfinished update stays the recorded one.
+pub(crate) fn begin(cache: &HubCache, is_update: bool) -> Result<(), Error> {
+    if has_previous_snapshot(cache) {
+        return Ok(());
+    }
+    let is_whole = is_loaded(cache) || !cache.model_dir().join(STATE_DIR).exists();
+    let begin = |folder: Folder| {
+        remove(&folder)?;
+        let update =
+            Update { revision: cache.revision.clone(), index: index::read(&folder), ..Update::default() };
+        if is_update && is_whole { update.write(&folder) } else { Ok(()) }
     };
-    records.map_or_else(|_| !cache.model_dir().exists(), is_loaded)
+    Folder::create(cache).and_then(begin).map_err(failed(cache))
 }
 
-/// Forgets an earlier update of a whole snapshot, before a load changes its ready files. Records that load if it `is_update`.
-pub(crate) fn restart(cache: &HubCache, is_update: bool) -> Result<(), Error> {
-    let restart = |folder: Folder| {
-        remove(&folder)?;
-        let (added, replaced) = Default::default();
-        let update =
-            Update { revision: cache.revision.clone(), added, replaced, index: index::read(&folder) };
-        if is_update { update.write(&folder) } else { Ok(()) }
-    };
-    Folder::create(cache).and_then(restart).map_err(failed(cache))
+/// Whether the last load has shown its version, and no ready file is incomplete.
+fn is_loaded(cache: &HubCache) -> bool {
+    paths::loaded_commit(cache).is_some()
+        && ossc_modeldir::file_records(&cache.model_dir())
+            .is_ok_and(|records| records.iter().all(FileRecord::is_complete))
 }
 
 fn saved(name: &str) -> PathBuf {
