@@ -53,7 +53,7 @@ pub enum Error {
     NothingRecorded { model_dir: PathBuf },
     /// An offline program would get a part of the model.
     #[error(
-        "cannot start offline: {} lacks {missing} of the {files} files of the model, such as {name}; start without --offline",
+        "{} lacks {missing} of the {files} files of the model, such as {name}; start without --offline to load them",
         model_dir.display()
     )]
     MissingOffline { model_dir: PathBuf, name: String, missing: usize, files: usize },

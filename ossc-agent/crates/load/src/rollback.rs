@@ -4,9 +4,11 @@
 //! ([`Destination::finish`]). A directory and a snapshot of ModelScope have both versions under the same names, so a program that is still
 //! reading the new one would get a mixture. The caller knows whether there is one.
 
+use std::collections::HashSet;
+
 use ossc_base::error_chain;
 use ossc_config::Config;
-use ossc_modeldir::{ModelFiles, NewFiles};
+use ossc_modeldir::{ModelFiles, NewFiles, series_of};
 
 use super::{Destination, Error};
 
@@ -46,7 +48,7 @@ impl Destination {
         }
     }
 
-    /// Prepares the files for a program that starts offline, without an agent. Fails if they are known to be a part of a model.
+    /// Prepares the files for a program that starts offline, without an agent. Fails if they have only some shards of a series.
     pub fn check_offline(&self, config: &Config) -> Result<(), Error> {
         // The state may be another user's, or that of a running update.
         let (Ok(false), Self::Directory(model_dir)) = (self.roll_back_unlocked(config, NewFiles::Keep), self)
@@ -57,16 +59,25 @@ impl Destination {
         objects.retain(|object| object.key.starts_with(config.key_prefix()));
         let files = objects.len();
         // A copy of the directory has other inodes, and a user may have edited a file.
-        objects.retain(|object| !model_dir.join(&object.name).exists());
-        match objects.first() {
-            Some(object) => Err(Error::MissingOffline {
-                name: object.name.clone(),
-                missing: objects.len(),
-                files,
-                model_dir: model_dir.clone(),
-            }),
-            None => Ok(()),
+        let (there, missing): (Vec<_>, Vec<_>) =
+            objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
+        let begun: HashSet<_> = there.iter().filter_map(|name| series_of(name)).collect();
+        let error = |name: &String| Error::MissingOffline {
+            name: name.clone(),
+            missing: missing.len(),
+            files,
+            model_dir: model_dir.clone(),
+        };
+        if let Some(shard) =
+            missing.iter().find(|name| series_of(name).is_some_and(|series| begun.contains(&series)))
+        {
+            return Err(error(shard));
         }
+        // The program may need only the others, and notices a file that is missing.
+        if let Some(name) = missing.first() {
+            tracing::warn!(event = "offline_files_missing", "{}", error(name));
+        }
+        Ok(())
     }
 }
 
