@@ -1,4 +1,4 @@
-"""A release that d038c667 has installed is upgraded with its values, its claims and its running pods."""
+"""The installation of an earlier release is upgraded with its values, its claims and its running pods."""
 
 from harness import api, images, nodes, reader, release
 from harness.case import ClusterTest
@@ -21,8 +21,9 @@ class Upgrade(ClusterTest):
 
     def upgrade(self, installed: Release, *options: str) -> None:
         """Changes the chart and the image, and no other value."""
+        if installed.lacks_driver:
+            del installed.values["volumes"]
         installed.previous = False
-        del installed.values["volumes"]
         installed.values["image"]["tag"] = "new"
         installed.helm("upgrade", *options)
         installed.wait()

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use crate::server::Server;
 use crate::{build, cmd, setup, toolchain};
 
-/// The release whose installations the tests upgrade.
+/// The release whose installations the tests upgrade, unless `OSSC_PREVIOUS_RELEASE` names another.
 const PREVIOUS: &str = "d038c667";
 
 /// Arguments of the command.
@@ -56,9 +56,10 @@ pub(crate) fn kubernetes(args: &Args) -> Result<()> {
     cmd::run(&mut tests)
 }
 
-/// Builds the agent of [`PREVIOUS`] from the history of the repository, unless the cache folder has it.
+/// Builds the agent of that release from the history of the repository, unless the cache folder has it.
 fn previous_agent() -> Result<PathBuf> {
-    let agent = toolchain::tools_dir().join(format!("ossc-agent-{PREVIOUS}"));
+    let release = env::var("OSSC_PREVIOUS_RELEASE").unwrap_or_else(|_| PREVIOUS.to_owned());
+    let agent = toolchain::tools_dir().join(format!("ossc-agent-{release}"));
     if agent.is_file() {
         return Ok(agent);
     }
@@ -67,7 +68,7 @@ fn previous_agent() -> Result<PathBuf> {
         tempfile::tempdir_in(toolchain::tools_dir()).context("cannot create a folder for sources")?;
     let archive = sources.path().join("sources.tar");
     let mut git = Command::new("git");
-    git.args(["archive", "--output"]).arg(&archive).arg(PREVIOUS).current_dir(cmd::root());
+    git.args(["archive", "--output"]).arg(&archive).arg(&release).current_dir(cmd::root());
     cmd::run_quietly(&mut git).context("the tests need the whole history: run `git fetch --unshallow`")?;
     cmd::run_quietly(Command::new("tar").arg("-xf").arg(&archive).current_dir(sources.path()))?;
     let mut cargo = cmd::cargo(&["build", "--locked", "--package=ossc-agent", "--target-dir=target"]);

@@ -1,4 +1,4 @@
-"""Installs and changes the Helm release `ossc`, with the chart of this tree or with that of d038c667."""
+"""Installs and changes the Helm release `ossc`, with the chart of this tree or with that of a release."""
 
 import json
 import os
@@ -16,7 +16,7 @@ NAMESPACE = "ossc"
 REPOSITORY = "registry.test/ossc"
 # Two names of the agent's image. A change from one to the other is an upgrade.
 TAGS = ("first", "second")
-PREVIOUS = "d038c667"
+PREVIOUS = os.environ.get("OSSC_PREVIOUS_RELEASE", "d038c667")
 DRIVERS, KEEPERS = "app.kubernetes.io/name=ossc,!ossc/keeper", "ossc/keeper=ossc"
 # Exists while the cluster has a release that further tests can use, and names its chart and agent.
 SHARED = STATE / "shared-release"
@@ -112,18 +112,23 @@ class Release:
             "credentials": {"accessKeyId": store.KEY[0], "accessKeySecret": store.KEY[1]},
             "volumes": {"env": {"HF_ENDPOINT": store.endpoint(store.HUB_PORT)}},
         }
-        if self.previous:
+        if self.lacks_driver:
             old = {"toolsImage": "registry.test/tools:1", "defaults": {"requests": {"cpu": "50m"}}}
             self.values = merge(self.values, old)
         self.values = merge(self.values, changes)
 
+    @property
+    def lacks_driver(self) -> bool:
+        """Whether the chart is that of d038c667, which has an agent for each model."""
+        return self.previous and PREVIOUS == "d038c667"
+
     def load_images(self) -> None:
         images.agent([f"{REPOSITORY}:{tag}" for tag in TAGS], agent(self.previous))
-        if self.previous:
+        if self.lacks_driver:
             images.tools(self.values["toolsImage"])
 
     def helm(self, action: str, *options: str) -> str:
-        values = {key: value for key, value in self.values.items() if key != "volumes" or not self.previous}
+        values = {key: value for key, value in self.values.items() if key != "volumes" or not self.lacks_driver}
         if "metrics" in values and not api.items("customresourcedefinitions"):
             add_kinds_of_prometheus()
         chart = tree(self.previous) / "packaging/helm/ossc"
@@ -141,7 +146,7 @@ class Release:
     def wait(self) -> None:
         """Waits until each node is served by the newest driver."""
         wait_until_rolled_out()
-        if not self.previous:
+        if not self.lacks_driver:
             wait_for_drivers()
 
     def upgrade(self, **changes: object) -> None:
