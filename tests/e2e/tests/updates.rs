@@ -324,6 +324,8 @@ fn a_snapshot_of_modelscope_loses_the_files_that_the_hub_has_dropped() -> anyhow
         start.run()?.expect_status(exit::OK)?;
         expect_in(&snapshot, &version.into_iter().chain(own.clone()).collect())?;
         agent.clone().arg("--offline").run()?.expect_status(exit::OK)?;
+        // The caches of releases have only ready files.
+        fs::remove_file(snapshot.join("../../.ossc-files")).ok();
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Frees a name that is a file in one version and a folder in the other.
+//! Frees a name that changes between file and folder in an update.
 //!
 //! The new files need their folders from the start, so such files of the old version are hidden before the others.
 

@@ -1,4 +1,4 @@
-//! Tests that an update behind a gate returns to the old version if it stays incomplete.
+//! Tests that an incomplete update returns to the old version.
 
 use std::fs;
 use std::path::PathBuf;
