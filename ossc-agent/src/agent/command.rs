@@ -155,9 +155,12 @@ impl<'a> LoadCommand<'a> {
     /// Whether a program with a hub's client has succeeded, as `hf download` or a start script does. Its client has returned paths that must stay
     /// readable, so the load has to be completed.
     pub(super) fn has_promised_model(&self) -> bool {
-        self.config.has_online_client()
-            && !self.is_stopped
-            && self.ended.as_ref().is_some_and(|(status, _)| status.success())
+        self.config.has_online_client() && self.has_succeeded()
+    }
+
+    /// Whether the program has ended by itself with status 0.
+    pub(super) fn has_succeeded(&self) -> bool {
+        !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.success())
     }
 
     /// The status of a program that has exited, and what remains of it. After a signal that ended the program, that is

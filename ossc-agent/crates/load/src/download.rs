@@ -342,7 +342,7 @@ impl RunningDownload {
         }
         let saved = self.load.model.persist();
         if !matches!(result, Ok(true)) {
-            self.load.destination.roll_back(&self.load.model);
+            self.load.destination.roll_back(&self.load.model, &[]);
         }
         self.load.destination.finish(Some(&self.load.model));
         self.load.destination.leave_to_client(config, &self.load.model, result.is_err())?;

@@ -2,7 +2,7 @@
 //!
 //! An agent shows a new version before it has its bytes. A branch of Hugging Face returns to its earlier commit after any end
 //! ([`Destination::finish`]). A directory and a snapshot of ModelScope have both versions under the same names, so a program that is still
-//! reading the new one would get a mixture. The caller knows whether there is one.
+//! reading the new one would get a mixture.
 
 use std::collections::HashSet;
 
@@ -18,8 +18,28 @@ impl Destination {
         self.cache().map_or_else(|| model.has_previous_version(), ossc_hub_cache::has_previous_snapshot)
     }
 
-    /// Rolls back a load that ends incomplete, before [`Self::finish`]. The next load continues the update.
-    pub fn roll_back(&self, model: &ModelFiles) {
+    /// A living process among these, or among those that have read an earlier attempt at the update.
+    pub fn living_reader(&self, readers: &[u32]) -> Option<u32> {
+        // A reader in another pid namespace has the number 0.
+        let own = readers.iter().copied().find(|pid| *pid == 0 || ossc_sys::procfs::is_alive(*pid));
+        own.or_else(|| ossc_modeldir::reader_of_update(self.model_dir()))
+    }
+
+    /// Rolls back a load that ends incomplete, before [`Self::finish`], unless a program that has read the update is alive. `readers`
+    /// have read this load. The next load continues the update.
+    pub fn roll_back(&self, model: &ModelFiles, readers: &[u32]) {
+        if !self.has_previous_version(model) {
+            return;
+        }
+        if let Some(pid) = self.living_reader(readers) {
+            log_failure(model.add_update_readers(readers).map_err(Error::from));
+            return tracing::warn!(
+                event = "earlier_version_hidden",
+                pid,
+                "the update is incomplete, and a running program has read a part of it; start again to complete the update, or stop \
+                 that program and start with --offline to return to the earlier version"
+            );
+        }
         log_failure(match self.cache() {
             Some(cache) => {
                 ossc_hub_cache::roll_back_snapshot(cache, Some(model.staging())).map_err(Error::from)

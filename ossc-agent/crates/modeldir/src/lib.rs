@@ -58,6 +58,7 @@ mod start_plan;
 mod state_dir;
 #[cfg(test)]
 mod tests;
+mod update_readers;
 mod usage_lock;
 mod verifier;
 
@@ -93,6 +94,7 @@ pub use sharding::{Shardings, series_of};
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_plan::objects_needing_checksum;
 pub use state_dir::INCOMING_DIR;
+pub use update_readers::reader_of_update;
 pub use usage_lock::UsageLock;
 pub use verifier::{Hasher, digest_of};
 

@@ -31,7 +31,9 @@ use super::rollback::Rollback;
 use super::space::SpaceNeeded;
 use super::start_plan::{self, PlanOptions, StartPlan};
 use super::state_dir::{self, Records, StateDir};
-use super::{ModelFiles, foreign_files, model_link, name_conflicts, previous_version, reclaim};
+use super::{
+    ModelFiles, foreign_files, model_link, name_conflicts, previous_version, reader_of_update, reclaim,
+};
 use ossc_base::{BlockSize, FileId, Object};
 use ossc_sys::pages::page_size;
 
@@ -140,7 +142,7 @@ pub(super) fn open(
             None => !record.is_unlisted && !excluded.contains_key(record.name.as_str()),
         });
         // An agent continues its update where it is. Any other start would lose the previous version, or leave it hidden.
-        let may_roll_back = !is_takeover && (changes || is_download);
+        let may_roll_back = !is_takeover && (changes || is_download && reader_of_update(&base).is_none());
         if previous_version::prepare(&directories, &records, (changes, may_roll_back), &mut rollback)? {
             records = directories.state.read_records(directories.model.path_len())?;
         }

@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,9 @@ use super::rename::Directories;
 use super::rollback::Rollback;
 use super::state_dir::{self, Records, StateDir};
 use super::{ModelFiles, model_link, placeholder};
+
+/// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
+const PREVIOUS: &str = "files.old";
 
 /// A file of the previous version, as it is stored.
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,13 +58,15 @@ fn whole_version(directories: &Directories, records: &Records) -> Option<Vec<Pre
 }
 
 fn read(model: &ModelDir) -> Vec<PreviousFile> {
-    state_dir::read_previous(model).and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+    state_dir::read_note(model, PREVIOUS)
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+        .unwrap_or_default()
 }
 
 /// Records a whole model before a start `changes` it. If an update is unfinished instead, and `may_roll_back`, rolls that back. Returns
 /// whether ready files have changed.
 pub(super) fn prepare(
-    directories: &Directories,
+    directories: &Arc<Directories>,
     records: &Records,
     (changes, may_roll_back): (bool, bool),
     rollback: &mut Rollback,
@@ -69,14 +75,12 @@ pub(super) fn prepare(
     match whole_version(directories, records) {
         Some(files) if changes => {
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
+            let locked = Arc::clone(directories);
+            rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
             // A full disk is reported later, or gets room from the old version.
-            if state.write_previous(&bytes, rollback).is_ok() {
-                Ok(false)
-            } else {
-                state.remove_previous().map(|()| false)
-            }
+            state.write_note(PREVIOUS, &bytes).or_else(|_| state.remove_ready(PREVIOUS)).map(|()| false)
         }
-        Some(_) => state.remove_previous().map(|()| false),
+        Some(_) => state.remove_ready(PREVIOUS).map(|()| false),
         None if may_roll_back => switch_back(directories, records, &read(&directories.model)),
         None => Ok(false),
     }
@@ -214,6 +218,7 @@ impl ModelFiles {
 
     /// Rules a rollback out, because each file has been complete.
     pub fn confirm_update(&self) -> Result<(), Error> {
-        self.directories.state.remove_previous()
+        self.pending().undo_steps.clear();
+        self.directories.state.remove_ready(PREVIOUS)
     }
 }

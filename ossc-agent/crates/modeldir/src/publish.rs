@@ -147,7 +147,7 @@ impl ModelFiles {
         self.directories.state.share()
     }
 
-    fn pending(&self) -> MutexGuard<'_, PendingStart> {
+    pub(super) fn pending(&self) -> MutexGuard<'_, PendingStart> {
         lock(&self.pending)
     }
 }

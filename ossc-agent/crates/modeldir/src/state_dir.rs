@@ -61,8 +61,6 @@ const JOURNAL_SUFFIX: &str = ".journal";
 const COMPARED_SUFFIX: &str = ".compared";
 /// Suffix of the data file and the ready file of an earlier complete version, which stay until the model is complete.
 const EARLIER_SUFFIX: &str = ".old";
-/// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
-const PREVIOUS: &str = "files.old";
 /// A write of one page is never interrupted.
 const PAGE_BYTES: usize = 4096;
 /// Largest ready file that is read: 25 million blocks, which is an object of 48.8 TiB (the limit of OSS) in blocks of 2 MiB.
@@ -221,17 +219,10 @@ impl StateDir {
         self.write_ready(hash, &bytes, sync, is_last)
     }
 
-    /// Stores the list of the previous version.
-    pub(super) fn write_previous(&self, bytes: &[u8], rollback: &mut Rollback) -> Result<(), Error> {
-        let ready = Arc::clone(&self.ready);
-        rollback.push(move || remove_if_exists(&ready, PREVIOUS));
-        let written = self.write_ready(PREVIOUS, bytes, false, true);
-        self.remove_temporaries(PREVIOUS).and(written)
-    }
-
-    /// Removes that list, if it exists.
-    pub(super) fn remove_previous(&self) -> Result<(), Error> {
-        self.remove_ready(PREVIOUS)
+    /// Stores a file of another kind among the ready files. Its name ends as that of an earlier one, so it is not read as one.
+    pub(super) fn write_note(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
+        let written = self.write_ready(name, bytes, false, true);
+        self.remove_temporaries(name).and(written)
     }
 
     fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<(), Error> {
@@ -280,7 +271,8 @@ impl StateDir {
         self.remove_ready(hash)
     }
 
-    fn remove_ready(&self, name: &str) -> Result<(), Error> {
+    /// Removes a file among the ready files, if it exists.
+    pub(super) fn remove_ready(&self, name: &str) -> Result<(), Error> {
         remove_if_exists(&self.ready, name)
             .map_err(Error::io("remove", &self.path.join(READY_DIR).join(name)))
     }
@@ -302,9 +294,9 @@ fn open_ready(model: &ModelDir) -> io::Result<File> {
     file::open_beneath(model.root().as_fd(), &relative, flags, Mode::empty())
 }
 
-/// Reads the list of the previous version. Needs no lock.
-pub(super) fn read_previous(model: &ModelDir) -> Option<Vec<u8>> {
-    read_whole(&open_ready(model).ok()?, PREVIOUS).ok()
+/// Reads what [`StateDir::write_note`] has stored. Needs no lock.
+pub(super) fn read_note(model: &ModelDir, name: &str) -> Option<Vec<u8>> {
+    read_whole(&open_ready(model).ok()?, name).ok()
 }
 
 /// Reads what a comparison has recorded of one file. Needs no lock.

@@ -56,6 +56,13 @@ fn numeric_entries(dir: impl AsRef<Path>) -> io::Result<Vec<u32>> {
     Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
+/// When a process has started, in clock ticks since the boot (field 22, proc_pid_stat(5)).
+pub fn start_time(pid: u32) -> io::Result<u64> {
+    let stat = read(pid, "stat")?;
+    let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(19));
+    field.and_then(|ticks| ticks.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
 /// Whether a thread is one of this process.
 #[must_use]
 pub fn is_own_thread(tid: u32) -> bool {

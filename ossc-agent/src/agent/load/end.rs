@@ -12,7 +12,6 @@ use ossc_config::Config;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
 use ossc_peer::Peers;
-use ossc_sys::procfs;
 
 /// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
 /// in all, and in these, the keeper must have ended as well.
@@ -41,7 +40,8 @@ impl Load<'_> {
     /// keeper that outlives the agent: the last holder fails its readers in either mode.
     pub(super) async fn shut_down(mut self) -> Result<(), Error> {
         let is_incomplete = self.parts.model.files().iter().any(|file| file.lacks_bytes());
-        let mut is_handed_over = self.shutdown_mode == ShutdownMode::HandOver && is_incomplete;
+        let mut is_handed_over =
+            self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !self.is_unread_update();
         if !is_handed_over {
             self.fail_readers();
         }
@@ -92,29 +92,27 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Shows the previous version if this one has stayed incomplete, unless a program that has read this one may read on.
+    /// Shows the previous version if this one has stayed incomplete.
     fn roll_back_update(&self) {
-        let LoadParts { model, destination, learner, .. } = &self.parts;
-        if model.files().iter().all(|file| file.is_complete()) {
-            return destination.confirm(model);
-        }
-        if !destination.has_previous_version(model) {
+        let LoadParts { model, destination, learner, pending, .. } = &self.parts;
+        let has_failed = !pending.refused().is_empty();
+        if model.files().iter().all(|file| file.is_complete()) || !destination.has_previous_version(model) {
             return;
         }
-        if self.config.has_online_client() && self.parts.pending.refused().is_empty() {
+        if self.config.has_online_client() && !has_failed {
             // The client continues an interrupted update with the files that are complete, and would never remove the old ones.
-            return destination.confirm(model);
+            destination.confirm(model);
+        } else if has_failed || !self.command.has_succeeded() {
+            destination.roll_back(model, &learner.positions().readers());
         }
-        // A reader in another pid namespace has the number 0.
-        match learner.positions().readers().into_iter().find(|pid| *pid == 0 || procfs::is_alive(*pid)) {
-            None => destination.roll_back(model),
-            Some(pid) => tracing::warn!(
-                event = "earlier_version_hidden",
-                pid,
-                "the update is incomplete, and a running program has read a part of it; start again to complete the update, or with \
-                 --offline to return to the earlier version"
-            ),
-        }
+    }
+
+    /// Whether an update has no reader to hand over. A keeper cannot roll it back, because it does not see the readers of complete files.
+    fn is_unread_update(&self) -> bool {
+        let LoadParts { model, destination, learner, protection, .. } = &self.parts;
+        destination.has_previous_version(model)
+            && protection.iter().all(|protection| protection.gate().snapshot().held == 0)
+            && destination.living_reader(&learner.positions().readers()).is_none()
     }
 
     /// Leaves the readers to the keeper. Returns false if the agent has become the last holder while it drained.
@@ -179,6 +177,7 @@ impl Load<'_> {
         }
         completed.iter().try_for_each(|file| model.publish(file.id()))?;
         if model.files().iter().all(|file| file.is_complete()) {
+            self.parts.destination.confirm(model);
             model.create_link();
         }
         Ok(())

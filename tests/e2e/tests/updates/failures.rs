@@ -226,6 +226,12 @@ fn a_member_continues_after_the_kill_of_another() -> anyhow::Result<()> {
         held.remove();
         of(2).run()?.expect_status(exit::OK)?;
         site.upload(&with(&checkpoint("v2", 2), "sub/a", "v2"));
+        if is_cache {
+            let agent = site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", &dir);
+            agent.arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+            site.upload(&with(&checkpoint("v2", 2), "sub/a", "v3"));
+            of(3).run()?.expect_status(exit::OK)?;
+        }
         of(1).run()?.expect_status(exit::OK)?;
         let model = dir.join("models--org--name");
         let commit = fs::read_to_string(model.join("refs/main"));

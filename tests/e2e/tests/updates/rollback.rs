@@ -138,6 +138,47 @@ fn the_old_version_returns_after_a_program_that_has_failed() -> anyhow::Result<(
 }
 
 #[test]
+fn a_service_that_is_stopped_in_an_update_shows_the_old_version() -> anyhow::Result<()> {
+    for store in [Dialect::Oss, Dialect::ModelScope] {
+        let update = Update::new(store, 2)?;
+        let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+        let service = update.start.spawn()?;
+        service.wait_for(e2e::agent::FILES_VISIBLE)?;
+        service.terminate()?.expect_status(exit::OK)?;
+        denied.remove();
+        expect_in(&update.folders[0], &update.old)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_program_that_succeeds_leaves_its_version_and_no_old_files() -> anyhow::Result<()> {
+    let mut update = Update::new(Dialect::Oss, 2)?;
+    let dir = update.folders[0].clone();
+    let run = |files| {
+        update.start.clone().subcommand("run").command([
+            "sh",
+            "-c",
+            &format!("cd {}; cat {files}", dir.display()),
+        ])
+    };
+    let (of_all, of_one) = (run("*"), run(CONFIG));
+    of_all.run()?.expect_status(exit::OK)?;
+    update.expect(&update.new)?;
+    ensure!(fs::read_dir(dir.join(".ossc/incoming"))?.next().is_none(), "the old files are left");
+    update.site.upload(&checkpoint("v3", 3));
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+    let held = update.site.node.origin().server().faults().add(stall.key("*.safetensors"));
+    let running = of_one.spawn()?;
+    // Otherwise it may wait for programs that the command has started elsewhere.
+    running.wait_for("command_exited")?;
+    running.terminate()?;
+    held.remove();
+    ensure!(fs::read_to_string(dir.join(CONFIG))?.ends_with("v3"), "the old version is back");
+    wait_keeper_exit_of(&dir)
+}
+
+#[test]
 fn a_program_that_has_read_new_shards_gets_no_old_ones() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::ModelScope] {
         let update = Update::new(store, 3)?;
@@ -147,6 +188,8 @@ fn a_program_that_has_read_new_shards_gets_no_old_ones() -> anyhow::Result<()> {
         ensure!(fs::read(update.folders[0].join(shard(3, 3))).is_err(), "a refused file was read");
         service.terminate()?.expect_event("earlier_version_hidden", &["--offline"])?;
         denied.remove();
+        update.fail(&update.agent(), MISSING)?;
+        update.fail(&update.download, MISSING)?;
         let found = files_in(&update.folders[0])?;
         ensure!(found.iter().all(|(name, text)| update.new.get(name) == Some(text)), "{found:?}");
         update.agent().arg("--offline").run()?.expect_status(exit::OK)?;

@@ -52,6 +52,13 @@ pub(super) fn has_files_of_root(state: &File) -> bool {
     !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)
 }
 
+/// Whether the lock is closed to a team, and so are the ready files. Root leaves them so in the cache of a hub, and so do releases.
+pub(super) fn has_closed_lock(state: &File) -> bool {
+    let lock = file::open_beneath(state.as_fd(), Path::new(LOCK_FILE), path_only_flags(), Mode::empty());
+    lock.and_then(|lock| lock.metadata())
+        .is_ok_and(|lock| lock.len() > 0 && lock.mode() & WRITABLE_BY_GROUP == 0)
+}
+
 /// Moves the files of the state directory `old` into a new one, which gets its name, and returns that.
 pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>, Error> {
     let failed = || Error::io("take over", path);

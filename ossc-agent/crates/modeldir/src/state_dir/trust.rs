@@ -32,7 +32,8 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     let is_of_team = model.is_team() && about.gid() == model.root().metadata().map_err(failed())?.gid();
     let other_writers = if is_of_team { Mode::S_IWOTH } else { Mode::S_IWGRP | Mode::S_IWOTH };
     let is_closed = about.mode() & other_writers.bits() == 0;
-    let is_open_to_team = is_of_team && about.mode() & Mode::S_IWGRP.bits() != 0;
+    let is_open_to_team =
+        is_of_team && about.mode() & Mode::S_IWGRP.bits() != 0 && !adopt::has_closed_lock(&dir);
     let lacks_group = model.is_team() && !is_of_team;
     if is_closed && (is_open_to_team || is_own && !lacks_group && !adopt::has_files_of_root(&dir)) {
         return Ok((dir, is_of_team));
