@@ -106,7 +106,7 @@ impl<'a> LoadCommand<'a> {
     /// Forwards a signal to the program. Returns how the load ends, if the signal ends it: the program does not run, or
     /// there is none.
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Outcome> {
-        if let Some(child) = &self.child {
+        if let Some(child) = &mut self.child {
             // Only an administrator sends SIGTERM to an elevated agent. Other signals are not for the program.
             if self.launcher.is_none() || caught.is_sigterm() {
                 child.forward_signal(caught.0);

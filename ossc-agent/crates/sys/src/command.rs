@@ -9,9 +9,10 @@ use std::process::ExitStatus;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getpgid, getpgrp};
 use tokio::sync::oneshot;
 
+use super::group_signals::GroupSignals;
 use super::privileges;
 use super::signals::{Signals, is_from_terminal};
 use super::spawn::{kill_with_parent, spawn_paused};
@@ -46,6 +47,8 @@ pub enum OnParentDeath {
 pub struct ChildProcess {
     pid: Pid,
     exit_status: oneshot::Receiver<io::Result<ExitStatus>>,
+    /// `None` for a process that is no child.
+    group_signals: Option<GroupSignals>,
 }
 
 impl ChildProcess {
@@ -79,7 +82,7 @@ impl ChildProcess {
     /// # Errors
     /// Those of starting a thread.
     pub fn from_pid(pid: u32) -> io::Result<Self> {
-        Self::with_waiter(pid, wait_for_pid)
+        Ok(Self { group_signals: Some(GroupSignals::watch()), ..Self::with_waiter(pid, wait_for_pid)? })
     }
 
     /// A process whose end `wait` reports. It is called on a thread of its own.
@@ -93,7 +96,7 @@ impl ChildProcess {
             // The receiver is gone only when the agent is ending anyway.
             drop(sender.send(wait(pid)));
         })?;
-        Ok(Self { pid, exit_status })
+        Ok(Self { pid, exit_status, group_signals: None })
     }
 
     /// Its process id.
@@ -103,7 +106,16 @@ impl ChildProcess {
 
     /// Waits until the program exits. Cancel safe.
     pub async fn wait(&mut self) -> ExitStatus {
-        let status = match (&mut self.exit_status).await {
+        let waited = match &mut self.group_signals {
+            Some(signals) => tokio::select! {
+                waited = &mut self.exit_status => waited,
+                never = signals.expire() => never,
+            },
+            None => (&mut self.exit_status).await,
+        };
+        // Its process would count as one that the program has left behind.
+        self.group_signals = None;
+        let status = match waited {
             Ok(Ok(status)) => status,
             Ok(Err(error)) => {
                 tracing::error!(
@@ -134,10 +146,10 @@ impl ChildProcess {
         }
     }
 
-    /// Forwards a signal to the program. A signal typed at a terminal reaches the program by itself, because it is in
-    /// the same foreground process group.
-    pub fn forward_signal(&self, signal: Signal) {
-        if is_from_terminal(signal) {
+    /// Forwards a signal to the program, unless it has got that signal as a member of the same process group.
+    pub fn forward_signal(&mut self, signal: Signal) {
+        let is_to_group = self.group_signals.as_mut().is_some_and(|signals| signals.take(signal));
+        if (is_to_group || is_from_terminal(signal)) && getpgid(Some(self.pid)) == Ok(getpgrp()) {
             return;
         }
         if let Err(error) = kill(self.pid, signal) {
@@ -176,7 +188,7 @@ mod tests {
             let words = ["sh", "-c", line].map(OsString::from);
             let mut child =
                 ChildProcess::start(&words, &[], OnParentDeath::Continue, |_| ()).unwrap().unwrap();
-            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
             assert_eq!(shell_status(runtime.block_on(child.wait())), expected, "{line}");
         }
     }

@@ -162,7 +162,7 @@ async fn event_loop(
     loop {
         tokio::select! {
             biased;
-            caught = signals.next() => match &command {
+            caught = signals.next() => match &mut command {
                 Some(command) => command.forward_signal(caught.0),
                 None if caught.is_shutdown() => return Ok(None),
                 None => {}
