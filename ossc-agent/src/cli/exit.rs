@@ -110,6 +110,7 @@ pub(super) fn of_error(error: &Error) -> Exit {
         Error::VersionChanged { .. } => 3,
         Error::Manifest(_)
         | Error::Incomplete { .. }
+        | Error::AgentKilled { .. }
         | Error::InMemory { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
         Error::Gate(_) => 5,

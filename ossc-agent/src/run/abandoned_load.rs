@@ -4,13 +4,13 @@
 //! `run` without a gate calls this first.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 
 use crate::agent::hide_incomplete;
 use crate::error::Error;
-use ossc_config::Config;
+use ossc_config::{Config, HubCache};
 use ossc_load::other_users::{is_abandoned, is_loaded_by_other_user};
 use ossc_modeldir::STATE_DIR;
 use ossc_sys::file::has_hole;
@@ -45,9 +45,30 @@ pub(crate) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
     }
 }
 
-/// Whether files with holes are visible, and nothing holds their readers.
-pub(super) fn shows_holes(model_dir: &Path) -> bool {
-    is_abandoned(model_dir) && has_holes(model_dir)
+/// The files that an agent shows when the program starts.
+pub(super) struct ShownFiles {
+    model_dir: PathBuf,
+    /// Empty if the program's client fetches what is missing.
+    paths: Vec<PathBuf>,
+}
+
+impl ShownFiles {
+    pub(super) fn of(config: &Config) -> Self {
+        let (model_dir, mut tree) = (config.files.model_dir.clone(), FileTree::default());
+        // The files that were found before an error are listed.
+        match &config.hub_cache {
+            Some(_) if config.has_online_client() => None,
+            Some(cache) => tree.add(&cache.folder, |name| name == HubCache::MODEL_DIR).ok(),
+            None => tree.add(&model_dir, |name| name == STATE_DIR).ok(),
+        };
+        Self { model_dir, paths: tree.files.into_iter().map(|(path, _)| path).collect() }
+    }
+
+    /// After a kill of the agent: whether its keeper has hidden incomplete files, or nothing holds their readers.
+    pub(super) fn are_lost(&self) -> bool {
+        self.paths.iter().any(|path| !path.exists())
+            || is_abandoned(&self.model_dir) && has_holes(&self.model_dir)
+    }
 }
 
 /// Whether a file has a hole, or cannot be opened, as behind a kernel lock.

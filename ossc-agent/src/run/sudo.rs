@@ -25,9 +25,9 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 
-use super::abandoned_load::{shows_holes, withdraw_abandoned_load};
+use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
 use crate::agent::{READY_LINE, has_joined_program};
-use crate::error::{Error, LoadError};
+use crate::error::Error;
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::signals::{Signals, defer_interrupt};
@@ -130,25 +130,29 @@ impl ElevatedAgent {
     /// Runs the program, and waits until it and the agent have ended.
     ///
     /// # Errors
-    /// If the program cannot be started, or if agent and keeper were killed, so that it may have read holes.
+    /// If the program cannot be started, or if the agent was killed, so that it may have missed files or read holes.
     pub(crate) fn run(self, config: &Config) -> Result<ExitStatus, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let program =
             config.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
-        let is_killed = Arc::new(AtomicBool::new(false));
+        let (is_killed, shown) = (Arc::new(AtomicBool::new(false)), ShownFiles::of(config));
         let status = runtime
-            .and_then(|runtime| runtime.block_on(self.supervise(config, &is_killed)))
+            .and_then(|runtime| runtime.block_on(self.supervise(config, &is_killed, &shown)))
             .map_err(|source| Error::Command { program, source })?;
-        let model_dir = &config.files.model_dir;
-        if is_killed.load(Ordering::Relaxed) && shows_holes(model_dir) {
-            withdraw_abandoned_load(config)?;
-            return Err(LoadError::AbandonedLoad { model_dir: model_dir.clone() }.into());
+        if is_killed.load(Ordering::Relaxed) && shown.are_lost() {
+            withdraw_abandoned_load(config).ok();
+            return Err(Error::AgentKilled { url: config.url() });
         }
         Ok(status)
     }
 
     /// Sets `is_killed` if a signal ends the agent. sudo passes that end on (sudo(8), EXIT VALUE).
-    async fn supervise(mut self, config: &Config, is_killed: &Arc<AtomicBool>) -> io::Result<ExitStatus> {
+    async fn supervise(
+        mut self,
+        config: &Config,
+        is_killed: &Arc<AtomicBool>,
+        shown: &ShownFiles,
+    ) -> io::Result<ExitStatus> {
         let mut pipe = self.0.stdin.take();
         // The agent reports its errors itself. The runtime waits for this task, also after an error.
         let killed = Arc::clone(is_killed);
@@ -158,7 +162,7 @@ impl ElevatedAgent {
         let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
         let abandoned = async {
-            while !(is_killed.load(Ordering::Relaxed) && shows_holes(&config.files.model_dir)) {
+            while !(is_killed.load(Ordering::Relaxed) && shown.are_lost()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };

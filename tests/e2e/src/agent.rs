@@ -119,6 +119,8 @@ pub struct AgentCommand {
     command: Vec<OsString>,
     /// Whether the COMMAND is a Python program of the ordinary user.
     has_engine: bool,
+    /// Whether the agent chooses the takeover deadline.
+    has_own_deadline: bool,
     state: PathBuf,
     /// Program and arguments in front of the agent's program, which they execute.
     wrapper: Vec<OsString>,
@@ -138,11 +140,18 @@ impl AgentCommand {
             environment: BTreeMap::new(),
             command: Vec::new(),
             has_engine: false,
+            has_own_deadline: false,
             state: state.to_owned(),
             wrapper: Vec::new(),
             subcommand: None,
             inherited_fds: Vec::new(),
         }
+    }
+
+    /// Leaves the takeover deadline to the agent.
+    #[must_use]
+    pub fn with_own_deadline(self) -> Self {
+        Self { has_own_deadline: true, ..self }
     }
 
     /// Uses another build.
@@ -274,7 +283,8 @@ impl AgentCommand {
             .env("AWS_EC2_METADATA_DISABLED", "true");
         command.envs(&self.environment);
         command.args(self.subcommand).args(["--log-format", "json"]).args(&self.arguments);
-        if !self.arguments.iter().any(|argument| argument == TAKEOVER_DEADLINE_FLAG) {
+        if !self.has_own_deadline && !self.arguments.iter().any(|argument| argument == TAKEOVER_DEADLINE_FLAG)
+        {
             command.args([TAKEOVER_DEADLINE_FLAG, DEFAULT_TAKEOVER_SECONDS]);
         }
         if !self.command.is_empty() {

@@ -163,6 +163,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if config.is_continued_by_client() {
         // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.
         config.takeover_deadline = seconds(settings.takeover_deadline_sec, 0);
+    } else if matches!(config.process, Process::RunElevated(_)) {
+        // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
+        let default = if config.on_change == crate::OnChange::Restart { 10 } else { 0 };
+        config.takeover_deadline = seconds(settings.takeover_deadline_sec, default);
     }
     if let Some(name) = config.variable_of_program(of_engine) {
         return Err(Error::SetByProgram { name });

@@ -1,12 +1,15 @@
 //! Tests of `run` after a load of root has lost agent and keeper.
 
+use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{bail, ensure};
-use e2e::agent::{AgentCommand, FILES_VISIBLE, exit};
+use anyhow::{Context, bail, ensure};
+use e2e::agent::{ALL_COMPLETE, AgentCommand, FILES_VISIBLE, exit};
 use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
-use super::machine::{Machine, SHARDS, expect_way, wait_for_line};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, expect_way, wait_for_line};
 use super::sudo::run_as_sudoer;
 use super::{READ_BUCKET, VLLM, expect_bucket, expect_model};
 use crate::keeper::{keepers, kill_agent};
@@ -91,6 +94,51 @@ fn the_program_of_sudo_ends_with_an_error_if_agent_and_keeper_are_killed() -> an
     ended.expect_status(exit::LOCAL)?;
     ensure!(ended.log_text().contains("before it was complete"), "{}", ended.log_text());
     Ok(())
+}
+
+/// Kills the agent of `run --sudo`, but not its keeper.
+fn kill_elevated_agent(machine: &Machine) -> anyhow::Result<()> {
+    let is_agent = |pid: &Pid| {
+        fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|words| words.contains("\0--sudo\0"))
+    };
+    let agent = machine.processes("elevated")?.into_iter().find(is_agent).context("no agent runs")?;
+    Ok(kill(agent, Signal::SIGKILL)?)
+}
+
+#[test]
+fn run_and_all_readers_fail_at_once_if_only_the_agent_of_sudo_is_killed() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let start = run_as_sudoer(&machine)?.with_own_deadline();
+    // This program has not listed the directory yet, and would find a part of the model.
+    let running = start.clone().command(["sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
+    wait_for_line(&running, "started")?;
+    let mut reader = machine
+        .run()
+        .command(["sh", "-c", r#"set -- "$MODEL_DIR"/*.bin; echo started; cat "$1""#])
+        .spawn()?;
+    wait_for_line(&reader, "started")?;
+    kill_elevated_agent(&machine)?;
+    // Half of the usual takeover deadline.
+    ensure!(!reader.process().wait(Duration::from_secs(60))?.success(), "the reader has got holes");
+    let ended = running.wait()?;
+    ended.expect_status(exit::LOCAL)?;
+    ensure!(ended.log_text().contains("the agent was killed"), "{}", ended.log_text());
+    stall.remove();
+    expect_bucket(&machine, &start.command(READ_BUCKET).run()?)
+}
+
+#[test]
+fn a_program_with_its_whole_model_outlives_the_agent_of_sudo() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let go = machine.site.scratch_dir().join("go");
+    let running =
+        run_as_sudoer(&machine)?.env("WAIT_FOR", &go).command(["sh", "-c", WAIT_IN_SHELL]).spawn()?;
+    running.wait_for(ALL_COMPLETE)?;
+    kill_elevated_agent(&machine)?;
+    machine.wait_until_idle()?;
+    fs::write(go, "")?;
+    running.wait()?.expect_status(exit::OK)
 }
 
 #[test]
