@@ -5,13 +5,18 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::ensure;
-use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
+use e2e::agent::{Agent, AgentCommand, AgentOutput, TIMEOUT, exit};
 use e2e::scratch::{run, unmount};
 use e2e::user;
 use nix::sys::signal::{Signal, kill};
 
 use super::machine::{Machine, SHARDS, WEIGHT_BYTES, expect_way};
 use super::{VLLM, expect_model};
+
+/// Mounts a file system whose type, like that of a share, the agent does not know to be local.
+fn mount_share(path: &Path) -> anyhow::Result<()> {
+    run(Command::new("mount").args(["-t", "ramfs", "-o", "mode=777", "ramfs"]).arg(path))
+}
 
 /// Starts a command of the user as on another node: with another boot id, and with lock files of its own.
 fn on_other_node(machine: &Machine, start: AgentCommand, locks: &[&Path]) -> anyhow::Result<Agent> {
@@ -27,8 +32,7 @@ fn on_other_node(machine: &Machine, start: AgentCommand, locks: &[&Path]) -> any
 #[test]
 fn engines_read_right_bytes_while_another_node_loads_the_same_blobs() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    // As a share does, it has a type that the agent does not know to be local.
-    run(Command::new("mount").args(["-t", "ramfs", "-o", "mode=777", "ramfs"]).arg(machine.home()))?;
+    mount_share(&machine.home())?;
     let (first_go, second_go) = ["go1", "go2"].map(|name| machine.site.scratch_dir().join(name)).into();
     let start =
         |go: &Path| machine.run().option("--reader-timeout", "3600").env("WAIT_FOR", go).command(VLLM);
@@ -60,46 +64,46 @@ fn engines_read_right_bytes_while_another_node_loads_the_same_blobs() -> anyhow:
     unmount(&machine.home())
 }
 
-#[test]
-fn both_downloads_succeed_if_locks_hold_only_within_a_node() -> anyhow::Result<()> {
-    let machine = Machine::with_bucket()?;
+/// Starts a download on two nodes. The first one runs to its end while the second one, which has laid out the same files, is stopped.
+fn overtake_download(machine: &Machine) -> anyhow::Result<(AgentOutput, Agent)> {
     let (site, dir) = (&machine.site, machine.site.model_dir());
-    run(Command::new("mount").args(["-t", "ramfs", "-o", "mode=777", "ramfs"]).arg(&dir))?;
     let download = machine.run().subcommand("download").arg(site.origin().path()).arg(&dir);
     let stall = site.origin().server().faults().add(Machine::stall("*.bin"));
     let first = download.spawn()?;
     ensure!(stall.wait_held(1, TIMEOUT), "no request");
-    let mut second = on_other_node(&machine, download, &[&dir.join(".ossc/lock")])?;
+    let mut second = on_other_node(machine, download, &[&dir.join(".ossc/lock")])?;
     second.wait_for("files_laid_out")?;
     second.process().signal(Signal::SIGSTOP)?;
     stall.remove();
-    let first = first.wait();
-    second.process().signal(Signal::SIGCONT)?;
-    first?.expect_status(exit::OK)?;
-    second.wait()?.expect_status(exit::OK)?;
-    site.verify_files()?;
+    Ok((first.wait()?, second))
+}
+
+/// Lets the stopped download complete the model.
+fn expect_completion(machine: &Machine, mut stopped: Agent) -> anyhow::Result<()> {
+    stopped.process().signal(Signal::SIGCONT)?;
+    stopped.wait()?.expect_status(exit::OK)?;
+    machine.site.verify_files()
+}
+
+#[test]
+fn both_downloads_succeed_if_locks_hold_only_within_a_node() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let dir = machine.site.model_dir();
+    mount_share(&dir)?;
+    let (first, second) = overtake_download(&machine)?;
+    first.expect_status(exit::OK)?;
+    expect_completion(&machine, second)?;
     unmount(&dir)
 }
 
 #[test]
 fn a_download_whose_file_another_one_has_replaced_publishes_no_holes() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
-    let (site, dir) = (&machine.site, machine.site.model_dir());
-    let download = machine.run().subcommand("download").arg(site.origin().path()).arg(&dir);
-    let stall = site.origin().server().faults().add(Machine::stall("*.bin"));
-    let first = download.spawn()?;
-    ensure!(stall.wait_held(1, TIMEOUT), "no request");
-    let mut second = on_other_node(&machine, download, &[&dir.join(".ossc/lock")])?;
-    second.wait_for("files_laid_out")?;
-    second.process().signal(Signal::SIGSTOP)?;
-    stall.remove();
-    let first = first.wait()?;
-    for target in site.targets().iter().filter(|target| target.path().exists()) {
+    let (first, second) = overtake_download(&machine)?;
+    for target in machine.site.targets().iter().filter(|target| target.path().exists()) {
         target.verify_file(WEIGHT_BYTES)?;
     }
     first.expect_status(exit::LOCAL)?;
     ensure!(first.log_text().contains("another process has replaced"), "{}", first.log_text());
-    second.process().signal(Signal::SIGCONT)?;
-    second.wait()?.expect_status(exit::OK)?;
-    site.verify_files()
+    expect_completion(&machine, second)
 }
