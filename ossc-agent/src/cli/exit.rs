@@ -27,7 +27,8 @@ Exit status:
      the message names them and the reasons
 130  --exit-when-complete, download: stopped by SIGINT or `ossc-agent cancel` before the end
 143  --exit-when-complete, download: stopped by SIGTERM before the end
-  N  with a PROGRAM: its own status; 128 + signal if a signal ended it; 127 if it cannot be started";
+  N  with a PROGRAM: its own status; 128 + signal if a signal ended it; 127 if it cannot be started;
+     run: 126 if it exists but cannot be executed";
 
 /// How the process ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +47,9 @@ impl Exit {
 
     /// Some files cannot be loaded.
     pub(super) const MISSING: Self = Self(10);
+
+    /// The program of `run` exists but cannot be executed, as in a shell.
+    pub(super) const NOT_EXECUTABLE: Self = Self(126);
 
     /// Whether the store has refused a request or cannot be reached.
     pub(super) fn is_of_origin(self) -> bool {

@@ -7,6 +7,7 @@ mod hints;
 
 use std::ffi::OsString;
 use std::fmt::Display;
+use std::io::ErrorKind;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
@@ -82,6 +83,7 @@ impl Run {
             Err(error) => return exit::report(&error, false),
         };
         Terminal::set_shared(true);
+        warn_of_ignored_model_dir(&flags, &config);
         let privileges = match ossc_gate::new_group() {
             Ok(_) => Privileges::Own,
             Err(_) if self.sudo => Privileges::Sudo,
@@ -105,6 +107,20 @@ pub(super) fn elevate() -> Exit {
 fn names_a_source(flags: &Flags, environment: &Environment) -> bool {
     let is_set = |name: &&str| environment.get(name).is_some();
     !flags.from.is_empty() || flags.config.is_some() || ["OSSC_FROM", "OSS_PATH"].iter().any(is_set)
+}
+
+/// An engine looks for a model that it is given by name in the cache only.
+fn warn_of_ignored_model_dir(flags: &Flags, config: &Config) {
+    let is_ignored = config.process == Process::Run && config.hub_cache.is_some();
+    if let Some(dir) = flags.model_dir.as_ref().filter(|dir| is_ignored && **dir != config.files.model_dir) {
+        tracing::warn!(
+            event = "option_ignored",
+            "--model-dir has no effect here: the program reads a model by its name from the cache; add --from {}, and give the program {} \
+             in place of the name",
+            config.url(),
+            dir.display()
+        );
+    }
 }
 
 /// A program that has not been started yet.
@@ -184,6 +200,12 @@ impl Launch {
         match self.watched(load) {
             Ok(Outcome::CommandExited(status)) => end_like(status),
             Ok(outcome) => Exit::from(outcome),
+            // The launcher joins the other load, or reports this error.
+            Err(error @ Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))
+                if !has_started && self.config.process != Process::Run =>
+            {
+                exit::of_error(&error)
+            }
             Err(error) if has_started || self.config.process != Process::Run => self.report(&error),
             Err(error @ Error::Load(LoadError::Origin(_) | LoadError::ListingTimeout { .. })) => {
                 self.fail(&error)
@@ -258,7 +280,10 @@ fn execute(words: &[OsString], log_on_stderr: bool) -> Exit {
 fn report(error: &Error, log_on_stderr: bool) -> Exit {
     let exit = exit::report(error, log_on_stderr);
     hints::suggest_for_missing_program(error, &std::env::args_os().collect::<Vec<_>>());
-    exit
+    match error {
+        Error::Command { source, .. } if source.kind() != ErrorKind::NotFound => Exit::NOT_EXECUTABLE,
+        _ => exit,
+    }
 }
 
 /// Ends this process as the program has ended. A shell ends its script only if SIGINT has killed the process that it waits for.

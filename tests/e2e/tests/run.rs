@@ -348,6 +348,9 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
             "run env HF_TOKEN=... vllm bench --api-key ...",
         ),
         ("run hf://org/name vllm bench", "ossc-agent run --from hf://org/name vllm bench"),
+        ("run org/name", "ossc-agent run --from hf://org/name PROGRAM"),
+        ("run org/name vllm bench", "ossc-agent run --from hf://org/name vllm bench"),
+        ("run --model-dir d vllm serve org/name", "add --from hf://org/name/, and give the program d "),
         ("run 'vllm bench --api-key private'", "ossc-agent run vllm bench --api-key ..."),
         ("download org/name", "ossc-agent download hf://org/name"),
     ] {

@@ -172,6 +172,11 @@ impl<'a> Start<'a> {
                 _ => env,
             };
         }
+        // vLLM also takes `true`, for the stored token.
+        let token = self.engine.family.token_options().iter().find_map(|option| self.arguments.value(option));
+        if let Some(token) = token.filter(|token| !token.is_empty() && parse_bool(token).is_none()) {
+            env = env.with("HF_TOKEN", token);
+        }
         if self.engine.family == Family::Llama {
             // Its own names for the settings of huggingface_hub (`common/arg.cpp`, `common/common.cpp`).
             if let Some(endpoint) = env.get("MODEL_ENDPOINT").map(str::to_owned) {

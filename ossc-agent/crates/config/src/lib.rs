@@ -46,6 +46,7 @@ pub use hub_command::Weights;
 pub use process::Process;
 pub use resolve::{model_dir, resolve, resolve_json, state_dir};
 pub use source::{secret_variables, secret_variables_of};
+pub use source_url::is_repository;
 
 /// Configuration file that is read without `--config`, if it exists.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";

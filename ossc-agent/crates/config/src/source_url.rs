@@ -66,7 +66,8 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
 }
 
 /// Whether a hub accepts this as the name of a model.
-pub(super) fn is_repository(name: &str) -> bool {
+#[must_use]
+pub fn is_repository(name: &str) -> bool {
     let parsed = ossc_origin::parse_url(&format!("hf://{name}")).and_then(|(_, location)| location.ok());
     parsed.is_some_and(|location| location.bucket == name)
 }

@@ -110,7 +110,7 @@ impl ProgressReporter {
         let left = time_left(progress, self.start.1, self.start.0.elapsed());
         tracing::info!(
             event = "load_progressed",
-            ready = %ByteSize(progress.ready),
+            ready = %ByteSize(progress.present()),
             total = %ByteSize(progress.total),
             rate = %format_args!("{rate}/s"),
             left = left.map(|left| tracing::field::display(format!("{:#}", HumanDuration(left)))),

@@ -59,7 +59,9 @@ impl Load<'_> {
         self.reporter.finish();
         self.parts.peers.iter().for_each(Peers::drain);
         let fetcher = self.parts.fetcher.clone();
-        let timeout = if shutdown == Shutdown::Process { DRAIN_TIMEOUT } else { LAST_DRAIN_TIMEOUT };
+        // The caller of a program waits for its status.
+        let is_urgent = shutdown != Shutdown::Process || self.command.has_ended();
+        let timeout = if is_urgent { LAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
         if let Err(error) = tokio::task::spawn_blocking(move || fetcher.drain(timeout)).await {
             tracing::error!(
                 event = "fetcher_drain_failed",

@@ -1,6 +1,7 @@
 //! Hints that turn a first mistake into the command that works.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue};
 
@@ -45,8 +46,8 @@ pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsS
     }
 }
 
-/// Names the command that works if the program of `run` is an assignment, a URL or a whole command line, or is not in the `PATH` that
-/// sudo has set.
+/// Names the command that works if the program of `run` is an assignment, a URL, a model or a whole command line, or is not in the
+/// `PATH` that sudo has set.
 pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString]) {
     let Error::Command { program, source } = error else { return };
     if source.kind() != std::io::ErrorKind::NotFound {
@@ -54,8 +55,11 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
     }
     let mut words = arguments.get(1..).unwrap_or_default().to_vec();
     let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
-    if program.contains("://") && !program.contains(' ') {
-        words.insert(at, "--from".into());
+    let is_model = program.split_once('/').is_some_and(|(owner, _)| !Path::new(owner).exists())
+        && ossc_config::is_repository(program);
+    if is_model || program.contains("://") && !program.contains(' ') {
+        let url = if is_model { format!("hf://{program}") } else { program.clone() };
+        words.splice(at..=at, ["--from".into(), url.into()]);
         words.extend((words.len() == at + 2).then(|| "PROGRAM".into()));
         print_message(format_args!("to name the model: ossc-agent {}", shell_words(&words)));
     } else if program.split_once(' ').is_some_and(|(first, _)| !first.contains(['/', '='])) {

@@ -9,9 +9,9 @@ use e2e::{python, user};
 use nix::mount::{MsFlags, mount};
 use oss_server::{Config, Object};
 
-use super::VLLM;
-use super::machine::{Machine, SHARDS, wait_for_end_of_load};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load, wait_for_line};
 use super::sudo::run_as_sudoer;
+use super::{READ_BUCKET, VLLM, expect_bucket};
 use crate::MIB;
 
 /// When the file `go` exists, prints its process id, the children that wait(2) knows, and the zombies after the download.
@@ -79,6 +79,47 @@ fn the_progress_of_a_slow_link_counts_the_bytes_of_unfinished_blocks() -> anyhow
     let line = running.log().wait_for("the progress", TIMEOUT, |line| line.name() == "load_progressed")?;
     running.terminate()?;
     let has_rate = ["KiB/s", "MiB/s"].iter().any(|unit| line.str_field("rate").ends_with(unit));
+    ensure!(line.str_field("ready").ends_with("MiB"), "{}", line.line());
     ensure!(has_rate && !line.str_field("left").is_empty(), "{}", line.line());
     machine.wait_until_idle()
+}
+
+#[test]
+fn a_program_that_cannot_be_started_has_the_status_that_a_shell_gives() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_as_root()] {
+        for (program, status) in [("/etc/passwd", 126), ("/etc", 126), ("/etc/no-such-program", 127)] {
+            start.clone().command([program]).run()?.expect_status(status)?;
+        }
+    }
+    machine.wait_until_idle()
+}
+
+#[test]
+fn a_second_run_with_sudo_joins_without_an_error() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let start = run_as_sudoer(&machine)?.command(READ_BUCKET);
+    let first = start.spawn()?;
+    wait_for_line(&first, "started")?;
+    let second = start.spawn()?;
+    wait_for_line(&second, "started")?;
+    let other = start.env("OSSC_FROM", format!("{}other/", machine.site.origin().path())).run()?;
+    stall.remove();
+    let (first, second) = (first.wait()?, second.wait()?);
+    ensure!(!second.log_text().contains("agent_failed"), "{}", second.log_text());
+    ensure!(!other.status.success() && other.log_text().contains("agent_failed"), "{}", other.log_text());
+    expect_bucket(&machine, &first).and(expect_bucket(&machine, &second))
+}
+
+#[test]
+fn the_status_of_a_program_that_fails_does_not_wait_for_slow_requests() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let (go, script) = (machine.site.scratch_dir().join("go"), format!("{WAIT_IN_SHELL}; exit 7"));
+    let running = machine.run_as_root().env("WAIT_FOR", &go).command(["sh", "-c", &script]).spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    fs::write(go, "")?;
+    let ended = running.wait()?;
+    ended.expect_status(7).and(ended.expect_event("requests_aborted", &["500ms"]))
 }

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use anyhow::ensure;
-use e2e::agent::exit;
+use anyhow::{Context, ensure};
+use e2e::agent::{ALL_COMPLETE, exit};
 use e2e::origin::{ModelFile, from_store};
 use oss_server::{Config, Dialect};
 
-use super::machine::{Machine, WEIGHT_BYTES, expect_way};
+use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, expect_way, wait_for_end_of_load};
 
 const LLAMA: [&str; 3] = ["llama-server", "-hf", "org/name"];
 
@@ -74,6 +74,35 @@ fn the_hub_and_the_offline_mode_of_llama_cpp_hold() -> anyhow::Result<()> {
     let [(_, hub), ..] = machine.site.origin().environment();
     let ended = machine.run().env_remove("HF_ENDPOINT").env("MODEL_ENDPOINT", hub).command(LLAMA).run()?;
     ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn the_token_of_the_command_line_opens_a_private_model() -> anyhow::Result<()> {
+    let machine = with_llama(Config::default())?;
+    let environment = machine.site.origin().environment();
+    let (_, token) = environment.iter().find(|(name, _)| *name == "HF_TOKEN").context("no token")?;
+    // Each waits for the download, which would end with it.
+    let script = format!("#!/bin/sh\n{WAIT_IN_SHELL}\n");
+    ["hf", "vllm", "llama-server"].iter().try_for_each(|name| machine.install(name, &script))?;
+    for (index, words) in [
+        "hf download org/name --token",
+        "vllm serve org/name:Q8_0 --hf-token",
+        "llama-server -hf org/name -hft",
+    ]
+    .iter()
+    .enumerate()
+    {
+        let go = machine.site.scratch_dir().join(format!("go{index}"));
+        let start = machine.run().env_remove("HF_TOKEN").env("WAIT_FOR", &go);
+        let running = start.command(words.split(' ').chain([token.as_str()])).spawn()?;
+        wait_for_end_of_load(&running)?;
+        fs::write(go, "")?;
+        let log = running.wait()?.log_text();
+        ensure!(log.contains(ALL_COMPLETE) && !log.contains(token.as_str()), "{words}: {log}");
+        machine.wait_until_idle()?;
+        fs::remove_dir_all(machine.cache())?;
+    }
     Ok(())
 }
 

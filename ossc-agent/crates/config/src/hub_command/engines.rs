@@ -87,3 +87,15 @@ pub(super) static ENGINES: [Engine; 9] = [
 /// Options with which llama.cpp does not load the projector of the repository (`common/arg.cpp`).
 pub(super) const OTHER_PROJECTORS: [&str; 6] =
     ["--no-mmproj", "--no-mmproj-auto", "-mm", "--mmproj", "-mmu", "--mmproj-url"];
+
+impl Family {
+    /// The options that replace `HF_TOKEN`.
+    pub(super) fn token_options(self) -> &'static [&'static str] {
+        match self {
+            Self::Client => &["--token"],
+            Self::Vllm => &["--hf-token"],
+            Self::Llama => &["--hf-token", "-hft"],
+            Self::Sglang | Self::Tgi => &[],
+        }
+    }
+}
