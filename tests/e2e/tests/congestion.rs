@@ -30,7 +30,8 @@ fn connections_that_only_fill_the_queue_are_closed() -> anyhow::Result<()> {
     for sender in [Cubic, Bbr] {
         let shape = Shape { sender, ..Shape::new(40, 20, 100) };
         let node = DistantNode::new(shape, Config::default(), shards(1, 1024 * MIB))?;
-        let agent = node.download().option("--block-size", "16M").option("--threads", "2").spawn()?;
+        let download = node.download().option("--block-size", "16M").option("--threads", "2");
+        let agent = download.option("--log-level", "debug").spawn()?;
         node.site.origin().wait_sent(MIB, TIMEOUT)?;
         eventually(|| {
             let counters = node.path.counters();
@@ -39,6 +40,9 @@ fn connections_that_only_fill_the_queue_are_closed() -> anyhow::Result<()> {
                 "{sender:?}: {counters:?}"
             );
             Ok(())
+        })
+        .with_context(|| {
+            text(&named(&agent.log().snapshot(), "path_measured").cloned().collect::<Vec<_>>())
         })?;
         agent.terminate()?;
     }

@@ -15,6 +15,8 @@ use ossc_flow::ConnectionController;
 
 /// Shortest rest of a request that is preempted, and the same in round trips.
 const MIN_TIME_LEFT: (Duration, u32) = (Duration::from_secs(1), 15);
+/// Duration of a request for the rest of a shed connection, and the same in round trips. Other connections use the link in between.
+const SHED_PART_TIME: (Duration, u32) = (Duration::from_secs(2), 20);
 /// Round trips that a load must still take for its initial connections to be shed at once, which costs about one.
 const MIN_LOAD_LEFT: u32 = 50;
 /// Time by which a lost SYN has been sent again and answered: the first timeout is 1 s (RFC 6298, 2.1).
@@ -86,7 +88,11 @@ impl Transfer<'_> {
                 let is_shed = shared.connections.role(number) != Role::Active
                     && (shared.connections.is_surplus(number) || is_long())
                     && shared.connections.with(ConnectionController::take_preemption);
-                is_shed.then_some(self.layout.block_size().bytes())?
+                // The request for a part is not preempted, so it must end by itself soon if its connection is shed.
+                let share = rate / f64::from(shared.connections.with(|path| path.limit()));
+                let time = SHED_PART_TIME.0.max(rtt.saturating_mul(SHED_PART_TIME.1));
+                is_shed
+                    .then(|| bytes_in(share, time).max(part_bytes).min(self.layout.block_size().bytes()))?
             }
             None => {
                 let has_room = shared.connections.with(|path| path.has_room());

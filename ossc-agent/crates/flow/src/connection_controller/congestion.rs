@@ -90,6 +90,8 @@ struct Baseline {
 pub(super) struct CongestionDetector {
     /// Of all connections.
     min_rtt: Option<Duration>,
+    /// Of all rounds in which the link was full.
+    longest_queue: Duration,
     round: Option<Round>,
     /// The last rounds, the latest last.
     history: Vec<Signals>,
@@ -160,6 +162,10 @@ impl CongestionDetector {
     ) -> Option<Advice> {
         self.min_rtt = Some(self.min_rtt.map_or(sample.min_rtt, |rtt| rtt.min(sample.min_rtt)));
         let duration = (self.rtt()? * ROUND.0 + self.queue()).max(ROUND.1);
+        // A connection that is opened while the queue stands never sees the round trip without it.
+        let min_rtt = sample.min_rtt.saturating_sub(self.longest_queue).max(self.rtt()?);
+        let queueing_delay = sample.queueing_delay + sample.min_rtt.saturating_sub(min_rtt);
+        let sample = TcpSample { min_rtt, queueing_delay, ..sample };
         let round = self.round.get_or_insert_with(|| Round::new(now));
         round.add(sample, busy);
         let Some(signals) = round.signals(duration, now) else {
@@ -202,6 +208,9 @@ impl CongestionDetector {
             && self.rounds >= self.ignores_queue_until
             && (has_loss || is_long || self.was_full);
         self.was_full |= self.is_full;
+        if self.is_full {
+            self.longest_queue = self.longest_queue.max(self.queue());
+        }
         self.is_lossy |= self.has_steady_loss() && signals.queued < EMPTY_QUEUE && !self.was_full;
     }
 
