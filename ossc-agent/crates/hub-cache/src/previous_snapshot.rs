@@ -136,7 +136,16 @@ pub(crate) fn begin(cache: &HubCache, is_update: bool) -> Result<(), Error> {
     if has_previous_snapshot(cache) {
         return Ok(());
     }
-    let is_whole = is_loaded(cache) || !cache.model_dir().join(STATE_DIR).exists();
+    // A download records its commit after its last file.
+    let is_placed = |record: &FileRecord| {
+        let file = super::contents::locate(cache, &cache.revision, record.object());
+        file.is_some_and(|file| matches!(record.condition_of(&file), Condition::Complete { .. }))
+    };
+    let has_all = || {
+        ossc_modeldir::file_records(&cache.model_dir())
+            .is_ok_and(|all| !all.is_empty() && all.iter().all(is_placed))
+    };
+    let is_whole = is_loaded(cache) || has_all() || !cache.model_dir().join(STATE_DIR).exists();
     let begin = |folder: Folder| {
         remove(&folder)?;
         let update =

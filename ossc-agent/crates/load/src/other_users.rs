@@ -51,7 +51,11 @@ async fn has_other_download(model_dir: &Path) -> bool {
         && UsageLock::is_held(model_dir);
     let has_socket = || {
         let mut entries = fs::read_dir(&state).into_iter().flatten().flatten();
-        entries.any(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket()))
+        // Root's keeper leaves its socket in the state that it returns to a user.
+        let owner = fs::metadata(&state).ok().map(|state| state.uid());
+        entries.any(|entry| {
+            entry.metadata().is_ok_and(|it| it.file_type().is_socket() && Some(it.uid()) == owner)
+        })
     };
     (is_loading || ossc_modeldir::is_locked(model_dir) && !has_socket())
         && ossc_status::Client::new(model_dir).status().await.is_err()
