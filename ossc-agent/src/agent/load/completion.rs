@@ -58,6 +58,8 @@ impl Load<'_> {
         if !self.is_complete() {
             return;
         }
+        // `verify` reads the ready files. The next checkpoint repeats a write that fails, and reports it.
+        self.parts.model.files().iter().for_each(|file| file.flush_completion().unwrap_or_default());
         if self.complete_at.is_none() {
             self.complete_at = Some(Instant::now());
             self.parts.destination.confirm(&self.parts.model);

@@ -208,6 +208,11 @@ impl File {
         self.write_ready_file(&record, false)
     }
 
+    /// Waits until the ready file of a complete file says so. Does not wait for a sync of the file.
+    pub fn flush_completion(&self) -> Result<(), Error> {
+        if self.record.needs_cleanup.load(Ordering::Acquire) { self.flush_record() } else { Ok(()) }
+    }
+
     /// Syncs a complete file to the disk and records that, unless `is_cancelled` becomes true first. If the disk lost
     /// bytes, the file is hidden and none of its blocks is ready. With `synced`, the whole file system was synced after the
     /// file became complete, and will be synced again for the ready file.
