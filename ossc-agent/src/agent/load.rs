@@ -6,6 +6,7 @@ mod end;
 mod events;
 mod placement;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -95,6 +96,8 @@ struct Load<'a> {
     persist: Interval,
     /// When the last file became complete.
     complete_at: Option<Instant>,
+    /// The readers that the destination knows of.
+    known_readers: BTreeSet<u32>,
     /// Why the complete files are not a whole model.
     missing_shards: Option<Error>,
     /// When files that the cache of a hub has lose their names in the model directory.
@@ -198,6 +201,7 @@ impl<'a> Load<'a> {
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,
+            known_readers: BTreeSet::new(),
             missing_shards: None,
             unstage_at: None,
             restart_at: None,

@@ -140,7 +140,9 @@ impl ElevatedAgent {
             .and_then(|runtime| runtime.block_on(self.supervise(config, &is_killed, &shown)))
             .map_err(|source| Error::Command { program, source })?;
         if is_killed.load(Ordering::Relaxed) && shown.are_lost() {
-            withdraw_abandoned_load(config).ok();
+            if let Err(error) = withdraw_abandoned_load(config) {
+                tracing::warn!(event = "incomplete_hide_failed", "{}", ossc_base::error_chain(&error));
+            }
             return Err(Error::AgentKilled { url: config.url() });
         }
         Ok(status)

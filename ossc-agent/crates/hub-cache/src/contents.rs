@@ -38,20 +38,14 @@ impl<'a> Contents<'a> {
     pub fn read(cache: &'a HubCache, commit: &'a str) -> Self {
         let mut records: HashMap<_, Vec<_>> = HashMap::new();
         // There may be none, and those of another user may be closed.
-        for record in ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default() {
+        let all = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
+        let loaded = LoadedFiles::with_records(cache, &all);
+        for record in all {
             records.entry(record.object().etag.as_str().to_owned()).or_default().push(record);
         }
         let model_dir = fs::canonicalize(cache.model_dir()).ok();
         let index = Folder::open(&cache.folder).map(|folder| index::read(&folder)).unwrap_or_default();
-        Self {
-            cache,
-            commit,
-            records,
-            model_dir,
-            is_mounted: is_mounted(cache),
-            index,
-            loaded: LoadedFiles::read(cache),
-        }
+        Self { cache, commit, records, model_dir, is_mounted: is_mounted(cache), index, loaded }
     }
 
     /// All ready files.

@@ -274,7 +274,9 @@ impl HubFiles {
     pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a str> {
         let snapshot = self.snapshot_dir();
         let is_replaced = |file: &&Arc<ossc_modeldir::File>| {
-            let is_other = |found: std::fs::Metadata| !file.is_visible() || found.ino() != file.inode().ino;
+            let is_other = |found: std::fs::Metadata| {
+                !found.is_dir() && (!file.is_visible() || found.ino() != file.inode().ino)
+            };
             self.cache.hub == Hub::ModelScope
                 && snapshot.join(&file.object().name).metadata().is_ok_and(is_other)
         };

@@ -284,6 +284,16 @@ impl Folder {
         self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove).or_else(ignore_missing)
     }
 
+    /// Removes the empty folders above `name` in the folder `root`, because a file of another version may need their names.
+    pub(super) fn remove_empty_parents(&self, root: &Path, name: &str) {
+        for above in Path::new(name).ancestors().skip(1) {
+            let (Some(parent), Some(leaf)) = (above.parent(), above.file_name()) else { return };
+            if self.find(&root.join(parent)).and_then(|it| fs::remove_dir(it.path().join(leaf))).is_err() {
+                return;
+            }
+        }
+    }
+
     /// Waits until the disk has the entries of this folder.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()

@@ -172,7 +172,9 @@ fn remove_from_snapshot(cache: &HubCache, commit: &str, names: &[&str]) -> Resul
     let snapshot = paths::snapshot(cache, commit);
     let remove = |folder: Folder| {
         previous_snapshot::remove(&folder)?;
-        names.iter().try_for_each(|name| folder.remove(&snapshot.join(name)))
+        names.iter().try_for_each(|name| {
+            folder.remove(&snapshot.join(name)).map(|()| folder.remove_empty_parents(&snapshot, name))
+        })
     };
     Folder::enter(cache).and_then(remove).map_err(failed(cache))
 }

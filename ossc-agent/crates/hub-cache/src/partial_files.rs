@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FallocateFlags, fallocate};
-use nix::sys::statvfs::statvfs;
 
 use super::folder::{Folder, path_of};
 use super::paths;
@@ -21,6 +20,7 @@ use ossc_base::{BlockIndex, ByteSize, Object};
 use ossc_config::{Config, Hub, HubCache, Process};
 use ossc_modeldir::{FileRecord, ModelFiles, StartOptions};
 use ossc_sys::crc64::Crc64;
+use ossc_sys::file::FreeSpace;
 
 const OF_HUGGINGFACE_HUB: &str = "incomplete";
 const OF_LLAMA_CPP: &str = "downloadInProgress";
@@ -139,11 +139,7 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let needed = incomplete.iter().map(|file| file.object().size).fold(0, u64::saturating_add);
     // A client that does not continue a partial file needs the whole size beside it.
-    let has_room = |further: u64| {
-        let free = statvfs(model.model_dir())
-            .map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()));
-        free.map_or(true, |free| free >= needed.saturating_add(further))
-    };
+    let has_room = |further: u64| FreeSpace::has_room(model.model_dir(), needed.saturating_add(further));
     let mut given = Vec::new();
     for file in incomplete.iter().filter(|file| has_room(file.ready().bytes())) {
         match write_partial(cache, file, has_locks, deadline) {

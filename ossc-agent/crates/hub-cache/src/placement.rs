@@ -208,6 +208,7 @@ pub(crate) fn prepare(
             .is_ok_and(|file| matches!(record.condition_of(&file), Condition::Complete { .. }))
         {
             folder.remove(&staged).map_err(failed(cache))?;
+            folder.remove_empty_parents(HubCache::MODEL_DIR.as_ref(), &record.object().name);
         }
     }
     staging.discard(records.iter().filter(|record| is_needless(record)))?;

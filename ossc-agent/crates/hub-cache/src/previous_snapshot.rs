@@ -67,8 +67,9 @@ impl Update {
             self.replaced.extend(
                 outdated.iter().map(|&name| name.to_owned()).filter(|name| !self.added.contains(name)),
             );
-            let is_added =
-                |name: &String| !self.replaced.contains(name) && folder.entry(&snapshot.join(name)).is_err();
+            let is_added = |name: &String| {
+                !self.replaced.contains(name) && file_at(&folder, &snapshot.join(name)).is_none()
+            };
             self.added.extend(new.iter().map(|&name| name.to_owned()).filter(is_added));
             self.new = new.iter().map(|&name| name.to_owned()).collect();
             self.write(&folder)?;
@@ -78,6 +79,7 @@ impl Update {
                 } else {
                     rename(&folder, &snapshot.join(name), &saved(name)).or_else(ignore_missing)?;
                 }
+                folder.remove_empty_parents(&snapshot, name);
             }
             Ok(())
         };
@@ -90,9 +92,9 @@ impl Update {
         let mut old: Vec<_> =
             self.replaced.iter().filter(|name| folder.entry(&saved(name)).is_ok()).collect();
         old.sort_by_key(|name| FileRole::of(name));
-        let (mut new, loaded) = (Vec::new(), LoadedFiles::read(cache).present());
+        let (mut new, loaded) = (Vec::new(), LoadedFiles::with_records(cache, records).present());
         for name in old.iter().copied().chain(&self.added) {
-            let Ok(entry) = folder.entry(&snapshot.join(name)) else { continue };
+            let Some(entry) = file_at(folder, &snapshot.join(name)) else { continue };
             let is_loaded = |record: &&FileRecord| record.condition_of(&entry) != Condition::Unknown;
             let record = records.iter().filter(|record| record.object().name == *name).find(is_loaded);
             if !loaded.contains(name) && !entry.metadata()?.is_symlink() {
@@ -119,6 +121,7 @@ impl Update {
             // An index makes engines miss the shards that are absent, so it stays until the old one replaces it.
             if FileRole::of(name) != FileRole::Index || self.added.contains(name) {
                 folder.remove(&snapshot.join(name))?;
+                folder.remove_empty_parents(&snapshot, name);
             }
         }
         old.iter().try_for_each(|name| rename(folder, &saved(name), &snapshot.join(name)))?;
@@ -160,6 +163,11 @@ fn is_loaded(cache: &HubCache) -> bool {
     paths::loaded_commit(cache).is_some()
         && ossc_modeldir::file_records(&cache.model_dir())
             .is_ok_and(|records| records.iter().all(FileRecord::is_complete))
+}
+
+/// The entry of this name, unless it is a folder.
+fn file_at(folder: &Folder, name: &Path) -> Option<fs::File> {
+    folder.entry(name).ok().filter(|entry| entry.metadata().is_ok_and(|about| !about.is_dir()))
 }
 
 fn saved(name: &str) -> PathBuf {

@@ -46,6 +46,12 @@ fn seconds(time: SystemTime) -> u64 {
 impl<'a> LoadedFiles<'a> {
     /// Reads the list, and adds what the ready files know: the caches of releases have no list. Empty for Hugging Face.
     pub(crate) fn read(cache: &'a HubCache) -> Self {
+        let records = (cache.hub == Hub::ModelScope).then(|| ossc_modeldir::file_records(&cache.model_dir()));
+        Self::with_records(cache, &records.and_then(Result::ok).unwrap_or_default())
+    }
+
+    /// The same for a caller that has read the ready files.
+    pub(crate) fn with_records(cache: &'a HubCache, records: &[FileRecord]) -> Self {
         let mut loaded = Self { cache, files: BTreeSet::new() };
         let Some(folder) = Folder::open(&cache.folder).ok().filter(|_| cache.hub == Hub::ModelScope) else {
             return loaded;
@@ -61,7 +67,6 @@ impl<'a> LoadedFiles<'a> {
                 _ => Some(LoadedFile { modified: seconds(found.metadata().ok()?.modified().ok()?), ..file }),
             }
         };
-        let records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
         let recorded: Vec<_> = records.iter().filter_map(of_record).collect();
         loaded.files.extend(recorded);
         loaded

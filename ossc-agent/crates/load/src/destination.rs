@@ -164,11 +164,11 @@ impl Destination {
     pub fn confirm(&self, model: &ModelFiles) {
         let confirmed: Result<(), Error> = match self.target() {
             // A start from what the cache shows has not completed the update.
-            Some(_) if model.files().is_empty() => Ok(()),
+            Some(_) if model.files().is_empty() => return,
             Some(cache) => ossc_hub_cache::confirm_update(cache).map_err(Into::into),
             None => model.confirm_update().map_err(Into::into),
         };
-        if let Err(error) = confirmed {
+        if let Err(error) = confirmed.and_then(|()| Ok(model.forget_update_readers()?)) {
             tracing::debug!(
                 event = "update_not_confirmed",
                 error = error_chain(&error),

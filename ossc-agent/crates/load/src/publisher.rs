@@ -27,7 +27,9 @@ impl Publisher {
             let is_index = |file: &&Arc<File>| FileRole::of(&file.object().name) == FileRole::Index;
             first.extend(hidden.into_iter().filter(is_index).cloned());
             // A further index may turn engines away from the weights that are there.
-            load.model.is_update() || !first.is_empty() && !visible.iter().all(is_index)
+            load.model.is_update()
+                || load.model.has_previous_version()
+                || !first.is_empty() && !visible.iter().all(is_index)
         } else {
             load.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.model).is_empty())
         };

@@ -25,6 +25,19 @@ impl Destination {
         own.or_else(|| ossc_modeldir::reader_of_update(self.model_dir()))
     }
 
+    /// Records programs that have read an update, for the loads that follow a kill or a failure of this one.
+    pub fn add_readers(&self, model: &ModelFiles, readers: &[u32]) {
+        if self.has_previous_version(model)
+            && let Err(error) = model.add_update_readers(readers)
+        {
+            tracing::warn!(
+                event = "update_readers_not_saved",
+                error = error_chain(&error),
+                "cannot record the programs that read the update; stop them if it fails, or they may read two versions"
+            );
+        }
+    }
+
     /// Rolls back a load that ends incomplete, before [`Self::finish`], unless a program that has read the update is alive. `readers`
     /// have read this load. The next load continues the update.
     pub fn roll_back(&self, model: &ModelFiles, readers: &[u32]) {
@@ -32,13 +45,8 @@ impl Destination {
             return;
         }
         if let Some(pid) = self.living_reader(readers) {
-            log_failure(model.add_update_readers(readers).map_err(Error::from));
-            return tracing::warn!(
-                event = "earlier_version_hidden",
-                pid,
-                "the update is incomplete, and a running program has read a part of it; start again to complete the update, or stop \
-                 that program and start with --offline to return to the earlier version"
-            );
+            self.add_readers(model, readers);
+            return log_reader(pid);
         }
         log_failure(match self.cache() {
             Some(cache) => {
@@ -48,8 +56,12 @@ impl Destination {
         });
     }
 
-    /// Rolls back the update of an earlier load, for a start that uses what is there.
+    /// Rolls back the update of an earlier load, for a start that uses what is there. Only `--offline` does that while a program that has
+    /// read the update is alive.
     pub fn roll_back_abandoned(&self, config: &Config) {
+        if let Some(pid) = self.living_reader(&[]).filter(|_| !config.offline) {
+            return log_reader(pid);
+        }
         log_failure(self.roll_back_unlocked(config, NewFiles::Discard).map(drop));
     }
 
@@ -99,6 +111,15 @@ impl Destination {
         }
         Ok(())
     }
+}
+
+fn log_reader(pid: u32) {
+    tracing::warn!(
+        event = "earlier_version_hidden",
+        pid,
+        "the update is incomplete, and a running program has read a part of it; start again to complete the update, or stop that program \
+         and start with --offline to return to the earlier version"
+    );
 }
 
 fn log_failure(result: Result<(), Error>) {

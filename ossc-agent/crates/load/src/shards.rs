@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use nix::sys::statvfs::statvfs;
 use serde::Deserialize;
 
 use super::{Destination, Listing, listing};
@@ -19,6 +18,7 @@ use ossc_config::{Config, Hub};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{FileRole, LoadedFile, ModelFiles, Shardings};
 use ossc_origin::Client;
+use ossc_sys::file::FreeSpace;
 
 /// Largest index that is read. That of DeepSeek-V3 has 9 MB.
 const MAX_INDEX_BYTES: u64 = 40 << 20;
@@ -122,7 +122,7 @@ pub async fn check_update(
     // A listing does not prove the permission to read, and the old version may have to make room.
     let fetched = listing.objects.iter().filter(|object| new.contains(&object.name));
     if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
-        && !has_room(directory, fetched.map(|object| object.size).fold(0, u64::saturating_add))
+        && !FreeSpace::has_room(directory, fetched.map(|object| object.size).fold(0, u64::saturating_add))
     {
         client.check_readable(largest).await?;
     }
@@ -136,11 +136,6 @@ pub async fn check_update(
         );
     }
     Ok(())
-}
-
-fn has_room(directory: &Path, bytes: u64) -> bool {
-    statvfs(directory)
-        .map_or(true, |disk| disk.blocks_available().saturating_mul(disk.fragment_size()) >= bytes)
 }
 
 /// The outdated shards that patterns leave out of a load which replaces others of their series. They have to go with those.

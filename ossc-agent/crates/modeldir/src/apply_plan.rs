@@ -74,9 +74,12 @@ pub(super) fn apply_plan(
             .push(move || directories.state.rename_data(&current, &earlier).map_err(std::io::Error::other));
     }
     let (former, model) = (plan.former(), &directories.model);
-    let is_unchangeable = is_download
-        && matches!(plan, FilePlan::Keep { location: FileLocation::Visible, .. })
-        && model.find(&name)?.is_some_and(|entry| model.is_unchangeable(&entry.stat));
+    let kept = match plan {
+        FilePlan::Keep { location: FileLocation::Visible, .. } if is_download => model.find(&name)?,
+        FilePlan::Keep { .. } if is_download && model.is_team() => directories.state.find_data(&name)?,
+        _ => None,
+    };
+    let is_unchangeable = kept.is_some_and(|entry| model.is_unchangeable(&entry.stat));
     let (handle, visible) = match &plan {
         FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. } => {
             let visible = matches!(
@@ -86,7 +89,8 @@ pub(super) fn apply_plan(
             );
             let handle = match inherited.take(record.identity.ino) {
                 Some(handle) => handle,
-                None if is_unchangeable => model.open_read_only(&name)?,
+                None if is_unchangeable && visible => model.open_read_only(&name)?,
+                None if is_unchangeable => directories.state.open_data_read_only(&name)?,
                 None if visible => directories.model.open_read_write(&name)?,
                 None => directories.state.open_data(&name)?,
             };

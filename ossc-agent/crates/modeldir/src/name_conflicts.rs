@@ -35,7 +35,9 @@ pub(super) fn resolve<'a>(
             let former = VisibleFile { identity: Identity::of(&entry.stat), is_edited: false };
             if directories.withdraw(&record.name, former)?.is_some() {
                 let (directories, name) = (Arc::clone(directories), record.name.clone());
-                rollback.push(move || directories.show_earlier(&name).map_err(std::io::Error::other));
+                rollback.push(move || {
+                    directories.show_backup(&name, former.identity).map_err(std::io::Error::other)
+                });
             }
         }
     }

@@ -31,9 +31,7 @@ use super::rollback::Rollback;
 use super::space::SpaceNeeded;
 use super::start_plan::{self, PlanOptions, StartPlan};
 use super::state_dir::{self, Records, StateDir};
-use super::{
-    ModelFiles, foreign_files, model_link, name_conflicts, previous_version, reader_of_update, reclaim,
-};
+use super::{ModelFiles, foreign_files, model_link, name_conflicts, previous_version, reclaim};
 use ossc_base::{BlockSize, FileId, Object};
 use ossc_sys::pages::page_size;
 
@@ -137,13 +135,12 @@ pub(super) fn open(
     let excluded: HashMap<String, String> = excluded.into_iter().map(|it| (it.name, it.key)).collect();
     if !is_staging && !is_offline {
         let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
-        let changes = records.by_hash.values().any(|record| match objects.get(&record.name) {
+        let changes = |record: &ReadyRecord| match objects.get(&record.name) {
             Some(object) => !recover::is_same_version(record, object),
             None => !record.is_unlisted && !excluded.contains_key(record.name.as_str()),
-        });
-        // An agent continues its update where it is. Any other start would lose the previous version, or leave it hidden.
-        let may_roll_back = !is_takeover && (changes || is_download && reader_of_update(&base).is_none());
-        if previous_version::prepare(&directories, &records, (changes, may_roll_back), &mut rollback)? {
+        };
+        let start = previous_version::Start { changes: &changes, is_download, is_takeover };
+        if previous_version::prepare(&directories, &records, &start, &mut rollback)? {
             records = directories.state.read_records(directories.model.path_len())?;
         }
         let may_go = |record: &ReadyRecord| !is_download || locations.iter().any(|it| it.has_made(record));

@@ -20,7 +20,7 @@ use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
 use super::state_dir::{self, Records, StateDir};
-use super::{ModelFiles, model_link, placeholder};
+use super::{ModelFiles, model_link, placeholder, update_readers};
 
 /// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
 const PREVIOUS: &str = "files.old";
@@ -63,15 +63,25 @@ fn read(model: &ModelDir) -> Vec<PreviousFile> {
         .unwrap_or_default()
 }
 
-/// Records a whole model before a start `changes` it. If an update is unfinished instead, and `may_roll_back`, rolls that back. Returns
-/// whether ready files have changed.
+/// What a start does to the files that it finds.
+pub(super) struct Start<'a> {
+    /// Whether it replaces or removes the file of a record.
+    pub(super) changes: &'a dyn Fn(&ReadyRecord) -> bool,
+    pub(super) is_download: bool,
+    /// A keeper holds readers.
+    pub(super) is_takeover: bool,
+}
+
+/// Records a whole model before a start changes it. If an update is unfinished instead, keeps the start from losing the previous
+/// version. Returns whether ready files have changed.
 pub(super) fn prepare(
     directories: &Arc<Directories>,
     records: &Records,
-    (changes, may_roll_back): (bool, bool),
+    start: &Start<'_>,
     rollback: &mut Rollback,
 ) -> Result<bool, Error> {
-    let state = &directories.state;
+    let Directories { model, state } = &**directories;
+    let changes = records.by_hash.values().any(start.changes);
     match whole_version(directories, records) {
         Some(files) if changes => {
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
@@ -81,20 +91,62 @@ pub(super) fn prepare(
             state.write_note(PREVIOUS, &bytes).or_else(|_| state.remove_ready(PREVIOUS)).map(|()| false)
         }
         Some(_) => state.remove_ready(PREVIOUS).map(|()| false),
-        None if may_roll_back => switch_back(directories, records, &read(&directories.model)),
-        None => Ok(false),
+        // An agent continues its update where it is.
+        None if !changes && !start.is_download => Ok(false),
+        None if start.is_takeover || !update_readers::living(model).is_empty() => {
+            hide_superseded(directories, records, start.changes).map(|()| false)
+        }
+        None => switch_back(directories, records, &read(model)),
     }
 }
 
-/// Whether all of these files exist, visible or hidden.
-fn is_available(directories: &Directories, previous: &[PreviousFile]) -> bool {
-    let exists = |file: &PreviousFile| {
-        ObjectPath::new(&file.name, directories.model.path_len()).is_ok_and(|name| {
-            identity_of(directories.model.find(&name)) == Some(file.identity)
-                || identity_of(directories.state.find_earlier(&name)) == Some(file.identity)
-        })
+/// The previous version, if all of its files exist, visible or hidden.
+fn available(directories: &Directories, previous: &[PreviousFile]) -> Option<HashMap<ObjectPath, Identity>> {
+    let found = |file: &PreviousFile| {
+        let name = ObjectPath::new(&file.name, directories.model.path_len()).ok()?;
+        let exists = is_visible(directories, &name, file.identity)
+            || directories.find_backup(&name, file.identity).is_some();
+        exists.then_some((name, file.identity))
     };
-    !previous.is_empty() && previous.iter().all(exists)
+    // Other file systems cannot exchange names, and no agent fills them.
+    let is_possible = directories.model.is_local() && !previous.is_empty();
+    is_possible.then(|| previous.iter().map(found).collect())?
+}
+
+fn is_visible(directories: &Directories, name: &ObjectPath, identity: Identity) -> bool {
+    identity_of(directories.model.find(name)) == Some(identity)
+}
+
+/// The visible files that are not of the `old` version.
+fn new_files<'a>(
+    directories: &Directories,
+    records: &'a Records,
+    old: &HashMap<ObjectPath, Identity>,
+) -> Vec<&'a ReadyRecord> {
+    let is_new = |record: &&ReadyRecord| {
+        old.get(&record.name) != Some(&record.identity)
+            && is_visible(directories, &record.name, record.identity)
+    };
+    records.by_hash.values().filter(is_new).collect()
+}
+
+fn hide(directories: &Directories, new: &[&ReadyRecord], role: FileRole) -> Result<(), Error> {
+    let mut files = new.iter().filter(|record| FileRole::of(record.name.as_str()) == role);
+    files.try_for_each(|record| directories.hide(&record.name, record.identity.ino))
+}
+
+/// Hides the complete files of an unfinished update that a third version `changes`. They would take the place of the previous version.
+fn hide_superseded(
+    directories: &Directories,
+    records: &Records,
+    changes: &dyn Fn(&ReadyRecord) -> bool,
+) -> Result<(), Error> {
+    let Some(old) = available(directories, &read(&directories.model)) else { return Ok(()) };
+    let mut new = new_files(directories, records, &old);
+    new.retain(|record| record.completion.is_some() && changes(record));
+    [FileRole::Configuration, FileRole::Data, FileRole::Index]
+        .into_iter()
+        .try_for_each(|role| hide(directories, &new, role))
 }
 
 /// Shows the hidden ones of these files in place of the new version, in the order of `publish`. Returns whether there were any.
@@ -104,44 +156,29 @@ fn switch_back(
     previous: &[PreviousFile],
 ) -> Result<bool, Error> {
     let Directories { model, state } = directories;
-    // Other file systems cannot exchange names, and no agent fills them.
-    if !model.is_local() || !is_available(directories, previous) {
-        return Ok(false);
-    }
-    let is_visible = |name: &ObjectPath, identity| identity_of(model.find(name)) == Some(identity);
-    let named =
-        |file: &PreviousFile| Some((ObjectPath::new(&file.name, model.path_len()).ok()?, file.identity));
-    let old: HashMap<ObjectPath, Identity> = previous.iter().filter_map(named).collect();
-    let hidden: HashSet<&ObjectPath> =
-        old.iter().filter(|(name, identity)| !is_visible(name, **identity)).map(|(name, _)| name).collect();
-    let is_new = |record: &&ReadyRecord| {
-        old.get(&record.name) != Some(&record.identity) && is_visible(&record.name, record.identity)
-    };
-    let new: HashMap<&ObjectPath, u64> =
-        records.by_hash.values().filter(is_new).map(|record| (&record.name, record.identity.ino)).collect();
+    let Some(mut old) = available(directories, previous) else { return Ok(false) };
+    let new = new_files(directories, records, &old);
+    old.retain(|name, identity| !is_visible(directories, name, *identity));
     // A file that a user has put there is not this program's to replace.
-    let is_taken = |name: &&ObjectPath| !new.contains_key(name) && identity_of(model.find(name)).is_some();
-    if hidden.is_empty() || hidden.iter().any(is_taken) {
+    let replaced: HashSet<_> = new.iter().map(|record| &record.name).collect();
+    let is_taken = |name: &ObjectPath| !replaced.contains(name) && identity_of(model.find(name)).is_some();
+    if old.is_empty() || old.keys().any(is_taken) {
         return Ok(false);
     }
-    let hide = |role| {
-        let mut files = new.iter().filter(|(name, _)| FileRole::of(name.as_str()) == role);
-        files.try_for_each(|(name, ino)| directories.hide(name, *ino))
-    };
     let show = |role| {
-        hidden.iter().filter(|name| FileRole::of(name.as_str()) == role).try_for_each(|name| {
+        old.iter().filter(|(name, _)| FileRole::of(name.as_str()) == role).try_for_each(|(name, identity)| {
             let hash = name.hash();
             if let Some(record) = records.earlier.get(&hash).filter(|_| !records.by_hash.contains_key(&hash))
             {
                 state.write_record(record, false)?;
             }
-            directories.show_earlier(name)
+            directories.show_backup(name, *identity)
         })
     };
-    hide(FileRole::Configuration)?;
-    hide(FileRole::Data)?;
+    hide(directories, &new, FileRole::Configuration)?;
+    hide(directories, &new, FileRole::Data)?;
     show(FileRole::Index)?;
-    hide(FileRole::Index)?;
+    hide(directories, &new, FileRole::Index)?;
     show(FileRole::Data)?;
     show(FileRole::Configuration)?;
     placeholder::remove_all(model);
@@ -168,11 +205,10 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
         return Ok(false);
     }
     switch_back(&directories, &records, &previous)?;
-    let is_visible = |file: &PreviousFile| {
+    let is_shown = previous.iter().all(|file| {
         ObjectPath::new(&file.name, model.path_len())
-            .is_ok_and(|it| identity_of(model.find(&it)) == Some(file.identity))
-    };
-    let is_shown = previous.iter().all(is_visible);
+            .is_ok_and(|it| is_visible(&directories, &it, file.identity))
+    });
     if is_shown && new_files == NewFiles::Discard {
         discard_hidden(&directories)?;
     }
@@ -213,7 +249,7 @@ impl ModelFiles {
     /// Whether a rollback would have a version to return to.
     #[must_use]
     pub fn has_previous_version(&self) -> bool {
-        is_available(&self.directories, &read(&self.directories.model))
+        available(&self.directories, &read(&self.directories.model)).is_some()
     }
 
     /// Rules a rollback out, because each file has been complete.

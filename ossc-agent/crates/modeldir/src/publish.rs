@@ -82,7 +82,7 @@ impl ModelFiles {
     }
 
     fn withdraw_unlisted(&self, UnlistedFile { name, former, record }: &UnlistedFile) -> Result<(), Error> {
-        if let Some(record) = record.as_ref().filter(|_| !former.is_edited) {
+        if let Some(record) = record {
             self.directories.state.write_earlier(record)?;
             let (directories, hash) = (Arc::clone(&self.directories), name.hash());
             let remove = move || directories.state.remove_earlier_record(&hash).map_err(io::Error::other);

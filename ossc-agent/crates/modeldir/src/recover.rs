@@ -305,16 +305,16 @@ pub(super) fn plan_hidden(
     mut known: VersionRecords,
     former: Option<VisibleFile>,
 ) -> Result<FilePlan, Error> {
-    // Only its owner can continue the file of another member.
-    let model = &directories.model;
-    let is_usable =
-        |entry: &Entry| entry.is_ours && !(model.is_team() && entry.stat.uid != geteuid().as_raw());
-    if let Some(entry) = directories.state.find_data(expected.name)?.filter(is_usable) {
+    if let Some(entry) = directories.state.find_data(expected.name)?.filter(|entry| entry.is_ours) {
         let stat = &entry.stat;
         if let Some(record) = known.current.take_if(|record| expected.is_complete(record, stat)) {
             return Ok(FilePlan::Keep { record, location: FileLocation::Hidden, former });
         }
-        if let Some(record) = known.current.take_if(|record| expected.is_resumable(record, stat)) {
+        // Only its owner can continue the file of another member.
+        let is_writable = !directories.model.is_team() || stat.uid == geteuid().as_raw();
+        if let Some(record) =
+            known.current.take_if(|record| is_writable && expected.is_resumable(record, stat))
+        {
             return Ok(FilePlan::Resume { record, missing: missing(stat), visible: false, former });
         }
     }

@@ -3,6 +3,7 @@
 //! file is checked again afterwards, and moved back if it is not the agent's.
 
 use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -17,10 +18,12 @@ use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::Identity;
 use super::rollback::{Rollback, UndoStep};
-use super::state_dir::{StateDir, earlier_name};
+use super::state_dir::{StateDir, earlier_name, file_names};
 
 /// Longest name of a file, bytes (NAME_MAX, limits.h).
 const NAME_MAX: usize = 255;
+/// In the name of the backup of an edited file.
+const EDITED: &str = ".edited-";
 
 /// The model directory with its state directory.
 #[derive(Debug)]
@@ -191,22 +194,41 @@ impl Directories {
         Err(Error::PathOccupied { path, what: "an edited file without a free backup name" })
     }
 
-    /// Gives the earlier version of a name that name again. A file that has it becomes the hidden one.
-    pub(super) fn show_earlier(&self, name: &ObjectPath) -> Result<(), Error> {
+    /// The folder and the name under which [`Self::keep_backup`] has kept this file.
+    pub(super) fn find_backup(&self, name: &ObjectPath, identity: Identity) -> Option<(Arc<File>, String)> {
+        let is_it = |entry: Option<Entry>| entry.is_some_and(|entry| Identity::of(&entry.stat) == identity);
+        if is_it(self.state.find_earlier(name).ok()?) {
+            return Some((Arc::new(self.state.incoming().try_clone().ok()?), earlier_name(&name.hash())));
+        }
+        let parent = self.model.parent_of(name).ok()?;
+        let is_backup = |leaf: &String| {
+            let path = Path::new(name.parent()).join(leaf);
+            let beside = ObjectPath::new(&path.to_string_lossy(), self.model.path_len());
+            leaf.contains(EDITED) && beside.is_ok_and(|beside| self.model.find(&beside).is_ok_and(is_it))
+        };
+        let leaf = file_names(&parent).ok()?.into_iter().find(is_backup)?;
+        Some((parent, leaf))
+    }
+
+    /// Gives a backup its name again. A file that has that name becomes the hidden one.
+    pub(super) fn show_backup(&self, name: &ObjectPath, identity: Identity) -> Result<(), Error> {
+        let path = self.model.path_of(name);
+        let failed = || Error::io::<Errno>("move back", &path);
+        let (folder, leaf) = self.find_backup(name, identity).ok_or(Errno::ENOENT).map_err(failed())?;
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);
         self.model.make_directories(name, false, &mut created)?;
         created.disarm();
-        let (parent, leaf, path) =
-            (self.model.parent_of(name)?, earlier_name(&name.hash()), self.model.path_of(name));
+        let parent = self.model.parent_of(name)?;
         placeholder::remove(&parent, name.file_name());
-        let rename =
-            |flags| renameat2(self.state.incoming(), leaf.as_str(), &*parent, name.file_name(), flags);
+        let rename = |to: &File, to_leaf: &str, flags| {
+            renameat2(&*folder, leaf.as_str(), to, to_leaf, flags).map_err(failed())
+        };
         if self.model.find(name)?.is_none() {
-            return rename(RenameFlags::empty()).map_err(Error::io("move back", &path));
+            return rename(&parent, name.file_name(), RenameFlags::empty());
         }
-        rename(RenameFlags::RENAME_EXCHANGE).map_err(Error::io("move back", &path))?;
-        self.state.rename_data(&leaf, &self.state.data_name(name))
+        rename(&parent, name.file_name(), RenameFlags::RENAME_EXCHANGE)?;
+        rename(self.state.incoming(), &self.state.data_name(name), RenameFlags::RENAME_NOREPLACE)
     }
 
     /// Hides the file with inode `ino`, which the caller has open, or whose owner mark it has just seen. Does nothing
@@ -237,7 +259,7 @@ impl Directories {
 /// from taking the file for a part of the model.
 fn edited_name(leaf: &str, number: u32) -> String {
     let day = Timestamp::now().strftime("%F");
-    let suffix = if number == 1 { format!(".edited-{day}") } else { format!(".edited-{day}-{number}") };
+    let suffix = if number == 1 { format!("{EDITED}{day}") } else { format!("{EDITED}{day}-{number}") };
     let max_len = leaf.floor_char_boundary(NAME_MAX - suffix.len());
     format!("{}{suffix}", leaf.get(..max_len).unwrap_or(leaf))
 }

@@ -110,7 +110,7 @@ impl StateDir {
         let incoming = open(&dir, INCOMING_DIR, &path.join(INCOMING_DIR), rollback)?;
         let ready = open(&dir, READY_DIR, &path.join(READY_DIR), rollback)?;
         if model.is_team() {
-            trust::remove_work_of_others(&incoming, &ready).map_err(Error::io("clean", &path))?;
+            trust::remove_work_of_others(&ready).map_err(Error::io("clean", &path))?;
         }
         let failed = || Error::io("set the modes in", &path);
         let access = Access::new(model, dir, Arc::clone(&incoming), Arc::clone(&ready)).map_err(failed())?;
@@ -402,7 +402,7 @@ fn open_directory(
 }
 
 /// Names in a directory, without `.` and `..`.
-fn file_names(dir: &File) -> io::Result<Vec<String>> {
+pub(super) fn file_names(dir: &File) -> io::Result<Vec<String>> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
     let again = file::open_beneath(dir.as_fd(), Path::new("."), flags, Mode::empty())?;
     let mut names = Vec::new();

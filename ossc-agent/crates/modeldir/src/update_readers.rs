@@ -18,7 +18,8 @@ fn line_of(pid: u32) -> Option<String> {
     Some(format!("{pid} {started} {}", file::boot_id().ok()?))
 }
 
-fn living(model: &ModelDir) -> Vec<u32> {
+/// The programs that are alive.
+pub(super) fn living(model: &ModelDir) -> Vec<u32> {
     let text =
         String::from_utf8(state_dir::read_note(model, READERS).unwrap_or_default()).unwrap_or_default();
     let pid = |line: &str| {
@@ -41,5 +42,10 @@ impl ModelFiles {
         pids.dedup();
         let lines: Vec<_> = pids.into_iter().filter_map(line_of).collect();
         self.directories.state.write_note(READERS, lines.join("\n").as_bytes())
+    }
+
+    /// Forgets these programs, because the update is complete.
+    pub fn forget_update_readers(&self) -> Result<(), Error> {
+        self.directories.state.remove_ready(READERS)
     }
 }

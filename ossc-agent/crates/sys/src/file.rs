@@ -135,6 +135,13 @@ impl FreeSpace {
         let is_memory = facts.filesystem_type() == statfs::TMPFS_MAGIC;
         Ok(Self { bytes, inodes: (facts.files() > 0).then(|| facts.files_free()), is_memory })
     }
+
+    /// Whether these bytes fit on the file system of a folder. True if that is not known.
+    #[must_use]
+    pub fn has_room(folder: &Path, bytes: u64) -> bool {
+        let space = std::fs::File::open(folder).and_then(Self::of);
+        space.ok().and_then(|space| space.bytes).is_none_or(|free| free >= bytes)
+    }
 }
 
 /// Metadata of one file (stat(2)).

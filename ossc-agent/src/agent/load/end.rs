@@ -109,6 +109,16 @@ impl Load<'_> {
         }
     }
 
+    /// Tells the destination of new readers, because a kill leaves no time for that.
+    pub(super) fn record_readers(&mut self) {
+        let LoadParts { model, destination, learner, .. } = &self.parts;
+        let readers = learner.positions().readers();
+        if self.complete_at.is_none() && readers.iter().any(|pid| !self.known_readers.contains(pid)) {
+            destination.add_readers(model, &readers);
+            self.known_readers = readers.into_iter().collect();
+        }
+    }
+
     /// Whether an update has no reader to hand over. A keeper cannot roll it back, because it does not see the readers of complete files.
     fn is_unread_update(&self) -> bool {
         let LoadParts { model, destination, learner, protection, .. } = &self.parts;

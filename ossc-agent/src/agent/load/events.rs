@@ -44,6 +44,7 @@ impl Load<'_> {
     pub(super) fn on_tick(&mut self) {
         self.parts.protection.iter().for_each(|protection| protection.gate().interrupt_signalled());
         self.check_comparison();
+        self.record_readers();
         let progress = self.progress();
         self.reporter.update(&progress);
         self.service.tick(&progress);

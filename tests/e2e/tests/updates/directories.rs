@@ -203,6 +203,12 @@ fn each_member_of_a_team_updates_its_directory() -> anyhow::Result<()> {
     site.upload(&checkpoint("v2", 3));
     site.download_twice(&first, &second)?;
 
+    site.upload(&checkpoint("v2b", 3));
+    site.interrupt(&first, &shard(3, 3), || Ok(()))?;
+    second.run()?.expect_status(exit::OK)?;
+    site.expect(&checkpoint("v2b", 3))?;
+    ensure!(!site.fetched().contains(&shard(1, 3)), "fetched: {:?}", site.fetched());
+
     site.upload(&checkpoint("v3", 0));
     let held = site.node.origin().server().faults().add(stall());
     let mut killed = second.spawn()?;

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, FILE_COMPLETE, TIMEOUT, exit};
+use e2e::eventually::eventually;
 use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
 use super::failures::denial;
-use super::{CONFIG, Files, INDEX, SINGLE, Site, checkpoint, expect_in, files_in, shard, with};
+use super::{CONFIG, Files, INDEX, Site, checkpoint, expect_in, files_in, shard, with, without};
 use crate::download::MISSING;
 use crate::keeper::wait_keeper_exit_of;
 
@@ -68,6 +69,12 @@ impl Update {
 
     /// Starts a load, and kills it when only the last shard is missing.
     fn kill(&self, start: &AgentCommand) -> anyhow::Result<()> {
+        self.kill_only(start)?;
+        wait_keeper_exit_of(&self.folders[1])
+    }
+
+    /// The same, but a keeper may stay.
+    fn kill_only(&self, start: &AgentCommand) -> anyhow::Result<()> {
         let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let held = self.site.node.origin().server().faults().add(stall.key(&format!("*{}", shard(3, 3))));
         let mut running = start.spawn()?;
@@ -79,7 +86,7 @@ impl Update {
         running.process().signal(Signal::SIGKILL)?;
         running.wait()?;
         held.remove();
-        wait_keeper_exit_of(&self.folders[1])
+        Ok(())
     }
 
     /// Runs a load of which the source refuses the last shard.
@@ -262,23 +269,90 @@ fn an_offline_program_starts_on_a_whole_version_only() -> anyhow::Result<()> {
 
 #[test]
 fn a_file_becomes_a_folder_and_a_folder_a_file() -> anyhow::Result<()> {
-    let mut site = Site::with_download(&with(&checkpoint("v0", 0), "tokenizer", "v0"))?;
-    let (dir, mut before) = (site.node.model_dir(), ("tokenizer", "v0"));
-    let agent = site.node.agent().arg("--exit-when-complete");
-    for (name, version, start) in [
-        ("tokenizer/a/b", "v1", site.download()),
-        ("tokenizer", "v2", site.download()),
-        ("tokenizer/a", "v3", agent.clone()),
-        ("tokenizer", "v4", agent),
-    ] {
-        site.upload(&with(&checkpoint(version, 0), name, version));
-        let denied = site.node.origin().server().faults().add(denial(SINGLE));
-        start.run()?.expect_status(MISSING)?;
-        ensure!(fs::read_to_string(dir.join(before.0))? == before.1, "not {before:?}");
-        denied.remove();
-        start.run()?.expect_status(exit::OK)?;
-        ensure!(fs::read_to_string(dir.join(name))? == version, "not {version}");
-        before = (name, version);
+    for store in [Dialect::Oss, Dialect::ModelScope] {
+        let (mut update, mut before) = (Update::new(store, 0)?, ("a.txt", "same"));
+        let dir = update.folders[0].clone();
+        for (name, version, start) in [
+            ("a.txt/a/b", "v2", update.download.clone()),
+            ("a.txt", "v3", update.download.clone()),
+            ("a.txt/a", "v4", update.agent()),
+            ("a.txt", "v5", update.agent()),
+        ] {
+            update.site.upload(&with(&checkpoint(version, 3), name, version));
+            update.fail(&start, MISSING)?;
+            ensure!(fs::read_to_string(dir.join(before.0))? == before.1, "not {before:?}");
+            start.run()?.expect_status(exit::OK)?;
+            ensure!(fs::read_to_string(dir.join(name))? == version, "not {version}");
+            before = (name, version);
+        }
+        wait_keeper_exit_of(&update.folders[1])?;
     }
-    wait_keeper_exit_of(&dir)
+    Ok(())
+}
+
+#[test]
+fn edited_files_return_with_the_old_version() -> anyhow::Result<()> {
+    let mut update = Update::new(Dialect::Oss, 2)?;
+    for name in [CONFIG, INDEX, &shard(1, 2)] {
+        let edited = format!("{}\n", update.old[name]);
+        fs::write(update.folders[0].join(name), &edited)?;
+        update.old.insert(name.to_owned(), edited);
+    }
+    for _ in 0..2 {
+        update.fail(&update.agent(), MISSING)?;
+        update.expect(&update.old)?;
+    }
+    update.download.run()?.expect_status(exit::OK)?;
+    let (kept, loaded): (Files, Files) =
+        files_in(&update.folders[0])?.into_iter().partition(|(name, _)| name.contains(".edited-"));
+    ensure!(loaded == update.new && kept.len() == 3, "{kept:?} {loaded:?}");
+    Ok(())
+}
+
+#[test]
+fn the_reader_of_a_killed_update_gets_no_old_shards() -> anyhow::Result<()> {
+    for store in [Dialect::Oss, Dialect::ModelScope] {
+        let mut update = Update::new(store, 3)?;
+        let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+        let mut service = update.start.clone().option("--takeover-deadline", "0").spawn()?;
+        service.wait_for(e2e::agent::FILES_VISIBLE)?;
+        fs::read(update.folders[0].join(shard(1, 3)))?;
+        ensure!(fs::read(update.folders[0].join(shard(3, 3))).is_err(), "a refused file was read");
+        let readers = update.folders[1].join(".ossc/ready/readers.old");
+        eventually(|| Ok(readers.metadata()?))?;
+        service.process().signal(Signal::SIGKILL)?;
+        service.wait()?;
+        denied.remove();
+        wait_keeper_exit_of(&update.folders[1])?;
+
+        let third = checkpoint("v3", 3);
+        let half = without(&checkpoint("v4", 4), &[&shard(4, 4)]);
+        let program = update.start.clone().command(["env", "HF_HUB_OFFLINE=1", "true"]);
+        for (source, start) in [
+            (update.new.clone(), update.download.clone()),
+            (half, program),
+            (third.clone(), update.download.clone()),
+            (third, update.agent()),
+        ] {
+            update.site.upload(&source);
+            let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+            start.run()?.expect_event("earlier_version_hidden", &["--offline"])?;
+            denied.remove();
+            wait_keeper_exit_of(&update.folders[1])?;
+            let first = fs::read_to_string(update.folders[0].join(shard(1, 3))).unwrap_or_default();
+            ensure!(!first.ends_with("v1"), "the old version is back");
+        }
+        update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
+        update.expect(&update.old)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_old_version_outlasts_a_takeover_that_meets_a_third_one() -> anyhow::Result<()> {
+    let mut update = Update::new(Dialect::Oss, 3)?;
+    update.kill_only(&update.start)?;
+    update.site.upload(&checkpoint("v3", 3));
+    update.fail(&update.agent(), MISSING)?;
+    update.expect(&update.old)
 }

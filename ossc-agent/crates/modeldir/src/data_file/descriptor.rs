@@ -44,8 +44,11 @@ impl File {
         }
         let (model, state) = (&self.directories.model, &self.directories.state);
         // A download shows only complete files.
-        let opened =
-            if self.is_visible() { model.open_read_only(&self.name) } else { state.open_data(&self.name) };
+        let opened = match (self.is_visible(), self.is_unchangeable) {
+            (true, _) => model.open_read_only(&self.name),
+            (false, true) => state.open_data_read_only(&self.name),
+            (false, false) => state.open_data(&self.name),
+        };
         let file = Arc::new(opened.map_err(io::Error::other)?);
         if model.is_local() && file.metadata()?.ino() != self.stat.ino {
             return Err(io::Error::other("another process has replaced the file"));

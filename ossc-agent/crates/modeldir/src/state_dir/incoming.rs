@@ -83,6 +83,13 @@ impl StateDir {
         open_read_write(&self.incoming, Path::new(&hash)).map_err(Error::io("open", &self.data_path(&hash)))
     }
 
+    /// Opens it for reading.
+    pub(crate) fn open_data_read_only(&self, name: &ObjectPath) -> Result<File, Error> {
+        let (hash, flags) = (self.data_name(name), OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK);
+        file::open_beneath(self.incoming.as_fd(), Path::new(&hash), flags, Mode::empty())
+            .map_err(Error::io("open", &self.data_path(&hash)))
+    }
+
     /// Creates the hidden data file of a name, which must not exist. The file is empty and read-only for its readers.
     pub(crate) fn create_data(&self, name: &ObjectPath, rollback: &mut Rollback) -> Result<File, Error> {
         let hash = self.data_name(name);

@@ -82,17 +82,14 @@ pub(super) fn open_team_directory(
     Ok(dir)
 }
 
-/// Removes what only another member of the team could continue: hidden files, journals and temporary ready files.
-pub(super) fn remove_work_of_others(incoming: &File, ready: &File) -> io::Result<()> {
+/// Removes what only another member of the team could continue: journals and temporary ready files.
+pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
     let is_temporary = |name: &String| {
         name.ends_with(JOURNAL_SUFFIX) || name.ends_with(TEMPORARY_SUFFIX) && !name.ends_with(WRONG_SUFFIX)
     };
-    let hidden = file_names(incoming)?.into_iter().map(|name| (incoming, name));
-    for (dir, name) in
-        hidden.chain(file_names(ready)?.into_iter().filter(is_temporary).map(|name| (ready, name)))
-    {
-        if fstatat(dir, name.as_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?.st_uid != geteuid().as_raw() {
-            remove_if_exists(dir, &name)?;
+    for name in file_names(ready)?.into_iter().filter(is_temporary) {
+        if fstatat(ready, name.as_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?.st_uid != geteuid().as_raw() {
+            remove_if_exists(ready, &name)?;
         }
     }
     Ok(())
