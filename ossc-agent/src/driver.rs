@@ -1,18 +1,23 @@
 //! The CSI node driver, which gives pods the models that they name.
 //!
-//! For each volume, `attributes` decides which source and keys it may use, and `source` lists the model and checks the keys. `cache`
+//! For each volume, `attributes` decides which source and keys it may use, and `admission` lists the model and checks the keys. `cache`
 //! chooses the node's copy of that version, or makes room for a new one. An ordinary agent fills each copy (`agent_process`), and
 //! `publish` mounts it. `preload` does the same ahead of any pod for the models of the chart, and `node_status` reports all of it on
-//! the node's object. The driver keeps no list of volumes: the mount table has them (`usage`).
+//! the node's object. The mount table says which pods use a copy (`usage`).
 
+mod admission;
 mod agent_process;
 mod agent_spec;
 mod attributes;
 mod budget;
 mod cache;
 mod error;
+mod failover;
+mod grants;
+mod metrics;
 mod model_copy;
 mod node_status;
+mod pacing;
 mod preload;
 mod publish;
 mod settings;
@@ -25,16 +30,15 @@ pub(crate) use self::settings::Settings;
 
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, File};
-use std::future::pending;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use self::cache::Cache;
+use self::failover::Failover;
 use self::model_copy::ModelCopy;
 use self::node_status::NodeStatus;
 use self::preload::Preloader;
@@ -44,16 +48,16 @@ use ossc_csi::Plugin;
 
 /// Interval at which the driver looks at its copies and reports them.
 const TICK: Duration = Duration::from_secs(2);
-/// The port that the chart names `metrics`.
-const METRICS_PORT: u16 = 9464;
-/// The port of its readiness probe. A driver is ready while it waits for its predecessor, and when the kubelet has accepted it.
+/// The port of the readiness probe. A driver is ready while it waits for its predecessor, and when the kubelet has accepted it.
 const READINESS_PORT: u16 = 9465;
 
 /// Runs the driver until SIGTERM or SIGINT. Its agents then leave their readers to the keeper service.
-pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
+pub(crate) async fn run(mut settings: Settings) -> Result<(), Error> {
     // The settings of the agents have keys.
     ossc_sys::privileges::set_nondumpable()
         .map_err(Error::io("keep keys out of core files of", "the driver"))?;
+    create_folders(&settings)?;
+    settings.install_ca_bundle()?;
     // In an upgrade, the earlier driver is ended when this one is ready.
     agent_spec::check_settings(&settings)?;
     let settings = Rc::new(settings);
@@ -71,20 +75,23 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let cache = Rc::new(Cache::open(Rc::clone(&settings), Rc::clone(&node))?);
     let preloader = Rc::new(Preloader::new(Rc::clone(&settings), Rc::clone(&cache)));
+    let failover = Rc::new(Failover::new(Rc::clone(&cache)));
     let publisher = Publisher::new(
         Rc::clone(&settings),
         Rc::clone(&cache),
         Rc::clone(&preloader),
+        Rc::clone(&failover),
         Rc::clone(&node),
         is_ready,
     );
+    let mounts = publisher.mounts().clone();
 
     let socket = settings.socket();
     let plugin = Plugin { name: settings.name.clone(), node: node.name().to_owned(), socket: socket.clone() };
     let result = tokio::select! {
         Err(error) = ossc_csi::serve(plugin, Rc::new(publisher)) => Err(Error::io("listen at", &socket)(error)),
-        never = maintain(&cache, &preloader, &node) => match never {},
-        error = serve_metrics(&settings, &node, Rc::clone(&cache)) => Err(error),
+        never = maintain(&cache, &preloader, &failover, &node) => match never {},
+        error = metrics::serve(&settings, &node, Rc::clone(&cache), mounts) => Err(error),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
@@ -93,14 +100,18 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     result
 }
 
-/// Waits until no other driver of this name runs on the node. In an upgrade, the new pod starts before the old one ends.
-async fn lock(settings: &Settings, on_wait: impl FnOnce()) -> Result<File, Error> {
+fn create_folders(settings: &Settings) -> Result<(), Error> {
     for folder in [settings.run_dir(), settings.state_dir()] {
         // Pods with a host path walk through the folders above.
         let above = folder.parent().map_or(Ok(()), |above| ossc_sys::file::create_public_dirs(above, |_| ()));
         let created = above.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(&folder));
         created.map_err(Error::io("create", &folder))?;
     }
+    Ok(())
+}
+
+/// Waits until no other driver of this name runs on the node. In an upgrade, the new pod starts before the old one ends.
+async fn lock(settings: &Settings, on_wait: impl FnOnce()) -> Result<File, Error> {
     let folder = File::open(settings.run_dir()).map_err(Error::io("open", settings.run_dir()))?;
     if folder.try_lock().is_ok() {
         return Ok(folder);
@@ -112,10 +123,16 @@ async fn lock(settings: &Settings, on_wait: impl FnOnce()) -> Result<File, Error
 }
 
 /// Starts and stops agents, evicts copies, and reports the result.
-async fn maintain(cache: &Cache, preloader: &Rc<Preloader>, node: &NodeStatus) -> Infallible {
+async fn maintain(
+    cache: &Cache,
+    preloader: &Rc<Preloader>,
+    failover: &Rc<Failover>,
+    node: &NodeStatus,
+) -> Infallible {
     loop {
         // The agents of a restarted driver come first, because readers wait for them.
         let copies = cache.maintain().await;
+        failover.update().await;
         node.labels().await.iter().for_each(|labels| preloader.update(labels));
         match copies {
             Ok(copies) => node.report(&copies, &preloader.failures()).await,
@@ -129,27 +146,6 @@ async fn maintain(cache: &Cache, preloader: &Rc<Preloader>, node: &NodeStatus) -
         }
         tokio::time::sleep(TICK).await;
     }
-}
-
-async fn serve_metrics(settings: &Settings, node: &NodeStatus, cache: Rc<Cache>) -> Error {
-    if !settings.metrics {
-        return pending().await;
-    }
-    let listener = match TcpListener::bind((node.address(), METRICS_PORT)).await {
-        Ok(listener) => listener,
-        Err(source) => return Error::io("listen at", "the port of the metrics")(source),
-    };
-    let node = node.name().to_owned();
-    let collect = async move || {
-        let mut agents = Vec::new();
-        for copy in cache.copies() {
-            if let Ok(text) = ossc_status::Client::new(&copy.record().dir).metrics().await {
-                agents.push((format!("{node}/{}", copy.name()), String::from_utf8_lossy(&text).into_owned()));
-            }
-        }
-        agents
-    };
-    match ossc_csi::metrics::serve(listener, collect).await {}
 }
 
 /// The status of each copy of this node, as text.

@@ -40,7 +40,7 @@ pub enum Error {
     #[error("the start was interrupted by {0}")]
     Interrupted(nix::sys::signal::Signal),
     /// The source of a volume has other objects than those that its pods were given.
-    #[error("{url} has changed since its load began; a new pod gets the new version")]
+    #[error("{url} has changed since its load began; delete the pod, and the next one gets the new version")]
     VersionChanged { url: String },
     /// A file that cannot be in a manifest.
     #[error(transparent)]

@@ -36,6 +36,7 @@ data:
   folders: "[\"/var/lib/ossc-models\"]"
   driver.json: |
     {
+      "caBundle": "",
       "config": {},
       "credentialsDir": "/etc/ossc/credentials",
       "daemonSet": [
@@ -49,6 +50,7 @@ data:
       "env": {},
       "folder": "/var/lib/ossc-models",
       "identityNamespaces": [],
+      "keyGraceHours": 24,
       "kubeletDir": "/var/lib/kubelet",
       "memoryBudget": "50%",
       "memoryNamespaces": [
@@ -86,7 +88,7 @@ spec:
         app.kubernetes.io/component: driver
       annotations:
         # Starts new drivers when the settings or the keys change.
-        ossc/config: "e36058067b9d1a8602ce22f9288fd6b3fdbebfc610e26ee0254e7250c61f9a21"
+        ossc/config: "90e35edee0bfe6f18ee11d982dfe5323c0561e26f699568491aff2835060b006"
     spec:
       serviceAccountName: ossc
       automountServiceAccountToken: true
@@ -170,7 +172,9 @@ metadata:
     app.kubernetes.io/instance: "ossc"
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, patch]}
-  # Tells an uninstallation from an upgrade.
+  # Names the version in an event of the pod.
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+  # Tells an uninstallation from an upgrade, and the size of the cluster.
   - {apiGroups: [apps], resources: [daemonsets], resourceNames: [ossc-csi-node], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -228,6 +232,8 @@ spec:
               # docs/reference/privileges.md has the purpose of each.
               add: [SYS_ADMIN, BPF, DAC_OVERRIDE, FOWNER, LEASE, SYS_RESOURCE]
             seccompProfile: {type: RuntimeDefault}
+            # SELinux keeps an ordinary container from the node's folders.
+            seLinuxOptions: {type: spc_t}
             appArmorProfile: {type: Unconfined}
           volumeMounts:
             - {name: links, mountPath: /run/ossc}

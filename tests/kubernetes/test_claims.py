@@ -16,6 +16,10 @@ def keepers() -> set[str]:
     return {pod["metadata"]["name"] for pod in release.pods(KEEPERS) if "deletionTimestamp" not in pod["metadata"]}
 
 
+def phase(model: Model, namespace: str) -> str:
+    return api.get(f"persistentvolumeclaims/{model.name}", namespace)["status"]["phase"]
+
+
 class Claims(ClusterTest):
     def test_readers_wait_during_upgrades(self) -> None:
         model, other = Model(48, shards=4), Model()
@@ -110,6 +114,33 @@ class Claims(ClusterTest):
         )
         installed.upgrade(models=[entry(model)])
         reader.start(claim(model)).expect(model)
+
+    def test_a_namespace_is_made_again(self) -> None:
+        model = Model()
+        installed = self.configure()
+        self.serve(model)
+        for _ in range(3):
+            api.delete("namespaces/again")
+            wait_for("the namespace to be deleted", lambda: not api.get("namespaces/again"))
+            api.add_namespace("again", "restricted")
+            installed.upgrade(models=[entry(model, namespaces=["again"])])
+            wait_for("the claim to be bound", lambda: phase(model, "again") == "Bound", 30)
+            installed.upgrade()
+            installed.wait()
+            reader.start(claim(model), namespace="again").expect(model)
+
+    def test_a_changed_node_selector_is_refused_beforehand(self) -> None:
+        model = Model()
+        installed = self.configure(models=[entry(model)])
+        before = api.get("configmaps/ossc-csi-node", release.NAMESPACE)
+        with self.assertRaisesRegex(CommandError, "cannot change the nodeSelector") as refusal:
+            installed.upgrade(models=[entry(model, nodeSelector={"pool": "gpu"})])
+        self.report(str(refusal.exception).strip().splitlines()[-1])
+        self.assertEqual(api.get("configmaps/ossc-csi-node", release.NAMESPACE), before)
+        installed.upgrade(models=[entry(model, nodeSelector={"pool": "gpu"}, namespaces=[])])
+        wait_for("the claim to be deleted", lambda: not any(model.name in str(it) for it in api.items("persistentvolumes")))
+        installed.upgrade(models=[entry(model, nodeSelector={"pool": "gpu"})])
+        wait_for("the claim to be bound", lambda: phase(model, reader.NAMESPACE) == "Bound", 30)
 
     def test_models_are_loaded_ahead_on_their_nodes(self) -> None:
         model = Model(8)

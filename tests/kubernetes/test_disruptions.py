@@ -1,9 +1,13 @@
-"""Seeded events hit the nodes during loads. No reader gets an error or a wrong byte."""
+"""Seeded events hit the nodes during loads of two tenants.
+
+No reader gets a wrong byte. A reader gets an error only if its own key is revoked, or the driver is removed.
+"""
 
 import os
 import random
 import time
 from collections import Counter
+from dataclasses import dataclass
 from functools import partial
 
 from harness import api, reader, release
@@ -11,91 +15,148 @@ from harness.case import ClusterTest
 from harness.layout import LOGS, NODES
 from harness.machine import Machine
 from harness.process import run, wait_for
-from harness.reader import Reader
 from harness.release import DRIVERS, KEEPERS, entry
-from harness.store import MIB, Model
+from harness.store import KEY, MIB, OTHER_KEY, OUTAGE, Model
 
-EVENTS = {"upgrade": 6, "driver": 11, "keeper": 9, "both": 5, "reader": 7, "kubelet": 7, "containerd": 3, "drain": 2}
+OF_NODES = {"driver": 17, "keeper": 13, "both": 8, "reader": 13, "kubelet": 10, "containerd": 4, "drain": 3}
+OF_CLUSTER = {"upgrade": 8, "tag": 4, "uninstall": 2, "key": 10, "outage": 8}
 # Most events begin before the cluster has recovered from the one before.
 LONGEST_PAUSE = 4
-# Its events include a rollback of the keepers, and a successor that ends before its predecessor.
 SEED = 1746418250
+# The key of the second tenant is revoked and replaced in turn.
+FIRST, SECOND = reader.NAMESPACE, "other"
+
+
+@dataclass
+class Engine:
+    pod: reader.Reader
+    model: Model
+    may_fail: bool
 
 
 class Disruptions(ClusterTest):
-    def check(self, node: str) -> bool:
-        """Compares what the node's reader has read so far. Returns whether that is everything."""
-        pod, model = self.readers[node]
-        lines = list(pod.output())
-        found = reader.digests(lines)
-        self.assertEqual(found, {name: self.digests[model][name] for name in found}, pod.name)
-        self.compared |= {(pod.name, name) for name in found}
+    def check(self, engine: Engine) -> bool:
+        """Compares what a reader has read so far. Returns whether it has ended."""
+        lines = list(engine.pod.output())
+        errors = [line for line in lines if engine.may_fail and line.startswith(("error ", "dd: "))]
+        found = reader.digests([line for line in lines if line not in errors])
+        self.assertEqual(found, {name: self.digests[engine.model][name] for name in found}, engine.pod.name)
+        if "done" in lines:
+            failed = {line.split()[1] for line in errors if line.startswith("error ")}
+            self.assertEqual(found.keys() | failed, engine.model.files.keys(), engine.pod.name)
+            self.failed |= {(engine.pod.name, name) for name in failed}
+        self.compared |= {(engine.pod.name, name) for name in found}
         return "done" in lines
 
-    def start_reader(self, node: str, model: Model) -> None:
-        source = reader.claim(model) if model is self.models[0] else reader.volume(model)
-        self.readers[node] = (reader.start(source, node), model)
-
-    def keep_loading(self) -> None:
-        """Gives each node whose reader has ended the next model."""
-        for node in NODES:
-            if self.check(node):
-                pod, model = self.readers[node]
-                pod.expect(model)
-                api.delete(f"pods/{pod.name}", pod.namespace)
-                self.start_reader(node, self.models[self.models.index(model) + 1])
+    def start_readers(self, node: str, model: Model) -> None:
+        """Replaces the readers of a node. Either may start the load, and either may mount each file as a `subPath`."""
+        for namespace in self.dice.sample([FIRST, SECOND], 2):
+            if earlier := self.engines.get((node, namespace)):
+                self.check(earlier)
+                api.delete(f"pods/{earlier.pod.name}", namespace)
+            has_claim = model is self.models[0] and namespace == FIRST
+            manifest = reader.manifest(reader.claim(model) if has_claim else reader.volume(model), node)
+            if self.dice.random() < 1 / 3:
+                mounts = [{"name": "model", "mountPath": f"/model/{name}", "subPath": name} for name in model.files]
+                manifest["spec"]["containers"][0]["volumeMounts"] = mounts
+            may_fail = namespace == SECOND and len(self.keys) == 1
+            self.engines[node, namespace] = Engine(reader.create(manifest, namespace), model, may_fail)
 
     def is_reading(self, node: str) -> bool:
-        self.keep_loading()
-        output = self.readers[node][0].output()
+        """Gives each node whose first reader has ended the next model."""
+        for each in NODES:
+            if self.check(engine := self.engines[each, FIRST]):
+                self.start_readers(each, self.models[self.models.index(engine.model) + 1])
+        output = self.engines[node, FIRST].pod.output()
         return "started" in output and "done" not in output
 
+    def change_key(self) -> None:
+        if len(self.keys) == 1:
+            self.keys = [KEY, (f"id-{self.dice.getrandbits(32)}", "secret")]
+            reader.add_tenant(SECOND, self.keys[1])
+        else:
+            self.keys = [KEY]
+            for node in NODES:
+                self.engines[node, SECOND].may_fail = True
+        self.server.restart(self.keys)
+
+    def mistype_tag(self) -> None:
+        tag = self.installed.values["image"]["tag"]
+        self.installed.upgrade(image={"tag": "mistyped"})
+        wait_for("a pod without its image", lambda: "ErrImage" in str(release.pods("")))
+        self.installed.upgrade(image={"tag": tag})
+
+    def reinstall(self) -> None:
+        for engine in self.engines.values():
+            engine.may_fail = True
+        self.installed.uninstall()
+        wait_for("drivers and keepers to end", lambda: not release.pods(""))
+        for engine in self.engines.values():
+            if engine.pod.output():
+                wait_for(f"{engine.pod.name} to end", partial(self.check, engine))
+        # The claim stays until its pods are gone, and they need a driver for that.
+        models = self.installed.values.pop("models")
+        self.installed.helm("install")
+        self.remove_readers()
+        wait_for("the claim to be deleted", lambda: not api.items("persistentvolumes"))
+        self.installed.upgrade(models=models)
+        for node in NODES:
+            self.start_readers(node, self.engines[node, FIRST].model)
+
+    def remove_readers(self) -> None:
+        self.delete_readers()
+        wait_for("the readers to be deleted", lambda: not api.items("pods", labelSelector="app=reader"))
+
     def disrupt(self, event: str, node: str) -> None:
-        pod, model = self.readers[node]
-        if event == "upgrade":
-            self.installed.upgrade_image()
+        actions = {"upgrade": self.installed.upgrade_image, "tag": self.mistype_tag, "key": self.change_key}
+        if action := (actions | {"uninstall": self.reinstall}).get(event):
+            action()
+        elif event == "outage":
+            self.server.restart(self.keys, [OUTAGE])
+            time.sleep(self.dice.uniform(0, 3 * LONGEST_PAUSE))
+            self.server.restart(self.keys)
         elif event in ("kubelet", "containerd"):
             Machine(node).restart(event)
-        elif event == "reader":
-            api.delete(f"pods/{pod.name}", pod.namespace)
-            self.start_reader(node, model)
-        elif event == "drain":
-            run("kubectl", "drain", node, "--ignore-daemonsets", "--force", "--delete-emptydir-data")
-            run("kubectl", "uncordon", node)
-            self.start_reader(node, model)
+        elif event in ("reader", "drain"):
+            if event == "drain":
+                run("kubectl", "drain", node, "--ignore-daemonsets", "--force", "--delete-emptydir-data")
+                run("kubectl", "uncordon", node)
+            self.start_readers(node, self.engines[node, FIRST].model)
         else:
             for selector in {"driver": [DRIVERS], "keeper": [KEEPERS], "both": [KEEPERS, DRIVERS]}[event]:
                 api.delete("pods", release.NAMESPACE, labelSelector=selector, fieldSelector=f"spec.nodeName={node}")
 
-    def test_fifty_events_and_a_clean_removal(self) -> None:
+    def test_a_hundred_events_and_a_clean_removal(self) -> None:
         seed = int(os.environ.get("OSSC_TEST_SEED", SEED))
         self.report(f"OSSC_TEST_SEED={seed}")
-        dice = random.Random(seed)
-        self.models = [Model(32, shards=16) for _ in range(12)]
+        self.dice = random.Random(seed)
+        events = [(event, self.dice.choice(NODES)) for event in Counter(OF_NODES | OF_CLUSTER).elements()]
+        self.dice.shuffle(events)
+        self.models = [Model(32, shards=8) for _ in range(30)]
         self.digests = {model: model.digests() for model in self.models}
-        self.readers: dict[str, tuple[Reader, Model]] = {}
+        self.engines: dict[tuple[str, str], Engine] = {}
         self.compared: set[tuple[str, str]] = set()
-        self.installed = self.install(cleanUp=True, models=[entry(self.models[0])])
-        slow = self.serve(*self.models, rate=MIB)
+        self.failed: set[tuple[str, str]] = set()
+        self.keys = [KEY, OTHER_KEY]
+        self.installed = self.install(models=[entry(self.models[0])])
+        reader.add_tenant(SECOND, OTHER_KEY)
+        self.server = self.serve(*self.models, rate=MIB, keys=self.keys)
         for node in NODES:
-            self.start_reader(node, self.models[0])
-        events = list(Counter(EVENTS).elements())
-        dice.shuffle(events)
-        for number, event in enumerate(events):
-            node, pause = dice.choice(NODES), dice.uniform(0, LONGEST_PAUSE)
+            self.start_readers(node, self.models[0])
+        for number, (event, node) in enumerate(events):
             wait_for(f"a reader that waits on {node}", partial(self.is_reading, node))
             with (LOGS / "events.log").open("a") as log:
                 print(time.strftime("%T"), number, event, node, file=log)
             self.disrupt(event, node)
-            time.sleep(pause)
-        slow.stop()
-        self.serve(*self.models)
+            time.sleep(self.dice.uniform(0, LONGEST_PAUSE))
+        self.server.restart(self.keys, rate=40 * MIB)
+        self.installed.upgrade(cleanUp=True)
         self.installed.wait()
-        for node, (pod, model) in self.readers.items():
-            pod.expect(model)
-            self.check(node)
-        self.report(f"{len(events)} events; readers got {len(self.compared)} files right, and no error")
-        api.delete("pods", reader.NAMESPACE)
-        wait_for("the readers to be deleted", lambda: not api.items("pods", reader.NAMESPACE))
+        for engine in self.engines.values():
+            if not engine.may_fail:
+                engine.pod.expect(engine.model)
+            self.check(engine)
+        self.report(f"{len(events)} events; {len(self.compared)} files right, {len(self.failed)} allowed errors")
+        self.remove_readers()
         self.installed.uninstall()
         self.expect_clean(*NODES)

@@ -8,6 +8,7 @@ import requests
 from harness import api, nodes, reader, release, store
 from harness.case import ClusterTest
 from harness.layout import NODES
+from harness.machine import Machine
 from harness.process import run, wait_for
 from harness.reader import volume
 from harness.store import MIB, Model
@@ -109,6 +110,37 @@ class Volumes(ClusterTest):
         self.serve(new)
         reader.start(volume(new)).expect(new)
         first.expect_again(old)
+
+    def test_a_version_is_named_and_stays_over_a_reboot(self) -> None:
+        old = Model()
+        new = Model(name=old.name)
+        server = self.serve(old)
+        manifest = reader.manifest(volume(old))
+        manifest["spec"]["restartPolicy"] = "Always"
+        first = reader.create(manifest)
+        first.expect(old)
+        server.stop()
+        self.serve(new)
+        second = reader.start(volume(new), "node2")
+        second.expect(new)
+        Machine("node1").reboot()
+        wait_for("the pod to restart", lambda: first.pod()["status"]["containerStatuses"][0]["restartCount"])
+        first.expect(old)
+        reader.start(volume(new)).expect(new)
+        first.expect_again(old)
+        [[one], [other]] = [{text.split()[2] for text in pod.events("ModelMounted")} for pod in (first, second)]
+        wait_for("the node to name both", lambda: one in nodes.models("node1") and other in nodes.models("node1"))
+        self.assertNotEqual(one, other)
+        self.report(f"{first.events('ModelMounted')[0]}; {nodes.models('node2')}")
+
+    def test_a_mount_costs_a_constant_number_of_requests(self) -> None:
+        model = Model(1, shards=512)
+        server = self.serve(model)
+        reader.start(volume(model, ready="complete"), script="").wait_for("started")
+        server.restart()
+        reader.start(volume(model), script="").wait_for("started")
+        self.report(f"{len(server.requests())} requests for {len(model.files)} files")
+        self.assertLess(len(server.requests()), 5)
 
     def test_a_new_configuration_is_all_that_a_second_copy_fetches(self) -> None:
         old = Model()

@@ -32,7 +32,8 @@ pub(super) async fn find_objects(
         // The layout detects which files are complete.
         return Ok(recorded_listing(config, destination)?);
     }
-    if let Some(complete) = pinned_listing(config, destination)? {
+    if let Some(complete) = pinned_listing(config, destination)?.or_else(|| volume::complete_listing(config))
+    {
         return Ok(complete);
     }
     let is_service = service::is_service(config);

@@ -26,6 +26,27 @@ pub(crate) fn version(objects: &[Object]) -> String {
     hasher.finalize().to_hex().to_string()
 }
 
+/// The objects of a volume whose files are all complete. Its agent needs neither the store nor valid keys.
+pub(super) fn complete_listing(config: &Config) -> Option<Listing> {
+    let listing = recorded_listing(config)?;
+    listing::missing_files(&config.files.model_dir, listing.objects.clone())
+        .ok()?
+        .is_empty()
+        .then_some(listing)
+}
+
+/// The objects that an earlier agent has recorded, if they are the volume's version.
+fn recorded_listing(config: &Config) -> Option<Listing> {
+    let wanted = &config.volume.as_ref()?.version;
+    let objects = ossc_modeldir::recorded_objects(&config.files.model_dir).ok()?;
+    (version(&objects) == *wanted).then_some(Listing {
+        objects,
+        excluded: Vec::new(),
+        is_recorded: false,
+        hub: None,
+    })
+}
+
 /// The listing with the names of the volume's folder. If it has failed or is of another version, the objects that an earlier agent has
 /// recorded. Loads without a volume keep their result.
 pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> Result<Listing, Error> {
@@ -43,14 +64,11 @@ pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> R
         Ok(_) => Error::VersionChanged { url: config.urls() },
         Err(error) => error,
     };
-    let recorded = ossc_modeldir::recorded_objects(&config.files.model_dir).ok();
-    let Some(objects) = recorded.filter(|objects| version(objects) == volume.version) else {
-        return Err(error);
-    };
+    let Some(recorded) = recorded_listing(config) else { return Err(error) };
     tracing::warn!(
         event = "recorded_version_kept",
         reason = error_chain(&error),
         "continuing with the version that the pods have"
     );
-    Ok(Listing { objects, excluded: Vec::new(), is_recorded: false, hub: None })
+    Ok(recorded)
 }

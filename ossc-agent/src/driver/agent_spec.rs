@@ -1,6 +1,7 @@
 //! Settings and keys with which a model is read, and the check of those keys.
 
 use std::path::Path;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -14,6 +15,8 @@ use ossc_base::{Json, Object};
 use ossc_config::{Config, Environment};
 use ossc_origin::{Client, Observers};
 
+/// A store that needs longer for a listing counts as down, if the node has the model. The retries of a listing take up to 3 s.
+pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most concurrent requests of the check.
 const MAX_PARALLEL: usize = 32;
 /// Variables of the driver's pod that all agents get, because they describe the network and grant nothing.
@@ -51,6 +54,12 @@ pub(super) struct Content {
 }
 
 impl Content {
+    /// The name of the version for people: the beginning of its commit, or else of its hash.
+    pub(super) fn version_name(&self) -> String {
+        let commit = self.commit.as_ref().and_then(|(url, _)| url.split_once('@')?.1.split('/').next());
+        format!("{:.12}", commit.unwrap_or(&self.version))
+    }
+
     /// Whether `include` or `exclude` has chosen its files.
     pub(super) fn has_patterns(&self) -> bool {
         let sources: Vec<(Value, Vec<String>, Vec<String>)> =
@@ -122,6 +131,13 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
     if others.iter().all(Result::is_err) {
         first.map_err(invalid("defaults.config or volumes.env".to_owned()))?;
     }
+    if !settings.ca_bundle.trim().is_empty() {
+        let config =
+            [("from", SAMPLE_SOURCES[1].into()), ("caFile", settings.config.get("caFile").cloned().into())];
+        let config = config.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let source = AgentSpec { config, env: Variables::new(), has_identity: false };
+        source.connect().map_err(invalid("volumes.caBundle".to_owned()))?;
+    }
     let check = |model: &Model| AgentSpec::of_model(model, settings).check();
     settings
         .models
@@ -145,25 +161,39 @@ impl Connected {
         }
     }
 
-    /// Lists the source, and reads a byte of its largest file. `is_tenant`: of every file of a bucket, because the node and its
-    /// peers give the pod all of them without asking the store. A hub grants a repository as a whole, and limits requests.
-    pub(super) async fn list(&self, is_tenant: bool) -> Result<Content, Error> {
+    /// Lists the source, and reads a byte of its largest file. Also returns the other files.
+    pub(super) async fn list(&self) -> Result<(Content, Vec<Object>), Error> {
         let mut objects = volume::list(&self.config, &self.client).await?;
         let mut content = self.content(&objects);
         if let ([source], Some(commit)) = (&self.config.sources[..], self.client.commit().await?) {
             let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };
             content.commit = Some((pinned.url(), pinned.endpoint));
         }
-        objects.sort_by_key(|object| std::cmp::Reverse(object.size));
-        let is_hub = matches!(&self.config.sources[..], [source] if source.is_hub());
-        objects.truncate(if is_tenant && !is_hub { objects.len() } else { 1 });
+        objects.sort_by_key(|object| object.size);
+        if let Some(largest) = objects.pop() {
+            self.client.check_readable(&largest).await?;
+        }
+        Ok((content, objects))
+    }
+
+    /// The same within [`STORE_TIMEOUT`].
+    pub(super) async fn list_in_time(&self) -> Result<(Content, Vec<Object>), Error> {
+        let listed = tokio::time::timeout(STORE_TIMEOUT, self.list()).await;
+        listed.map_err(|_| Error::NoAnswer { url: self.config.urls() })?
+    }
+
+    /// Reads a byte of each of these files of a bucket. A hub grants a repository as a whole, and limits requests.
+    pub(super) async fn check_files(&self, objects: Vec<Object>) -> Result<(), Error> {
+        if matches!(&self.config.sources[..], [source] if source.is_hub()) {
+            return Ok(());
+        }
         let (mut objects, mut requests) = (objects.into_iter(), JoinSet::new());
         loop {
             for object in objects.by_ref().take(MAX_PARALLEL - requests.len()) {
                 let client = self.client.clone();
                 requests.spawn_local(async move { client.check_readable(&object).await });
             }
-            let Some(result) = requests.join_next().await else { return Ok(content) };
+            let Some(result) = requests.join_next().await else { return Ok(()) };
             result.map_err(|error| Error::io("check the keys for", self.config.url())(error.into()))??;
         }
     }

@@ -10,8 +10,6 @@ use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
 use ossc_origin::origin_of;
 
-/// The kubelet adds keys with this prefix, and overwrites those that the pod has given.
-const OF_KUBELET: &str = "csi.storage.k8s.io/";
 /// Attributes, and the variables of the agent that they become.
 const ATTRIBUTES: [(&str, &str); 5] = [
     ("from", "OSSC_FROM"),
@@ -51,15 +49,15 @@ pub(super) struct Inline {
 
 impl Volume {
     pub(super) fn parse(request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
-        let of_kubelet =
-            |name: &str| request.volume_context.get(&format!("{OF_KUBELET}{name}")).map(String::as_str);
-        let is_persistent = of_kubelet("ephemeral") == Some("false");
-        let namespace = of_kubelet("pod.namespace");
+        let is_persistent = request.of_kubelet("ephemeral") == Some("false");
+        let namespace = request.of_kubelet("pod.namespace");
         let may_use_identity =
             settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
         let source = source(&request.secrets, may_use_identity, settings)?;
         let mut inline = Inline { source, in_memory: false, awaits_complete: false };
-        for (name, value) in request.volume_context.iter().filter(|(name, _)| !name.starts_with(OF_KUBELET)) {
+        for (name, value) in
+            request.volume_context.iter().filter(|(name, _)| !name.starts_with(PublishRequest::OF_KUBELET))
+        {
             let invalid = |wanted| {
                 Error::Volume(format!(
                     "volume attribute {}: '{}': {wanted}",
@@ -123,7 +121,6 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     env.extend(
         settings.credentials().into_iter().filter(|(name, _)| has_identity || name == "OSSC_ORIGIN_PROXY"),
     );
-    let is_in = |names: &str, name: &str| names.split_whitespace().any(|known| known == name);
     if !secret.is_empty() && !secret.keys().any(|name| is_in(KEYS, name)) {
         return Err(Error::Volume(
             "the volume's secret has no key for a store: name its entries OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, \
@@ -139,7 +136,18 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     Ok(AgentSpec { config, env, has_identity })
 }
 
+fn is_in(names: &str, name: &str) -> bool {
+    names.split_whitespace().any(|known| known == name)
+}
+
 impl Inline {
+    /// A text that differs for other keys; None if the volume has none.
+    pub(super) fn keys(&self) -> Option<String> {
+        let AgentSpec { env, has_identity, .. } = &self.source;
+        let keys: Vec<_> = env.iter().filter(|(name, _)| is_in(KEYS, name)).collect();
+        (*has_identity || !keys.is_empty()).then(|| serde_json::json!([has_identity, keys]).to_string())
+    }
+
     /// Checks the settings, and that the pod may name these servers. Sends nothing.
     pub(super) fn connect(&self, settings: &Settings) -> Result<Connected, Error> {
         let connected = self.source.connect()?;

@@ -61,7 +61,7 @@ impl TryFrom<String> for Budget {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
     pub(super) available: u64,
-    budget: u64,
+    pub(super) budget: u64,
     /// Stay free while unused copies can go.
     reserve: u64,
     /// Stay free although a new copy needs them.

@@ -1,6 +1,6 @@
 //! The copies of a node with their agents: choice, LRU eviction and restarts.
 //!
-//! A copy is in use while a pod mounts it, a mount waits for it ([`Lease`]), or it is the current version of a model that the chart
+//! A copy is in use while a pod has it, also across a reboot, a mount waits for it ([`Lease`]), or it is the current version of a model that the chart
 //! wants on this node. Such a copy has an agent, and is neither changed nor evicted.
 
 mod eviction;
@@ -11,21 +11,24 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Mutex;
 
 use super::Error;
 use super::agent_process::AgentProcess;
 use super::agent_spec::{AgentSpec, Content};
-use super::model_copy::{COPIES, ModelCopy, Record};
+use super::model_copy::{COPIES, ModelCopy, Record, has_pod};
 use super::node_status::{CopyStatus, NodeStatus, short_hash};
 use super::settings::{Model, Settings};
-use super::usage::Usage;
+use super::usage::{Usage, Users};
 use super::waiting_pods::WaitingPods;
 use ossc_base::error_chain;
 use ossc_status::snapshot::{LoadState, Snapshot};
 
 /// How long the agent of an unused copy goes on loading and serving peers. The default of `--peers-linger` is the same.
 const LINGER: Duration = Duration::from_secs(600);
+/// Most unused copies with an agent. The chart's request for memory covers these.
+const MAX_LINGERING: usize = 4;
 /// Least time before a failing agent is replaced by one with the same settings.
 const MIN_UPTIME: Duration = Duration::from_secs(30);
 
@@ -60,6 +63,7 @@ pub(super) struct Cache {
     changes: Mutex<bool>,
     /// Names of the chart's models for this node.
     wanted_models: RefCell<BTreeSet<String>>,
+    evictions: Counter,
 }
 
 impl Cache {
@@ -74,6 +78,7 @@ impl Cache {
             entries: RefCell::new(copies.map(Entry::new).collect()),
             changes: false.into(),
             wanted_models,
+            evictions: Counter::default(),
         })
     }
 
@@ -110,15 +115,42 @@ impl Cache {
         task.await.map_err(|error| Error::io("choose", "a copy")(error.into()))?
     }
 
-    /// Gives new keys to the agent of this version, if the node has it.
-    pub(super) async fn renew_keys(&self, wanted: Wanted) -> Result<(), Error> {
-        let is_ending = self.changes.lock().await;
-        match self.find(&wanted) {
-            Some(entry) if !*is_ending && !self.is_wanted(&entry) => {
-                self.offer(&entry, wanted.source, true).await
+    /// The copy that the volume with this target path had before a reboot.
+    pub(super) fn pinned(&self, target: &Path) -> Option<Record> {
+        self.copies().iter().map(|copy| copy.record()).find(|record| record.volumes.contains(target))
+    }
+
+    /// The copies whose agents fail, and the source of each.
+    pub(super) async fn failing_loads(&self) -> Vec<(Rc<ModelCopy>, AgentSpec)> {
+        let mut loads = Vec::new();
+        for entry in self.entries().iter().filter(|entry| entry.copy.record().percent < 100) {
+            if let Some(agent) = entry.agent()
+                && agent.is_failing().await
+            {
+                loads.push((Rc::clone(&entry.copy), agent.source().clone()));
             }
-            _ => Ok(()),
         }
+        loads
+    }
+
+    /// Restarts the agent of a copy with a new source, if it still has the old one. Returns whether it had.
+    pub(super) async fn replace_source(
+        &self,
+        copy: &ModelCopy,
+        old: &AgentSpec,
+        new: AgentSpec,
+    ) -> Result<bool, Error> {
+        let is_ending = self.changes.lock().await;
+        let has_old = |entry: &Rc<Entry>| {
+            entry.copy.id == copy.id && entry.agent().is_some_and(|agent| agent.source() == old)
+        };
+        let Some(entry) = self.entries().into_iter().find(has_old).filter(|_| !*is_ending) else {
+            return Ok(false);
+        };
+        copy.set_source(&new)?;
+        entry.stop_agent().await;
+        self.start_agent(&entry, new);
+        Ok(true)
     }
 
     /// Whether the current version of a model of the chart has no agent, or one that fails.
@@ -224,11 +256,15 @@ impl Cache {
     pub(super) async fn maintain(&self) -> Result<Vec<CopyStatus>, Error> {
         let changes = self.changes.lock().await;
         self.count_users()?;
-        for entry in self.entries() {
-            if !entry.is_idle() || self.is_wanted(&entry) {
+        let (mut entries, mut lingering) = (self.entries(), 0);
+        entries.sort_by_cached_key(|entry| entry.copy.idle_time());
+        for entry in entries {
+            let is_used = !entry.is_idle() || self.is_wanted(&entry);
+            if is_used {
                 entry.copy.set_last_use(SystemTime::now());
             }
-            if entry.copy.idle_time() >= LINGER {
+            lingering += usize::from(!is_used && entry.agent().is_some());
+            if !is_used && (lingering > MAX_LINGERING || entry.copy.idle_time() >= LINGER) {
                 entry.stop_agent().await;
             } else if entry.agent().is_none()
                 && !entry.is_idle()
@@ -272,16 +308,20 @@ impl Cache {
         }
     }
 
-    /// Looks at the mounts of the node. A copy that is idle now stays so while the caller holds the lock.
-    fn count_users(&self) -> Result<(), Error> {
+    /// Looks at the mounts of the node, and records the volumes. A copy that is idle now stays so while the caller holds the lock.
+    pub(super) fn count_users(&self) -> Result<(), Error> {
         let volumes = Usage::of_volumes()?;
         let mut node = None;
         for entry in self.entries() {
             let record = entry.copy.record();
-            let mut pods = volumes.pods(&record.dir)?;
+            let Users { mut pods, volumes: mut targets } = volumes.users(&record.dir)?;
+            let is_pinned = |target: &PathBuf| has_pod(target) && !volumes.is_mount_point(target);
+            targets.extend(record.volumes.into_iter().filter(is_pinned));
+            // A full disk must not keep pods from a model that is there.
+            entry.copy.update(|record| record.volumes = targets).ok();
             if pods == 0 && record.is_of_chart {
                 let usage = node.take().map_or_else(Usage::of_node, Ok)?;
-                pods = node.insert(usage).pods(&record.dir)?;
+                pods = node.insert(usage).users(&record.dir)?.pods;
             }
             entry.users.set((pods, entry.leases.get() > 0));
         }
@@ -335,7 +375,10 @@ impl Entry {
 
     /// Whether no pod has it or waits for it.
     fn is_idle(&self) -> bool {
-        self.leases.get() == 0 && self.users.get() == (0, false) && self.waiting.is_empty()
+        self.leases.get() == 0
+            && self.users.get() == (0, false)
+            && self.waiting.is_empty()
+            && !self.copy.record().volumes.iter().any(|target| has_pod(target))
     }
 
     async fn stop_agent(&self) {

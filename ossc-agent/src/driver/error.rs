@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::agent_spec::STORE_TIMEOUT;
 use crate::agent;
 use ossc_base::{ByteSize, error_chain};
 use ossc_csi::{Code, Status};
@@ -33,9 +34,13 @@ pub(crate) enum Error {
          free space, or {remedy} in the values of the chart"
     )]
     NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str, remedy: &'static str },
+    #[error("the store of {url} has not answered within {STORE_TIMEOUT:?}")]
+    NoAnswer { url: String },
     /// The error that has ended an agent, or the state of its load.
     #[error("{url}: {reason}")]
     Load { url: String, reason: String },
+    #[error("the volume waits: {0}")]
+    Waiting(String),
     #[error("pods still use volumes of the driver, and cannot end without it: delete them first. {0}")]
     InUse(String),
 }
@@ -48,7 +53,10 @@ impl Error {
 
     /// Whether the store cannot be reached, rather than refusing a request.
     pub(super) fn is_outage(&self) -> bool {
-        matches!(self, Self::Source(agent::Error::Load(ossc_load::Error::Origin(error))) if error.is_retryable())
+        match self {
+            Self::Source(agent::Error::Load(ossc_load::Error::Origin(error))) => error.is_outage(),
+            other => matches!(other, Self::NoAnswer { .. }),
+        }
     }
 }
 
@@ -65,6 +73,7 @@ impl From<Error> for Status {
             Error::Forbidden(_) => Code::PermissionDenied,
             _ => Code::FailedPrecondition,
         };
-        code.with(error_chain(&error))
+        // The owner of a pod cannot give an option to the agent.
+        code.with(error_chain(&error).replace("--ca-file", "the chart's volumes.caBundle"))
     }
 }

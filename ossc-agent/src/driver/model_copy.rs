@@ -41,6 +41,9 @@ pub(super) struct Record {
     pub(super) is_of_chart: bool,
     /// Share of the bytes that were ready when its agent was last asked.
     pub(super) percent: u64,
+    /// Target paths of the volumes that it was mounted at. They get it again after a reboot, unless their pod is gone.
+    #[serde(default)]
+    pub(super) volumes: BTreeSet<PathBuf>,
 }
 
 impl Record {
@@ -223,6 +226,11 @@ pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
         ignore_missing(fs::remove_dir_all(&directory))
     };
     tokio::task::spawn_blocking(remove).await.map_err(io::Error::from).flatten().map_err(failed)
+}
+
+/// Whether the kubelet still has the volume with this target path. It removes the folder above when the pod ends, also without a call.
+pub(super) fn has_pod(target: &Path) -> bool {
+    target.parent().is_some_and(Path::exists)
 }
 
 /// The place of the link to a model directory.

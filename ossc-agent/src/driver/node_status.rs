@@ -1,27 +1,31 @@
 //! Reports the copies on the node's object, and finds peers on those of other nodes.
 //!
 //! A node announces the address of an agent before it asks for the others. Of two nodes that start at once, at least one
-//! therefore finds the other, and gossip does the rest. Without the API server, loads run without peers.
+//! therefore finds the other, and gossip does the rest. In a large cluster, a node that finds enough others announces itself later
+//! (`pacing`). Without the API server, loads run without peers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
 use super::Error;
 use super::model_copy::Record;
+use super::pacing::Pacing;
 use super::settings::Settings;
-use ossc_csi::{Api, ApiError, Metadata};
+use ossc_csi::{Api, ApiError, Metadata, PublishRequest};
 
 /// The first port of the agents' peers, which is also their default in the manual.
 const FIRST_PORT: u16 = 7600;
 /// Age at which the node's labels are read again.
 const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
-/// Least time between two reports that differ only in their progress. Each one wakes all watchers of nodes.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for the number of nodes.
+const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
+/// Peers on so many other nodes are enough to join a load, although some of them may have ended.
+const MIN_SEEDS: usize = 3;
 /// Longest name of a label (kubernetes.io/docs/concepts/overview/working-with-objects/labels).
 const MAX_NAME: usize = 63;
 /// The cluster autoscaler adds nodes to a pool with a taint only if its key begins like this (`StartupTaintPrefix` in
@@ -149,6 +153,9 @@ pub(super) struct NodeStatus {
     /// By the ids of their copies.
     announced: RefCell<BTreeMap<String, Announcement>>,
     is_failing: Cell<bool>,
+    pacing: RefCell<Pacing>,
+    /// When the number of nodes was read.
+    counted: Cell<Option<Instant>>,
 }
 
 /// The name of the node that runs this pod.
@@ -163,11 +170,14 @@ impl NodeStatus {
             .and_then(|text| text.parse().ok())
             .ok_or(Error::Variable("POD_IP"))?;
         let (api, keys, daemon_set) = (Api::in_cluster()?, Keys::of(settings), settings.daemon_set.clone());
-        let (known, reported, announced, is_failing) = Default::default();
+        let (known, reported, announced, is_failing, counted) = Default::default();
+        let name = node_name()?;
         Ok(Self {
             api,
             keys,
-            name: node_name()?,
+            pacing: Pacing::new(&name).into(),
+            counted,
+            name,
             address,
             daemon_set,
             known,
@@ -188,6 +198,12 @@ impl NodeStatus {
     /// The labels of the node; None until the API server has answered once.
     pub(super) async fn labels(&self) -> Option<Labels> {
         let mut known = self.known.lock().await;
+        if self.counted.get().is_none_or(|time| time.elapsed() >= SIZE_MAX_AGE)
+            && let Ok(nodes) = self.api.daemon_set_size(&self.daemon_set.0, &self.daemon_set.1).await
+        {
+            self.pacing.borrow_mut().set_nodes(nodes);
+            self.counted.set(Some(Instant::now()));
+        }
         if known.as_ref().is_none_or(|(_, time)| time.elapsed() >= LABELS_MAX_AGE)
             && let Some(node) = self.check(self.api.node(&self.name).await)
         {
@@ -210,7 +226,23 @@ impl NodeStatus {
     /// Reports the copies, and the URLs and errors of models that have none.
     pub(super) async fn report(&self, copies: &[CopyStatus], failures: &[(String, String)]) {
         self.reported.replace(Some((self.keys.labels_of(copies), text_of(copies, failures))));
-        self.synchronize().await;
+        self.synchronize(false).await;
+    }
+
+    /// Adds an event to the pod of a volume.
+    pub(super) async fn report_mount(&self, request: &PublishRequest, message: String) {
+        let [name, namespace, uid] =
+            ["pod.name", "pod.namespace", "pod.uid"].map(|key| request.of_kubelet(key).unwrap_or_default());
+        let now = format!("{:.0}", jiff::Timestamp::now());
+        let event = json!({
+            "metadata": {"generateName": "ossc-"},
+            "involvedObject": {"apiVersion": "v1", "kind": "Pod", "name": name, "namespace": namespace, "uid": uid},
+            "type": "Normal", "reason": "ModelMounted", "message": message, "count": 1,
+            "source": {"component": "ossc", "host": self.name}, "firstTimestamp": now, "lastTimestamp": now,
+        });
+        if let Err(error) = self.api.create_event(namespace, event).await {
+            tracing::warn!(event = "pod_event_failed", %error, "cannot add the version of a volume to the events of its pod");
+        }
     }
 
     /// Gives the agent of a copy a port and tells the other nodes. Returns its settings for peers, with those that have the
@@ -225,13 +257,7 @@ impl NodeStatus {
         let own = Announcement { label: self.keys.label(&record.url), cluster, address };
         self.announced.borrow_mut().insert(id.to_owned(), own.clone());
         self.labels().await;
-        self.synchronize().await;
-        let nodes = self.check(self.api.nodes_with(&own.label).await).unwrap_or_default();
-        let lists = nodes.iter().filter_map(|node| node.metadata.annotations.get(&self.keys.peers));
-        let peers = lists
-            .flat_map(|list| serde_json::from_str::<Vec<(String, SocketAddr)>>(list).unwrap_or_default());
-        let seeds: Vec<_> =
-            peers.filter(|(cluster, _)| *cluster == own.cluster).map(|(_, address)| address).collect();
+        let seeds = self.join(&own).await;
         // A name of a peer is one DNS label.
         let node: String = self.name.chars().take(MAX_NAME / 2).collect();
         let node = format!("{node}-{}", short_hash(&[&self.name, id]));
@@ -249,10 +275,36 @@ impl NodeStatus {
         self.announced.borrow_mut().remove(id);
     }
 
-    /// Patches the node if it differs from the last report and the announcements.
-    async fn synchronize(&self) {
+    /// The agents of this version, and whether enough of them are on other nodes.
+    async fn seeds(&self, own: &Announcement) -> (Vec<SocketAddr>, bool) {
+        let (mut seeds, mut others) = (Vec::new(), 0);
+        for node in self.check(self.api.nodes_with(&own.label).await).unwrap_or_default() {
+            let list = node.metadata.annotations.get(&self.keys.peers).map_or("", String::as_str);
+            let mut peers = serde_json::from_str::<Vec<(String, SocketAddr)>>(list).unwrap_or_default();
+            peers.retain(|(cluster, _)| *cluster == own.cluster);
+            others += usize::from(!peers.is_empty() && node.metadata.name != self.name);
+            seeds.extend(peers.into_iter().map(|(_, address)| address));
+        }
+        (seeds, others >= MIN_SEEDS)
+    }
+
+    /// The seeds of a new agent, which is announced at once unless the cluster is large and has enough.
+    async fn join(&self, own: &Announcement) -> Vec<SocketAddr> {
+        let delay = self.pacing.borrow().announcement_delay();
+        for pause in delay.into_iter().flat_map(|delay| [Duration::ZERO, delay]) {
+            tokio::time::sleep(pause).await;
+            if let (seeds, true) = self.seeds(own).await {
+                return seeds;
+            }
+        }
+        self.synchronize(true).await;
+        self.seeds(own).await.0
+    }
+
+    /// Patches the node if it differs from the last report and the announcements, and if its slot has come or it `is_forced`.
+    async fn synchronize(&self, is_forced: bool) {
         let mut known = self.known.lock().await;
-        let Some((node, time)) = &*known else { return };
+        let Some((node, _)) = &*known else { return };
         // Before the first report, the node keeps that of the earlier driver.
         let (mut labels, text) = self.reported.borrow().clone().unwrap_or_else(|| {
             (node.labels.clone(), node.annotations.get(&self.keys.models).cloned().unwrap_or_default())
@@ -265,7 +317,10 @@ impl NodeStatus {
         let annotations = [(self.keys.models.clone(), text), (self.keys.peers.clone(), peers.to_string())];
         let patch = self.keys.patch(node, &labels, &annotations.into());
         let is_urgent = patch["labels"] != json!({}) || patch["annotations"].get(&self.keys.peers).is_some();
-        if (is_urgent || patch["annotations"] != json!({}) && time.elapsed() >= PROGRESS_INTERVAL)
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let is_allowed = self.pacing.borrow_mut().allows(now, is_urgent) || is_forced;
+        if is_allowed
+            && (is_urgent || patch["annotations"] != json!({}))
             && let Some(node) = self.check(self.api.patch_node(&self.name, patch).await)
         {
             *known = Some((node, Instant::now()));
@@ -288,7 +343,10 @@ fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     };
     let of_copy = |CopyStatus { record, pods, failure, .. }: &CopyStatus| match failure {
         Some(reason) => (failed(&record.url, reason), *pods),
-        None => (format!("{} {}%", record.url, record.percent), *pods),
+        None => (
+            format!("{} {}% of version {}", record.url, record.percent, record.content.version_name()),
+            *pods,
+        ),
     };
     let texts =
         copies.iter().map(of_copy).chain(failures.iter().map(|(url, reason)| (failed(url, reason), 0)));

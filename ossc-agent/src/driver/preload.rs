@@ -93,10 +93,7 @@ impl Preloader {
 
     /// The copy of a model, or its last failure if the pause after that has not ended.
     async fn acquire_after(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
-        let unknown = || {
-            Error::Volume(format!("the chart lists no model {name}; add it to `models`, or delete its claim"))
-        };
-        let model = self.settings.models.iter().find(|model| model.name == name).ok_or_else(unknown)?;
+        let model = self.settings.model(name)?;
         let source = AgentSpec::of_model(model, &self.settings);
         let earlier =
             self.with_state(model, |state| state.failure.clone()).filter(|failure| failure.source == source);
@@ -144,7 +141,8 @@ impl Preloader {
         let listed = match (chosen, &present) {
             (Some((_, content)), _) => Ok(content),
             (None, Some(content)) if connected.config.offline => Ok(content.clone()),
-            (None, _) => connected.list(false).await,
+            (None, Some(_)) => connected.list_in_time().await.map(|(content, _)| content),
+            (None, None) => connected.list().await.map(|(content, _)| content),
         };
         let newest = match listed {
             Ok(content) => acquire(&content).await,
@@ -214,7 +212,17 @@ fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error>
     let (url, folder, models) = (connected.config.urls(), model.folder.clone(), [model.name.clone()].into());
     let in_memory = model.in_memory;
     cache.adopt(
-        Record { url, content, folder, dir, in_memory, disk_dir, models, is_of_chart: true, percent: 0 },
+        Record {
+            url,
+            content,
+            folder,
+            dir,
+            in_memory,
+            disk_dir,
+            models,
+            is_of_chart: true,
+            ..Record::default()
+        },
         &source,
     )
 }

@@ -5,19 +5,22 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
+use std::{fs, io};
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Error;
+use super::admission::{Admission, Admitted, REFRESH_INTERVAL};
 use super::agent_spec::AgentSpec;
-use super::attributes::{Inline, Volume};
+use super::attributes::Volume;
 use super::cache::{Cache, Lease, Wanted, refusal};
-use super::model_copy::ignore_missing;
+use super::failover::Failover;
+use super::metrics::Mounts;
+use super::model_copy::{Record, has_pod, ignore_missing};
 use super::node_status::NodeStatus;
 use super::preload::Preloader;
 use super::settings::Settings;
@@ -25,11 +28,12 @@ use super::usage::Usage;
 use ossc_base::error_chain;
 use ossc_csi::{NodeService, PublishRequest, Status};
 use ossc_modeldir::STATE_DIR;
+use ossc_status::snapshot::LoadState;
 use ossc_sys::bind_mount::{self, Protection};
 
 /// Longest call. The kubelet gives up after 2 minutes (`csiTimeout` in pkg/volume/csi/csi_plugin.go).
 const CALL_TIMEOUT: Duration = Duration::from_secs(100);
-/// How long a volume with a secret is tried again. A corrected secret only comes with the next call.
+/// How long a refused secret is tried again. A corrected secret only comes with the next call.
 const SECRET_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two tries, each of which lists the source. A claim only asks the preloader, which has its own pauses.
 const RETRY_INTERVAL: Duration = Duration::from_secs(4);
@@ -42,8 +46,11 @@ const PROGRESS_POLL: Duration = Duration::from_millis(500);
 pub(super) struct Publisher {
     settings: Rc<Settings>,
     cache: Rc<Cache>,
+    admission: Rc<Admission>,
     preloader: Rc<Preloader>,
+    failover: Rc<Failover>,
     node: Rc<NodeStatus>,
+    mounts: Mounts,
     /// The answer to the readiness probe.
     is_ready: watch::Sender<bool>,
     /// The volumes that this process has been asked for, by their target paths.
@@ -53,8 +60,8 @@ pub(super) struct Publisher {
 /// What the earlier calls for a volume have left.
 #[derive(Default)]
 struct Known {
-    /// Its last source, if it names one.
-    source: Option<AgentSpec>,
+    /// When its keys were last tried while it was mounted.
+    refreshed: Option<Instant>,
     /// Cause of the last failure that the kubelet was told.
     cause: String,
 }
@@ -69,40 +76,28 @@ impl NodeService for Publisher {
     }
 
     async fn publish(self: Rc<Self>, request: PublishRequest) -> Result<(), Status> {
-        let (target, began) = (Path::new(&request.target_path), Instant::now());
+        let target = Path::new(&request.target_path);
         let volume = Volume::parse(&request, &self.settings);
+        let source = volume.as_ref().ok().and_then(|volume| self.source_of(volume).ok());
+        let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
         if Usage::of_volumes()?.is_mount_point(target) {
-            // The kubelet repeats the call about once a minute, with the secret of that moment (`requiresRepublish`).
-            if let Ok(Volume::Inline(inline)) = volume {
-                self.renew_keys(target, inline);
+            let is_due = |known: &mut Known| {
+                let is_due =
+                    has_new_keys || known.refreshed.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
+                known.refreshed = if is_due { Some(Instant::now()) } else { known.refreshed };
+                is_due
+            };
+            if let Ok(Volume::Inline(inline)) = volume
+                && self.with_volume(target, is_due)
+            {
+                tokio::task::spawn_local(Rc::clone(&self.admission).refresh(inline));
             }
             return Ok(());
         }
-        let volume = volume?;
-        if let Volume::Inline(inline) = &volume {
-            self.with_volume(target, |known| known.source = Some(inline.source.clone()));
-        }
-        let retry_until = began + if request.secrets.is_empty() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
-        let pause = if let Volume::Claim(_) = volume { CLAIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
-        let mut last_error = None;
-        let error = loop {
-            let state = RefCell::new("the store has not listed the model yet".to_owned());
-            match timeout_at(began + CALL_TIMEOUT, self.prepare(&volume, target, &state)).await {
-                Ok(Ok(lease)) => return Ok(mount(&lease, target, request.readonly)?),
-                Ok(Err(error @ (Error::Volume(_) | Error::Forbidden(_)))) => break error,
-                Ok(Err(error))
-                    if self.is_new_cause(target, &error) || Instant::now() + pause >= retry_until =>
-                {
-                    break error;
-                }
-                Ok(Err(error)) => last_error = Some(error),
-                Err(_) => {
-                    break last_error
-                        .unwrap_or(Error::Load { url: "the volume waits".to_owned(), reason: state.take() });
-                }
-            }
-            sleep(pause).await;
+        let Err(error) = async { self.mount_with_retries(&volume?, &request).await }.await else {
+            return Ok(());
         };
+        self.mounts.count(if matches!(error, Error::Waiting(_)) { "waiting" } else { "failed" });
         tracing::warn!(event = "volume_failed", path = %target.display(), error = error_chain(&error), "cannot mount a volume");
         Err(error.into())
     }
@@ -119,16 +114,29 @@ impl Publisher {
         settings: Rc<Settings>,
         cache: Rc<Cache>,
         preloader: Rc<Preloader>,
+        failover: Rc<Failover>,
         node: Rc<NodeStatus>,
         is_ready: watch::Sender<bool>,
     ) -> Self {
-        Self { settings, cache, preloader, node, is_ready, volumes: RefCell::default() }
+        let admission = Rc::new(Admission::new(Rc::clone(&settings), Rc::clone(&cache)));
+        let (mounts, volumes) = Default::default();
+        Self { settings, cache, admission, preloader, failover, node, mounts, is_ready, volumes }
+    }
+
+    pub(super) fn mounts(&self) -> &Mounts {
+        &self.mounts
+    }
+
+    fn source_of(&self, volume: &Volume) -> Result<AgentSpec, Error> {
+        Ok(match volume {
+            Volume::Claim(name) => AgentSpec::of_model(self.settings.model(name)?, &self.settings),
+            Volume::Inline(inline) => inline.source.clone(),
+        })
     }
 
     fn with_volume<T>(&self, target: &Path, access: impl FnOnce(&mut Known) -> T) -> T {
         let mut volumes = self.volumes.borrow_mut();
-        // The kubelet removes the folder of a volume that was never mounted without a call.
-        volumes.retain(|other, _| other == target || other.parent().is_some_and(Path::exists));
+        volumes.retain(|other, _| other == target || has_pod(other));
         access(volumes.entry(target.to_owned()).or_default())
     }
 
@@ -140,82 +148,121 @@ impl Publisher {
         self.with_volume(target, |known| std::mem::replace(&mut known.cause, cause.clone()) != cause)
     }
 
-    /// The copy for a volume, when it is ready. `state` says meanwhile what is missing.
-    async fn prepare(&self, volume: &Volume, target: &Path, state: &RefCell<String>) -> Result<Lease, Error> {
-        let (lease, awaits_complete) = match volume {
-            Volume::Claim(model) => (self.preloader.acquire(model).await?, false),
-            Volume::Inline(inline) => {
-                (self.cache.acquire(self.admit(inline).await?).await?, inline.awaits_complete)
+    async fn mount_with_retries(&self, volume: &Volume, request: &PublishRequest) -> Result<(), Error> {
+        let (target, began) = (Path::new(&request.target_path), Instant::now());
+        let pause = if let Volume::Claim(_) = volume { CLAIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
+        let mut last_error = None;
+        loop {
+            let state = RefCell::new("the store has not listed the model yet".to_owned());
+            let error = match timeout_at(began + CALL_TIMEOUT, self.mount(volume, request, &state)).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(error)) => error,
+                Err(_) => return Err(last_error.unwrap_or(Error::Waiting(state.take()))),
+            };
+            let limit =
+                if request.secrets.is_empty() || error.is_outage() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
+            if matches!(error, Error::Volume(_) | Error::Forbidden(_))
+                || self.is_new_cause(target, &error)
+                || began.elapsed() + pause >= limit
+            {
+                return Err(error);
+            }
+            last_error = Some(error);
+            sleep(pause).await;
+        }
+    }
+
+    /// Mounts the copy for a volume when it is ready. `state` says meanwhile what is missing.
+    async fn mount(
+        &self,
+        volume: &Volume,
+        request: &PublishRequest,
+        state: &RefCell<String>,
+    ) -> Result<(), Error> {
+        let target = Path::new(&request.target_path);
+        let (lease, is_in_outage) = self.acquire(volume, target).await?;
+        let awaits_complete =
+            is_in_outage || matches!(volume, Volume::Inline(inline) if inline.awaits_complete);
+        state.replace("the agent has not shown the files yet; see the log of the driver".to_owned());
+        await_files(&lease, target, awaits_complete, state).await?;
+        // With `readonly`, the kubelet mounts the volume read-only into the containers.
+        let mut mounted = attach(
+            &lease.record(),
+            target,
+            if request.readonly { Protection::Flag } else { Protection::Locked },
+        );
+        if mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
+            && !request.readonly
+        {
+            await_files(&lease, target, true, state).await?;
+            mounted = attach(&lease.record(), target, Protection::Overlay);
+        }
+        mounted.map_err(Error::io("mount the model at", target))?;
+        // The next turn of the driver's loop does the same.
+        self.cache.count_users().ok();
+        self.mounts.count(if is_in_outage { "mounted_in_outage" } else { "mounted" });
+        let (record, node, request) = (lease.record(), Rc::clone(&self.node), request.clone());
+        let version = record.content.version_name();
+        tracing::info!(event = "volume_mounted", from = record.url, version, path = %target.display(), "volume mounted");
+        let remark = if is_in_outage { ", which the node has; the store is not available" } else { "" };
+        let message = format!("Mounted version {version} of {}{remark}", record.url);
+        tokio::task::spawn_local(async move { node.report_mount(&request, message).await });
+        Ok(())
+    }
+
+    /// The copy for a volume, and whether an outage has chosen it.
+    async fn acquire(&self, volume: &Volume, target: &Path) -> Result<(Lease, bool), Error> {
+        let Admitted { wanted, is_in_outage } = match (volume, self.cache.pinned(target)) {
+            (Volume::Inline(inline), pinned) => self.admission.admit(inline, pinned).await?,
+            (Volume::Claim(model), None) => return Ok((self.preloader.acquire(model).await?, false)),
+            (Volume::Claim(_), Some(Record { url, content, in_memory, .. })) => {
+                let wanted = Wanted { url, content, source: self.source_of(volume)?, in_memory, model: None };
+                Admitted { wanted, is_in_outage: false }
             }
         };
-        state.replace("the agent has not shown the files yet; see the log of the driver".to_owned());
-        loop {
-            let Some(status) = lease.status().await? else {
-                sleep(START_POLL).await;
-                continue;
-            };
-            let record = lease.record();
-            let is_ready = !awaits_complete || status.state == ossc_status::snapshot::LoadState::Complete;
-            let refusal = refusal(&status);
-            lease.set_awaited(target, !is_ready && refusal.is_none());
-            if is_ready {
-                return Ok(lease);
-            }
-            if let Some(reason) = refusal {
-                return Err(Error::Load { url: record.url, reason });
-            }
-            // The kubelet takes the message for a format string, in which a percent sign has a meaning.
-            state.replace(format!("{} is {} percent complete", record.url, record.percent));
-            sleep(PROGRESS_POLL).await;
-        }
-    }
-
-    /// The current version of a volume's model, if its keys can read it.
-    async fn admit(&self, inline: &Inline) -> Result<Wanted, Error> {
-        let connected = inline.connect(&self.settings)?;
-        let (url, content) = (connected.config.urls(), connected.list(true).await?);
-        Ok(Wanted { url, content, source: inline.source.clone(), in_memory: inline.in_memory, model: None })
-    }
-
-    /// Passes the keys of a mounted volume on to its load, if they have changed and work.
-    fn renew_keys(self: &Rc<Self>, target: &Path, inline: Inline) {
-        let earlier = self.with_volume(target, |known| known.source.replace(inline.source.clone()));
-        let is_loading = self.cache.copies().iter().any(|copy| copy.record().percent < 100);
-        if is_loading && earlier.is_none_or(|earlier| earlier != inline.source) {
-            let publisher = Rc::clone(self);
-            tokio::task::spawn_local(async move {
-                let renewed = async { publisher.cache.renew_keys(publisher.admit(&inline).await?).await };
-                if let Err(error) = renewed.await {
-                    tracing::warn!(
-                        event = "keys_not_renewed",
-                        error = error_chain(&error),
-                        "the load keeps its earlier keys"
-                    );
-                }
-            });
-        }
+        Ok((self.cache.acquire(wanted).await?, is_in_outage))
     }
 }
 
-/// `is_read_only`: the kubelet mounts the volume read-only into the containers.
-fn mount(lease: &Lease, target: &Path, is_read_only: bool) -> Result<(), Error> {
+/// Waits until the files of a copy are visible, or complete.
+async fn await_files(
+    lease: &Lease,
+    target: &Path,
+    awaits_complete: bool,
+    state: &RefCell<String>,
+) -> Result<(), Error> {
+    loop {
+        let Some(status) = lease.status().await? else {
+            sleep(START_POLL).await;
+            continue;
+        };
+        let record = lease.record();
+        let is_ready = !awaits_complete || status.state == LoadState::Complete;
+        let refusal = refusal(&status);
+        lease.set_awaited(target, !is_ready && refusal.is_none());
+        if is_ready {
+            return Ok(());
+        }
+        if let Some(reason) = refusal {
+            return Err(Error::Load { url: record.url, reason });
+        }
+        // The kubelet takes the message for a format string, in which a percent sign has a meaning.
+        state.replace(format!("{} is {} percent complete", record.url, record.percent));
+        sleep(PROGRESS_POLL).await;
+    }
+}
+
+fn attach(record: &Record, target: &Path, protection: Protection) -> io::Result<()> {
     // A call from before a restart of the kubelet may have been faster.
-    if Usage::of_volumes()?.is_mount_point(target) {
+    if Usage::of_volumes().map_err(io::Error::other)?.is_mount_point(target) {
         return Ok(());
     }
-    let (record, protection) =
-        (lease.record(), if is_read_only { Protection::Flag } else { Protection::Locked });
-    fs::create_dir_all(target).map_err(Error::io("create", target))?;
-    bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection).map_err(|error| {
+    if let Err(error) = ossc_sys::selinux::share_with_containers(&record.dir) {
+        tracing::warn!(event = "selinux_label_failed", model_dir = %record.dir.display(), %error, "cannot label the model for containers");
+    }
+    fs::create_dir_all(target)?;
+    bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection).inspect_err(|_| {
         // After a failed call, the kubelet does not ask to remove it.
         fs::remove_dir(target).ok();
-        if protection == Protection::Flag || error.kind() != std::io::ErrorKind::Unsupported {
-            return Error::io("mount the model at", target)(error);
-        }
-        Error::Volume(format!(
-            "add `readOnly: true` to the volume: without it the model is protected by a user namespace, which this node refuses ({error})"
-        ))
-    })?;
-    tracing::info!(event = "volume_mounted", from = record.url, path = %target.display(), "volume mounted");
-    Ok(())
+    })
 }

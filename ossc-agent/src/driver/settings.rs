@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -14,6 +15,8 @@ use super::budget::Budget;
 pub(super) const RUN_DIR: &str = "/run/ossc";
 /// The state directory of agents.
 pub(super) const STATE_DIR: &str = "/var/lib/ossc";
+/// As in values.yaml, which `helm upgrade --reuse-values` does not read.
+const KEY_GRACE_HOURS: u32 = 24;
 
 /// Variables of an environment.
 pub(super) type Variables = BTreeMap<String, String>;
@@ -41,6 +44,10 @@ pub(crate) struct Settings {
     pub(super) endpoints: Vec<String>,
     /// Namespaces whose pods use the driver's identity if they have no secret.
     pub(super) identity_namespaces: Vec<String>,
+    /// How long accepted keys get a complete copy during an outage.
+    pub(super) key_grace_hours: Option<u32>,
+    /// Certificates of further authorities, in PEM format.
+    pub(super) ca_bundle: String,
     /// Variables of all agents.
     pub(super) env: Variables,
     /// Folder with a file for each variable of the chart's credentials.
@@ -69,6 +76,39 @@ impl Settings {
     pub(crate) fn read(path: &Path) -> Result<Self, Error> {
         let text = fs::read(path).map_err(Error::io("read", path))?;
         serde_json::from_slice(&text).map_err(|source| Error::Settings(path.to_owned(), source))
+    }
+
+    /// The model of a claim.
+    pub(super) fn model(&self, name: &str) -> Result<&Model, Error> {
+        self.models.iter().find(|model| model.name == name).ok_or_else(|| {
+            Error::Volume(format!("the chart lists no model {name}; add it to `models`, or delete its claim"))
+        })
+    }
+
+    /// The folders of all models, some of them repeated.
+    pub(super) fn folders(&self) -> impl Iterator<Item = &Path> {
+        self.models.iter().map(|model| model.folder.as_path()).chain([self.folder.as_path()])
+    }
+
+    pub(super) fn key_grace(&self) -> Duration {
+        Duration::from_secs(3600) * self.key_grace_hours.unwrap_or(KEY_GRACE_HOURS)
+    }
+
+    /// Writes the certificates to a file, and names it in all configurations. The file of an earlier driver stays as it is.
+    pub(super) fn install_ca_bundle(&mut self) -> Result<(), Error> {
+        if self.ca_bundle.trim().is_empty() {
+            return Ok(());
+        }
+        let file =
+            self.run_dir().join(format!("ca-{:.16}.crt", blake3::hash(self.ca_bundle.as_bytes()).to_hex()));
+        let new = file.with_extension("new");
+        fs::write(&new, &self.ca_bundle)
+            .and_then(|()| fs::rename(&new, &file))
+            .map_err(Error::io("write", &file))?;
+        for config in self.models.iter_mut().map(|model| &mut model.config).chain([&mut self.config]) {
+            config.entry("caFile").or_insert_with(|| file.to_string_lossy().into());
+        }
+        Ok(())
     }
 
     /// The chart's credentials at this moment. The kubelet replaces the files when their secret changes.

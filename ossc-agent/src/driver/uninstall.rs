@@ -67,6 +67,7 @@ async fn await_none(
 /// the container of a DaemonSet again.
 pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
+    super::create_folders(settings)?;
     let lock = super::lock(settings, || ()).await?;
     // The keepers hide files and remove kernel locks when their pod ends.
     let deadline = Instant::now() + UNUSED_TIMEOUT;
@@ -96,7 +97,7 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
 fn remove_shared_files(settings: &Settings) {
     let state_dir = Path::new(STATE_DIR);
     for record in crate::agent::recorded_model_dirs(state_dir).unwrap_or_default() {
-        let is_own = |dir: &Path| folders(settings).any(|folder| dir.starts_with(folder)) && !dir.exists();
+        let is_own = |dir: &Path| settings.folders().any(|folder| dir.starts_with(folder)) && !dir.exists();
         fs::read_link(&record).is_ok_and(|dir| is_own(&dir)).then(|| fs::remove_file(record));
     }
     let is_gone = |name: &str| ignore_missing(fs::remove_dir(state_dir.join(name))).is_ok();
@@ -106,15 +107,11 @@ fn remove_shared_files(settings: &Settings) {
     if !ossc_keeper::is_service_running() {
         fs::remove_file(ossc_keeper::SERVICE_SOCKET).ok();
     }
-    let copies: Vec<_> = folders(settings).map(|folder| folder.join(COPIES)).collect();
+    let copies: Vec<_> = settings.folders().map(|folder| folder.join(COPIES)).collect();
     let links: Vec<_> = copies.iter().map(|copies| in_run_dir(copies)).chain([settings.run_dir()]).collect();
     let links =
         links.iter().flat_map(|link| link.ancestors().take_while(|above| *above != Path::new(RUN_DIR)));
     for folder in copies.iter().map(|copies| copies.as_path()).chain(links) {
         fs::remove_dir(folder).ok();
     }
-}
-
-fn folders(settings: &Settings) -> impl Iterator<Item = &Path> {
-    settings.models.iter().map(|model| model.folder.as_path()).chain([settings.folder.as_path()])
 }

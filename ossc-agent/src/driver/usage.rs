@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::fd::AsFd as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::Error;
 use ossc_sys::procfs::{self, Mount, mount_id_in_table, parse_mounts};
@@ -14,6 +14,15 @@ pub(super) struct Usage {
     own: String,
     /// Those of other mount namespaces. Only they show the containers that mount a copy by a host path.
     others: Vec<String>,
+}
+
+/// The users of a copy.
+#[derive(Debug, Default)]
+pub(super) struct Users {
+    /// Pods that mount it or a part of it. Without volumes, the containers with a host path.
+    pub(super) pods: usize,
+    /// Target paths of its volumes.
+    pub(super) volumes: BTreeSet<PathBuf>,
 }
 
 impl Usage {
@@ -45,19 +54,22 @@ impl Usage {
         parse_mounts(&self.own).any(|mount| mount.is_at(path))
     }
 
-    /// Number of pods that mount this directory or a part of it. Without volumes, the number of containers with a host path.
-    pub(super) fn pods(&self, directory: &Path) -> Result<usize, Error> {
+    pub(super) fn users(&self, directory: &Path) -> Result<Users, Error> {
         let id = match File::open(directory).and_then(|directory| mount_id_in_table(directory.as_fd())) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             id => id.map_err(Error::io("find the pods of", directory))?,
         };
-        Ok(id.map_or(0, |id| self.count(id, &directory.to_string_lossy().replace(' ', "\\040"))))
+        Ok(id.map_or_else(Users::default, |id| {
+            self.find(id, &directory.to_string_lossy().replace(' ', "\\040"))
+        }))
     }
 
     /// `directory` is in the mount with this id, and written as in a table.
-    fn count(&self, id: u32, directory: &str) -> usize {
-        let Some(above) = parse_mounts(&self.own).find(|mount| mount.id == id) else { return 0 };
-        let Ok(below) = Path::new(directory).strip_prefix(above.mount_point) else { return 0 };
+    fn find(&self, id: u32, directory: &str) -> Users {
+        let Some(above) = parse_mounts(&self.own).find(|mount| mount.id == id) else {
+            return Users::default();
+        };
+        let Ok(below) = Path::new(directory).strip_prefix(above.mount_point) else { return Users::default() };
         let root = Path::new(above.root).join(below);
         // The tmpfs of a model in memory propagates to other namespaces, where a symbolic link may give it another path.
         let is_itself = |mount: &Mount<'_>| {
@@ -65,12 +77,18 @@ impl Usage {
         };
         let uses = |mount: &Mount<'_>| {
             mount.device == above.device && Path::new(mount.root).starts_with(&root) && !is_itself(mount)
+                || mount.file_system == "overlay" && Path::new(mount.source).starts_with(directory)
         };
-        let pods: BTreeSet<_> =
-            parse_mounts(&self.own).filter(uses).map(|mount| pod_of(mount.mount_point)).collect();
+        let paths: Vec<_> = parse_mounts(&self.own).filter(uses).map(|mount| mount.mount_point).collect();
+        let pods: BTreeSet<_> = paths.iter().map(|path| pod_of(path)).collect();
+        let targets =
+            paths.iter().map(|path| path.trim_end_matches("/..data")).filter(|path| path.ends_with("/mount"));
         let containers =
             || self.others.iter().filter(|table| parse_mounts(table).any(|mount| uses(&mount))).count();
-        if pods.is_empty() { containers() } else { pods.len() }
+        Users {
+            pods: if pods.is_empty() { containers() } else { pods.len() },
+            volumes: targets.map(|path| path.replace("\\040", " ").into()).collect(),
+        }
     }
 }
 
@@ -94,7 +112,8 @@ mod tests {
                    3 0 8:1 /data/models/.copies/a/files /k/pods/p1/volumes/csi/m/mount ro - ext4 d rw\n\
                    4 0 8:1 /data/models/.copies/a/files/x /k/pods/p1/volume-subpaths/m/c/0 ro - ext4 d rw\n\
                    5 0 8:1 /data/models/.copies/a/files /k/pods/p2/volumes/csi/m/mount/..data ro - ext4 d rw\n\
-                   6 0 8:1 /data/models/.copies/bb/files /k/pods/p3/volumes/csi/m/mount ro - ext4 d rw\n";
+                   6 0 8:1 /data/models/.copies/bb/files /k/pods/p3/volumes/csi/m/mount ro - ext4 d rw\n\
+                   11 0 0:51 / /k/pods/p4/volumes/csi/m/mount ro - overlay /models/.copies/a/files ro\n";
         let host = "7 0 8:1 / / rw - ext4 d rw\n8 7 0:50 / /data/models/m.memory rw - tmpfs ossc rw\n";
         let container =
             "9 0 8:1 /data/models/old /model ro - ext4 d rw\n10 0 0:50 / /other ro - tmpfs ossc rw\n";
@@ -103,8 +122,10 @@ mod tests {
             others: tables.iter().map(|&it| it.to_owned()).collect(),
         };
         let (without, with) = (tables(&[host]), tables(&[host, container]));
-        assert_eq!((with.count(1, "/models/.copies/a"), with.count(1, "/models/.copies/b")), (2, 0));
-        assert_eq!((without.count(1, "/models/old"), with.count(1, "/models/old")), (0, 1));
-        assert_eq!((without.count(2, "/models/m.memory"), with.count(2, "/models/m.memory")), (0, 1));
+        let Users { pods, volumes } = with.find(1, "/models/.copies/a");
+        assert_eq!((pods, with.find(1, "/models/.copies/b").pods), (3, 0));
+        assert_eq!(volumes, [1, 2, 4].map(|pod| format!("/k/pods/p{pod}/volumes/csi/m/mount").into()).into());
+        assert_eq!((without.find(1, "/models/old").pods, with.find(1, "/models/old").pods), (0, 1));
+        assert_eq!((without.find(2, "/models/m.memory").pods, with.find(2, "/models/m.memory").pods), (0, 1));
     }
 }

@@ -16,6 +16,8 @@ volumes:
   memoryNamespaces: ["*"] # their pods may say `inMemory`, which no quota counts
   endpoints: [] # that pods may name besides the public ones and the default one, such as http://minio.storage.svc:9000
   identityNamespaces: [] # their pods without a secret can read all that `credentials` or the node's role can
+  keyGraceHours: 24 # during an outage of a store, keys that it has accepted this recently get a node's complete copy
+  caBundle: "" # certificates of a private CA, for stores and proxies: --set-file volumes.caBundle=ca.pem
   env: {} # variables of all loads, such as {HF_ENDPOINT: https://hf-mirror.com} or HTTPS_PROXY
 
 # Models that their nodes load ahead of any pod. Each gets a volume claim with its name in each of its namespaces:
@@ -56,7 +58,7 @@ peers:
   enabled: true
   existingSecret: ""
 
-# For the Prometheus operator and Grafana's sidecar.
+# Port 9464 of the drivers, a dashboard for Grafana's sidecar, and objects for the Prometheus operator if the cluster has it.
 metrics:
   enabled: false
   namespace: monitoring # of Prometheus. Only its pods reach the port

@@ -15,6 +15,7 @@ GROUPS = {
     "daemonsets": "apis/apps/v1",
     "jobs": "apis/batch/v1",
     "csinodes": "apis/storage.k8s.io/v1",
+    "podmonitors": "apis/monitoring.coreos.com/v1",
 }
 
 

@@ -128,7 +128,8 @@ def node(name: str, disk: Path) -> Daemons:
         (disk / folder).mkdir(exist_ok=True)
         run("mount", "--bind", disk / folder, f"/var/{folder}")
     # The driver deletes unused models from a disk that is nearly full, as that of the developer may be.
-    run("mkfs.ext4", "-qF", "-O", "^has_journal", disk / "models.img", "4G")
+    if not (disk / "models.img").exists():
+        run("mkfs.ext4", "-qF", "-O", "^has_journal", disk / "models.img", "4G")
     run("mount", "--mkdir", "-o", "loop,noinit_itable", disk / "models.img", "/var/lib/ossc-models")
     for sysctl in (Path("/proc/sys", each) for each in GLOBAL_SYSCTLS):
         run("mount", "--bind", write(f"sysctl/{sysctl.name}", sysctl.read_text()), sysctl)

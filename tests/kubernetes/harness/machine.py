@@ -63,6 +63,14 @@ class Machine:
             os.kill(pid, signal.SIGKILL)
             wait_for(f"{self.name} to end", lambda: not self.pid())
 
+    def reboot(self) -> None:
+        """Only the disks of a node stay."""
+        control = Machine("control")
+        self.power_off()
+        # The kernel removes a network namespace some time after its last process.
+        control.shell(f"ip link delete {self.name} || true")
+        self.start()
+
     def enter(self) -> list[str]:
         """The start of a command that runs on the machine."""
         return ["nsenter", f"--target={self.pid()}", "--all"]

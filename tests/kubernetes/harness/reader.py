@@ -7,7 +7,7 @@ from . import api
 from .api import Object
 from .layout import BUSYBOX
 from .process import run, wait_for
-from .store import Model
+from .store import Model, variables
 
 # It enforces `restricted`, and has the secret `keys`.
 NAMESPACE = "inference"
@@ -31,6 +31,12 @@ def volume(model: Model | str, /, secret: str = "keys", **attributes: str) -> Ob
     url = model if isinstance(model, str) else model.url
     keys = {"nodePublishSecretRef": {"name": secret}} if secret else {}
     return {"csi": {"driver": "ossc", "readOnly": True, "volumeAttributes": {"from": url, **attributes}, **keys}}
+
+
+def add_tenant(namespace: str, key: tuple[str, str]) -> None:
+    """A namespace with this key in its secret `keys`."""
+    api.add_namespace(namespace, "restricted")
+    api.set_secret("keys", namespace, variables(key))
 
 
 def claim(model: Model) -> Object:
@@ -96,14 +102,16 @@ class Reader:
     def shell(self, script: str) -> str:
         return run("kubectl", "exec", f"--namespace={self.namespace}", self.name, "--", "sh", "-c", script)
 
+    def events(self, reason: str) -> list[str]:
+        events = api.items("events", self.namespace, fieldSelector=f"involvedObject.name={self.name}")
+        return [each["message"] for each in events if each["reason"] == reason]
+
     def expect_refusal(self, *words: str) -> str:
         """Waits for an event that `kubectl describe` shows, with all these words. The pod must not start."""
 
         def find() -> str | None:
             assert not self.output(), f"{self.name} has started"
-            events = api.items("events", self.namespace, fieldSelector=f"involvedObject.name={self.name}")
-            messages = [each["message"] for each in events if each["reason"] == "FailedMount"]
-            return next((text for text in messages if all(word in text for word in words)), None)
+            return next((text for text in self.events("FailedMount") if all(word in text for word in words)), None)
 
         return wait_for(f"an event of {self.name} with {words}", find, timeout=90)
 

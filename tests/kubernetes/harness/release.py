@@ -106,6 +106,7 @@ class Release:
 
     def __init__(self, changes: Object, previous: bool = False) -> None:
         self.previous = previous or tests_previous()
+        self.has_operator = True
         self.values: Object = {
             "image": {"repository": REPOSITORY, "tag": TAGS[0]},
             "defaults": {"endpoint": store.endpoint()},
@@ -129,7 +130,7 @@ class Release:
 
     def helm(self, action: str, *options: str) -> str:
         values = {key: value for key, value in self.values.items() if key != "volumes" or not self.lacks_driver}
-        if "metrics" in values and not api.items("customresourcedefinitions"):
+        if "metrics" in values and self.has_operator and not api.items("customresourcedefinitions"):
             add_kinds_of_prometheus()
         chart = tree(self.previous) / "packaging/helm/ossc"
         return run("helm", action, "ossc", chart, "-n", NAMESPACE, "--values=-", *options, stdin=json.dumps(values))

@@ -19,6 +19,8 @@ from .process import run, wait_for
 MIB = 1 << 20
 BUCKET = "my-bucket"
 KEY = ("test-id", "test-secret")
+OTHER_KEY = ("other-id", "other-secret")
+OUTAGE = "--fault=error=503:ServiceUnavailable"
 # The releases of the tests have these endpoints: the default one, a second one that they allow, and a hub.
 PORT, SECOND_PORT, HUB_PORT = 9000, 9001, 9002
 
@@ -63,7 +65,6 @@ class Store:
         options: Sequence[str] = (),
     ) -> None:
         self.folder = STATE / f"store-{port}"
-        self.log = LOGS / f"store-{port}-{time.strftime('%H%M%S')}-{secrets.token_hex(2)}.log"
         shutil.rmtree(self.folder, ignore_errors=True)
         objects = self.folder / "objects"
         objects.mkdir(parents=True)
@@ -75,6 +76,13 @@ class Store:
                 (folder / name).write_bytes(content)
                 # The server derives the ETag from path, size and time. The next store must have the same one.
                 os.utime(folder / name, (0, 1e9 + zlib.crc32(content) % 1e8))
+        self.port, self.rate, self.repository = port, rate, repository
+        self.start(keys, options)
+
+    def start(self, keys: Sequence[tuple[str, str]], options: Sequence[str]) -> None:
+        port, rate, repository, objects = self.port, self.rate, self.repository, self.folder / "objects"
+        self.log = LOGS / f"store-{port}-{time.strftime('%H%M%S')}-{secrets.token_hex(2)}.log"
+        (self.folder / "port").unlink(missing_ok=True)
         # The server answers 404 until it has read its folder. No connection is accepted meanwhile.
         rule = ["priority", "1", "ipproto", "tcp", "sport", str(port), "blackhole"]
         run("ip", "rule", "add", *rule)
@@ -94,6 +102,12 @@ class Store:
     def stop(self) -> None:
         self.process.kill()
         self.process.wait()
+
+    def restart(self, keys: Sequence[tuple[str, str]] = (KEY,), options: Sequence[str] = (), rate: int = 0) -> None:
+        """Serves the same objects, with a new log."""
+        self.stop()
+        self.rate = rate or self.rate
+        self.start(keys, options)
 
     def requests(self) -> list[Object]:
         """The requests that have ended."""

@@ -141,6 +141,8 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// How long readers wait for other keys. The kubelet passes a changed secret on within 90 s (`syncFrequency` and its jitter).
+    pub const REFUSAL_TIMEOUT: Duration = Duration::from_secs(180);
     /// Variable by which the driver passes [`Self::version`] to its agents.
     pub const VERSION_VARIABLE: &str = "OSSC_VOLUME_VERSION";
     /// The same for [`Self::folder`].

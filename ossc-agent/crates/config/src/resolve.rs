@@ -69,8 +69,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     let of_engine = named.as_ref().map_or(env, |named| &named.env);
     let mut warnings = config_warnings(env, unknown);
     refuse_visible_password(flags)?;
+    let is_volume = env.get(Volume::VERSION_VARIABLE).is_some();
     let fetch = ossc_fetch::Config {
-        has_early_readers: env.get(Volume::VERSION_VARIABLE).is_some(),
+        has_early_readers: is_volume,
+        refusal_timeout: if is_volume { Volume::REFUSAL_TIMEOUT } else { Duration::ZERO },
         ..fetch(settings)?
     };
     if settings.exit_when_complete && !settings.command.is_empty() {

@@ -1,4 +1,4 @@
-//! Client of the Kubernetes API server, for the labels and annotations of nodes.
+//! Client of the Kubernetes API, for the metadata of nodes and the events of pods.
 //!
 //! It uses the service account of its pod (kubernetes.io/docs/tasks/run-application/access-api-from-pod).
 
@@ -146,27 +146,41 @@ impl Api {
         }
     }
 
+    /// The number of nodes that a DaemonSet is for, from the server's cache.
+    pub async fn daemon_set_size(&self, namespace: &str, name: &str) -> Result<u32, ApiError> {
+        let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}?resourceVersion=0");
+        let object: Node = self.send(Method::GET, &target, WHOLE, None).await?;
+        Ok(object.status["desiredNumberScheduled"]
+            .as_u64()
+            .and_then(|size| size.try_into().ok())
+            .unwrap_or(0))
+    }
+
+    /// Creates an event in a namespace.
+    pub async fn create_event(&self, namespace: &str, event: Value) -> Result<(), ApiError> {
+        let target =
+            format!("/api/v1/namespaces/{}/events", utf8_percent_encode(namespace, NON_ALPHANUMERIC));
+        self.send::<Node>(Method::POST, &target, METADATA, Some(event)).await.map(drop)
+    }
+
     async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         target: &str,
         form: &str,
-        patch: Option<Value>,
+        body: Option<Value>,
     ) -> Result<T, ApiError> {
         let failed = |status, reason: String| ApiError { target: target.to_owned(), reason, status };
         // The kubelet replaces the token before it expires.
         let token = fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("token"));
         let token = token.map_err(|error| failed(None, format!("cannot read the pod's token: {error}")))?;
         let authorization = format!("Bearer {}", token.trim());
-        let headers = [
-            ("authorization", &*authorization),
-            ("accept", form),
-            ("content-type", "application/merge-patch+json"),
-        ];
-        let body = patch.map(|patch| patch.to_string().into_bytes()).unwrap_or_default();
+        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { WHOLE };
+        let headers = [("authorization", &*authorization), ("accept", form), ("content-type", content_type)];
+        let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
         let response = self.0.send(method, target, &headers, body).await;
         let (status, body) = response.map_err(|error| failed(None, error_chain(&error).to_string()))?;
-        if status != 200 {
+        if !matches!(status, 200 | 201) {
             let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
             let message = document["message"].as_str().unwrap_or_default();
             return Err(failed(Some(status), format!("status {status}: {message}")));

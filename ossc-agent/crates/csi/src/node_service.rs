@@ -62,6 +62,17 @@ pub struct PublishRequest {
     pub volume_context: BTreeMap<String, String>,
 }
 
+impl PublishRequest {
+    /// The kubelet adds keys with this prefix to the attributes, and overwrites those that the pod has given.
+    pub const OF_KUBELET: &str = "csi.storage.k8s.io/";
+
+    /// A fact from the kubelet, such as `pod.name`.
+    #[must_use]
+    pub fn of_kubelet(&self, name: &str) -> Option<&str> {
+        self.volume_context.get(&format!("{}{name}", Self::OF_KUBELET)).map(String::as_str)
+    }
+}
+
 #[derive(Message)]
 struct UnpublishRequest {
     #[prost(string, tag = "2")]

@@ -18,7 +18,7 @@ use super::peer_source;
 use super::queue::Queue;
 use super::rate_limit::{ClusterRateLimiter, RateLimiter, max_reads};
 use super::request_size;
-use super::retry::RetryPolicy;
+use super::retry::{Refusals, RetryPolicy};
 use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
 use super::sync::Lock;
@@ -64,6 +64,7 @@ pub(super) struct FetchContext {
     pub(super) retry_policy: RetryPolicy,
     /// Why the latest request failed that is sent again.
     pub(super) last_failure: Lock<String>,
+    pub(super) refusals: Lock<Refusals>,
     /// One permit, so that the ready files of complete files are written one by one.
     pub(super) ready_file_permit: Semaphore,
     pub(super) buffers: Buffers,
@@ -142,6 +143,7 @@ impl FetchContext {
             completion_waiters: Lock::new(Vec::new()),
             retry_policy: retry,
             last_failure: Lock::new("nothing arrives".to_owned()),
+            refusals: Lock::new(Refusals::new(config.refusal_timeout)),
             peers,
             ready_file_permit: Semaphore::new(1),
             buffers: Buffers::default(),

@@ -103,6 +103,8 @@ pub struct Config {
     pub retry_pause: Duration,
     /// How long a reader waits for bytes without any success before it gets an error; `None`: up to the last try.
     pub reader_timeout: Option<Duration>,
+    /// How long readers wait while the store refuses requests, because an agent with other keys may follow.
+    pub refusal_timeout: Duration,
     /// Maximum of bytes per second, for all connections together.
     pub bandwidth_limit: Option<NonZeroU64>,
     /// Maximum of bytes per second from the object store, for this node and all its peers together.
@@ -154,6 +156,7 @@ impl Default for Config {
             tries: positive(TRIES),
             retry_pause: RETRY_PAUSE,
             reader_timeout: Some(READER_TIMEOUT),
+            refusal_timeout: Duration::ZERO,
             bandwidth_limit: None,
             origin_max_rate: None,
             is_paused: false,

@@ -8,7 +8,7 @@
 //!
 //! Readers keep waiting after the last try (`reader_timeout`), and their bytes are requested again.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::stall_detector::STALL_TIMEOUT;
 use ossc_base::{Backoff, ThrottleBackoff};
@@ -74,9 +74,40 @@ impl Retry {
     }
 }
 
+/// The latest series of requests that the store has refused.
+#[derive(Debug)]
+pub(super) struct Refusals {
+    timeout: Duration,
+    /// The times of its first and last refusal.
+    series: Option<(Instant, Instant)>,
+}
+
+impl Refusals {
+    /// See [`Config::refusal_timeout`](crate::Config::refusal_timeout).
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { timeout, series: None }
+    }
+
+    /// Records a refusal, and returns whether its readers keep waiting.
+    pub(super) fn add(&mut self, now: Instant) -> bool {
+        let first =
+            self.series.filter(|(_, last)| now - *last < self.timeout).map_or(now, |(first, _)| first);
+        self.series = Some((first, now));
+        now - first < self.timeout
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn readers_wait_during_the_beginning_of_each_series_of_refusals() {
+        let (start, mut refusals) = (Instant::now(), Refusals::new(Duration::from_secs(10)));
+        let waits = [0, 9, 10, 19, 29, 30].map(|seconds| refusals.add(start + Duration::from_secs(seconds)));
+        assert_eq!(waits, [true, true, false, false, true, true]);
+        assert!(!Refusals::new(Duration::ZERO).add(start));
+    }
 
     #[test]
     fn ordinary_failures_are_counted_until_progress() {

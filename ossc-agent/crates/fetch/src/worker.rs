@@ -339,8 +339,9 @@ impl<C: Connection + 'static> Worker<C> {
                 transfer.on_retryable_failure(&*error.cause);
             }
             let Some(wait) = wait else {
-                let readers_wait =
-                    error.action != RetryAction::GiveUp && shared.retry_policy.reader_timeout.is_some();
+                let readers_wait = shared.retry_policy.reader_timeout.is_some()
+                    && (error.action != RetryAction::GiveUp
+                        || shared.refusals.with(|refusals| refusals.add(Instant::now())));
                 // A load that ends when it is complete does not wait for a server whose responses are all invalid.
                 if error.action == RetryAction::GiveUp || is_invalid {
                     shared.send_event(Event::Refused(file.id(), error_chain(&*error.cause)));

@@ -133,6 +133,18 @@ impl Error {
         }
     }
 
+    /// Whether the store is down or limits requests, and so has made no decision about the keys. Status 401 is such a decision.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        let is_refusal = |error: &ServiceError| {
+            !(error.is_outage
+                || error.is_throttled()
+                || matches!(error.status, 408 | 500..)
+                || error.code == "RequestTimeout")
+        };
+        self.is_retryable() && !self.service().is_some_and(is_refusal)
+    }
+
     /// Whether the store or STS asks for fewer requests or less bandwidth: wait 1 s, doubling, up to 60 s in sum, and use
     /// fewer connections.
     #[must_use]

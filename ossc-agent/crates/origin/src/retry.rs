@@ -50,6 +50,20 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_is_no_outage_even_if_it_is_retried() {
+        for (status, code) in
+            [(503, "SlowDown"), (500, "InternalError"), (429, "Other"), (400, "RequestTimeout")]
+        {
+            assert!(service(status, code).is_outage(), "{code}");
+        }
+        for (status, code) in
+            [(401, "Other"), (403, "AccessDenied"), (403, "RequestTimeTooSkewed"), (404, "NoSuchBucket")]
+        {
+            assert!(!service(status, code).is_outage(), "{code}");
+        }
+    }
+
+    #[test]
     fn transient_and_throttled_errors_have_separate_backoff() {
         let waits = |error: &Error| {
             let mut retry = RetryState::default();

@@ -17,6 +17,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::{ForkResult, fork, pause, write};
 
+use super::selinux::{self, SHARED_LABEL};
+
 /// Folder with the source in a [`Protection::Locked`] mount. The kubelet uses this name in volumes of ConfigMaps.
 const DATA: &str = "..data";
 /// include/uapi/linux/mount.h.
@@ -32,6 +34,9 @@ pub enum Protection {
     /// Also against a runtime that clears that flag, as runc does from version 1.2 (github.com/opencontainers/runc/issues/4824).
     /// The top is then a read-only file system of symbolic links into a mount of the source, whose flag is locked.
     Locked,
+    /// The same without a user namespace: an overlay without an upper layer, whose source in the mount table is the path of the
+    /// files. They must not change any more (Documentation/filesystems/overlayfs.rst, "Changes to underlying filesystems").
+    Overlay,
 }
 
 /// Mounts `source` read-only at `target`, with an empty folder in place of its entry `masked`.
@@ -46,6 +51,7 @@ pub fn mount_read_only(source: &Path, target: &Path, masked: &str, protection: P
         match protection {
             Protection::Flag => bind(source, target, masked)?,
             Protection::Locked => bind_behind_links(source, target, masked).and_then(|()| lock_flags())?,
+            Protection::Overlay => overlay(source, target, masked)?,
         }
         clone_tree(target)
     };
@@ -76,14 +82,38 @@ pub fn unmount(at: &Path) -> io::Result<()> {
 
 fn bind(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     mount(Some(source), target, NONE, MsFlags::MS_BIND, NONE)?;
-    if source.join(masked).is_dir() {
-        mount(Some("tmpfs"), &target.join(masked), Some("tmpfs"), MsFlags::MS_RDONLY, Some("mode=0555"))?;
-    }
+    mask(source, target, masked)?;
     Ok(mount(NONE, target, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?)
 }
 
+fn mask(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
+    if source.join(masked).is_dir() {
+        mount_new(source, &target.join(masked), "tmpfs", MsFlags::MS_RDONLY, "mode=0555")?;
+    }
+    Ok(())
+}
+
+/// Mounts a new file system. Under SELinux it gets one label for all files, so that the kubelet does not ask for another.
+fn mount_new(source: &Path, target: &Path, kind: &str, flags: MsFlags, options: &str) -> io::Result<()> {
+    let with = |options: &str| mount(Some(source), target, Some(kind), flags, Some(options));
+    // A disk keeps its labels when SELinux is turned off.
+    if selinux::label(source).is_some() && with(&format!("{options},context={SHARED_LABEL}")).is_ok() {
+        return Ok(());
+    }
+    Ok(with(options)?)
+}
+
+fn overlay(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
+    // It needs two layers. Descriptors have no commas or colons in their paths.
+    mount_new(source, target, "tmpfs", MsFlags::MS_RDONLY, "mode=0555")?;
+    let (files, empty) = (File::open(source)?, File::open(target)?);
+    let layers = format!("lowerdir=/proc/self/fd/{}:/proc/self/fd/{}", files.as_raw_fd(), empty.as_raw_fd());
+    mount_new(source, target, "overlay", MsFlags::MS_RDONLY, &layers)?;
+    mask(source, target, masked)
+}
+
 fn bind_behind_links(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
-    mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=0755"))?;
+    mount_new(source, target, "tmpfs", MsFlags::empty(), "mode=0755")?;
     fs::create_dir(target.join(DATA))?;
     for entry in fs::read_dir(source)? {
         let name = entry?.file_name();
@@ -146,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_locked_mount_stays_read_only_in_a_writable_container() {
+    fn only_a_flag_gives_way_to_a_writable_container() {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).unwrap();
         let scratch = tempfile::tempdir().unwrap();
@@ -155,7 +185,7 @@ mod tests {
         for folder in [&source.join("state/inner"), &source.join("folder"), &target, &container] {
             fs::create_dir_all(folder).unwrap();
         }
-        for protection in [Protection::Flag, Protection::Locked] {
+        for protection in [Protection::Flag, Protection::Locked, Protection::Overlay] {
             fs::write(source.join("file"), "model").unwrap();
             mount_read_only(&source, &target, "state", protection).unwrap();
             assert_eq!(fs::read_to_string(target.join("file")).unwrap(), "model");
@@ -172,10 +202,9 @@ mod tests {
             fs::remove_file(source.join("new")).ok();
             unmount(&container).unwrap();
             // A `subPath`.
-            assert_eq!(
-                mount_writable(&target.join("folder"), &container).is_ok(),
-                protection == Protection::Flag
-            );
+            let is_mounted = mount_writable(&target.join("folder"), &container).is_ok();
+            assert_eq!(is_mounted, protection != Protection::Locked);
+            assert_eq!(fs::write(container.join("new"), "").is_ok(), protection == Protection::Flag);
             [&container, &target].into_iter().try_for_each(|at| unmount(at)).unwrap();
             assert_eq!(fs::read_dir(&target).unwrap().count(), 0);
         }

@@ -30,6 +30,7 @@ pub mod privileges;
 pub mod process;
 pub mod procfs;
 pub mod seccomp;
+pub mod selinux;
 pub mod signals;
 pub mod small_file;
 pub mod socket;

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use prometheus_client::metrics::counter::Counter;
+
 use super::{Cache, Entry, LINGER, Wanted};
 use crate::driver::Error;
 use crate::driver::budget::{Space, sum};
@@ -39,7 +41,33 @@ struct Occupancy {
     unused: (Vec<Rc<Entry>>, Vec<u64>),
 }
 
+/// The bytes of a place, for the metrics.
+pub(in crate::driver) struct PlaceUsage {
+    /// The folder, or `memory`.
+    pub(in crate::driver) name: String,
+    pub(in crate::driver) used: u64,
+    pub(in crate::driver) unused: u64,
+    pub(in crate::driver) budget: u64,
+}
+
 impl Cache {
+    /// The number of evicted copies.
+    pub(in crate::driver) fn evictions(&self) -> &Counter {
+        &self.evictions
+    }
+
+    /// The memory, and each folder of the settings.
+    pub(in crate::driver) fn places(&self) -> Vec<PlaceUsage> {
+        let folders: BTreeSet<_> = self.settings.folders().collect();
+        let disks =
+            folders.into_iter().map(|folder| (folder.display().to_string(), Place::Disk(folder.to_owned())));
+        let usage = |(name, place)| {
+            let Occupancy { space, kept, unused: (_, sizes) } = self.occupancy(&place).ok()?;
+            Some(PlaceUsage { name, used: kept, unused: sum(&sizes), budget: space.budget })
+        };
+        disks.chain([("memory".to_owned(), Place::Memory)]).filter_map(usage).collect()
+    }
+
     /// Evicts copies until the wanted one fits, in place of `replaced`. Evicts none if it cannot fit. The models of the chart count
     /// towards a budget, but only a lack of space refuses them.
     pub(super) async fn make_room(&self, wanted: &Wanted, replaced: Option<&Entry>) -> Result<(), Error> {
@@ -137,6 +165,7 @@ impl Cache {
             entry.stop_agent().await;
             entry.copy.remove().await?;
             self.entries.borrow_mut().retain(|other| !Rc::ptr_eq(other, entry));
+            self.evictions.inc();
             tracing::info!(event = "copy_evicted", from = record.url, bytes = %ByteSize(record.content.bytes), "unused copy deleted");
         }
         Ok(())

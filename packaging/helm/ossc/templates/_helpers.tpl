@@ -56,6 +56,23 @@ matchExpressions:
   {{- end }}
 {{- end }}
 
+{{/* The name of a claim's volume. The arguments are the root, the model's name and the namespace. A volume stays `Released` when its
+claim is deleted, as with its namespace, so the next claim gets a volume with another name. */}}
+{{- define "ossc.volumeName" -}}
+{{- $model := index . 1 }}
+{{- $name := include "ossc.name" (list (first .).Release.Name $model (last .)) }}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" (last .) $model }}
+{{- $volume := lookup "v1" "PersistentVolume" "" $name }}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" $claim) (first .).Release.Name }}{{ $claim.spec.volumeName }}
+{{- else if dig "spec" "claimRef" "uid" "" $volume }}{{ include "ossc.name" (list $name (trunc 8 $volume.spec.claimRef.uid)) }}
+{{- else }}{{ $name }}{{ end }}
+{{- end }}
+
+{{/* Not empty if the cluster has the Prometheus operator, or if the chart is only rendered. */}}
+{{- define "ossc.hasOperator" -}}
+{{- if or (.Capabilities.APIVersions.Has "monitoring.coreos.com/v1") (not (lookup "v1" "Namespace" "" "kube-system")) }}true{{ end -}}
+{{- end }}
+
 {{/* The values of `volumes`. `helm upgrade --reuse-values` of chart 0.1.0 has none, not even the defaults. */}}
 {{- define "ossc.volumes" -}}
 {{- $defaults := dict "driverName" .Release.Name "kubeletDir" "/var/lib/kubelet" "diskBudget" "80%" "memoryBudget" "50%" }}

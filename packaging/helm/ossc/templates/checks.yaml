@@ -24,7 +24,15 @@
 {{- if and $hasCluster (ne . $.Release.Namespace) (not (lookup "v1" "Namespace" "" .)) }}
 {{- fail (printf "model %s: namespace %s does not exist. Run: kubectl create namespace %s" $model.name . .) }}
 {{- end }}
-{{- $volume := lookup "v1" "PersistentVolume" "" (include "ossc.name" (list $.Release.Name $model.name .)) }}
+{{- $volume := lookup "v1" "PersistentVolume" "" (include "ossc.volumeName" (list $ $model.name .)) }}
+{{- if eq (dig "status" "phase" "" $volume) "Released" }}
+{{- fail (printf "model %s: its claim in namespace %s waits for the volume of an earlier claim. Run: kubectl -n %s delete pvc %s" $model.name . . $model.name) }}
+{{- end }}
+{{- with dig "spec" "nodeAffinity" "required" "nodeSelectorTerms" nil $volume }}
+{{- if ne (toJson (first .)) (include "ossc.nodes" $model | fromYaml | toJson) }}
+{{- fail (printf "model %s: Kubernetes cannot change the nodeSelector of its claim in namespace %s. Give the model another name, or delete its pods, upgrade without its namespaces, and add them again" $model.name $namespace) }}
+{{- end }}
+{{- end }}
 {{- range list $volume (lookup "v1" "PersistentVolumeClaim" . $model.name) }}
 {{- if dig "metadata" "deletionTimestamp" false . }}
 {{- fail (printf "model %s: its earlier claim in namespace %s is still being deleted. Delete the pods that use it, and try again" $model.name $namespace) }}

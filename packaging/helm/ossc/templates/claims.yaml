@@ -2,7 +2,7 @@
 {{- range .Values.models }}
 {{- $model := include "ossc.model" (list $ .) | fromYaml }}
 {{- range $namespace := $model.namespaces }}
-{{- $volume := include "ossc.name" (list $.Release.Name $model.name $namespace) }}
+{{- $volume := include "ossc.volumeName" (list $ $model.name $namespace) }}
 ---
 apiVersion: v1
 kind: PersistentVolume

@@ -6,6 +6,8 @@
 {{- $pod := pick .Values.defaults "requests" "requestsAfterLoad" "priorityClassName" }}
 {{- range .Values.models }}{{ $pod = merge (deepCopy (pick . "requests" "requestsAfterLoad" "priorityClassName")) $pod }}{{ end }}
 {{- $requests := merge (dict) ($pod.requestsAfterLoad | default dict) ($pod.requests | default dict) }}
+{{- /* The driver with four lingering agents, and the agent of each listed model. */}}
+{{- $memory := printf "%dMi" (add 64 (mul 8 (len .Values.models))) }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -57,6 +59,10 @@ spec:
       annotations:
         # Starts new drivers when the settings or the keys change.
         ossc/config: {{ print $settings (toJson .Values.credentials) | sha256sum | quote }}
+        {{- if and .Values.metrics.enabled (not (include "ossc.hasOperator" .)) }}
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "9464"
+        {{- end }}
     spec:
       serviceAccountName: {{ .Release.Name }}
       automountServiceAccountToken: true
@@ -84,7 +90,7 @@ spec:
             periodSeconds: 2
           resources:
             # No limit, because the page cache of the models is charged to this pod.
-            requests: {{- $requests | default (dict "cpu" "50m" "memory" "64Mi") | toYaml | nindent 14 }}
+            requests: {{- $requests | default (dict "cpu" "50m" "memory" $memory) | toYaml | nindent 14 }}
           # Kubernetes propagates mounts to the node only from a privileged container.
           securityContext: {runAsUser: 0, privileged: true, readOnlyRootFilesystem: true}
           terminationMessagePolicy: FallbackToLogsOnError
@@ -125,7 +131,9 @@ metadata:
   labels: {{- include "ossc.labels" . | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, patch]}
-  # Tells an uninstallation from an upgrade.
+  # Names the version in an event of the pod.
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+  # Tells an uninstallation from an upgrade, and the size of the cluster.
   - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

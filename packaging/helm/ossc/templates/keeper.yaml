@@ -38,6 +38,8 @@ spec:
               # docs/reference/privileges.md has the purpose of each.
               add: [SYS_ADMIN, BPF, DAC_OVERRIDE, FOWNER, LEASE, SYS_RESOURCE]
             seccompProfile: {type: RuntimeDefault}
+            # SELinux keeps an ordinary container from the node's folders.
+            seLinuxOptions: {type: spc_t}
             {{- include "ossc.unconfined" . | nindent 12 }}
           volumeMounts:
             - {name: links, mountPath: /run/ossc}

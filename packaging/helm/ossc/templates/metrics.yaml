@@ -1,4 +1,5 @@
 {{- if .Values.metrics.enabled }}
+{{- if include "ossc.hasOperator" . }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
@@ -20,6 +21,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- merge (include "ossc.labels" . | fromYaml) .Values.metrics.labels | toYaml | nindent 4 }}
 spec: {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -1,0 +1,73 @@
+//! Labels files so that containers may read them under SELinux.
+//!
+//! A container runtime relabels no read-only volume (`Managed` in the kubelet's csi_mounter.go), so the CSI driver does it.
+
+use std::ffi::CStr;
+use std::path::Path;
+use std::{fs, io};
+
+use nix::NixPath as _;
+use nix::errno::Errno;
+
+/// Every container may read such a file, because the label has no categories (container_selinux(8)).
+pub(crate) const SHARED_LABEL: &str = "system_u:object_r:container_file_t:s0";
+const XATTR: &CStr = c"security.selinux";
+
+/// Labels a directory and all below it, unless it has that label or none at all. Later files inherit it. Opens no regular file.
+pub fn share_with_containers(directory: &Path) -> io::Result<()> {
+    if label(directory).is_none_or(|label| label == SHARED_LABEL) { Ok(()) } else { relabel(directory) }
+}
+
+/// The top comes last, so that an interrupted call is repeated.
+fn relabel(path: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(path)?.is_dir() {
+        for entry in fs::read_dir(path)? {
+            // A load renames its temporary files.
+            let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+            relabel(&entry?.path()).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
+        }
+    }
+    set_label(path, SHARED_LABEL)
+}
+
+/// The label of a file; None without SELinux.
+pub(crate) fn label(path: &Path) -> Option<String> {
+    let mut value = [0u8; 256];
+    let length = path.with_nix_path(|path| {
+        // SAFETY: both names end with NUL, and the kernel writes at most `value.len()` bytes.
+        unsafe { libc::lgetxattr(path.as_ptr(), XATTR.as_ptr(), value.as_mut_ptr().cast(), value.len()) }
+    });
+    let text = String::from_utf8_lossy(value.get(..usize::try_from(length.ok()?).ok()?)?);
+    // SELinux without a policy calls each file so.
+    Some(text.trim_end_matches('\0').to_owned()).filter(|label| label.contains(':'))
+}
+
+fn set_label(path: &Path, label: &str) -> io::Result<()> {
+    let status = path.with_nix_path(|path| {
+        // SAFETY: both names end with NUL, and `label` is valid for the length passed with it.
+        unsafe { libc::lsetxattr(path.as_ptr(), XATTR.as_ptr(), label.as_ptr().cast(), label.len(), 0) }
+    })?;
+    Ok(Errno::result(status).map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_labelled_tree_is_shared_and_no_link_is_followed() {
+        let scratch = tempfile::tempdir().unwrap();
+        let [top, folder, file, outside] =
+            ["top", "top/a", "top/a/b", "outside"].map(|name| scratch.path().join(name));
+        fs::create_dir_all(&folder).unwrap();
+        [&file, &outside].into_iter().for_each(|path| fs::write(path, "").unwrap());
+        std::os::unix::fs::symlink(&outside, top.join("link")).unwrap();
+        let (before, of_node) = (label(&top), "system_u:object_r:var_lib_t:s0");
+        share_with_containers(&top).unwrap();
+        assert_eq!(label(&file).is_some(), before.is_some());
+        [&top, &outside].into_iter().for_each(|path| set_label(path, of_node).unwrap());
+        share_with_containers(&top).unwrap();
+        let labels = [top, folder, file, outside].map(|path| label(&path).unwrap());
+        assert_eq!(labels, [SHARED_LABEL, SHARED_LABEL, SHARED_LABEL, of_node]);
+    }
+}

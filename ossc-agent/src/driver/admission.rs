@@ -1,0 +1,139 @@
+//! Checks the keys of a volume, and chooses its version.
+//!
+//! The store decides. Only during an outage do its earlier decisions (`grants`) give a pod a copy that is complete.
+
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use super::Error;
+use super::agent_spec::{Connected, Content, STORE_TIMEOUT};
+use super::attributes::Inline;
+use super::cache::{Cache, Wanted};
+use super::grants::{GrantId, Grants};
+use super::model_copy::Record;
+use super::settings::Settings;
+use ossc_base::{Object, error_chain};
+
+/// Interval at which the keys of mounted volumes are tried again.
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The check of the volumes that name their source.
+pub(super) struct Admission {
+    settings: Rc<Settings>,
+    cache: Rc<Cache>,
+    grants: Grants,
+}
+
+/// What a volume gets.
+pub(super) struct Admitted {
+    pub(super) wanted: Wanted,
+    /// The store has not answered, so the copy has to be complete.
+    pub(super) is_in_outage: bool,
+}
+
+impl Admission {
+    pub(super) fn new(settings: Rc<Settings>, cache: Rc<Cache>) -> Self {
+        Self { grants: Grants::open(settings.state_dir().join("grants")), settings, cache }
+    }
+
+    /// The version that the volume had before a reboot, which is that of `pinned`, or else the current one.
+    pub(super) async fn admit(
+        self: &Rc<Self>,
+        inline: &Inline,
+        pinned: Option<Record>,
+    ) -> Result<Admitted, Error> {
+        let connected = Rc::new(inline.connect(&self.settings)?);
+        let (url, source) = (connected.config.urls(), connected.content(&[]));
+        // A changed secret may name another server.
+        let pinned = pinned.filter(|record| record.content.origin == source.origin);
+        let id = GrantId::new(&source, inline.keys().as_deref());
+        let present = || self.present(inline, &source, pinned.as_ref());
+        let check = async {
+            // A task of its own also revokes the keys if the refusal comes late.
+            let listing = tokio::task::spawn_local(Rc::clone(self).list(Rc::clone(&connected), id.clone()));
+            let timeout = if present().is_some() { STORE_TIMEOUT } else { Duration::MAX };
+            let listed = tokio::time::timeout(timeout, listing).await;
+            let listed = listed.map_err(|_| Error::NoAnswer { url: url.clone() })?;
+            let (content, objects) = listed.map_err(|error| Error::io("list", &url)(error.into()))??;
+            match &pinned {
+                Some(record) => Ok(record.content.clone()),
+                None => self.check_files(&connected, &id, &content, objects).await.map(|()| content),
+            }
+        };
+        let (content, is_in_outage) = match check.await {
+            Ok(content) => (content, false),
+            Err(error) => {
+                let Some(content) = present().filter(|_| error.is_outage()) else { return Err(error) };
+                tracing::warn!(
+                    event = "present_version_used",
+                    from = url,
+                    error = error_chain(&error),
+                    "the store is not available; using the version that the node has"
+                );
+                (content, true)
+            }
+        };
+        let (source, in_memory) = (inline.source.clone(), inline.in_memory);
+        Ok(Admitted { wanted: Wanted { url, content, source, in_memory, model: None }, is_in_outage })
+    }
+
+    /// Tries the keys of a mounted volume, unless that has happened lately. So its pod can start again during an outage.
+    pub(super) async fn refresh(self: Rc<Self>, inline: Inline) {
+        let Ok(connected) = inline.connect(&self.settings) else { return };
+        let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
+        if self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_none() {
+            // A failure shows at the next mount.
+            self.list(Rc::new(connected), id).await.ok();
+        }
+    }
+
+    async fn list(
+        self: Rc<Self>,
+        connected: Rc<Connected>,
+        id: GrantId,
+    ) -> Result<(Content, Vec<Object>), Error> {
+        let listed = connected.list().await;
+        listed.inspect(|_| self.grants.accept(&id, None)).inspect_err(|error| self.on_failure(&id, error))
+    }
+
+    /// A bucket may grant each object by itself, and the node and its peers give the pod all of them without asking the store.
+    async fn check_files(
+        &self,
+        connected: &Connected,
+        id: &GrantId,
+        content: &Content,
+        objects: Vec<Object>,
+    ) -> Result<(), Error> {
+        let read_at = self.grants.files_read_at(id, &content.version);
+        if read_at.is_none() {
+            connected.check_files(objects).await.inspect_err(|error| self.on_failure(id, error))?;
+        }
+        self.grants.accept(id, Some((content.version.clone(), read_at.unwrap_or_else(SystemTime::now))));
+        Ok(())
+    }
+
+    fn on_failure(&self, id: &GrantId, error: &Error) {
+        if !error.is_outage() {
+            self.grants.revoke(id);
+        }
+    }
+
+    /// The complete version that a volume may have during an outage: for recently accepted keys, or for all if the source is public.
+    fn present(&self, inline: &Inline, source: &Content, pinned: Option<&Record>) -> Option<Content> {
+        let grace = self.settings.key_grace();
+        let of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));
+        let records: Vec<_> = self.cache.copies().iter().map(|copy| copy.record()).collect();
+        let complete = |version: &String| {
+            let fits = |record: &&Record| {
+                (&record.content.origin, &record.content.version) == (&source.origin, version)
+                    && record.in_memory == inline.in_memory
+                    && record.percent == 100
+            };
+            records.iter().find(fits).map(|record| record.content.clone())
+        };
+        of_keys.into_iter().chain([(GrantId::new(source, None), None)]).find_map(|(id, max_age)| {
+            let versions = self.grants.versions(&id, max_age)?;
+            pinned.map_or(versions, |record| vec![record.content.version.clone()]).iter().find_map(complete)
+        })
+    }
+}

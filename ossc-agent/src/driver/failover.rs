@@ -1,0 +1,91 @@
+//! Gives a load whose keys the store refuses those of another of its volumes.
+//!
+//! The kubelet repeats the call for a mounted volume about once a minute, with the secret of that moment (`requiresRepublish`). So a
+//! replaced key comes this way, too. Meanwhile the agent lets its readers wait.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::Error;
+use super::agent_spec::{AgentSpec, STORE_TIMEOUT};
+use super::cache::Cache;
+use super::model_copy::{ModelCopy, has_pod};
+use ossc_base::error_chain;
+use ossc_config::Volume;
+
+/// Pause between two checks of a volume's keys. A store may need a while to know a new key.
+const CHECK_INTERVAL: Duration = STORE_TIMEOUT.saturating_add(Duration::from_secs(5));
+/// Pause after a load got these keys. If the store refuses an object to all keys, its readers get their error meanwhile.
+const USE_INTERVAL: Duration = Volume::REFUSAL_TIMEOUT.saturating_mul(2);
+
+struct Candidate {
+    source: AgentSpec,
+    next_check: Instant,
+}
+
+/// The keys of the volumes of this node.
+pub(super) struct Failover {
+    cache: Rc<Cache>,
+    /// By the target paths of their volumes.
+    candidates: RefCell<HashMap<PathBuf, Candidate>>,
+}
+
+impl Failover {
+    pub(super) fn new(cache: Rc<Cache>) -> Self {
+        Self { cache, candidates: RefCell::default() }
+    }
+
+    /// Notes the current source of a volume. Returns whether it is new.
+    pub(super) fn offer(&self, target: &Path, source: AgentSpec) -> bool {
+        let mut candidates = self.candidates.borrow_mut();
+        let is_new = candidates.get(target).is_none_or(|known| known.source != source);
+        if is_new {
+            candidates.insert(target.to_owned(), Candidate { source, next_check: Instant::now() });
+        }
+        is_new
+    }
+
+    /// Starts to check the other keys of each load that fails.
+    pub(super) async fn update(self: &Rc<Self>) {
+        self.candidates.borrow_mut().retain(|target, _| has_pod(target));
+        for (copy, refused) in self.cache.failing_loads().await {
+            for target in copy.record().volumes {
+                let mut candidates = self.candidates.borrow_mut();
+                let is_due = |it: &&mut Candidate| it.source != refused && it.next_check <= Instant::now();
+                let Some(candidate) = candidates.get_mut(&target).filter(is_due) else { continue };
+                candidate.next_check = Instant::now() + CHECK_INTERVAL;
+                let (failover, copy, refused) = (Rc::clone(self), Rc::clone(&copy), refused.clone());
+                let source = candidate.source.clone();
+                tokio::task::spawn_local(async move {
+                    if let Err(error) = failover.try_keys(&copy, &refused, source).await {
+                        let error = error_chain(&error);
+                        tracing::debug!(event = "keys_not_renewed", error, "the load keeps its earlier keys");
+                    }
+                });
+            }
+        }
+    }
+
+    async fn try_keys(&self, copy: &ModelCopy, refused: &AgentSpec, source: AgentSpec) -> Result<(), Error> {
+        let connected = source.connect()?;
+        // A changed secret may name another server, which must not supply bytes of this copy.
+        if connected.content(&[]).origin != copy.record().content.origin {
+            return Ok(());
+        }
+        connected.list_in_time().await?;
+        if self.cache.replace_source(copy, refused, source.clone()).await? {
+            tracing::info!(
+                event = "keys_replaced",
+                model = copy.name(),
+                "the load continues with other keys"
+            );
+            for candidate in self.candidates.borrow_mut().values_mut().filter(|it| it.source == source) {
+                candidate.next_check = Instant::now() + USE_INTERVAL;
+            }
+        }
+        Ok(())
+    }
+}

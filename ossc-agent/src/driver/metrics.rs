@@ -1,0 +1,74 @@
+//! The driver's own metrics, and the port that serves them with those of its agents.
+
+use std::future::pending;
+use std::rc::Rc;
+
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+
+use super::Error;
+use super::cache::Cache;
+use super::node_status::NodeStatus;
+use super::settings::Settings;
+
+/// The port that the chart names `metrics`.
+const PORT: u16 = 9464;
+
+/// Calls of the kubelet for volumes that were not mounted yet, by their result.
+#[derive(Clone, Default)]
+pub(super) struct Mounts(Family<[(&'static str, &'static str); 1], Counter>);
+
+impl Mounts {
+    pub(super) fn count(&self, result: &'static str) {
+        self.0.get_or_create(&[("result", result)]).inc();
+    }
+}
+
+/// Answers Prometheus, if the settings ask for that. Returns only if the port cannot be had.
+pub(super) async fn serve(settings: &Settings, node: &NodeStatus, cache: Rc<Cache>, mounts: Mounts) -> Error {
+    if !settings.metrics {
+        return pending().await;
+    }
+    let listener = match TcpListener::bind((node.address(), PORT)).await {
+        Ok(listener) => listener,
+        Err(source) => return Error::io("listen at", "the port of the metrics")(source),
+    };
+    let node = node.name().to_owned();
+    let collect = async move || {
+        let mut texts = vec![(node.clone(), text(&cache, &mounts))];
+        for copy in cache.copies() {
+            if let Ok(text) = ossc_status::Client::new(&copy.record().dir).metrics().await {
+                texts.push((format!("{node}/{}", copy.name()), String::from_utf8_lossy(&text).into_owned()));
+            }
+        }
+        texts
+    };
+    match ossc_csi::metrics::serve(listener, collect).await {}
+}
+
+fn text(cache: &Cache, mounts: &Mounts) -> String {
+    let mut registry = Registry::with_prefix("ossc_driver");
+    // An alert on an increase needs the zero before it.
+    for result in ["mounted", "mounted_in_outage", "waiting", "failed"] {
+        drop(mounts.0.get_or_create(&[("result", result)]));
+    }
+    registry.register("mounts", "Calls of the kubelet for a new volume", mounts.0.clone());
+    registry.register("evicted_copies", "Unused copies that were deleted", cache.evictions().clone());
+    let [used, unused, budget] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());
+    for place in cache.places() {
+        for (family, bytes) in [(&used, place.used), (&unused, place.unused), (&budget, place.budget)] {
+            family.get_or_create(&[("place", place.name.clone())]).set(bytes.try_into().unwrap_or(i64::MAX));
+        }
+    }
+    registry.register("used_bytes", "Size of the copies that pods or the chart need", used);
+    registry.register("unused_bytes", "Size of the copies that may be deleted", unused);
+    registry.register("budget_bytes", "Limit for all copies", budget);
+    let mut text = String::new();
+    // Writing to a String cannot fail.
+    encode(&mut text, &registry).unwrap_or_default();
+    text
+}

@@ -1,0 +1,72 @@
+//! Limits the rate at which all drivers of a cluster write to the API server.
+//!
+//! Each patch stores the whole Node object again, and wakes all watchers of nodes. So each node has one slot in a period that grows
+//! with the number of nodes.
+
+use std::time::Duration;
+
+/// A node with GPUs has an object of about 30 KB, so all drivers together write 15 MB a minute.
+const PERIOD_PER_NODE: Duration = Duration::from_millis(120);
+/// The period of up to 50 nodes, which also write between their slots if a label changes.
+const SHORTEST_PERIOD: Duration = Duration::from_secs(6);
+/// The first nodes of a load announce themselves within this part of a period.
+const ANNOUNCEMENTS_PER_PERIOD: u32 = 60;
+
+/// The slots of this node.
+pub(super) struct Pacing {
+    period: Duration,
+    /// Place of the slot in the period, from 0 to 1.
+    phase: f64,
+    /// Unix time of the last question.
+    asked: Option<Duration>,
+}
+
+impl Pacing {
+    pub(super) fn new(node: &str) -> Self {
+        let [first, second, ..] = *blake3::hash(node.as_bytes()).as_bytes();
+        let phase = f64::from(u16::from_le_bytes([first, second])) / f64::from(u16::MAX);
+        Self { period: SHORTEST_PERIOD, phase, asked: None }
+    }
+
+    pub(super) fn set_nodes(&mut self, nodes: u32) {
+        self.period = SHORTEST_PERIOD.max(PERIOD_PER_NODE * nodes);
+    }
+
+    /// Whether the node may write at this Unix time, because its slot has begun since the last question.
+    pub(super) fn allows(&mut self, now: Duration, is_urgent: bool) -> bool {
+        let (period, offset) = (self.period, self.period.mul_f64(self.phase));
+        let slot = |time: Duration| (time + offset).as_millis() / period.as_millis();
+        let is_due = self.asked.replace(now).is_some_and(|asked| slot(asked) != slot(now));
+        is_due || is_urgent && period == SHORTEST_PERIOD
+    }
+
+    /// How long a node without peers waits for the announcement of another one. None in a small cluster, where each makes its own.
+    pub(super) fn announcement_delay(&self) -> Option<Duration> {
+        (self.period > SHORTEST_PERIOD).then(|| (self.period / ANNOUNCEMENTS_PER_PERIOD).mul_f64(self.phase))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes in each of ten minutes, of nodes that have an urgent change every two seconds.
+    fn writes(nodes: u32) -> Vec<usize> {
+        let mut all: Vec<_> = (0..nodes).map(|number| Pacing::new(&format!("node{number}"))).collect();
+        all.iter_mut().for_each(|pacing| pacing.set_nodes(nodes));
+        let mut at = |tick: u64| {
+            all.iter_mut()
+                .map(|it| usize::from(it.allows(Duration::from_secs(2 * tick), true)))
+                .sum::<usize>()
+        };
+        (0..10).map(|minute| (30 * minute..30 * (minute + 1)).map(&mut at).sum()).collect()
+    }
+
+    #[test]
+    fn large_clusters_write_less_than_20_megabytes_a_minute_and_small_ones_at_once() {
+        for nodes in [200, 1000, 5000] {
+            assert!(writes(nodes).iter().all(|count| (12_000..18_000).contains(&(count * 30))), "{nodes}");
+        }
+        assert_eq!(writes(50), [50 * 30; 10]);
+    }
+}
