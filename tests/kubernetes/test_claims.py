@@ -8,7 +8,7 @@ from harness.layout import NODES
 from harness.machine import Machine
 from harness.process import CommandError, run, wait_for
 from harness.reader import claim
-from harness.release import KEEPERS, entry
+from harness.release import KEEPERS, Release, entry
 from harness.store import MIB, Model
 
 
@@ -129,13 +129,15 @@ class Claims(ClusterTest):
             installed.wait()
             reader.start(claim(model), namespace="again").expect(model)
 
-    def test_a_changed_node_selector_is_refused_beforehand(self) -> None:
+    def test_a_changed_node_selector_or_driver_name_is_refused_beforehand(self) -> None:
         model = Model()
         installed = self.configure(models=[entry(model)])
         before = api.get("configmaps/ossc-csi-node", release.NAMESPACE)
         with self.assertRaisesRegex(CommandError, "cannot change the nodeSelector") as refusal:
             installed.upgrade(models=[entry(model, nodeSelector={"pool": "gpu"})])
         self.report(str(refusal.exception).strip().splitlines()[-1])
+        with self.assertRaisesRegex(CommandError, "driverName cannot change"):
+            Release({"models": [entry(model)], "volumes": {"driverName": "renamed"}}).upgrade()
         self.assertEqual(api.get("configmaps/ossc-csi-node", release.NAMESPACE), before)
         installed.upgrade(models=[entry(model, nodeSelector={"pool": "gpu"}, namespaces=[])])
         wait_for("the claim to be deleted", lambda: not any(model.name in str(it) for it in api.items("persistentvolumes")))

@@ -1,7 +1,12 @@
-"""The store revokes the key of a running load. Readers with a valid key get no error."""
+"""A running load loses its key or its objects. Other pods get no error."""
 
-from harness import api, reader
+import time
+from http import HTTPStatus
+
+from harness import api, nodes, reader
 from harness.case import ClusterTest
+from harness.machine import Machine
+from harness.process import wait_for
 from harness.reader import volume
 from harness.store import KEY, MIB, OTHER_KEY, Model, variables
 
@@ -23,7 +28,27 @@ class Failover(ClusterTest):
         second.expect(self.model)
 
     def test_readers_wait_for_a_replaced_key(self) -> None:
-        api.set_secret("keys", "first", variables(OTHER_KEY))
         self.server.restart(keys=[OTHER_KEY], rate=40 * MIB)
+        wait_for("a refusal", lambda: any(each["status"] == HTTPStatus.FORBIDDEN for each in self.server.requests()))
+        # The kubelet may need a minute to pass a secret on.
+        time.sleep(20)
+        api.set_secret("keys", "first", variables(OTHER_KEY))
         self.first.expect(self.model)
-        self.assertIn(403, [each["status"] for each in self.server.requests()])
+
+    def test_a_new_pod_does_not_get_the_errors_of_an_earlier_load(self) -> None:
+        self.server.restart(options=["--fault=error=404:NoSuchKey,op=get"])
+        self.first.wait_for("done")
+        wait_for("the node to name the remedy", lambda: "delete the pod" in nodes.models("node1"), 30)
+        self.server.restart(rate=40 * MIB)
+        reader.start(volume(self.model), namespace="first").expect(self.model)
+
+    def test_a_version_that_is_lost_over_a_reboot_is_not_mounted(self) -> None:
+        manifest = reader.manifest(volume(self.model))
+        manifest["spec"]["restartPolicy"] = "Always"
+        pod = reader.create(manifest, "first")
+        pod.wait_for("started")
+        self.server.stop()
+        self.serve(Model(name=self.model.name))
+        Machine("node1").reboot()
+        wait_for("the remedy", lambda: any("delete the pod" in text for text in pod.events("FailedMount")))
+        self.assertEqual(len(pod.events("ModelMounted")), 1)

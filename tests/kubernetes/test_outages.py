@@ -36,10 +36,21 @@ class Outages(ClusterTest):
                 self.server.stop()
                 Machine("node1").reboot()
             pod, other = reader.start(volume(self.model)), reader.start(of_hub)
-            wait_for("the pods to start", lambda pods=(pod, other): all(it.output() for it in pods), 120)
+            wait_for("the pods to start", lambda pods=(pod, other): all(it.output() for it in pods))
             pod.expect(self.model)
             other.expect(public)
             self.assertIn("the store is not available", pod.events("ModelMounted")[0])
+
+    def test_a_slow_store_is_not_down_but_a_silent_one_is(self) -> None:
+        self.load()
+        self.server.restart(options=["--tail=100:600000"])
+        reader.start(volume(self.model)).expect(self.model)
+        self.server.stop()
+        new, slow = Model(shards=6, name=self.model.name), ["--page-limit=1", "--tail=100:2000"]
+        server = self.serve(new, options=slow)
+        reader.start(volume(new)).expect(new)
+        server.restart(options=[*slow, "--fault=error=403:AccessDenied,op=get"])
+        reader.start(volume(new)).expect_refusal("AccessDenied")
 
     def test_unknown_and_refused_keys_wait_for_the_store(self) -> None:
         self.load()

@@ -115,17 +115,19 @@ class Volumes(ClusterTest):
         old = Model()
         new = Model(name=old.name)
         server = self.serve(old)
-        manifest = reader.manifest(volume(old))
-        manifest["spec"]["restartPolicy"] = "Always"
-        first = reader.create(manifest)
-        first.expect(old)
+        self.configure(models=[release.entry(old)])
+        manifests = [reader.manifest(source) for source in (volume(old), reader.claim(old))]
+        first, of_claim = (reader.create(it | {"spec": it["spec"] | {"restartPolicy": "Always"}}) for it in manifests)
+        for pod in (first, of_claim):
+            pod.expect(old)
         server.stop()
         self.serve(new)
         second = reader.start(volume(new), "node2")
         second.expect(new)
         Machine("node1").reboot()
-        wait_for("the pod to restart", lambda: first.pod()["status"]["containerStatuses"][0]["restartCount"])
-        first.expect(old)
+        for pod in (first, of_claim):
+            wait_for("a restart", lambda pod=pod: pod.pod()["status"]["containerStatuses"][0]["restartCount"])
+            pod.expect(old)
         reader.start(volume(new)).expect(new)
         first.expect_again(old)
         [[one], [other]] = [{text.split()[2] for text in pod.events("ModelMounted")} for pod in (first, second)]

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use super::Error;
-use super::agent_spec::{Connected, Content, STORE_TIMEOUT};
+use super::agent_spec::{Connected, Content};
 use super::attributes::Inline;
 use super::cache::{Cache, Wanted};
 use super::grants::{GrantId, Grants};
@@ -27,8 +27,18 @@ pub(super) struct Admission {
 /// What a volume gets.
 pub(super) struct Admitted {
     pub(super) wanted: Wanted,
-    /// The store has not answered, so the copy has to be complete.
-    pub(super) is_in_outage: bool,
+    pub(super) basis: Basis,
+}
+
+/// The reason for a volume's version. Only the current one is mounted before it is complete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Basis {
+    /// The source has it.
+    Current,
+    /// The volume had it before a reboot, and the source may have lost it.
+    Pinned,
+    /// The node has it, and the store has not answered.
+    Outage,
 }
 
 impl Admission {
@@ -51,17 +61,23 @@ impl Admission {
         let check = async {
             // A task of its own also revokes the keys if the refusal comes late.
             let listing = tokio::task::spawn_local(Rc::clone(self).list(Rc::clone(&connected), id.clone()));
-            let timeout = if present().is_some() { STORE_TIMEOUT } else { Duration::MAX };
-            let listed = tokio::time::timeout(timeout, listing).await;
-            let listed = listed.map_err(|_| Error::NoAnswer { url: url.clone() })?;
-            let (content, objects) = listed.map_err(|error| Error::io("list", &url)(error.into()))??;
+            let (content, objects) =
+                listing.await.map_err(|error| Error::io("list", &url)(error.into()))??;
             match &pinned {
-                Some(record) => Ok(record.content.clone()),
-                None => self.check_files(&connected, &id, &content, objects).await.map(|()| content),
+                Some(record) if record.content.version == content.version => Ok((content, Basis::Current)),
+                Some(record) => Ok((record.content.clone(), Basis::Pinned)),
+                None => self
+                    .check_files(&connected, &id, &content, objects)
+                    .await
+                    .map(|()| (content, Basis::Current)),
             }
         };
-        let (content, is_in_outage) = match check.await {
-            Ok(content) => (content, false),
+        let checked = tokio::select! {
+            checked = check => checked,
+            error = connected.silence(), if present().is_some() => Err(error),
+        };
+        let (content, basis) = match checked {
+            Ok(chosen) => chosen,
             Err(error) => {
                 let Some(content) = present().filter(|_| error.is_outage()) else { return Err(error) };
                 tracing::warn!(
@@ -70,20 +86,27 @@ impl Admission {
                     error = error_chain(&error),
                     "the store is not available; using the version that the node has"
                 );
-                (content, true)
+                (content, Basis::Outage)
             }
         };
         let (source, in_memory) = (inline.source.clone(), inline.in_memory);
-        Ok(Admitted { wanted: Wanted { url, content, source, in_memory, model: None }, is_in_outage })
+        Ok(Admitted { wanted: Wanted { url, content, source, in_memory, model: None }, basis })
     }
 
     /// Tries the keys of a mounted volume, unless that has happened lately. So its pod can start again during an outage.
     pub(super) async fn refresh(self: Rc<Self>, inline: Inline) {
-        let Ok(connected) = inline.connect(&self.settings) else { return };
+        let Ok(connected) = inline.connect(&self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
-        if self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_none() {
-            // A failure shows at the next mount.
-            self.list(Rc::new(connected), id).await.ok();
+        if self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_some() {
+            return;
+        }
+        // A failure shows at the next mount.
+        let Ok((content, objects)) = Rc::clone(&self).list(Rc::clone(&connected), id.clone()).await else {
+            return;
+        };
+        // The keys are new in their secret, or an earlier release has mounted the volume.
+        if self.grants.versions(&id, None).is_some_and(|versions| versions.is_empty()) {
+            self.check_files(&connected, &id, &content, objects).await.ok();
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
 use super::Error;
 use super::budget::sum;
@@ -15,7 +16,7 @@ use ossc_base::{Json, Object};
 use ossc_config::{Config, Environment};
 use ossc_origin::{Client, Observers};
 
-/// A store that needs longer for a listing counts as down, if the node has the model. The retries of a listing take up to 3 s.
+/// A store that gives no answer for this long counts as down, if the node has the model. The retries of a listing take up to 3 s.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most concurrent requests of the check.
 const MAX_PARALLEL: usize = 32;
@@ -176,10 +177,24 @@ impl Connected {
         Ok((content, objects))
     }
 
-    /// The same within [`STORE_TIMEOUT`].
+    /// The same, unless the store is silent.
     pub(super) async fn list_in_time(&self) -> Result<(Content, Vec<Object>), Error> {
-        let listed = tokio::time::timeout(STORE_TIMEOUT, self.list()).await;
-        listed.map_err(|_| Error::NoAnswer { url: self.config.urls() })?
+        tokio::select! {
+            listed = self.list() => listed,
+            error = self.silence() => Err(error),
+        }
+    }
+
+    /// Returns when the store has given no answer for [`STORE_TIMEOUT`].
+    pub(super) async fn silence(&self) -> Error {
+        let (mut answers, mut since) = (self.client.answers(), Instant::now());
+        while since.elapsed() < STORE_TIMEOUT {
+            sleep(STORE_TIMEOUT / 10).await;
+            if std::mem::replace(&mut answers, self.client.answers()) != answers {
+                since = Instant::now();
+            }
+        }
+        Error::NoAnswer { url: self.config.urls() }
     }
 
     /// Reads a byte of each of these files of a bucket. A hub grants a repository as a whole, and limits requests.

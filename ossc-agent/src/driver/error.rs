@@ -73,7 +73,19 @@ impl From<Error> for Status {
             Error::Forbidden(_) => Code::PermissionDenied,
             _ => Code::FailedPrecondition,
         };
-        // The owner of a pod cannot give an option to the agent.
-        code.with(error_chain(&error).replace("--ca-file", "the chart's volumes.caBundle"))
+        code.with(with_remedies_of_pods(&error_chain(&error)))
     }
+}
+
+/// Replaces the remedies of the command line in an agent's error. The owner of a pod neither starts the agent nor gives it options.
+pub(super) fn with_remedies_of_pods(text: &str) -> String {
+    let remedies = [
+        ("--ca-file", "the chart's volumes.caBundle"),
+        ("--include", "`include`"),
+        ("--exclude", "`exclude`"),
+        ("use another model directory", "change the chart's defaults.folder"),
+        (", or AWS_PROFILE", " in the secret of nodePublishSecretRef"),
+        ("start the agent again", "delete the pod and create it again"),
+    ];
+    remedies.iter().fold(text.to_owned(), |text, (of_agent, of_pod)| text.replace(of_agent, of_pod))
 }

@@ -13,6 +13,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
 use super::Error;
+use super::error::with_remedies_of_pods;
 use super::model_copy::Record;
 use super::pacing::Pacing;
 use super::settings::Settings;
@@ -339,7 +340,10 @@ impl NodeStatus {
 /// The annotation about these copies, and about the URLs and errors of models that have none.
 fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     let failed = |url: &str, reason: &str| {
-        format!("{url} failed: {}", reason.chars().take(MAX_REASON).collect::<String>())
+        format!(
+            "{url} failed: {}",
+            with_remedies_of_pods(reason).chars().take(MAX_REASON).collect::<String>()
+        )
     };
     let of_copy = |CopyStatus { record, pods, failure, .. }: &CopyStatus| match failure {
         Some(reason) => (failed(&record.url, reason), *pods),

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Error;
-use super::admission::{Admission, Admitted, REFRESH_INTERVAL};
+use super::admission::{Admission, Admitted, Basis, REFRESH_INTERVAL};
 use super::agent_spec::AgentSpec;
 use super::attributes::Volume;
 use super::cache::{Cache, Lease, Wanted, refusal};
@@ -180,11 +180,15 @@ impl Publisher {
         state: &RefCell<String>,
     ) -> Result<(), Error> {
         let target = Path::new(&request.target_path);
-        let (lease, is_in_outage) = self.acquire(volume, target).await?;
-        let awaits_complete =
-            is_in_outage || matches!(volume, Volume::Inline(inline) if inline.awaits_complete);
+        let (lease, basis) = self.acquire(volume, target).await?;
+        let ready = match volume {
+            _ if basis != Basis::Current => Ready::Complete,
+            Volume::Inline(inline) if inline.awaits_complete => Ready::Complete,
+            Volume::Inline(_) => Ready::Loading,
+            Volume::Claim(_) => Ready::Visible,
+        };
         state.replace("the agent has not shown the files yet; see the log of the driver".to_owned());
-        await_files(&lease, target, awaits_complete, state).await?;
+        await_files(&lease, target, ready, state).await?;
         // With `readonly`, the kubelet mounts the volume read-only into the containers.
         let mut mounted = attach(
             &lease.record(),
@@ -194,12 +198,13 @@ impl Publisher {
         if mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
             && !request.readonly
         {
-            await_files(&lease, target, true, state).await?;
+            await_files(&lease, target, Ready::Complete, state).await?;
             mounted = attach(&lease.record(), target, Protection::Overlay);
         }
         mounted.map_err(Error::io("mount the model at", target))?;
         // The next turn of the driver's loop does the same.
         self.cache.count_users().ok();
+        let is_in_outage = basis == Basis::Outage;
         self.mounts.count(if is_in_outage { "mounted_in_outage" } else { "mounted" });
         let (record, node, request) = (lease.record(), Rc::clone(&self.node), request.clone());
         let version = record.content.version_name();
@@ -210,25 +215,40 @@ impl Publisher {
         Ok(())
     }
 
-    /// The copy for a volume, and whether an outage has chosen it.
-    async fn acquire(&self, volume: &Volume, target: &Path) -> Result<(Lease, bool), Error> {
-        let Admitted { wanted, is_in_outage } = match (volume, self.cache.pinned(target)) {
+    /// The copy for a volume.
+    async fn acquire(&self, volume: &Volume, target: &Path) -> Result<(Lease, Basis), Error> {
+        let Admitted { wanted, basis } = match (volume, self.cache.pinned(target)) {
             (Volume::Inline(inline), pinned) => self.admission.admit(inline, pinned).await?,
-            (Volume::Claim(model), None) => return Ok((self.preloader.acquire(model).await?, false)),
-            (Volume::Claim(_), Some(Record { url, content, in_memory, .. })) => {
+            (Volume::Claim(model), None) => {
+                return Ok((self.preloader.acquire(model).await?, Basis::Current));
+            }
+            (Volume::Claim(model), Some(Record { url, content, in_memory, .. })) => {
+                let is_current = |lease: &Lease| lease.record().content.version == content.version;
+                let current = self.preloader.acquire(model).await.ok().filter(is_current);
+                let basis = if current.is_some() { Basis::Current } else { Basis::Pinned };
                 let wanted = Wanted { url, content, source: self.source_of(volume)?, in_memory, model: None };
-                Admitted { wanted, is_in_outage: false }
+                Admitted { wanted, basis }
             }
         };
-        Ok((self.cache.acquire(wanted).await?, is_in_outage))
+        Ok((self.cache.acquire(wanted).await?, basis))
     }
 }
 
-/// Waits until the files of a copy are visible, or complete.
+/// The state of a copy in which it is mounted.
+#[derive(Clone, Copy)]
+enum Ready {
+    /// Also with files that cannot be fetched, which the pods of a claim may not need.
+    Visible,
+    /// Visible, and no file has failed.
+    Loading,
+    Complete,
+}
+
+/// Waits until a copy is ready.
 async fn await_files(
     lease: &Lease,
     target: &Path,
-    awaits_complete: bool,
+    ready: Ready,
     state: &RefCell<String>,
 ) -> Result<(), Error> {
     loop {
@@ -237,8 +257,12 @@ async fn await_files(
             continue;
         };
         let record = lease.record();
-        let is_ready = !awaits_complete || status.state == LoadState::Complete;
         let refusal = refusal(&status);
+        let is_ready = match ready {
+            Ready::Visible => true,
+            Ready::Loading => refusal.is_none(),
+            Ready::Complete => status.state == LoadState::Complete,
+        };
         lease.set_awaited(target, !is_ready && refusal.is_none());
         if is_ready {
             return Ok(());

@@ -53,6 +53,12 @@ impl Client {
         self.observer.metrics.clone()
     }
 
+    /// Number of responses so far, without those of an outage or a rate limit.
+    #[must_use]
+    pub fn answers(&self) -> u64 {
+        self.observer.answers.get()
+    }
+
     /// A lazily connected, kept-alive connection for ranged GETs, bound to `nic` before connect.
     #[must_use]
     pub fn connection(&self, nic: Option<Nic>) -> Connection {

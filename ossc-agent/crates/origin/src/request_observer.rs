@@ -72,12 +72,14 @@ pub struct Observers {
 pub(super) struct RequestObserver {
     observers: Observers,
     pub(super) metrics: metrics::RequestMetrics,
+    /// Responses that are no sign of an outage.
+    pub(super) answers: Counter,
 }
 
 impl RequestObserver {
     /// For a client that uses these NICs.
     pub(super) fn new(observers: Observers, nics: &[Nic]) -> Arc<Self> {
-        Arc::new(Self { observers, metrics: metrics::RequestMetrics::new(nics) })
+        Arc::new(Self { observers, metrics: metrics::RequestMetrics::new(nics), answers: Counter::default() })
     }
 
     /// Starts the record of a request that is about to be sent.
@@ -135,6 +137,9 @@ impl ObservedRequest {
     /// Records the response head.
     pub(super) fn on_response(&mut self, status: u16, request_id: Option<&str>) {
         self.status = Some(status);
+        if !matches!(status, 408 | 429 | 500..) {
+            self.observer.answers.inc();
+        }
         if self.operation == Operation::Get {
             self.observer.metrics.on_first_byte(self.started_at.elapsed());
         }

@@ -12,6 +12,18 @@
 {{- fail (printf "namespace %s enforces the level %q, but the driver is a privileged pod. Run: kubectl label --overwrite namespace %s pod-security.kubernetes.io/enforce=privileged" .Release.Namespace $level .Release.Namespace) }}
 {{- end }}
 {{- $hasCluster := lookup "v1" "Namespace" "" "kube-system" }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (include "ossc.name" (list .Release.Name "csi-node")) }}
+{{- $driver := (dig "data" "driver.json" "{}" $installed | fromJson).name }}
+{{- if and $driver (ne $driver (include "ossc.volumes" . | fromYaml).driverName) }}
+{{- $volumes := list }}
+{{- range (lookup "v1" "PersistentVolume" "" "").items }}{{ $volumes = append $volumes .spec }}{{ end }}
+{{- range (lookup "v1" "Pod" "" "").items }}{{ range .spec.volumes }}{{ if .csi }}{{ $volumes = append $volumes . }}{{ end }}{{ end }}{{ end }}
+{{- range $volumes }}
+{{- if eq (dig "csi" "driver" "" .) $driver }}
+{{- fail (printf "volumes.driverName cannot change while pods or claims have volumes of the driver %s. Keep that name, or remove them first" $driver) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $names := list }}
 {{- $stores := list }}
 {{- range .Values.models }}

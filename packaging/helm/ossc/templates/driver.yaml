@@ -43,8 +43,7 @@ spec:
       app.kubernetes.io/component: driver
   {{- if not $requests }}
   # The new pod waits until the old one has ended, so readers do not wait for its image. One that is not ready replaces nothing,
-  # and stops the upgrade.
-  minReadySeconds: 2
+  # and stops the upgrade. With minReadySeconds, the controller can miss the moment to end the old pod (openkruise/kruise#1014).
   updateStrategy:
     rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   {{- end }}
