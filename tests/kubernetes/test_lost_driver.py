@@ -96,6 +96,7 @@ class LostDriver(ClusterTest):
         # With requests, the old driver ends before the new one starts.
         deadlines = {"takeoverDeadlineSec": 5, "restartDeadlineSec": 5}
         installed = self.begin(defaults={"requests": {"cpu": "50m"}, "config": deadlines})
+        wait_for("the keepers to be ready", lambda: all(map(api.is_ready, release.pods(KEEPERS))))
         installed.upgrade(image={"tag": "mistyped"})
         # The upgrade stops at the first node, which may be another one.
         api.delete("pods", release.NAMESPACE, labelSelector=DRIVERS, fieldSelector="spec.nodeName=node1")

@@ -75,7 +75,13 @@ def wait_until_rolled_out() -> None:
 
     def is_current(daemon_set: Object) -> bool:
         status = daemon_set["status"]
-        counts = {status.get(key, 0) for key in ("desiredNumberScheduled", "updatedNumberScheduled", "numberReady")}
+        counts = {status.get(key, 0) for key in ("desiredNumberScheduled", "updatedNumberScheduled")}
+        if daemon_set["metadata"]["name"] == "ossc-keeper":
+            # A keeper works at once, and is ready 30 s later.
+            running = [pod for pod in pods(KEEPERS) if pod["status"]["phase"] == "Running"]
+            counts.add(sum("deletionTimestamp" not in pod["metadata"] for pod in running))
+        else:
+            counts.add(status.get("numberReady", 0))
         return status.get("observedGeneration") == daemon_set["metadata"]["generation"] and len(counts) == 1
 
     wait_for("the DaemonSets to roll out", lambda: all(map(is_current, api.items("daemonsets", NAMESPACE))))

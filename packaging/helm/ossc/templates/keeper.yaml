@@ -8,8 +8,6 @@ metadata:
 spec:
   selector:
     matchLabels: &labels {ossc/keeper: {{ quote .Release.Name }}}
-  # The new pod takes over the agents of the old one, which ends this many seconds later, unless the new one crashes.
-  minReadySeconds: 30
   updateStrategy:
     rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
   template:
@@ -28,6 +26,14 @@ spec:
           image: {{ include "ossc.image" . }}
           # A deleted pod holds the readers until its successor runs, also if the driver's pod is deleted with it.
           command: [ossc-agent, keeper, --linger=25]
+          # The new pod takes over the agents of the old one, which ends this many seconds later, unless the new one crashes.
+          # minReadySeconds could stall the upgrade, as that of the driver.
+          startupProbe:
+            exec: {command: [ossc-agent, --version]}
+            initialDelaySeconds: 30
+            periodSeconds: 2
+            timeoutSeconds: 30
+            failureThreshold: 1000
           resources:
             requests: {cpu: 10m, memory: 16Mi}
           securityContext:
