@@ -136,6 +136,13 @@ impl Update {
 
 /// Records an update of a whole snapshot, before a load changes its ready files. An unfinished update stays the recorded one.
 pub(crate) fn begin(cache: &HubCache, is_update: bool) -> Result<(), Error> {
+    if has_previous_snapshot(cache) || !is_update && !cache.folder.join(PREVIOUS).exists() {
+        return Ok(());
+    }
+    let is_of_client = !cache.model_dir().join(STATE_DIR).exists();
+    // Another load may begin the same update, and would lose its record and its saved files.
+    let _lock =
+        Staging::lock(&cache.model_dir(), super::open_model_dir(cache)?, ossc_modeldir::LOCK_TIMEOUT)?;
     if has_previous_snapshot(cache) {
         return Ok(());
     }
@@ -148,7 +155,7 @@ pub(crate) fn begin(cache: &HubCache, is_update: bool) -> Result<(), Error> {
         ossc_modeldir::file_records(&cache.model_dir())
             .is_ok_and(|all| !all.is_empty() && all.iter().all(is_placed))
     };
-    let is_whole = is_loaded(cache) || has_all() || !cache.model_dir().join(STATE_DIR).exists();
+    let is_whole = is_loaded(cache) || has_all() || is_of_client;
     let begin = |folder: Folder| {
         remove(&folder)?;
         let update =
