@@ -69,6 +69,8 @@ impl Load {
             threads: NonZeroU32::new(threads).unwrap(),
             connections_per_thread: NonZeroU32::new(connections).unwrap(),
             max_connections: NonZeroU32::new(threads * connections).unwrap(),
+            // With a copy, no block has parts. Otherwise a busy machine looks like a slow path, and small blocks are hedged.
+            has_copy: model.files().iter().all(|file| file.layout().block_size().bytes() == BLOCK),
             ..Config::default()
         };
         let (sender, events) = unbounded_channel();
