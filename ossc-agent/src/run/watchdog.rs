@@ -1,7 +1,8 @@
 //! Leaves the bytes of a killed load to the hub's client.
 //!
 //! A load that ends in order writes the client's partial files itself. The watchdog is a process that sleeps beside the load, and writes
-//! them if its socket closes without a last message. It has duplicates of the client's locks, so that no client begins these files meanwhile.
+//! them if its socket closes without a last message, or if they were too large for the end of a `run`.
+//! It has duplicates of the client's locks, so that no client begins these files meanwhile.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -79,6 +80,7 @@ pub(crate) fn watch_load(config: &Config, program: u32) -> Result<(), Error> {
         match received.map_err(ossc_sys::Error::context("watch the load"))? {
             (0, _) => break,
             (_, held) if message == [HOLD] => locks.extend(held),
+            _ if config.hub_cache.as_ref().is_some_and(ossc_hub_cache::has_timed_out_copy) => break,
             _ => return Ok(()),
         }
     }

@@ -24,7 +24,8 @@ use ossc_sys::file::FreeSpace;
 
 const OF_HUGGINGFACE_HUB: &str = "incomplete";
 const OF_LLAMA_CPP: &str = "downloadInProgress";
-/// Of a partial file while it is written here. huggingface_hub since 1.18 leaves such names when it is killed.
+/// Of a partial file while it is written here, or until the watchdog repeats a copy that has timed out. huggingface_hub since 1.18 leaves
+/// such names when it is killed.
 const TEMPORARY: &str = "ossc.incomplete";
 /// How long the copies may delay the end of a `run` that its user waits for.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -212,6 +213,14 @@ fn free_missing_blocks(file: &ossc_modeldir::File) {
     }
 }
 
+/// Whether [`leave_incomplete_files`] had no time for the whole beginning of a file.
+#[must_use]
+pub fn has_timed_out_copy(cache: &HubCache) -> bool {
+    let records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
+    let mut names = records.iter().filter_map(|record| name_of(cache, record.object(), TEMPORARY));
+    names.any(|name| cache.folder.join(name).exists())
+}
+
 /// [`leave_incomplete_files`] for a load whose process is gone.
 ///
 /// # Errors
@@ -289,5 +298,9 @@ fn write_partial(
         Ok(length)
     };
     let written = write();
+    if written.as_ref().is_ok_and(|length| *length < layout.range_of(BlockIndex(blocks)).start()) {
+        fs::rename(blobs.new_file()?.1, &at)?;
+        return Err(io::ErrorKind::TimedOut.into());
+    }
     folder.remove(&temporary).and(written)
 }

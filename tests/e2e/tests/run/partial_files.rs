@@ -1,11 +1,14 @@
 //! Tests of the partial files that loads and clients leave to each other.
 
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 use e2e::agent::exit;
+use e2e::python;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Entry, Fault, Object, Operation, Rule, synthetic};
 
@@ -165,27 +168,65 @@ fn a_waiting_client_continues_the_file_of_a_download_that_is_killed() -> anyhow:
 
 #[test]
 fn llama_cpp_and_run_continue_a_download_that_was_interrupted() -> anyhow::Result<()> {
-    [Signal::SIGINT, Signal::SIGKILL].into_iter().try_for_each(continue_after)
+    [Signal::SIGINT, Signal::SIGKILL].into_iter().try_for_each(|signal| continue_after(signal, false))
 }
 
-fn continue_after(signal: Signal) -> anyhow::Result<()> {
+#[test]
+fn a_partial_file_that_takes_too_long_for_the_end_of_run_is_written_afterwards() -> anyhow::Result<()> {
+    continue_after(Signal::SIGINT, true)
+}
+
+/// Creates an empty partial file, and stops the process that opens it for longer than `run` may copy. A lease tells of the open(2).
+const SLOW_PARTIAL_FILE: &str = "
+import fcntl, os, signal, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
+path, pid = sys.argv[1], int(sys.argv[2])
+with open(path, 'w') as partial:
+    os.chown(path, os.stat(os.path.dirname(path)).st_uid, -1)
+    fcntl.fcntl(partial, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    print(flush=True)
+    assert signal.sigtimedwait([signal.SIGIO], 60)
+    os.kill(pid, signal.SIGSTOP)
+    time.sleep(3.1)
+os.kill(pid, signal.SIGCONT)
+";
+
+fn continue_after(signal: Signal, is_copy_slow: bool) -> anyhow::Result<()> {
     let name = "m-Q8_0.gguf";
     let machine = Machine::with_weights(&[name])?;
     machine.install("llama-server", "#!/bin/sh\n")?;
-    let stall = stall_last_byte(&machine, name);
     let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
     let start = start.command(["llama-server", "-hf", "org/name"]);
-    let mut running = start.spawn()?;
-    wait_for_partial_load(&machine)?;
-    running.process().signal(signal)?;
-    running.wait()?;
-    machine.wait_until_idle()?;
-    let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
-    let (found, mut expected) = (fs::read(partial)?, vec![0; usize::try_from(WEIGHT_BYTES)?]);
+    let interrupt = |before: &mut dyn FnMut(&str) -> anyhow::Result<()>| {
+        let (stall, mut running) = (stall_last_byte(&machine, name), start.spawn()?);
+        wait_for_partial_load(&machine)?;
+        before(&running.process().pid()?.to_string())?;
+        running.process().signal(signal)?;
+        running.wait()?;
+        machine.wait_until_idle()?;
+        stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+        let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
+        Ok(partial.clone())
+    };
+    let partial = interrupt(&mut |_| Ok(()))?;
+    if is_copy_slow {
+        fs::remove_file(&partial)?;
+        let (mut hold, mut lease) = (Command::new(python::interpreter()?), None);
+        hold.args(["-c", SLOW_PARTIAL_FILE]).arg(&partial).stdout(Stdio::piped());
+        interrupt(&mut |pid| {
+            Ok(lease
+                .insert(hold.arg(pid).spawn()?)
+                .stdout
+                .as_mut()
+                .context("no output")?
+                .read_exact(&mut [0])?)
+        })?;
+        ensure!(lease.context("no lease")?.wait()?.success(), "no copy was held");
+    }
+    let (found, mut expected) = (fs::read(&partial)?, vec![0; usize::try_from(WEIGHT_BYTES)?]);
     synthetic::fill(synthetic::seed_of(name), 0, &mut expected);
     ensure!(partial.extension().is_some_and(|it| it == "downloadInProgress"), "{}", partial.display());
     ensure!(!found.is_empty() && expected.starts_with(&found), "{} other bytes", found.len());
-    stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
     start.run()?.expect_event("partial_file_resumed", &[name])?;
     ensure!(partial_files(&machine)?.is_empty(), "a partial file is left");
     Ok(())
