@@ -94,6 +94,26 @@ class SharedCluster(ClusterTest):
         pod.delete()
         wait_for("the unused copy to be deleted", lambda: first.url not in nodes.models("node1"), 60)
 
+    def test_pods_read_only_below_the_listed_directories(self) -> None:
+        model, root = Model(), "/var/lib/shared"
+        model.files = {"config.json": b"{}", "model.bin": b"weights"}
+        Machine("node1").shell(f"""umask 022; mkdir -p {root}; cd {root}; rm -rf ./*; mkdir model link closed
+            printf {{}} > model/config.json; printf weights > blob; ln -s {root}/blob model/model.bin
+            ln -s /etc/ossc/driver/driver.json link/config.json; ln -s /etc/ossc/driver folder
+            install -m 640 blob closed/config.json""")
+        self.addCleanup(Machine("node1").shell, f"rm -rf {root}/*")
+        installed = self.configure()
+        pod = reader.start(volume(f"{root}/model", secret=""))
+        self.report(pod.expect_refusal("volumes.directories"))
+        pod.delete()
+        installed.upgrade(volumes={"directories": [root]})
+        installed.wait()
+        reader.start(volume(f"{root}/model", secret="")).expect(model)
+        causes = {"link": "leads out", "folder": "leads out", "closed": "user 65534", "../ossc": "volumes.directories"}
+        pods = {reader.start(volume(f"{root}/{name}", secret="")): cause for name, cause in causes.items()}
+        for pod, cause in pods.items():
+            self.report(pod.expect_refusal(cause))
+
     def test_a_load_that_a_pod_waits_for_is_not_deleted_for_another(self) -> None:
         first, second = Model(32), Model(32)
         self.install(volumes={"diskBudget": "48M"})

@@ -5,7 +5,7 @@
 //!
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
 //! (`--loads`), with several NICs (`nics`), in memory (`places`) and over TCP with a queue and loss (`tcp`), how long a
-//! short read waits (`reads`), and how fast a complete model is read (`warm`).
+//! short read waits (`reads`), how fast a complete model is read (`warm`), and one on a shared file system (`share`).
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -27,6 +27,7 @@ mod quotes;
 mod reader;
 mod reads;
 mod results;
+mod share;
 mod slow_disk;
 mod table;
 mod tcp;
@@ -91,13 +92,16 @@ pub(crate) struct Args {
     /// loss-1-short
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
     tcp: bool,
+    /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
+    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "quick", "columns", "tool"])]
+    share: bool,
     /// With --tcp, measure this build of the agent, and build no release; may be repeated
     #[arg(long, value_name = "PROGRAM", requires = "tcp")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads and --places
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools and --tcp, 21 with a near store, else 3]
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp and --share, 21 with a near store, else 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -166,6 +170,12 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.warm {
         setup::slow_disk()?;
         (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))
+    } else if args.share {
+        setup::share()?;
+        (
+            Some("docs/bench/share.md"),
+            share::report(args.rounds.unwrap_or(5) as usize, &machine, scratch.path()),
+        )
     } else if args.tcp {
         (None, tcp::report(args, &machine, scratch.path()))
     } else {

@@ -18,7 +18,7 @@ const MORE_COMMANDS: [&str; 8] =
 
 /// Ids of the options of a load in `-h`, and their texts there.
 const MAIN_OPTIONS: [(&str, &str); 5] = [
-    ("from", "The model: hf://, ms://, s3://, oss:// or gs://"),
+    ("from", "The model: hf://, ms://, s3://, oss://, gs:// or a path"),
     ("model_dir", "Where the files go [default for a hub: its cache]"),
     ("endpoint", "Address of the object store"),
     ("include", "Load only these files; --exclude leaves files out"),

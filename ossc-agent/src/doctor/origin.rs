@@ -44,31 +44,8 @@ pub(super) async fn checks(
 ) -> OriginReport {
     let mut checks = Vec::new();
     let none = |checks| OriginReport { checks, ..OriginReport::default() };
-    let addresses = match client.resolve_endpoint().await {
-        Ok(addresses) => addresses,
-        Err(error) => {
-            let advice = match working_addressing(source, &error).await {
-                Some(advice) => advice,
-                None if *source.kind == OSS => {
-                    "check the endpoint and DNS; inside a VPC of Alibaba Cloud, use the -internal endpoint"
-                        .to_owned()
-                }
-                None => "check the endpoint and DNS".to_owned(),
-            };
-            return none(vec![Check::fail("endpoint", error_chain(&error), advice)]);
-        }
-    };
-    checks.extend(config.fetch.nics.iter().map(|nic| route::check(nic, &addresses)));
-    match client.probe_endpoint().await {
-        Ok(reach) => {
-            checks.push(endpoint(&source.endpoint, &addresses, reach.round_trip_time));
-            checks.push(clock(reach.clock_offset_seconds, source.kind));
-        }
-        Err(error) => {
-            let advice = "check the endpoint, the sources, the firewall and the proxy";
-            checks.push(Check::fail("endpoint", error_chain(&error), advice));
-            return none(checks);
-        }
+    if source.path().is_none() && !check_server(config, source, client, &mut checks).await {
+        return none(checks);
     }
     let objects = match list(config, source, client).await {
         Ok((Listing { objects, archived, .. }, check)) => {
@@ -97,6 +74,43 @@ pub(super) async fn checks(
         }
     }
     OriginReport { checks, objects: Some(objects), speed }
+}
+
+/// Adds the checks of the way to a server. Returns whether it answers.
+async fn check_server(
+    config: &Config,
+    source: &ossc_origin::Config,
+    client: &Client,
+    checks: &mut Vec<Check>,
+) -> bool {
+    let addresses = match client.resolve_endpoint().await {
+        Ok(addresses) => addresses,
+        Err(error) => {
+            let advice = match working_addressing(source, &error).await {
+                Some(advice) => advice,
+                None if *source.kind == OSS => {
+                    "check the endpoint and DNS; inside a VPC of Alibaba Cloud, use the -internal endpoint"
+                        .to_owned()
+                }
+                None => "check the endpoint and DNS".to_owned(),
+            };
+            checks.push(Check::fail("endpoint", error_chain(&error), advice));
+            return false;
+        }
+    };
+    checks.extend(config.fetch.nics.iter().map(|nic| route::check(nic, &addresses)));
+    match client.probe_endpoint().await {
+        Ok(reach) => {
+            checks.push(endpoint(&source.endpoint, &addresses, reach.round_trip_time));
+            checks.push(clock(reach.clock_offset_seconds, source.kind));
+        }
+        Err(error) => {
+            let advice = "check the endpoint, the sources, the firewall and the proxy";
+            checks.push(Check::fail("endpoint", error_chain(&error), advice));
+            return false;
+        }
+    }
+    true
 }
 
 /// An empty name is that of AWS.

@@ -8,7 +8,7 @@ use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
 use super::settings::{Settings, Variables};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
-use ossc_origin::origin_of;
+use ossc_origin::{DirectoryAccess, origin_of};
 
 /// Attributes, and the variables of the agent that they become.
 const ATTRIBUTES: [(&str, &str); 5] = [
@@ -106,6 +106,7 @@ impl Volume {
         {
             inline.source.config.insert("endpoint".to_owned(), settings.endpoint.as_str().into());
         }
+        inline.source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
         inline.source.config.insert("from".to_owned(), from.into());
         Ok(Self::Inline(inline))
     }
@@ -159,7 +160,8 @@ impl Inline {
             .client
             .servers()
             .into_iter()
-            .find(|server| !is_public(server) && !allowed.contains(server))
+            // The settings of a directory have been compared with the roots.
+            .find(|server| !server.starts_with("file:") && !is_public(server) && !allowed.contains(server))
         {
             Some(server) => Err(Error::Forbidden(format!(
                 "pods may not read from {server}: an administrator can add it to volumes.endpoints in the values of the chart"
@@ -209,6 +211,7 @@ mod tests {
         let settings = Settings {
             endpoint: "http://default:9000".to_owned(),
             endpoints: vec!["http://Allowed:80/".to_owned()],
+            directories: vec!["/shared".to_owned()],
             identity_namespaces: vec!["trusted".to_owned()],
             memory_namespaces: Some(vec!["large".to_owned()]),
             credentials_dir: credentials.path().to_owned(),
@@ -237,7 +240,10 @@ mod tests {
         assert_eq!(key_of("trusted", &[]), (Some("administrator".to_owned()), false));
         assert_eq!(key_of("trusted", &KEY), (Some("pod".to_owned()), false));
         let secret = [KEY[0], KEY[1], ("AWS_CONFIG_FILE", "/etc/ossc"), ("LD_PRELOAD", "x")];
-        assert_eq!(open("other", &[("from", "s3://bucket/m/")], &secret).unwrap().0.env, variables(&KEY));
+        assert_eq!(
+            open("other", &[("from", "s3://bucket/m/")], &secret).unwrap().0.env,
+            variables(&[KEY[0], KEY[1], (DirectoryAccess::ROOTS_VARIABLE, "/shared")])
+        );
     }
 
     #[test]
@@ -253,10 +259,15 @@ mod tests {
     fn mistakes_and_other_servers_are_refused_with_their_cause() {
         let from = ("from", "s3://bucket/m/");
         open("other", &[from, ("endpoint", "http://allowed")], &KEY).map(drop).unwrap();
+        open("other", &[("from", "/shared/m")], &[]).map(drop).unwrap();
         let other_endpoint = [KEY[0], KEY[1], ("AWS_ENDPOINT_URL", "http://inner:81")];
         for (attributes, secret, cause) in [
             (&[from, ("endpoint", "http://inner")][..], &KEY[..], "may not read from http://inner"),
             (&[from], &other_endpoint, "may not read from http://inner:81"),
+            (&[("from", "/shared/../etc")], &[], "volumes.directories"),
+            (&[("from", "/shared-2/m")], &[], "volumes.directories"),
+            (&[("from", "/etc")], &[], "volumes.directories"),
+            (&[("from", "s3://bucket/m/ file:///etc")], &KEY, "volumes.directories"),
             (&[("model", "qwen3")], &[], "attribute model"),
             (&[from, ("inmemory", "true")], &[], "unknown; there are"),
             (&[from, ("ready", "soon")], &[], "write visible or complete"),

@@ -42,6 +42,8 @@ pub(crate) struct Settings {
     pub(super) memory_namespaces: Option<Vec<String>>,
     /// Further endpoints that pods may name.
     pub(super) endpoints: Vec<String>,
+    /// Directories of the nodes below which pods may name their sources.
+    pub(super) directories: Vec<String>,
     /// Namespaces whose pods use the driver's identity if they have no secret.
     pub(super) identity_namespaces: Vec<String>,
     /// How long accepted keys get a complete copy during an outage.

@@ -15,6 +15,7 @@ volumes:
   diskReserve: 16% # stays free if the folder is on a disk of the kubelet; keep it above the kubelet's eviction thresholds
   memoryNamespaces: ["*"] # their pods may say `inMemory`, which no quota counts
   endpoints: [] # that pods may name besides the public ones and the default one, such as http://minio.storage.svc:9000
+  directories: [] # of the nodes, such as the mount /mnt/shared; every pod may load what user 65534 can read below them
   identityNamespaces: [] # their pods without a secret can read all that `credentials` or the node's role can
   keyGraceHours: 24 # during an outage of a store, keys that it has accepted this recently get a node's complete copy
   caBundle: "" # certificates of a private CA, for stores and proxies: --set-file volumes.caBundle=ca.pem

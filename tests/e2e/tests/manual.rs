@@ -87,6 +87,8 @@ impl Machine {
         for model in ["Qwen/Qwen3-8B", "openai-community/gpt2"] {
             line = line.replace(model, REPOSITORY);
         }
+        // The page on downloads has filled this directory.
+        line = line.replace("/shared/models/qwen3", "~/data/qwen3");
         line = line.replace(" /data/", " ~/data/").replace(" /srv/", " ~/models/");
         line = line.replace(" /models/", " ~/models/").replace("=/models/", "=~/models/");
         ensure!(!["...", ".com", ".example"].iter().any(|rest| line.contains(rest)), "not replaced: {line}");
@@ -154,7 +156,7 @@ fn the_commands_of_the_first_model_page_work() -> anyhow::Result<()> {
 fn the_commands_of_the_guides_work() -> anyhow::Result<()> {
     let mut machine = Machine::new()?;
     // The first page sets the keys, and loads the model that the last ones need.
-    for guide in ["buckets", "download", "hubs", "engines", "peers", "tuning"] {
+    for guide in ["buckets", "download", "hubs", "engines", "shares", "peers", "tuning"] {
         ensure!(machine.follow(&format!("docs/guides/{guide}.md"))? > 0, "{guide} has no commands");
     }
     Ok(())

@@ -2,14 +2,16 @@
 
 mod directories;
 mod failures;
+mod nfs;
 mod reuse;
 mod rollback;
 mod sequences;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::chown;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, FILE_COMPLETE, TIMEOUT, exit};
@@ -75,6 +77,8 @@ struct Site {
     /// The beginning of the keys.
     prefix: &'static str,
     uploaded: Files,
+    /// A directory that is the source in place of the server.
+    share: Option<PathBuf>,
 }
 
 impl Site {
@@ -82,7 +86,42 @@ impl Site {
         let disk = Scratch::mounted(FileSystem::Ext4, 64 * MIB)?;
         let node = from_store(store, || TestNode::on_disk(disk, Config::default(), Vec::new()))?;
         chown(node.model_dir(), Some(user::ID), Some(user::ID))?;
-        Ok(Self { node, prefix: if store.is_hub() { "" } else { PREFIX }, uploaded: Files::new() })
+        Ok(Self {
+            node,
+            prefix: if store.is_hub() { "" } else { PREFIX },
+            uploaded: Files::new(),
+            share: None,
+        })
+    }
+
+    fn with_share() -> anyhow::Result<Self> {
+        let site = Self::new(Dialect::Oss)?;
+        let share = site.node.disk().path().join("share/qwen");
+        fs::create_dir_all(&share)?;
+        Ok(Self { share: Some(share), ..site })
+    }
+
+    fn url(&self) -> String {
+        self.share.as_ref().map_or_else(|| self.node.origin().path(), |share| share.display().to_string())
+    }
+
+    /// The agent, with the source in its environment.
+    fn agent(&self) -> AgentCommand {
+        self.node.agent().envs(self.share.iter().map(|share| ("OSSC_FROM", share)))
+    }
+
+    /// As [`Self::upload`], also for a share, whose files are written in place.
+    fn publish(&mut self, files: &Files) -> anyhow::Result<()> {
+        if let Some(share) = &self.share {
+            for name in self.uploaded.keys().filter(|name| !files.contains_key(*name)) {
+                fs::remove_file(share.join(name))?;
+            }
+            for (name, text) in files.iter().filter(|(name, text)| self.uploaded.get(*name) != Some(text)) {
+                fs::write(share.join(name), text)?;
+            }
+        }
+        self.upload(files);
+        Ok(())
     }
 
     /// A bucket with these files, which the user has downloaded.
@@ -112,7 +151,7 @@ impl Site {
 
     /// `download` as the user.
     fn download(&self) -> AgentCommand {
-        self.download_from(&self.node.origin().path())
+        self.download_from(&self.url())
     }
 
     /// Adds the program that prints the configuration.
@@ -121,7 +160,7 @@ impl Site {
     }
 
     fn run_as_user(&self) -> AgentCommand {
-        self.with_reader(self.node.agent().subcommand("run").wrapped_by(user::SETPRIV))
+        self.with_reader(self.agent().subcommand("run").wrapped_by(user::SETPRIV))
     }
 
     fn expect(&self, expected: &Files) -> anyhow::Result<()> {

@@ -38,7 +38,7 @@ const METHOD: &str = "\
   registry has ossutil, and neither Debian nor PyPI has ossfs.
 - **llama.cpp and vLLM** start and answer a request, vLLM with `--enforce-eager`.
 
-Other measurements: [a short read during a load](reads.md), [several NICs](nics.md), [disk and memory](places.md), [warm starts](warm.md), [many nodes](cluster.md).
+Other measurements: [a short read during a load](reads.md), [several NICs](nics.md), [disk and memory](places.md), [warm starts](warm.md), [a share](share.md), [many nodes](cluster.md).
 ";
 
 /// A measured column and its heading.

@@ -74,7 +74,7 @@ impl Drop for SlowDisk {
     }
 }
 
-fn wait_for(path: &Path) -> Result<()> {
+pub(super) fn wait_for(path: &Path) -> Result<()> {
     let began = Instant::now();
     while !path.exists() {
         ensure!(began.elapsed() < TIMEOUT, "{} does not appear", path.display());

@@ -12,10 +12,10 @@ use super::kernel::Kernel;
 use super::machine::{self, Machine};
 use super::{KernelChoice, output_folder, quoted, unit_tests};
 use crate::arch::HOST;
-use crate::{build, cmd, toolchain};
+use crate::{build, cmd, setup, toolchain};
 
 /// What the tests need besides the modules of every machine.
-const MODULES: [&str; 5] = ["btrfs", "xfs", "fuse", "bridge", "sch_netem"];
+const MODULES: [&str; 6] = ["btrfs", "xfs", "fuse", "bridge", "sch_netem", "nfsv4"];
 /// Memory in MiB, which also holds the disk.
 const MEMORY: u32 = 6144;
 /// Tests that run at the same time. With more, an emulated processor lets them run into their time limits.
@@ -43,6 +43,9 @@ const NEED_A_REAL_PROCESSOR: [&str; 4] = [
 
 /// Runs the tests whose names contain one of `names` with this agent. Fails if a test fails, or if there is none.
 pub(super) fn run(kernels: &[KernelChoice], names: &[String], agent: &Path, boot: &str) -> Result<()> {
+    if names.iter().any(|name| name.contains("nfs") || name.contains("updates")) {
+        setup::nfs()?;
+    }
     build::debug(&["ossc-agent"])?;
     let mut command = cmd::cargo(&["test", "--no-run", "--test=main"]);
     let programs = unit_tests::build_programs(command.args(build::WORKSPACE_PACKAGES))?;
@@ -114,7 +117,7 @@ mount -o loop,discard /run/disk /tmp
 chmod 1777 /tmp
 cd {package}
 set +e
-{variables} {program} --color=never --nocapture --test-threads={THREADS} {names} </dev/null
+{variables} {program} --color=never --nocapture --include-ignored --test-threads={THREADS} {names} </dev/null
 echo {ended}{program}: $?"
     ))
 }

@@ -2,7 +2,7 @@
 //!
 //! Reads the configuration file and, for S3, the shared files of AWS's clients; creates nothing.
 
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use super::{
     Process, SecretVariables, Targets, Volume, Weights, config_file, hub, paths, source, source_url,
     status_page, unused_keys,
 };
+use ossc_base::text::escape_control;
 use ossc_base::text::{self, normalize_key};
 use ossc_base::{BlockSize, ByteSize, Json};
 use ossc_origin::CredentialSource;
@@ -51,6 +52,35 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
 pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config, Error> {
     let flags = Flags::default();
     check(&flags, &merge(&flags, env, file, name)?, env)
+}
+
+/// Refuses a load that could write into a directory that is its source, and limits the reads of one.
+fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> Result<(), Error> {
+    for (source, path) in config.sources.iter().filter_map(|source| Some((source, source.path()?))) {
+        // Other programs have a variable of that name, too.
+        if let Some(text) = env.get("OSS_PATH").filter(|text| {
+            text.starts_with(['/', '.']) && flags.from.is_empty() && env.get("OSSC_FROM").is_none()
+        }) {
+            let why = "it does not begin with oss://, s3:// or gs://; name a directory with --from";
+            return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
+        }
+        let has_no_target = flags.process == Process::Download && flags.model_dir.is_none();
+        let model_dir = if has_no_target { Path::new(&source.prefix) } else { &config.files.model_dir };
+        if let Some(written) =
+            [Some(model_dir), config.copy_dir.as_deref()].into_iter().flatten().find(|it| source.overlaps(it))
+        {
+            let wanted = format!(
+                "the load would write into its source {}; name a directory outside of it",
+                path.display()
+            );
+            return Err(Error::invalid_value("model directory", written.to_string_lossy(), wanted));
+        }
+    }
+    if config.sources.iter().all(|source| source.path().is_some()) {
+        let most = NonZeroU32::new(ossc_origin::MAX_PARALLEL_READS).unwrap_or(NonZeroU32::MIN);
+        config.fetch.max_connections = config.fetch.max_connections.min(most);
+    }
+    Ok(())
 }
 
 /// The same error. If a setting is missing because of sudo, it says so.
@@ -182,10 +212,13 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if config.hub_cache.is_none() {
         required_model_dir(model_dir)?;
     }
+    check_directories(&mut config, flags, env)?;
     let wants_keys = settings.credentials.is_none()
         && ["OSS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID"].iter().all(|name| env.get_raw(name).is_none());
     let has_no_keys = |source: &ossc_origin::Config| {
-        !source.is_hub() && matches!(source.credentials, CredentialSource::Anonymous)
+        !source.is_hub()
+            && source.path().is_none()
+            && matches!(source.credentials, CredentialSource::Anonymous)
     };
     if env.is_from_sudo() && wants_keys && config.sources.iter().any(has_no_keys) {
         config.warnings.push(

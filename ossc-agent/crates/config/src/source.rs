@@ -47,6 +47,7 @@ pub(super) fn check(
         proxy_variables: Default::default(),
         ca_file: settings.ca_file.clone(),
         credentials: CredentialSource::Anonymous,
+        access: Default::default(),
         request_timeout: match settings.request_timeout_sec {
             Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
             None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,

@@ -61,7 +61,10 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
              s3://BUCKET/PREFIX/",
         )),
         None if text.contains('/') && is_repository(text) => Err(Error::NoScheme { name: text.to_owned() }),
-        None => Err(fail("an OSS path", "it does not begin with oss://, s3:// or gs://")),
+        None => Err(fail(
+            "an OSS path",
+            "it does not begin with oss://, s3:// or gs://; the path of a directory begins with / or ./",
+        )),
     }
 }
 

@@ -72,7 +72,7 @@ impl Client {
 
     /// Current metadata of a listed object, with its digest if the source has one. May take a request for each part.
     pub async fn head(&self, object: &Object) -> Result<Object, Error> {
-        let current = source_of(&self.sources, object)?.source.head_exactly(object).await?;
+        let current = source_of(&self.sources, object)?.source.head(object).await?;
         Ok(Object { source: object.source, ..current })
     }
 
@@ -105,16 +105,21 @@ impl Client {
         self.read_start(object, object.size.min(1)).await.map(drop)
     }
 
-    /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket.
+    /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its parent.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
-        self.sources.iter().map(|located| located.source.session().endpoint.server.origin()).collect()
+        self.sources
+            .iter()
+            .map(|located| {
+                located.session().map_or_else(|| located.source.url(""), |it| it.endpoint.server.origin())
+            })
+            .collect()
     }
 
     /// The commit that a load from Hugging Face is pinned to; None for other stores. Sends no request after a listing.
     pub async fn commit(&self) -> Result<Option<String>, Error> {
-        for located in self.sources.iter() {
-            if let Some(commit) = located.source.commit().await? {
+        for source in self.sources.iter().filter_map(|located| located.source.http()) {
+            if let Some(commit) = source.commit().await? {
                 return Ok(Some(commit));
             }
         }
@@ -124,7 +129,11 @@ impl Client {
     /// The commit that changed each file last, by its path. Empty unless ModelScope was listed.
     #[must_use]
     pub fn last_commits(&self) -> std::collections::BTreeMap<String, String> {
-        self.sources.iter().flat_map(|located| located.source.last_commits()).collect()
+        self.sources
+            .iter()
+            .filter_map(|located| located.source.http())
+            .flat_map(|source| source.last_commits())
+            .collect()
     }
 
     /// All objects of the model under the prefix, or the one object that the prefix names. An empty result is an error.
@@ -188,9 +197,7 @@ impl Client {
         let Some((one, other)) = neighbours.find(|(a, b)| a.name == b.name && a.source != b.source) else {
             return Ok(all);
         };
-        let url = |object| {
-            source_of(&self.sources, object).map(|found| found.source.session().object_url(&object.key))
-        };
+        let url = |object| source_of(&self.sources, object).map(|found| found.source.url(&object.key));
         let reason = format!(
             "{} would be the same file of the model: remove one of them, or leave out both with --exclude",
             url(other)?
@@ -201,16 +208,21 @@ impl Client {
 
 /// Starts to open connections to the endpoint of a source.
 fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
+    let Some(session) = located.session() else { return };
     for _ in 0..connections {
-        let (to, located) = (located.source.session().endpoint.authority().clone(), Arc::clone(located));
-        tokio::spawn(async move { located.source.session().dialer.connect_ahead(&to).await });
+        let (to, located) = (session.endpoint.authority().clone(), Arc::clone(located));
+        tokio::spawn(async move {
+            if let Some(session) = located.session() {
+                session.dialer.connect_ahead(&to).await;
+            }
+        });
     }
 }
 
 /// The objects of a source. Meanwhile, so many connections to a `near` or a `distant` store are opened.
 async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> Result<Listing, Error> {
-    let session = located.source.session();
-    let assumed = session.endpoint.authority();
+    let server = || located.session().map(|session| session.endpoint.authority());
+    let assumed = server();
     connect_ahead(located, near);
     // The end of the listing cancels this task.
     let (mut timer, shared) = (JoinSet::new(), Arc::clone(located));
@@ -219,12 +231,12 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
         connect_ahead(&shared, distant.saturating_sub(near));
     });
     located.locate_once().await;
-    if session.endpoint.authority() != assumed {
+    if server() != assumed {
         connect_ahead(located, distant);
     }
     let (listed, excluded) = located.source.list(&located.filter).await?;
     if listed.is_empty() {
-        return Err(Error::NoObject { target: session.object_url(&session.prefix) });
+        return Err(Error::NoObject { target: located.source.url(&located.prefix) });
     }
     let archived = listed.iter().filter(|one| one.is_archived).map(|one| one.object.clone()).collect();
     Ok(Listing { objects: listed.into_iter().map(|one| one.object).collect(), archived, excluded })

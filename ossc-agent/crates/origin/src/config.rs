@@ -25,6 +25,7 @@ use super::secret::Secret;
 use super::session::{Session, Signer};
 use super::settings::{SettingError, Settings, Variables};
 use super::source::Source;
+use super::sources::DirectoryAccess;
 use super::tls;
 use ossc_base::Nic;
 
@@ -63,7 +64,7 @@ pub struct Kind {
 }
 
 /// A source, or what is wrong with its settings.
-type Opened = Result<Box<dyn Source>, Error>;
+type Opened = Result<Source, Error>;
 
 /// Where the clients of a hub keep models.
 #[derive(Debug, Clone, Copy)]
@@ -124,6 +125,8 @@ pub struct Config {
     pub ca_file: Option<PathBuf>,
     /// Source of the access keys.
     pub credentials: CredentialSource,
+    /// The rights with which a directory is read.
+    pub access: DirectoryAccess,
     /// Longest silence of the server before a request fails, both before the response head and within the body. A
     /// listing page or metadata response must be complete within 1.5 times this.
     pub request_timeout: Duration,
@@ -154,7 +157,9 @@ impl Config {
     /// name have the same checksums of blocks.
     #[must_use]
     pub fn bucket_id(&self) -> String {
-        format!("{}{}", (self.kind.provider)(&self.endpoint).id_prefix, self.bucket)
+        // Nodes mount a share at different paths.
+        let bucket = if self.path().is_some() { "" } else { &self.bucket };
+        format!("{}{bucket}", (self.kind.provider)(&self.endpoint).id_prefix)
     }
 
     /// Whether the source is a hub, which has repositories with revisions instead of buckets.

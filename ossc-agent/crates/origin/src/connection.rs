@@ -18,11 +18,13 @@ use zeroize::Zeroizing;
 
 use self::signed_head::{Form, SignedHead};
 use super::authority::Authority;
-use super::body::{Body, Response};
+use super::body::{Body, Transport};
 use super::chunked::ChunkedDecoder;
 use super::credentials::keys::Credentials;
 use super::dial::{PendingDials, Stream};
 use super::error::Error;
+use super::http_body::{HttpBody, Response};
+use super::http_source::HttpSource;
 use super::located::{Sources, source_of};
 use super::request_observer::{Operation, RequestInfo};
 use super::response::{self, MAX_HEAD, ResponseHead};
@@ -68,7 +70,7 @@ enum ExchangeError {
 
 /// State of one `get` across its attempts.
 struct Get<'a> {
-    source: &'a dyn Source,
+    source: &'a dyn HttpSource,
     session: &'a Session,
     object: &'a Object,
     range: ByteRange,
@@ -100,7 +102,7 @@ impl Connection {
     /// Connects to the endpoint of an object's source, so that the next request takes one round trip. Returns whether that has worked.
     pub async fn open(&mut self, object: &Object) -> bool {
         let Ok(located) = source_of(&self.sources, object) else { return false };
-        let session = located.source.session();
+        let Some(session) = located.session() else { return true };
         let to = session.endpoint.authority();
         self.idle = session.dialer.connect_anew(to, None, self.nic.as_ref()).await.ok();
         self.server = Some(to.clone());
@@ -116,7 +118,7 @@ impl Connection {
     /// The dials of all connections to the source of an object.
     #[must_use]
     pub fn pending_dials(&self, object: &Object) -> Option<PendingDials> {
-        Some(source_of(&self.sources, object).ok()?.source.session().dialer.pending.clone())
+        Some(source_of(&self.sources, object).ok()?.session()?.dialer.pending.clone())
     }
 
     /// Sets the priority and the attempt number, from 1, of the next request, for the audit log.
@@ -133,12 +135,19 @@ impl Connection {
         if std::mem::replace(&mut self.source, object.source) != object.source {
             self.signed_head = None;
         }
-        let (source, session) = (&*located.source, located.source.session());
-        let target = session.object_url(&object.key);
+        let target = located.source.url(&object.key);
         if range.is_empty() || range.end() > object.size {
             let (start, end, size) = (range.start(), range.end(), object.size);
             return Err(Error::Range { target, start, end, size });
         }
+        let (source, session) = match &located.source {
+            Source::Http(source) => (&**source, source.session()),
+            Source::Directory(directory) => {
+                return Ok(Body(Transport::File(
+                    directory.get(object, range, self.request_info(object, range)).await?,
+                )));
+            }
+        };
         located.locate_once().await;
         let is_whole = range.len() == object.size && source.needs_digest_request();
         let form = Form { is_whole, headers: source.get_headers(is_whole) };
@@ -175,22 +184,29 @@ impl Connection {
             source.on_refused_headers();
         }
         let digest = source.digest_in(&|name| response.head.header(name), is_whole);
-        Ok(Body::new(&mut self.idle, target, response, range.len(), session.request_timeout, digest))
+        let body =
+            HttpBody::new(&mut self.idle, target, response, range.len(), session.request_timeout, digest);
+        Ok(Body(Transport::Http(body)))
+    }
+
+    fn request_info<'a>(&self, object: &'a Object, range: ByteRange) -> RequestInfo<'a> {
+        let (priority, attempt) = self.audit_context;
+        RequestInfo { operation: Operation::Get, key: &object.key, range: Some(range), priority, attempt }
     }
 
     /// Whether the digest of an object takes a request of its own, unless the whole object is requested at once.
     #[must_use]
     pub fn needs_digest_request(&self, object: &Object) -> bool {
-        source_of(&self.sources, object).is_ok_and(|located| located.source.needs_digest_request())
+        source_of(&self.sources, object)
+            .is_ok_and(|located| located.source.http().is_some_and(HttpSource::needs_digest_request))
     }
 
     /// Digest of the whole object, if the source has one.
     pub async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, Error> {
         let located = Arc::clone(source_of(&self.sources, object)?);
-        let source = &*located.source;
-        if object.digest.is_some() {
+        let Some(source) = located.source.http().filter(|_| object.digest.is_none()) else {
             return Ok(object.digest.clone());
-        }
+        };
         if !source.needs_digest_request() {
             return match self.get(object, ByteRange::new(0, 1)).await {
                 Err(Error::NoRanges { .. }) => Ok(None),
@@ -202,7 +218,9 @@ impl Connection {
 
     /// The same with the sizes of all parts, which may take a request for each.
     pub async fn exact_digest(&self, object: &Object) -> Result<Option<Digest>, Error> {
-        let source = &source_of(&self.sources, object)?.source;
+        let Some(source) = source_of(&self.sources, object)?.source.http() else {
+            return Ok(object.digest.clone());
+        };
         source.session().digest_if_unchanged(object, source.head_exactly(object).await?)
     }
 
@@ -238,14 +256,7 @@ impl Connection {
         get.recovery.last_credentials.clone_from(&credentials);
         let is_signed = credentials.is_some() && !is_in_storage;
         let request = self.signed_request_head(get, credentials, route.clone())?;
-        let (priority, attempt) = self.audit_context;
-        let info = RequestInfo {
-            operation: Operation::Get,
-            key: &object.key,
-            range: Some(range),
-            priority,
-            attempt,
-        };
+        let info = self.request_info(object, range);
         let mut response = self.exchange(session, target, &request, info).await?;
         response.observed.on_response(response.head.status, response.head.request_id());
         if (200..300).contains(&response.head.status) {

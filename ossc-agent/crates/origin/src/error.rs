@@ -48,6 +48,9 @@ pub enum Error {
     /// The connection failed or broke off.
     #[error("{target}: {step} failed")]
     Transport { target: String, step: &'static str, source: io::Error },
+    /// A file or folder of a directory cannot be read.
+    #[error("cannot {step} {target}{advice}")]
+    File { target: String, step: &'static str, source: io::Error, advice: String },
     /// The body is slower than the minimum rate.
     #[error("{target}: connection stalled: only {bytes} bytes received in {seconds} s of waiting")]
     Stalled { target: String, bytes: u64, seconds: u64 },
@@ -76,7 +79,7 @@ pub enum Error {
     #[error("cannot use the listing of {target}: {reason}")]
     Listing { target: String, reason: String },
     /// The URL of the model matches no object.
-    #[error("{target} matches no object: check bucket and prefix{}", hint(target))]
+    #[error("{target} matches no object: {}", hint(target))]
     NoObject { target: String },
 }
 
@@ -122,6 +125,7 @@ impl Error {
             }
             Self::Setting { .. }
             | Self::CaFile { .. }
+            | Self::File { .. }
             | Self::NoRoots
             | Self::Tls(_)
             | Self::Signing { .. }
@@ -200,12 +204,14 @@ impl Error {
 
 /// Advice about frequent mistakes in a path that matches nothing.
 fn hint(target: &str) -> &'static str {
-    if target.ends_with('*') {
-        "; write only the folder, and select files with --include"
+    if target.starts_with("file:") {
+        "the folder is empty; check that the share is mounted"
+    } else if target.ends_with('*') {
+        "check bucket and prefix; write only the folder, and select files with --include"
     } else if target.contains('%') {
-        "; write the path without percent-encoding such as %20"
+        "check bucket and prefix; write the path without percent-encoding such as %20"
     } else {
-        ""
+        "check bucket and prefix"
     }
 }
 

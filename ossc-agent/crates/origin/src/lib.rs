@@ -1,6 +1,6 @@
-//! Client of object storage and model hubs: lists objects, and reads them with ranged GETs.
+//! Client of object storage, model hubs and directories: lists objects, and reads their ranges.
 //!
-//! `sources` has a folder for each kind of source, behind the trait in `source`; the rest is shared. The agent makes one
+//! `sources` has a folder for each kind of source, behind the enum in `source`; the rest is shared. The agent makes one
 //! `Client` per model; each fetch worker has its own `Connection`s from it. The client checks every response against its
 //! request before it hands out a byte. Errors classify themselves (`Error::is_retryable` and its like). `fetch` chooses the
 //! ranges and retries failed reads.
@@ -30,6 +30,8 @@ mod future;
 pub mod fuzzing;
 mod headers;
 mod http;
+mod http_body;
+mod http_source;
 mod list;
 mod located;
 mod location;
@@ -82,7 +84,9 @@ pub use self::request_observer::Observers;
 pub use self::secret::Secret;
 pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sink::Sink;
-pub use self::sources::{HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
+pub use self::sources::{
+    DIRECTORY, DirectoryAccess, HUGGING_FACE, KINDS, MAX_PARALLEL_READS, MODELSCOPE, OSS, S3, parse_url,
+};
 pub use self::stream::MaybeTlsStream;
 pub use self::timeout::with_timeout;
 pub use self::tls_stream::TlsStream;

@@ -8,13 +8,16 @@ use super::config::Config;
 use super::error::Error;
 use super::list::patterns::ObjectFilter;
 use super::request_observer::RequestObserver;
+use super::session::Session;
 use super::source::Source;
 use ossc_base::Object;
 
 /// One source of a model. All clones and connections of a client share it.
 #[derive(Debug)]
 pub(crate) struct LocatedSource {
-    pub(crate) source: Box<dyn Source>,
+    pub(crate) source: Source,
+    /// The prefix of its objects.
+    pub(crate) prefix: String,
     /// Selects the objects to list.
     pub(crate) filter: ObjectFilter,
     is_located: OnceCell<()>,
@@ -28,15 +31,22 @@ impl LocatedSource {
         let source = (config.kind.open)(config, observer)?;
         Ok(Self {
             source,
+            prefix: config.prefix.clone(),
             filter: ObjectFilter::new(&config.include, &config.exclude)?,
             is_located: OnceCell::new(),
         })
     }
 
+    /// The session with its server, if it has one.
+    pub(crate) fn session(&self) -> Option<&Session> {
+        Some(self.source.http()?.session())
+    }
+
     /// Locates the source, unless an earlier call has done so. After a failure, the next call tries again.
     pub(crate) async fn locate_once(&self) {
+        let Some(source) = self.source.http() else { return };
         self.is_located
-            .get_or_try_init(|| async { self.source.locate().await.then_some(()).ok_or(()) })
+            .get_or_try_init(|| async { source.locate().await.then_some(()).ok_or(()) })
             .await
             .ok();
     }

@@ -11,8 +11,8 @@ use super::client::Client;
 use super::clock;
 use super::error::Error;
 use super::http::{self, Limits};
+use super::http_source::HttpSource;
 use super::request_observer::{Operation, RequestInfo};
-use super::source::Source;
 
 /// Limit for name lookup, connection, TLS and response.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,14 +30,15 @@ pub struct EndpointProbe {
 
 /// For the client of one source.
 impl Client {
-    fn source(&self) -> Result<&dyn Source, Error> {
-        let only = self.sources.first().map(|located| &*located.source);
+    fn source(&self) -> Result<&dyn HttpSource, Error> {
+        let only = self.sources.first().and_then(|located| located.source.http());
         only.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
     }
 
     /// Asks a hub for the repository once: a listing waits while the hub limits requests, and this returns the error.
     pub async fn probe_rate_limit(&self) -> Result<(), Error> {
-        self.source()?.probe_rate_limit().await
+        let Ok(source) = self.source() else { return Ok(()) };
+        source.probe_rate_limit().await
     }
 
     /// Addresses of the endpoint's host name, or of the proxy's if one is set.

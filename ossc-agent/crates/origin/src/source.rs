@@ -1,87 +1,49 @@
-//! The trait of a source: what differs between buckets and hubs of each kind.
-//!
-//! `client` lists through it, and `connection` asks it for the form of each GET. `sources` has the implementations.
-
-use std::collections::BTreeMap;
-use std::fmt::Debug;
-use std::future::ready;
-use std::sync::Arc;
+//! A source of objects: a server that speaks HTTP, or a directory.
 
 use super::error::Error;
-use super::future::BoxFuture;
+use super::http_source::HttpSource;
 use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
-use super::route::Route;
-use super::session::{Headers, Session};
-use ossc_base::{Digest, Object};
+use super::sources::directory::Directory;
+use ossc_base::Object;
 
-/// Finds the value of a response header by its name in lower case.
-pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
+/// Lists objects and tells their versions. `connection` reads their bytes.
+#[derive(Debug)]
+pub(crate) enum Source {
+    Http(Box<dyn HttpSource>),
+    Directory(Directory),
+}
 
-/// A bucket or a repository. Only `session` and `list` are required; the defaults are those of a server that sends each object
-/// from its endpoint, and has no checksums beside those in its listing.
-pub(crate) trait Source: Debug + Send + Sync {
-    /// Signs and sends its requests.
-    fn session(&self) -> &Session;
-
-    /// The objects at the prefix of the session, in key order.
-    fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>>;
-
-    /// Finds out what the settings do not say, such as the region. False if it has to be tried again.
-    fn locate(&self) -> BoxFuture<'_, bool> {
-        Box::pin(ready(true))
+impl Source {
+    /// The source, if it is a server.
+    pub(crate) fn http(&self) -> Option<&dyn HttpSource> {
+        match self {
+            Self::Http(source) => Some(&**source),
+            Self::Directory(_) => None,
+        }
     }
 
-    /// Current metadata of a listed object, with its digest.
-    fn head<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        Box::pin(ready(Ok(object.clone())))
+    /// The URL of an object or a prefix, for messages.
+    pub(crate) fn url(&self, key: &str) -> String {
+        match self {
+            Self::Http(source) => source.session().object_url(key),
+            Self::Directory(directory) => directory.url(key),
+        }
     }
 
-    /// The same without a digest whose parts are inferred, which may take a request for each part.
-    fn head_exactly<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        self.head(object)
+    /// The objects of the model, in key order.
+    pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        match self {
+            Self::Http(source) => source.list(filter).await,
+            Self::Directory(directory) => directory.list(filter).await,
+        }
     }
 
-    /// Headers of a GET. `is_whole`: it has no range.
-    fn get_headers(&self, _is_whole: bool) -> Headers {
-        &[]
-    }
-
-    /// Called if a GET of a whole object has succeeded only without these headers.
-    fn on_refused_headers(&self) {}
-
-    /// Whether digests come only with a HEAD, or with a GET that has no range.
-    fn needs_digest_request(&self) -> bool {
-        false
-    }
-
-    /// The digest in the response to a GET, and whether a HEAD would tell nothing more.
-    fn digest_in(&self, _header: HeaderLookup<'_>, _is_whole: bool) -> (Option<Digest>, bool) {
-        (None, true)
-    }
-
-    /// Where to request an object; None = at the endpoint, by its key.
-    fn route<'a>(&'a self, _: &'a Object) -> BoxFuture<'a, Result<Option<Arc<Route>>, Error>> {
-        Box::pin(ready(Ok(None)))
-    }
-
-    /// Replaces the route of an object by the address in a redirect. Without one, the next request asks for a new route.
-    fn reroute(&self, _: &Object, _from: &Arc<Route>, _location: Option<&str>) -> Result<(), Error> {
-        Ok(())
-    }
-
-    /// The commit that the load is pinned to, if the source has commits. Sends no request after a listing.
-    fn commit(&self) -> BoxFuture<'_, Result<Option<String>, Error>> {
-        Box::pin(ready(Ok(None)))
-    }
-
-    /// The commit that changed each file last, by its path, if the last listing names these.
-    fn last_commits(&self) -> BTreeMap<String, String> {
-        BTreeMap::new()
-    }
-
-    /// Sends one request whose error shows a rate limit, for which a listing would wait.
-    fn probe_rate_limit(&self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(ready(Ok(())))
+    /// Current metadata of a listed object, with its exact digest.
+    pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
+        match self {
+            Self::Http(source) => source.head_exactly(object).await,
+            Self::Directory(directory) => directory.head(object).await,
+        }
     }
 }

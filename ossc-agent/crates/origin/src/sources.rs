@@ -4,12 +4,14 @@
 //! and `hub` what the hubs share. `tests/conformance.rs` has the tests that each kind must pass.
 
 pub(crate) mod bucket;
+pub(crate) mod directory;
 pub(crate) mod hub;
 pub(crate) mod huggingface;
 pub(crate) mod modelscope;
 pub(crate) mod oss;
 pub(crate) mod s3;
 
+pub use self::directory::{DIRECTORY, DirectoryAccess, MAX_PARALLEL_READS};
 pub use self::huggingface::HUGGING_FACE;
 pub use self::modelscope::MODELSCOPE;
 pub use self::oss::OSS;
@@ -18,7 +20,7 @@ use super::config::Kind;
 use super::location::Location;
 
 /// All kinds. A URL belongs to the first one that knows it.
-pub static KINDS: &[&Kind] = &[&OSS, &S3, &HUGGING_FACE, &MODELSCOPE];
+pub static KINDS: &[&Kind] = &[&OSS, &S3, &HUGGING_FACE, &MODELSCOPE, &DIRECTORY];
 
 /// The kind of a URL, and the location that it names or what is wrong with it. None if no kind knows the URL.
 #[must_use]

@@ -42,6 +42,7 @@ fn config(endpoint: &str, prefix: &str) -> Config {
         proxy: None,
         ca_file: None,
         credentials: CredentialSource::Static(keys("AK1"), ["ID", "KEY"]),
+        access: Default::default(),
         request_timeout: config::DEFAULT_REQUEST_TIMEOUT,
         proxy_variables: ProxyVariables::default(),
         nics: Vec::new(),

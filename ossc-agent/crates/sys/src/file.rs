@@ -191,6 +191,18 @@ impl FileStat {
     }
 }
 
+/// The metadata of a file as its server has them. A client of NFS or FUSE keeps them for up to a minute otherwise (statx(2), nfs(5)).
+pub fn current_metadata(file: &File) -> io::Result<fs::Metadata> {
+    /// `AT_STATX_FORCE_SYNC`, `STATX_BASIC_STATS` and the size of `struct statx` (include/uapi/linux/fcntl.h and stat.h).
+    const STATX: (libc::c_int, libc::c_uint, usize) = (0x2000, 0x7ff, 256);
+    let (flags, mut unused) = (libc::AT_EMPTY_PATH | STATX.0, [0_u64; STATX.2 / 8]);
+    // SAFETY: the descriptor is open, the path is a C string, and the buffer has the size and alignment of the result.
+    Errno::result(unsafe {
+        libc::syscall(libc::SYS_statx, file.as_raw_fd(), c"".as_ptr(), flags, STATX.1, unused.as_mut_ptr())
+    })?;
+    file.metadata()
+}
+
 /// Opens `path` below `dir`. Symlinks are not followed, `..` cannot leave `dir`, and mounts are not crossed
 /// (openat2(2), Linux 5.6). The descriptor is always close-on-exec.
 pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) -> io::Result<File> {

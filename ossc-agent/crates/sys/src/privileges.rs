@@ -7,14 +7,16 @@
 //! what each capability is for. A capability that cannot be dropped is only logged, since the program works the same
 //! with it.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::ptr;
 use std::thread::{self, JoinHandle};
 
 pub use caps::Capability;
 use caps::{CapSet, CapsHashSet};
+use nix::errno::Errno;
 use nix::sys::prctl;
+use nix::unistd::{Gid, Uid, User, getgrouplist, setfsgid, setfsuid};
 
 use super::process::disable_core_files;
 
@@ -111,6 +113,19 @@ pub fn spawn<T: Send + 'static>(
         retain_capabilities(kept);
         run()
     })
+}
+
+/// Lets this thread, and those that it starts, access files as this user, with the user's further groups (setfsuid(2)).
+pub fn access_files_as(user: u32, group: u32) -> io::Result<()> {
+    let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
+    let of_user = || getgrouplist(&CString::new(User::from_uid(user).ok()??.name).ok()?, group).ok();
+    let groups: Vec<libc::gid_t> = of_user().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
+    // SAFETY: the list has this many groups. The function of the C library would change all threads.
+    Errno::result(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })?;
+    // These report no error, but return the earlier id.
+    let change = || (setfsgid(group), setfsuid(user));
+    change();
+    if change() == (group, user) { Ok(()) } else { Err(Errno::EPERM.into()) }
 }
 
 /// Hides the memory of this process, and most of what /proc shows of it, from all users but root, and disables core

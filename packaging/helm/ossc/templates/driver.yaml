@@ -98,6 +98,9 @@ spec:
             - {name: pods, mountPath: {{ printf "%s/pods" $volumes.kubeletDir | quote }}, mountPropagation: Bidirectional}
             - {name: plugins, mountPath: {{ printf "%s/plugins_registry" $volumes.kubeletDir | quote }}}
             - {name: tracing, mountPath: /sys/kernel/tracing, readOnly: true}
+            {{- range $index, $path := $volumes.directories }}
+            - {name: directory-{{ $index }}, mountPath: {{ quote $path }}, readOnly: true, mountPropagation: HostToContainer}
+            {{- end }}
             - {name: credentials, mountPath: /etc/ossc/credentials, readOnly: true}
             {{- if .Values.peers.enabled }}
             - {name: peers, mountPath: /etc/ossc/peers, readOnly: true}
@@ -110,6 +113,11 @@ spec:
           hostPath: {path: {{ printf "%s/plugins_registry" $volumes.kubeletDir | quote }}, type: Directory}
         - name: tracing
           hostPath: {path: /sys/kernel/tracing, type: Directory}
+        {{- /* A node without the share must still get its driver. */}}
+        {{- range $index, $path := $volumes.directories }}
+        - name: directory-{{ $index }}
+          hostPath: {path: {{ quote $path }}, type: DirectoryOrCreate}
+        {{- end }}
         - name: credentials
           secret:
             secretName: {{ .Values.credentials.existingSecret | default (include "ossc.name" (list .Release.Name "credentials")) }}

@@ -138,7 +138,7 @@ fn a_file_that_was_edited_is_not_taken_for_its_object() -> anyhow::Result<()> {
 #[test]
 fn an_agent_of_the_driver_clones_the_same_objects_from_another_copy() -> anyhow::Result<()> {
     let node = from_store(Dialect::Oss, || TestNode::new(FileSystem::Xfs, Config::default(), Vec::new()))?;
-    let mut site = Site { node, prefix: e2e::origin::PREFIX, uploaded: Files::new() };
+    let mut site = Site { node, prefix: e2e::origin::PREFIX, uploaded: Files::new(), share: None };
     let weights = (SINGLE.to_owned(), "weights!".repeat(1 << 20));
     let old: Files = model("1", &[("secret.dat", "s")]).into_iter().chain([weights.clone()]).collect();
     site.expect_fetch(&old, &agent(&site), &[CONFIG, SINGLE, "secret.dat"])?;

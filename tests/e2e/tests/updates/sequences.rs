@@ -27,6 +27,8 @@ use crate::download::MISSING;
 use crate::keeper::wait_keeper_exit_of;
 
 const STEPS: usize = 6;
+/// Each place, and the first three once more from a share.
+const CASES: u64 = 8;
 /// Large enough for a renamed shard to be copied.
 const SHARD_BYTES: usize = 270_000;
 /// A stop comes up to this long after the listing. Any moment is right.
@@ -192,7 +194,7 @@ impl Sequence<'_> {
         let (dir, url) = (self.site.node.model_dir(), self.site.node.origin().path());
         let agent = match self.place.cache() {
             Some((variable, _)) => self.site.node.agent().env_remove("MODEL_DIR").env(variable, &dir),
-            None => self.site.node.agent(),
+            None => self.site.agent(),
         };
         // It has no client that could fetch a file, and reads all that it finds.
         let read_all = r#"find "$0" -name '*ossc*' -prune -o -name '*.*' ! -type d -exec cat {} + >/dev/null 2>&1; true"#;
@@ -239,6 +241,7 @@ impl Sequence<'_> {
         ]) {
             _ if step + 1 == STEPS => Event::Nothing,
             Event::HalfUpload if self.weights.len() == 1 => Event::Nothing,
+            Event::Denial if self.site.share.is_some() => Event::Nothing,
             // An agent does not wait for another load.
             Event::SecondLoad if way.has_gate() => Event::Nothing,
             event => event,
@@ -247,7 +250,7 @@ impl Sequence<'_> {
         if event == Event::HalfUpload {
             version = without(&version, &[&shard(self.weights.len(), self.weights.len())]);
         }
-        self.site.upload(&version);
+        self.site.publish(&version)?;
         let statuses = self.load(way, event)?;
         if statuses.iter().any(|(_, log)| log.contains("earlier_version_hidden"))
             && self.pick(&[true, event == Event::Denial])
@@ -345,11 +348,12 @@ impl Sequence<'_> {
 
 fn run_sequence(seed: u64) -> anyhow::Result<()> {
     let place = PLACES[usize::try_from(seed)? % PLACES.len()];
-    let site = Site::new(match place {
-        Place::HuggingFace => Dialect::HuggingFace,
-        Place::ModelScope => Dialect::ModelScope,
-        _ => Dialect::Oss,
-    })?;
+    let site = match place {
+        Place::HuggingFace => Site::new(Dialect::HuggingFace),
+        Place::ModelScope => Site::new(Dialect::ModelScope),
+        _ if seed / PLACES.len() as u64 % 2 == 1 => Site::with_share(),
+        _ => Site::new(Dialect::Oss),
+    }?;
     let (dir, options) = (site.node.model_dir(), format!("size=12m,mode=755,uid={}", user::ID));
     run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&dir))?;
     if place == Place::OfTeam {
@@ -370,6 +374,6 @@ fn run_sequence(seed: u64) -> anyhow::Result<()> {
 #[test]
 fn an_engine_finds_a_whole_version_or_an_error() -> anyhow::Result<()> {
     let number = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
-    let (first, cases) = (number("OSSC_TEST_SEED", 0)?, number("OSSC_TEST_CASES", PLACES.len() as u64)?);
+    let (first, cases) = (number("OSSC_TEST_SEED", 0)?, number("OSSC_TEST_CASES", CASES)?);
     (first..).take(usize::try_from(cases)?).try_for_each(run_sequence)
 }

@@ -9,6 +9,7 @@ use super::hub::{advice, url};
 use crate::config::{ClientCache, Config, Kind};
 use crate::provider::Provider;
 use crate::settings::{SettingError, Settings, Variables};
+use crate::source::Source;
 
 static PROVIDER: Provider = advice::provider("Hugging Face", "hf", "hf:");
 
@@ -34,7 +35,7 @@ pub static HUGGING_FACE: Kind = Kind {
         url::parse(text, &["hf", "huggingface"], &hosts)
     },
     provider: |_| &PROVIDER,
-    open: api::open,
+    open: |config, observer| api::open(config, observer).map(Source::Http),
 };
 
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {

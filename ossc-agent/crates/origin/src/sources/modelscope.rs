@@ -11,6 +11,7 @@ use crate::credentials::instance_role::{ALIBABA_CLOUD, InstanceRole};
 use crate::location::{Location, Parsed};
 use crate::provider::Provider;
 use crate::settings::{SettingError, Settings, Variables, is_machine_of};
+use crate::source::Source;
 
 /// Minor version of the first client that has snapshots.
 const SNAPSHOTS_SINCE: u32 = 38;
@@ -31,7 +32,7 @@ pub static MODELSCOPE: Kind = Kind {
     advice: |error, config, _| advice::advice(error, config, "MODELSCOPE_API_TOKEN", "MODELSCOPE_ENDPOINT"),
     parse_url,
     provider: |_| &PROVIDER,
-    open: api::open,
+    open: |config, observer| api::open(config, observer).map(Source::Http),
 };
 
 fn parse_url(text: &str) -> Option<Parsed> {

@@ -9,6 +9,7 @@ mod url;
 
 use super::bucket::advice::advice;
 use crate::config::Kind;
+use crate::source::Source;
 
 /// `oss://BUCKET/PREFIX/`.
 pub static OSS: Kind = Kind {
@@ -38,5 +39,5 @@ pub static OSS: Kind = Kind {
     },
     parse_url: url::parse,
     provider: |_| &codes::PROVIDER,
-    open: bucket::open,
+    open: |config, observer| bucket::open(config, observer).map(Source::Http),
 };

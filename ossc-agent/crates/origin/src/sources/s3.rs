@@ -17,6 +17,7 @@ mod url;
 
 use super::bucket::advice::advice;
 use crate::config::Kind;
+use crate::source::Source;
 
 /// `s3://BUCKET/PREFIX/` and `gs://BUCKET/PREFIX/`.
 pub static S3: Kind = Kind {
@@ -44,5 +45,5 @@ pub static S3: Kind = Kind {
     },
     parse_url: url::parse,
     provider: |endpoint| &stores::Store::at(endpoint).provider,
-    open: bucket::open,
+    open: |config, observer| bucket::open(config, observer).map(Source::Http),
 };

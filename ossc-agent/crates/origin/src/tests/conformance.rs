@@ -1,6 +1,11 @@
 //! What each kind of source must do. A kind without a test server here fails.
 
+use std::any::Any;
+use std::fs;
+use std::os::unix::fs::{FileExt, MetadataExt};
+
 use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Dialect, Fault, Operation, Rule, Server};
+use sha2::{Digest as _, Sha256};
 
 use super::*;
 use ossc_base::ByteRange;
@@ -22,12 +27,7 @@ fn start(kind: &'static Kind, secret: &str) -> (Server, Config) {
         oss_server::Config { dialect, bucket: bucket.to_owned(), page_limit: Some(2), ..Default::default() };
     let server = Server::start(settings).unwrap();
     for name in NAMES {
-        let bytes = if name == NAMES[1] {
-            (0..LARGE).map(|at| at.to_le_bytes()[1]).collect()
-        } else {
-            name.as_bytes().to_vec()
-        };
-        server.put(&format!("{prefix}{name}"), oss_server::Object::bytes(bytes));
+        server.put(&format!("{prefix}{name}"), oss_server::Object::bytes(contents(name)));
     }
     let (found, location) = parse_url(&format!("{}://{bucket}/{prefix}", kind.scheme)).unwrap();
     let Location { bucket, prefix, .. } = location.unwrap();
@@ -36,6 +36,40 @@ fn start(kind: &'static Kind, secret: &str) -> (Server, Config) {
     (kind.configure)(&mut config, &mut Settings::new(&env)).unwrap();
     assert!(found == kind && kind.secret_variables.iter().any(|name| name.to_str() == Ok(key)), "{kind:?}");
     (server, config)
+}
+
+/// The kinds that have a server.
+fn servers() -> impl Iterator<Item = &'static Kind> {
+    KINDS.iter().copied().filter(|kind| **kind != DIRECTORY)
+}
+
+/// A source of any kind, and its server or folder. That is a snapshot of a hub's cache, whose links tell the digests.
+fn start_any(kind: &'static Kind) -> (Box<dyn Any>, Config) {
+    if *kind != DIRECTORY {
+        let (server, config) = start(kind, ACCESS_KEY_SECRET);
+        return (Box::new(server), config);
+    }
+    let cache = tempfile::tempdir().unwrap();
+    for folder in ["blobs", "m/sub"] {
+        fs::create_dir_all(cache.path().join(folder)).unwrap();
+    }
+    for name in NAMES {
+        let hash: Vec<_> = Sha256::digest(contents(name)).iter().map(|byte| format!("{byte:02x}")).collect();
+        let blob = cache.path().join("blobs").join(hash.concat());
+        fs::write(&blob, contents(name)).unwrap();
+        std::os::unix::fs::symlink(blob, cache.path().join("m").join(name)).unwrap();
+    }
+    let Location { bucket, prefix, .. } =
+        parse_url(&format!("file://{}/m/", cache.path().display())).unwrap().1.unwrap();
+    (Box::new(cache), Config { kind, bucket, ..config("", &prefix) })
+}
+
+fn contents(name: &str) -> Vec<u8> {
+    if name == NAMES[1] {
+        (0..LARGE).map(|at| at.to_le_bytes()[1]).collect()
+    } else {
+        name.as_bytes().to_vec()
+    }
 }
 
 async fn read(client: &Client, object: &Object, start: u64, end: u64) -> Result<Vec<u8>, Error> {
@@ -50,7 +84,7 @@ async fn read(client: &Client, object: &Object, start: u64, end: u64) -> Result<
 #[tokio::test]
 async fn objects_are_listed_over_pages_read_by_range_and_have_a_digest() {
     for kind in KINDS {
-        let (_server, config) = start(kind, ACCESS_KEY_SECRET);
+        let (_source, config) = start_any(kind);
         let client = Client::new(config).unwrap();
         let objects = client.list().await.unwrap();
         assert_eq!(objects.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(), NAMES, "{kind:?}");
@@ -75,7 +109,7 @@ async fn objects_are_listed_over_pages_read_by_range_and_have_a_digest() {
 #[tokio::test]
 async fn faults_are_classified() {
     let error = |status, code: &str| Fault::Error { status, code: code.to_owned() };
-    for kind in KINDS {
+    for kind in servers() {
         let (server, config) = start(kind, ACCESS_KEY_SECRET);
         let client = Client::new(config).unwrap();
         let large = &client.list().await.unwrap()[1];
@@ -101,7 +135,7 @@ async fn faults_are_classified() {
 
 #[tokio::test]
 async fn a_server_without_ranges_gives_the_rest_of_an_object() {
-    for kind in KINDS {
+    for kind in servers() {
         let (server, config) = start(kind, ACCESS_KEY_SECRET);
         let client = Client::new(config).unwrap();
         let objects = client.list().await.unwrap();
@@ -124,7 +158,7 @@ async fn a_server_without_ranges_gives_the_rest_of_an_object() {
 
 #[tokio::test]
 async fn a_wrong_secret_is_named_by_its_variable_and_never_shown() {
-    for kind in KINDS {
+    for kind in servers() {
         let (_server, config) = start(kind, "HUSH");
         let error = Client::new(config.clone()).unwrap().list().await.unwrap_err();
         let (text, variable) = (error.to_string(), kind.secret_variables[0].to_str().unwrap());
@@ -139,8 +173,38 @@ async fn a_wrong_secret_is_named_by_its_variable_and_never_shown() {
 #[tokio::test]
 async fn a_prefix_without_objects_is_an_error() {
     for kind in KINDS {
-        let (_server, config) = start(kind, ACCESS_KEY_SECRET);
+        let (_source, config) = start_any(kind);
         let listed = Client::new(Config { prefix: "other".to_owned(), ..config }).unwrap().list().await;
-        assert!(matches!(listed, Err(Error::NoObject { .. })), "{kind:?}: {listed:?}");
+        assert!(matches!(listed, Err(Error::NoObject { .. } | Error::File { .. })), "{kind:?}: {listed:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_changes_within_a_range_gives_no_new_byte() {
+    let changes: [fn(&std::path::Path); 3] = [
+        // As `cp -p` does.
+        |path| {
+            let (file, before) =
+                (fs::File::options().write(true).open(path).unwrap(), fs::metadata(path).unwrap());
+            while file.metadata().map(|now| (now.ctime(), now.ctime_nsec())).unwrap()
+                == (before.ctime(), before.ctime_nsec())
+            {
+                file.write_all_at(b"new", LARGE - 3).unwrap();
+                file.set_modified(before.modified().unwrap()).unwrap();
+            }
+        },
+        |path| fs::write(path, "short").unwrap(),
+        |path| fs::remove_file(path).unwrap(),
+    ];
+    for change in changes {
+        let (_source, config) = start_any(&DIRECTORY);
+        let (path, client) = (config.path().unwrap().join(NAMES[1]), Client::new(config).unwrap());
+        let (large, mut connection) = (&client.list().await.unwrap()[1], client.connection(None));
+        let mut body = connection.get(large, ByteRange::new(0, LARGE)).await.unwrap();
+        body.next(usize::MAX).await.unwrap();
+        change(&path);
+        // An open file stays whole without its link.
+        assert!(!path.exists() || body.next(usize::MAX).await.unwrap_err().is_changed());
+        assert!(read(&client, large, 0, 1).await.unwrap_err().is_changed());
     }
 }

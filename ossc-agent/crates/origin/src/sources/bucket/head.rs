@@ -5,9 +5,9 @@
 use crate::error::Error;
 use crate::headers::{MAX_OBJECT_BYTES, parse_etag};
 use crate::http::Response;
+use crate::http_source::HeaderLookup;
 use crate::list::listed::ListedObject;
 use crate::session::Session;
-use crate::source::HeaderLookup;
 use ossc_base::{Digest, Object, Polynomial, SourceId};
 
 /// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or

@@ -21,12 +21,12 @@ use crate::error::Error;
 use crate::future::BoxFuture;
 use crate::headers::parse_etag;
 use crate::http::Response;
+use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::{Selection, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::Session;
-use crate::source::{HeaderLookup, Source};
 use crate::sources::bucket::head::crc64_xz;
 use ossc_base::text::hex;
 use ossc_base::{Algorithm, Digest, ETag, Object, lock};
@@ -51,12 +51,12 @@ pub(crate) trait Api: Debug + Send + Sync + 'static {
     /// Path and query of the first request of a listing.
     fn first_target(&self) -> String;
 
-    /// As [`Source::commit`].
+    /// As [`HttpSource::commit`].
     fn commit_id(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send {
         ready(Ok(None))
     }
 
-    /// As [`Source::last_commits`].
+    /// As [`HttpSource::last_commits`].
     fn last_commits(&self) -> BTreeMap<String, String> {
         BTreeMap::new()
     }
@@ -89,12 +89,12 @@ struct FileRoute {
 }
 
 impl<A: Api> Hub<A> {
-    pub(crate) fn boxed(api: A) -> Box<dyn Source> {
+    pub(crate) fn boxed(api: A) -> Box<dyn HttpSource> {
         Box::new(Self(Arc::new(Shared { api, routes: Mutex::default(), pins: Mutex::default() })))
     }
 }
 
-impl<A: Api> Source for Hub<A> {
+impl<A: Api> HttpSource for Hub<A> {
     fn session(&self) -> &Session {
         self.0.session()
     }

@@ -13,8 +13,8 @@ use crate::config::Config;
 use crate::credentials::source::CredentialSource;
 use crate::error::{Error, ErrorResponse, ServiceError};
 use crate::http::Response;
+use crate::http_source::HttpSource;
 use crate::request_observer::RequestObserver;
-use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file, parse_json};
 use crate::sources::hub::routing::{Api, Hub};
 use crate::uri;
@@ -66,7 +66,7 @@ struct LargeFile {
     oid: String,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
     let repository = Repository::open(config, HubHeaders::default(), observer)?;
     Ok(Hub::boxed(HuggingFace { repository, commit: OnceCell::new() }))
 }

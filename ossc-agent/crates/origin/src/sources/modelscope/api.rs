@@ -11,8 +11,8 @@ use serde::Deserialize;
 use crate::config::Config;
 use crate::credentials::instance_role::InstanceRole;
 use crate::error::Error;
+use crate::http_source::HttpSource;
 use crate::request_observer::RequestObserver;
-use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file, parse_json};
 use crate::sources::hub::routing::{Api, Hub};
 use crate::uri;
@@ -59,7 +59,7 @@ struct Entry {
     committed_date: Option<u64>,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
     let repository = Repository::open(config, HEADERS, observer)?;
     Ok(Hub::boxed(ModelScope {
         repository,

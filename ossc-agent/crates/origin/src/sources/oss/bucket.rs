@@ -16,13 +16,13 @@ use crate::credentials::keys::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ServiceError};
 use crate::future::BoxFuture;
+use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::request_observer::RequestObserver;
 use crate::session::{AuthRecovery, ControlRequest, Headers, Session, Signer};
 use crate::sign::{Header, Request, v1, v4};
-use crate::source::{HeaderLookup, Source};
 use crate::sources::bucket::head::{self, crc64_xz};
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
@@ -51,7 +51,7 @@ struct LocationConstraint {
     region: String,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
     let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
     let signer = OssSigner { is_v1: config.signature_v1, is_requester_pays: config.request_payer };
     Ok(Box::new(OssBucket { session: config.session(endpoint, signer, observer)?.into(), signer }))
@@ -88,7 +88,7 @@ impl Signer for OssSigner {
     }
 }
 
-impl Source for OssBucket {
+impl HttpSource for OssBucket {
     fn session(&self) -> &Session {
         &self.session
     }

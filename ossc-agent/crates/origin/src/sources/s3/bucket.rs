@@ -20,13 +20,13 @@ use crate::error::{Error, ServiceError};
 use crate::future::BoxFuture;
 use crate::headers::REGION_HEADER;
 use crate::http::{self, Limits};
+use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::request_observer::{Operation, RequestInfo, RequestObserver};
 use crate::session::{Headers, Session, Signer};
 use crate::sign::{Header, Request, v4};
-use crate::source::{HeaderLookup, Source};
 use crate::sources::bucket::head::{self, crc64_xz};
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
@@ -50,7 +50,7 @@ struct S3Bucket {
     parts: PartRequests,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn Source>, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
     at(
         resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?,
         config,
@@ -63,7 +63,7 @@ pub(crate) fn at(
     endpoint: Endpoint,
     config: &Config,
     observer: Arc<RequestObserver>,
-) -> Result<Box<dyn Source>, Error> {
+) -> Result<Box<dyn HttpSource>, Error> {
     let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme).into();
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
     let session = Arc::new(session);
@@ -96,7 +96,7 @@ impl Signer for S3Signer {
     }
 }
 
-impl Source for S3Bucket {
+impl HttpSource for S3Bucket {
     fn session(&self) -> &Session {
         &self.session
     }

@@ -5,7 +5,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::source::HeaderLookup;
+use crate::http_source::HeaderLookup;
 use ossc_base::{Algorithm, Digest, Polynomial};
 
 /// Headers with a checksum in base64, the cheapest to calculate first.

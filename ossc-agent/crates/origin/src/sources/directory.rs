@@ -1,0 +1,242 @@
+//! A directory of this machine as a kind of source, usually on a shared file system.
+//!
+//! The path is split as a URL is: its parent is the bucket, and its last part the prefix. So keys are the same on all nodes, wherever
+//! they mount the share. Files are only opened for reading, and only by `thread_pool`.
+
+mod access;
+mod file_body;
+mod listing;
+mod thread_pool;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nix::errno::Errno;
+
+pub use self::access::DirectoryAccess;
+pub(crate) use self::file_body::FileBody;
+use self::listing::Root;
+use self::thread_pool::ThreadPool;
+use crate::config::{Config, Kind};
+use crate::credentials::source::CredentialSource;
+use crate::error::{Error, sanitize_for_log};
+use crate::list::choose::Selection;
+use crate::list::patterns::ObjectFilter;
+use crate::location::{Location, Parsed, decode};
+use crate::provider::Provider;
+use crate::request_observer::{Operation, RequestInfo, RequestObserver};
+use crate::settings::{SettingError, Settings};
+use crate::source::Source;
+use ossc_base::{Object, Polynomial, lock};
+
+/// Most reads at a time. Lustre gives 32 streams 8.5 GiB/s (huggingface/transformers#48227).
+pub const MAX_PARALLEL_READS: u32 = 64;
+/// How long the check of the settings waits for the share.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+static PROVIDER: Provider = Provider {
+    name: "the file system",
+    scheme: "file",
+    id_prefix: "file:",
+    polynomial: Polynomial::Xz,
+    codes: &[],
+    finer_codes: &[],
+    status_codes: &[],
+    is_web_api: false,
+};
+
+/// `/PATH`, `./PATH` or `file:///PATH`.
+pub static DIRECTORY: Kind = Kind {
+    scheme: "file",
+    noun: "the file system",
+    url_noun: "the path of a model",
+    variables: &[],
+    ignores: |_, _, _| false,
+    secret_variables: &[],
+    has_global_keys: true,
+    hub: None,
+    configure,
+    advice: |_, _, _| None,
+    parse_url,
+    provider: |_| &PROVIDER,
+    open: |config, observer| Directory::open(config, observer).map(Source::Directory),
+};
+
+fn parse_url(text: &str) -> Option<Parsed> {
+    let path = match text.get(..5).filter(|scheme| scheme.eq_ignore_ascii_case("file:")).and(text.get(5..)) {
+        Some(rest) => {
+            let path = rest.strip_prefix("//localhost").or_else(|| rest.strip_prefix("//")).unwrap_or(rest);
+            if path.starts_with('/') {
+                decode(path)
+            } else {
+                Err("write file:///PATH with three slashes, or only the path")
+            }
+        }
+        None if matches!(text.split('/').next(), Some("" | "." | "..")) && !text.is_empty() => {
+            Ok(text.to_owned())
+        }
+        None => return None,
+    };
+    Some(path.and_then(|path| {
+        let absolute = std::path::absolute(&path).map_err(|_| "the working directory does not exist")?;
+        let absolute =
+            if absolute.ends_with("..") { absolute.canonicalize().unwrap_or(absolute) } else { absolute };
+        let (parent, name) =
+            absolute.parent().zip(absolute.file_name()).ok_or("it does not name a model's folder or file")?;
+        let (parent, name) = parent.to_str().zip(name.to_str()).ok_or("the path is not UTF-8")?;
+        Ok(Location {
+            bucket: parent.trim_end_matches('/').to_owned(),
+            prefix: name.to_owned(),
+            ..Location::default()
+        })
+    }))
+}
+
+fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+    (config.endpoint, config.region, config.credentials) = (String::new(), None, CredentialSource::Anonymous);
+    config.access = DirectoryAccess::of(&config.path().unwrap_or_default(), settings.env)?;
+    Ok(())
+}
+
+impl Config {
+    /// The path of the source, if it is a directory or a file of this machine.
+    #[must_use]
+    pub fn path(&self) -> Option<PathBuf> {
+        (*self.kind == DIRECTORY).then(|| format!("{}/{}", self.bucket, self.prefix).into())
+    }
+
+    /// Whether a load into the directory `written` could change this source. A share that hangs counts by its path as it is written.
+    #[must_use]
+    pub fn overlaps(&self, written: &Path) -> bool {
+        let Some((source, written)) = self.path().zip(std::path::absolute(written).ok()) else {
+            return false;
+        };
+        let is_nested =
+            |source: &Path, written: &Path| written.starts_with(source) || source.starts_with(written);
+        let as_written = written.starts_with(&source);
+        let resolve = move || {
+            let (source, written) = (resolve_links(&source), resolve_links(&written));
+            if source.is_file() {
+                source == written || source.parent() == Some(&written)
+            } else {
+                is_nested(&source, &written)
+            }
+        };
+        // The driver, which must not wait, has a folder of its own.
+        as_written
+            || self.access.roots.is_none()
+                && ThreadPool::start(self.access.user)
+                    .is_ok_and(|pool| pool.wait_for(CHECK_TIMEOUT, resolve) == Some(true))
+    }
+}
+
+/// An absolute path without links, whose end need not exist.
+fn resolve_links(path: &Path) -> PathBuf {
+    let resolve = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.to_owned())
+}
+
+/// An open source of this kind. Clones share their state.
+#[derive(Debug, Clone)]
+pub(crate) struct Directory(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    /// The parent of the source, and its name.
+    bucket: String,
+    prefix: String,
+    /// The folder of the last listing, which pins the snapshot of a hub's cache.
+    root: Mutex<Option<Root>>,
+    pool: ThreadPool,
+    access: DirectoryAccess,
+    timeout: Duration,
+    observer: Arc<RequestObserver>,
+}
+
+impl Directory {
+    fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Self, Error> {
+        let Config { bucket, prefix, access, request_timeout: timeout, .. } = config.clone();
+        let failed = |source| Error::File {
+            target: config.url(),
+            step: "change to the user who called sudo to read",
+            source,
+            advice: String::new(),
+        };
+        let pool = ThreadPool::start(access.user).map_err(failed)?;
+        Ok(Self(Arc::new(Shared { bucket, prefix, root: Mutex::default(), pool, access, timeout, observer })))
+    }
+
+    pub(crate) fn url(&self, key: &str) -> String {
+        sanitize_for_log(&format!("file://{}/{key}", self.0.bucket))
+    }
+
+    pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        let (directory, prefix) = (self.clone(), &self.0.prefix);
+        let mut observed = self.0.observer.start(RequestInfo::control(Operation::List, prefix, 1));
+        let walk = move || listing::walk(&directory.find_root()?, &directory.0.access, &directory.0.pool);
+        let walked = self.0.pool.spawn(walk).wait(self.0.timeout).await;
+        let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
+        observed.on_response(200, None);
+        observed.finish();
+        *lock(&self.0.root) = Some(walked.root.clone());
+        walked.select(self, filter)
+    }
+
+    pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
+        let (directory, key) = (self.clone(), object.key.clone());
+        let stat = move || listing::stat(&directory.path_of(&key)?, &directory.0.access, key);
+        let current = self.0.pool.spawn(stat).wait(self.0.timeout).await;
+        Ok(Object { name: object.name.clone(), ..current.map_err(|error| self.read_error(object, error))? })
+    }
+
+    fn find_root(&self) -> io::Result<Root> {
+        Root::find(format!("{}/{}", self.0.bucket, self.0.prefix).into(), &self.0.prefix, &self.0.access)
+    }
+
+    /// The path of an object. Asks the share if nothing was listed.
+    fn path_of(&self, key: &str) -> io::Result<PathBuf> {
+        let listed = lock(&self.0.root).clone();
+        listed.map_or_else(|| self.find_root(), Ok)?.path_of(key)
+    }
+
+    /// A listed file that is gone counts as replaced. NFS says so by `ESTALE` (nfs(5)).
+    fn read_error(&self, object: &Object, error: io::Error) -> Error {
+        if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle) {
+            return self.changed(object, "no such file");
+        }
+        self.error(&object.key, "read", error)
+    }
+
+    fn changed(&self, object: &Object, found: &str) -> Error {
+        let advice = "; the ETag of a file is its size, its time of modification and its time of change";
+        Error::Changed {
+            target: self.url(&object.key),
+            expected: object.etag.to_string(),
+            found: found.to_owned(),
+            advice,
+        }
+    }
+
+    /// A share that hangs or has lost its server is an outage. A soft mount of NFS gives `EIO` or `ETIMEDOUT` then (nfs(5)), and a
+    /// lease of another program `EAGAIN`.
+    fn error(&self, key: &str, step: &'static str, source: io::Error) -> Error {
+        use Errno::{EAGAIN, EHOSTDOWN, EIO, ENOTCONN, ESTALE};
+        let (target, errno) = (self.url(key), source.raw_os_error().map(Errno::from_raw));
+        if source.kind() == io::ErrorKind::TimedOut
+            || matches!(errno, Some(EAGAIN | EIO | ENOTCONN | EHOSTDOWN | ESTALE))
+        {
+            return Error::Transport { target, step, source };
+        }
+        let advice = match (source.kind(), self.0.access.user) {
+(io::ErrorKind::PermissionDenied, _) if self.0.access.roots.is_some() => " as user 65534, who reads for all pods".to_owned(),
+            (io::ErrorKind::PermissionDenied, Some((user, _))) => format!(" as user {user}, who has called sudo"),
+            (io::ErrorKind::PermissionDenied, None) if nix::unistd::geteuid().is_root() => {
+                " as root, whom NFS refuses with root_squash (start ossc-agent as a user, with or without sudo)".to_owned()
+            }
+            _ => String::new(),
+        };
+        Error::File { target, step, source, advice }
+    }
+}

@@ -1,0 +1,66 @@
+//! The rights with which a directory is read: a user, and for pods the allowed roots.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Component, Path, PathBuf};
+
+use nix::fcntl::OFlag;
+
+use crate::settings::{SettingError, Variables};
+use ossc_sys::file::current_metadata;
+
+/// The user and group of pods. The driver does not learn those of a pod, and NFS maps root to these (exports(5), `root_squash`).
+const NOBODY: (u32, u32) = (65534, 65534);
+
+/// Limits what a source of this machine can show.
+#[derive(Debug, Clone, Default)]
+pub struct DirectoryAccess {
+    /// User and group; None = those of the process.
+    pub(super) user: Option<(u32, u32)>,
+    /// Each file must be below one of these; None = anywhere.
+    pub(super) roots: Option<Vec<PathBuf>>,
+}
+
+impl DirectoryAccess {
+    /// Has the roots for the volume of a pod, one on each line. The CSI driver sets it.
+    pub const ROOTS_VARIABLE: &str = "OSSC_VOLUME_ROOTS";
+
+    pub(super) fn of(source: &Path, env: &dyn Variables) -> Result<Self, SettingError> {
+        let roots: Option<Vec<_>> =
+            env.get_raw(Self::ROOTS_VARIABLE).map(|text| text.lines().map(PathBuf::from).collect());
+        let is_below = |root: &PathBuf| {
+            source.starts_with(root) && source.components().all(|part| part != Component::ParentDir)
+        };
+        if roots.as_ref().is_some_and(|roots| !roots.iter().any(is_below)) {
+            let wanted = "pods may not read this directory: an administrator can add it to volumes.directories in the values of the chart";
+            return Err(SettingError::invalid("from", &source.to_string_lossy(), wanted));
+        }
+        let id = |name| env.get(name)?.parse().ok();
+        let user = if roots.is_some() { Some(NOBODY) } else { id("SUDO_UID").zip(id("SUDO_GID")) };
+        Ok(Self { user: user.filter(|_| nix::unistd::geteuid().is_root()), roots })
+    }
+
+    /// What the server has, not what the client of this machine remembers.
+    pub(super) fn metadata(&self, path: &Path) -> io::Result<fs::Metadata> {
+        self.with(path, |path| current_metadata(&open_path(path)?))
+    }
+
+    /// Calls `action` with a path of the same file that no link can redirect any more, if the file is below a root.
+    pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+        let Some(roots) = &self.roots else { return action(path) };
+        let file = open_path(path)?;
+        let pinned = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let real = fs::read_link(&pinned)?;
+        if !roots.iter().any(|root| real.starts_with(root)) {
+            return Err(io::Error::other("a link leads out of volumes.directories"));
+        }
+        action(&pinned)
+    }
+}
+
+/// Opens any kind of file without an effect (open(2), `O_PATH`).
+fn open_path(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(path)
+}

@@ -1,0 +1,175 @@
+//! Walks a directory, and describes its files as objects.
+//!
+//! Links are followed. An entry that cannot be an object is an error only if the patterns choose it.
+
+use std::collections::HashMap;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use super::thread_pool::ThreadPool;
+use super::{Directory, DirectoryAccess, PROVIDER};
+use crate::error::Error;
+use crate::list::choose::{Selection, select_some};
+use crate::list::listed::ListedObject;
+use crate::list::patterns::ObjectFilter;
+use ossc_base::{Algorithm, Digest, ETag, Object, SourceId};
+use ossc_sys::small_file;
+
+/// Most files and folders, as for a bucket. With more, the path usually names a whole share by mistake.
+const MAX_ENTRIES: usize = 200_000;
+/// Longest file with the commit of a branch.
+const MAX_REFERENCE_BYTES: u64 = 4096;
+
+/// The folder or file that has the objects, and its key.
+#[derive(Debug, Clone)]
+pub(super) struct Root {
+    path: PathBuf,
+    key: String,
+}
+
+impl Root {
+    /// The folder of a model in a hub's cache stands for the snapshot of `main`, or else for its only one.
+    pub(super) fn find(path: PathBuf, key: &str, access: &DirectoryAccess) -> io::Result<Self> {
+        let (snapshots, key) = (path.join("snapshots"), key.to_owned());
+        if !(key.starts_with("models--") && snapshots.is_dir()) {
+            return Ok(Self { path, key });
+        }
+        let commits = access
+            .with(&snapshots, Path::read_dir)?
+            .map(|entry| Ok(entry?.file_name()))
+            .collect::<io::Result<Vec<_>>>()?;
+        let main = access
+            .with(&path.join("refs/main"), |path| small_file::read(path, MAX_REFERENCE_BYTES))
+            .unwrap_or_default();
+        let of_main = commits.iter().find(|commit| commit.as_encoded_bytes() == main.trim_ascii());
+        let commit = of_main.or(commits.first().filter(|_| commits.len() == 1));
+        let unknown =
+            || io::Error::other("refs/main names none of its snapshots; name a folder below `snapshots`");
+        Ok(Self { path: snapshots.join(commit.ok_or_else(unknown)?), key })
+    }
+
+    pub(super) fn path_of(&self, key: &str) -> io::Result<PathBuf> {
+        let name = key.strip_prefix(&self.key).ok_or(io::ErrorKind::NotFound)?;
+        Ok(name.strip_prefix('/').map_or_else(|| self.path.clone(), |name| self.path.join(name)))
+    }
+}
+
+/// The version of a file. A program can keep the time of modification, but not that of the change (inode(7)). Devices and inode numbers
+/// differ among nodes.
+pub(super) fn etag_of(about: &Metadata) -> ETag {
+    let (modified, changed) = ((about.mtime(), about.mtime_nsec()), (about.ctime(), about.ctime_nsec()));
+    ETag::new(&format!("{}-{}.{:09}-{}.{:09}", about.len(), modified.0, modified.1, changed.0, changed.1))
+}
+
+/// The object of a regular file, without its name.
+pub(super) fn stat(path: &Path, access: &DirectoryAccess, key: String) -> io::Result<Object> {
+    describe(path, key, &access.metadata(path)?)
+}
+
+fn describe(path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
+    if !about.is_file() {
+        return Err(io::Error::other("it is a FIFO, a socket or a device; leave it out with --exclude"));
+    }
+    // The name of a large blob in a hub's cache is its SHA-256. Users edit the small ones, which have git's hashes.
+    let blob =
+        fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
+    let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
+    Ok(Object {
+        size: about.len(),
+        etag: etag_of(about),
+        modified: about.modified()?,
+        digest,
+        ..empty_object(key)
+    })
+}
+
+fn empty_object(key: String) -> Object {
+    let (name, etag, modified, source) =
+        (String::new(), ETag::new(""), SystemTime::UNIX_EPOCH, SourceId::default());
+    Object { key, name, size: 0, etag, modified, digest: None, polynomial: PROVIDER.polynomial, source }
+}
+
+/// All entries of a source.
+pub(super) struct Walked {
+    pub(super) root: Root,
+    listed: Vec<ListedObject>,
+    /// Why entries cannot be objects, by their keys. That of a folder ends in `/*`.
+    errors: HashMap<String, io::Error>,
+}
+
+pub(super) fn walk(root: &Root, access: &DirectoryAccess, pool: &ThreadPool) -> io::Result<Walked> {
+    let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
+    let about = access.metadata(&root.path)?;
+    if !about.is_dir() {
+        walked.add(root.key.clone(), describe(&root.path, root.key.clone(), &about));
+        return Ok(walked);
+    }
+    // Each folder with its key, and with the inodes on the way to it.
+    let (mut folders, mut count) =
+        (vec![(root.path.clone(), root.key.clone(), vec![(about.dev(), about.ino())])], 0);
+    while let Some((folder, above, inodes)) = folders.pop() {
+        let entries = match access.with(&folder, Path::read_dir) {
+            Err(error) if above != root.key => {
+                walked.add(format!("{above}/*"), Err(error));
+                continue;
+            }
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            pool.record_answer();
+            count += 1;
+            if count > MAX_ENTRIES {
+                return Err(io::Error::other(format!(
+                    "it has more than {MAX_ENTRIES} files; check that the path names one model"
+                )));
+            }
+            let (path, key) =
+                (folder.join(entry.file_name()), format!("{above}/{}", entry.file_name().to_string_lossy()));
+            let object = match access.metadata(&path) {
+                _ if entry.file_name().to_str().is_none() => {
+                    Err(io::Error::other("its name is not UTF-8; leave it out with --exclude"))
+                }
+                Ok(about) if inodes.contains(&(about.dev(), about.ino())) => {
+                    Err(io::Error::other("it is a link to a folder above it; leave it out with --exclude"))
+                }
+                Ok(about) if about.is_dir() => {
+                    folders.push((path, key, [&inodes[..], &[(about.dev(), about.ino())]].concat()));
+                    continue;
+                }
+                about => about.and_then(|about| describe(&path, key.clone(), &about)),
+            };
+            walked.add(key, object);
+        }
+    }
+    walked.listed.sort_by(|a, b| a.object.key.cmp(&b.object.key));
+    Ok(walked)
+}
+
+impl Walked {
+    fn add(&mut self, key: String, object: io::Result<Object>) {
+        let name = key.split_once('/').map_or(key.as_str(), |(_, name)| name).to_owned();
+        let object = object.unwrap_or_else(|error| {
+            self.errors.insert(key.clone(), error);
+            empty_object(key)
+        });
+        self.listed.push(ListedObject {
+            object: Object { name, ..object },
+            is_symlink: false,
+            is_archived: false,
+        });
+    }
+
+    pub(super) fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection, Error> {
+        let refuse = |reason| Error::Listing { target: directory.url(&self.root.key), reason };
+        let (chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
+        if let Some((key, error)) = chosen.iter().find_map(|one| self.errors.remove_entry(&one.object.key)) {
+            return Err(directory.error(&key, "read", error));
+        }
+        excluded.retain(|object| !self.errors.contains_key(&object.key));
+        Ok((chosen, excluded))
+    }
+}

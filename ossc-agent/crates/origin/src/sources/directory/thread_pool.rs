@@ -1,0 +1,115 @@
+//! Threads that make the system calls on a share, as the user who asked.
+//!
+//! A hard mount blocks a thread until its server returns. So callers wait with a timeout, and the end of the process waits for no thread.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::MAX_PARALLEL_READS;
+use ossc_sys::privileges::{self, Capability};
+
+type Job = Box<dyn FnOnce() + Send>;
+
+#[derive(Debug)]
+pub(super) struct ThreadPool {
+    jobs: mpsc::Sender<Job>,
+    /// Counts the answers of the share within jobs that make many calls.
+    answers: Arc<AtomicU64>,
+}
+
+/// The result of a job. A job that has not begun when this is dropped is left out.
+#[derive(Debug)]
+pub(super) struct JobHandle<T> {
+    result: oneshot::Receiver<io::Result<T>>,
+    answers: Arc<AtomicU64>,
+}
+
+impl ThreadPool {
+    /// `reader`: the user and group of the threads, if not those of the process.
+    pub(super) fn start(reader: Option<(u32, u32)>) -> io::Result<Self> {
+        let ((jobs, queue), (started, result)) = (mpsc::channel::<Job>(), mpsc::channel());
+        // The threads inherit user and capabilities from this one, which starts them.
+        let dispatch = move || {
+            let start = || {
+                reader.map_or(Ok(()), |(user, group)| privileges::access_files_as(user, group))?;
+                let of_root = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
+                privileges::retain_capabilities(if reader.is_some_and(|(user, _)| user != 0) {
+                    &[]
+                } else {
+                    &of_root
+                });
+                let mut builder = tokio::runtime::Builder::new_current_thread();
+                builder
+                    .max_blocking_threads(2 * MAX_PARALLEL_READS as usize)
+                    .thread_name("ossc-share")
+                    .build()
+            };
+            let runtime = match start() {
+                Ok(runtime) => runtime,
+                Err(error) => return drop(started.send(Err(error))),
+            };
+            drop(started.send(Ok(())));
+            for job in queue {
+                runtime.spawn_blocking(job);
+            }
+            runtime.shutdown_background();
+        };
+        std::thread::Builder::new().name("ossc-share".to_owned()).spawn(dispatch)?;
+        result.recv().map_err(io::Error::other)??;
+        Ok(Self { jobs, answers: Arc::default() })
+    }
+
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> JobHandle<T> {
+        let (sender, result) = oneshot::channel();
+        // Without a dispatcher, the handle reports the error.
+        drop(self.jobs.send(Box::new(move || {
+            if !sender.is_closed() {
+                drop(sender.send(job()));
+            }
+        })));
+        JobHandle { result, answers: Arc::clone(&self.answers) }
+    }
+
+    /// The result of a job, for a caller without a runtime. None after the timeout.
+    pub(super) fn wait_for<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (sender, result) = mpsc::channel();
+        self.jobs.send(Box::new(move || drop(sender.send(job())))).ok()?;
+        result.recv_timeout(timeout).ok()
+    }
+
+    /// Extends the timeouts, because a long job has got an answer.
+    pub(super) fn record_answer(&self) {
+        self.answers.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl<T> JobHandle<T> {
+    /// Fails if the share is silent for `timeout`. May be dropped and called again, until it has returned.
+    pub(super) async fn wait(&mut self, timeout: Duration) -> io::Result<T> {
+        loop {
+            let answers = self.answers.load(Ordering::Relaxed);
+            match tokio::time::timeout(timeout, &mut self.result).await {
+                Ok(result) => return result.map_err(io::Error::other)?,
+                Err(_) if self.answers.load(Ordering::Relaxed) != answers => {}
+                Err(_) => {
+                    let text = format!(
+                        "the file system has not answered for {} s; check its server and its mount",
+                        timeout.as_secs()
+                    );
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Tests of a directory as the source of a model.
+
+use std::fs::{self, File, Permissions};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{ALL_COMPLETE, AgentCommand, exit};
+use e2e::cluster::Cluster;
+use e2e::scratch::{run, unmount};
+use e2e::{page_cache, user};
+use nix::mount::{MsFlags, mount};
+use nix::sys::stat::Mode;
+use oss_server::Config;
+use sha2::{Digest as _, Sha256};
+
+use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, with};
+
+/// A share with a checkpoint. One shard has several blocks, and ends within a page.
+pub(super) fn share() -> anyhow::Result<(Site, PathBuf, Files)> {
+    let large: String = (0..700_001).map(|number| format!("{number:07}")).collect::<Vec<_>>().concat();
+    let (mut site, files) = (Site::with_share()?, with(&checkpoint("one", 2), &shard(1, 2), &large));
+    site.publish(&files)?;
+    let share = site.share.clone().context("no share")?;
+    Ok((site, share, files))
+}
+
+/// Names, sizes and times of all entries.
+fn describe(folder: &Path) -> anyhow::Result<Vec<u8>> {
+    Ok(Command::new("find").arg(folder).args(["-printf", r"%p %s %T@ %C@\n"]).output()?.stdout)
+}
+
+pub(super) fn expect_error(start: &AgentCommand, status: i32, words: &[&str]) -> anyhow::Result<()> {
+    let ended = start.run()?;
+    ended.expect_status(status)?;
+    ensure!(words.iter().all(|word| ended.log_text().contains(word)), "not {words:?}: {}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn each_way_loads_a_directory_and_leaves_it_as_it_is() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let (before, dir) = (describe(&share)?, site.node.model_dir());
+    let as_root = site.agent().subcommand("run").command([
+        Path::new("cmp"),
+        &dir.join(shard(1, 2)),
+        &share.join(shard(1, 2)),
+    ]);
+    for start in [
+        site.download(),
+        site.download_from(&format!("file://{}/", share.display()).replace('q', "%71")),
+        site.run_as_user(),
+        as_root.clone(),
+        site.agent().arg("--exit-when-complete"),
+    ] {
+        start.run()?.expect_status(exit::OK)?;
+        site.expect(&files)?;
+        site.agent().subcommand("verify").arg("--deep").run()?.expect_status(exit::OK)?;
+        run(Command::new("find").arg(&dir).args(["-mindepth", "1", "-delete"]))?;
+    }
+    as_root.arg("--in-memory").run()?.expect_status(exit::OK)?;
+    let report = site.agent().subcommand("doctor").run()?;
+    ensure!(
+        report.output.contains("4 objects") && report.output.contains("can be read"),
+        "{}",
+        report.output
+    );
+    ensure!(describe(&share)? == before && site.fetched().is_empty(), "the share has changed");
+    Ok(())
+}
+
+#[test]
+fn a_load_leaves_nothing_of_its_source_in_the_page_cache() -> anyhow::Result<()> {
+    let (site, share, _) = share()?;
+    let large = share.join(shard(1, 2));
+    File::open(&large)?.sync_all()?;
+    page_cache::drop_cache(&large)?;
+    site.download().run()?.expect_status(exit::OK)?;
+    ensure!(page_cache::cached_bytes(&large)? == 0, "the source is in the page cache");
+    Ok(())
+}
+
+#[test]
+fn the_cache_of_a_hub_gives_its_branch_and_its_hashes() -> anyhow::Result<()> {
+    let site = Site::with_share()?;
+    let cache = site.node.disk().path().join("models--org--name");
+    for folder in ["blobs", "refs", "snapshots/new", "snapshots/old"] {
+        fs::create_dir_all(cache.join(folder))?;
+    }
+    let blob_of = |text: &str| {
+        Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+    };
+    for commit in ["old", "new"] {
+        for (name, text) in checkpoint(commit, 0) {
+            fs::write(cache.join("blobs").join(blob_of(&text)), &text)?;
+            symlink(
+                format!("../../blobs/{}", blob_of(&text)),
+                cache.join("snapshots").join(commit).join(name),
+            )?;
+        }
+    }
+    let download = |below| site.download_from(&cache.join(below).to_string_lossy());
+    expect_error(&download(""), exit::REFUSED, &["refs/main", "snapshots"])?;
+    fs::write(cache.join("refs/main"), "new\n")?;
+    download("").run()?.expect_status(exit::OK)?;
+    site.expect(&checkpoint("new", 0))?;
+    fs::write(cache.join("snapshots/old").join(SINGLE), "damaged")?;
+    run(Command::new("find").arg(site.node.model_dir()).args(["-mindepth", "1", "-delete"]))?;
+    let ended = download("snapshots/old").run()?;
+    ensure!(!ended.status.success() && !site.node.model_dir().join(SINGLE).exists(), "{}", ended.log_text());
+    ended.expect_event("checksum_mismatched", &[SINGLE])
+}
+
+#[test]
+fn an_entry_that_is_no_file_is_named_unless_it_is_left_out() -> anyhow::Result<()> {
+    type Create = fn(&Path) -> anyhow::Result<()>;
+    let (site, share, files) = share()?;
+    let rows: [(Create, &str); 5] = [
+        (|path| Ok(nix::unistd::mkfifo(path, Mode::S_IRWXO)?), "FIFO"),
+        (|path| Ok(symlink("/dev/zero", path)?), "device"),
+        (|path| Ok(symlink(".", path)?), "folder above"),
+        (|path| Ok(symlink("odd", path)?), "symbolic links"),
+        (|path| Ok(symlink("gone", path)?), "No such file"),
+    ];
+    for (create, cause) in rows {
+        create(&share.join("odd"))?;
+        expect_error(&site.download(), exit::REFUSED, &["qwen/odd", cause])?;
+        site.download().option("--exclude", "odd").run()?.expect_status(exit::OK)?;
+        site.expect(&files)?;
+        fs::remove_file(share.join("odd"))?;
+    }
+    // A share that is not mounted must not empty the copy.
+    fs::rename(&share, share.with_extension("gone"))?;
+    expect_error(&site.download(), exit::REFUSED, &["cannot list", "No such file"])?;
+    fs::create_dir(&share)?;
+    expect_error(&site.download(), exit::REFUSED, &["is mounted"])?;
+    site.expect(&files)
+}
+
+#[test]
+fn no_load_writes_into_its_source() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let (link, above) = (site.node.scratch_dir().join("link"), share.parent().context("no parent")?);
+    symlink(&share, &link)?;
+    let before = describe(above)?;
+    for (from, to) in [
+        (&share, share.clone()),
+        (&share, share.join("new/copy")),
+        (&share, link.join("copy")),
+        (&link, share.join("copy")),
+        (&share, above.to_owned()),
+        (&share.join(CONFIG), share.clone()),
+    ] {
+        let agent = site.agent().env("OSSC_FROM", from).env("MODEL_DIR", &to);
+        for start in [
+            agent.clone().subcommand("download").arg(from).arg(to),
+            agent.clone().subcommand("run").command(["true"]),
+            agent,
+        ] {
+            expect_error(&start, exit::USAGE, &["write into its source"])?;
+        }
+    }
+    let in_parent = ["env", "-C", &above.to_string_lossy()].map(str::to_owned);
+    expect_error(
+        &site.agent().subcommand("download").arg("./qwen").wrapped_by(in_parent),
+        exit::USAGE,
+        &["its source"],
+    )?;
+    expect_error(&site.agent().arg("--in-memory").option("--copy-dir", &link), exit::USAGE, &["its source"])?;
+    ensure!(describe(above)? == before, "the share has changed");
+    expect_in(&share, &files)
+}
+
+#[test]
+fn the_agent_of_sudo_reads_as_its_caller() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let start = site
+        .agent()
+        .arg("--exit-when-complete")
+        .envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, user::ID.to_string())));
+    // Only root and its group may read it.
+    fs::set_permissions(share.join(CONFIG), Permissions::from_mode(0o640))?;
+    let ended = start.run()?;
+    ensure!(
+        !ended.status.success() && ended.log_text().contains("who has called sudo"),
+        "{}",
+        ended.log_text()
+    );
+    run(Command::new("chown").args(["-R", &user::ID.to_string()]).arg(&share))?;
+    fs::set_permissions(&share, Permissions::from_mode(0o700))?;
+    start.run()?.expect_status(exit::OK)?;
+    site.expect(&files)
+}
+
+#[test]
+fn a_share_that_hangs_is_named_and_the_load_ends() -> anyhow::Result<()> {
+    let (site, share, _) = share()?;
+    // FUSE holds each call until a server has begun.
+    let device = File::options().read(true).write(true).open("/dev/fuse")?;
+    let options = format!("fd={},rootmode=40000,user_id=0,group_id=0,allow_other", device.as_raw_fd());
+    mount(Some("silent"), &share, Some("fuse"), MsFlags::empty(), Some(options.as_str()))?;
+    let result = expect_error(
+        &site.download().option("--request-timeout", "1"),
+        exit::NETWORK,
+        &["share/qwen", "has not answered"],
+    );
+    drop(device);
+    result.and(unmount(&share))
+}
+
+#[test]
+fn peers_share_a_directory_that_they_mount_at_different_paths() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let (cluster, mounted) =
+        (Cluster::new(2, Config::default(), Vec::new())?, site.node.disk().path().join("mnt"));
+    symlink(share.parent().context("no parent")?, &mounted)?;
+    let first = cluster.agent(0).env("OSSC_FROM", share).spawn()?;
+    first.wait_for(ALL_COMPLETE)?;
+    let second = cluster.agent(1).env("OSSC_FROM", mounted.join("qwen")).spawn()?;
+    let sources = second.wait_for("peer_stats_reported")?;
+    ensure!(sources.field("peers").and_then(serde_json::Value::as_u64) > Some(0), "{}", sources.line());
+    expect_in(&cluster.model_dir(1), &files)?;
+    [second, first].into_iter().try_for_each(|agent| agent.terminate().map(drop))
+}
