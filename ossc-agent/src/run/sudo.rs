@@ -25,6 +25,7 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 
+use super::Watchdog;
 use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
 use crate::agent::{READY_LINE, has_joined_program};
 use crate::error::Error;
@@ -136,10 +137,15 @@ impl ElevatedAgent {
         let program =
             config.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
         let (is_killed, shown) = (Arc::new(AtomicBool::new(false)), ShownFiles::of(config));
+        let watchdog = Watchdog::start(config);
         let status = runtime
             .and_then(|runtime| runtime.block_on(self.supervise(config, &is_killed, &shown)))
             .map_err(|source| Error::Command { program, source })?;
-        if is_killed.load(Ordering::Relaxed) && shown.are_lost() {
+        let are_lost = is_killed.load(Ordering::Relaxed) && shown.are_lost();
+        if let Some(watchdog) = watchdog.filter(|_| is_killed.load(Ordering::Relaxed) && !are_lost) {
+            watchdog.report_kill();
+        }
+        if are_lost {
             if let Err(error) = withdraw_abandoned_load(config) {
                 tracing::warn!(event = "incomplete_hide_failed", "{}", ossc_base::error_chain(&error));
             }
@@ -160,7 +166,7 @@ impl ElevatedAgent {
         let killed = Arc::clone(is_killed);
         let record = move |status: &ExitStatus| killed.store(status.signal().is_some(), Ordering::Relaxed);
         let mut agent = tokio::task::spawn_blocking(move || self.0.wait().inspect(record));
-        let mut signals = Signals::listen()?;
+        let mut signals = Signals::listen()?.with_all_for_program()?;
         let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
         let abandoned = async {

@@ -5,9 +5,11 @@
 //! It has duplicates of the client's locks, so that no client begins these files meanwhile.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+
+use nix::sys::socket::{Shutdown, shutdown};
 
 use crate::agent::download::block_on;
 use crate::error::{Error, LoadError};
@@ -32,7 +34,7 @@ impl Watchdog {
         let launcher = match config.process {
             Process::Run => std::process::id(),
             Process::RunDownloader(program) => program,
-            // An elevated agent outlives its launcher, and its user cannot kill it.
+            // The launcher of an elevated agent has one.
             _ => return None,
         };
         // The end of process 1 kills all others, and its program would get the watchdog as a child.
@@ -51,6 +53,11 @@ impl Watchdog {
             tracing::debug!(event = "watchdog_not_started", %error, "only ossc can continue this load after a kill");
         };
         start().inspect_err(log).ok()
+    }
+
+    /// Tells it that the process of the load was killed.
+    pub(crate) fn report_kill(self) {
+        shutdown(self.0.as_raw_fd(), Shutdown::Write).ok();
     }
 
     /// Keeps a flock(2) after the death of this process. Closing the descriptor does not release it then.

@@ -47,7 +47,7 @@ pub(super) fn split(text: &str) -> Vec<String> {
 pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
     // The query of an address may be a signature.
     let shown = if is_address(text) { text.split('?').next().unwrap_or(text) } else { text };
-    let fail = |kind, why| Error::OssPath { text: escape_control(shown), kind, why };
+    let fail = |kind, why| Error::OssPath { text: escape_control(&without_password(shown)), kind, why };
     match ossc_origin::parse_url(text) {
         _ if text.contains(char::is_control) => {
             Err(fail("an OSS path", "it contains a line break or another control character"))
@@ -65,6 +65,18 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
             "an OSS path",
             "it does not begin with oss://, s3:// or gs://; the path of a directory begins with / or ./",
         )),
+    }
+}
+
+/// Hides what stands before the `@` of `SCHEME://USER:TOKEN@HOST`, as `git clone` takes it.
+fn without_password(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    match rest
+        .split_once('@')
+        .filter(|(user, _)| !user.contains('/') && (user.contains(':') || is_address(url)))
+    {
+        Some((_, place)) => format!("{scheme}://***@{place}"),
+        None => url.to_owned(),
     }
 }
 
@@ -194,6 +206,9 @@ mod tests {
         }
         for (text, words) in [
             ("s3://", "3 to 255"),
+            ("http://user:HUSH@mirror.example/org/name", "***@mirror.example"),
+            ("https://HUSH@mirror.example/org/name", "***@mirror.example"),
+            ("hf://user:HUSH@org/name", "***@org/name"),
             ("s3://fast--use1-az4--x-s3/x", "S3 Express"),
             ("arn:aws:s3:eu-west-1:123:accesspoint/models", "alias"),
             ("https://minio.example:9000/models/x", "--endpoint"),

@@ -1,10 +1,11 @@
 //! State that all connections of a load share, and the phases of their shutdown.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::buffers::Buffers;
@@ -64,6 +65,8 @@ pub(super) struct FetchContext {
     pub(super) retry_policy: RetryPolicy,
     /// Why the latest request failed that is sent again.
     pub(super) last_failure: Lock<String>,
+    /// The errno of the first write that has failed.
+    pub(super) write_error: OnceLock<Errno>,
     pub(super) refusals: Lock<Refusals>,
     /// One permit, so that the ready files of complete files are written one by one.
     pub(super) ready_file_permit: Semaphore,
@@ -142,6 +145,7 @@ impl FetchContext {
             events,
             completion_waiters: Lock::new(Vec::new()),
             retry_policy: retry,
+            write_error: OnceLock::new(),
             last_failure: Lock::new("nothing arrives".to_owned()),
             refusals: Lock::new(Refusals::new(config.refusal_timeout)),
             peers,

@@ -344,6 +344,12 @@ impl Fetcher {
         (steps, self.shared.last_failure.with(|cause| cause.clone()))
     }
 
+    /// The error of the first write that has failed. The fetcher tries such blocks again and again.
+    #[must_use]
+    pub fn write_error(&self) -> Option<std::io::Error> {
+        self.shared.write_error.get().map(|errno| (*errno).into())
+    }
+
     /// Started and queued blocks of each priority, the most urgent first. Holds the queue's lock while it counts the
     /// requested blocks: less than a millisecond for each thousand.
     #[must_use]

@@ -423,7 +423,11 @@ impl FetchContext {
         transfer: &Transfer<'_>,
         cause: impl FnOnce(String, ByteRange) -> Cause,
     ) {
-        let failure = FetchError::new(cause(file.object().key.clone(), transfer.failed_range()));
+        let cause = cause(file.object().key.clone(), transfer.failed_range());
+        let (is_of_write, failure) = (matches!(cause, Cause::Write { .. }), FetchError::new(cause));
+        if is_of_write {
+            self.write_error.get_or_init(|| failure.errno());
+        }
         self.checksums.unavailable.with(|files| files.insert(file.id()));
         // Each new demand retries the block, and only its first failure is logged as an error.
         if self.queue.fail_extent(transfer.remaining(), &failure, self.retry_policy.retry_pause) {

@@ -39,7 +39,8 @@ use self::index::Index;
 use self::links::{link_without_symlink, remove_broken_links, remove_links};
 pub use self::locks::LockFolder;
 pub use self::partial_files::{
-    has_timed_out_copy, leave_incomplete_files, leave_killed_load, remove_partial_files, resume_partial_files,
+    finalize_late_files, has_timed_out_copy, leave_incomplete_files, leave_killed_load, remove_partial_files,
+    resume_partial_files,
 };
 pub use self::paths::blob_of;
 use self::paths::loaded_commit;

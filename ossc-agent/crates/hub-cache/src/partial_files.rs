@@ -132,10 +132,9 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
         return Ok(());
     }
     let has_locks = matches!(config.process, Process::RunDownloader(_));
-    let is_awaited = matches!(config.process, Process::Run | Process::RunElevated(_)) && !is_next;
-    let deadline = is_awaited.then(|| Instant::now() + COPY_TIMEOUT);
+    let deadline = deadline_of(config, is_next);
     if cache.hub == Hub::HuggingFace && !model.is_overtaken() {
-        place_late_files(cache, model, deadline)?;
+        place_late_files(cache, model)?;
     }
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let needed = incomplete.iter().map(|file| file.object().size).fold(0, u64::saturating_add);
@@ -172,18 +171,39 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     Ok(staging.discard(others)?)
 }
 
-/// Makes blobs of the hidden files whose last blocks have arrived while the load ended.
-fn place_late_files(cache: &HubCache, model: &ModelFiles, deadline: Option<Instant>) -> Result<(), Error> {
-    let late: Vec<_> =
-        model.files().iter().filter(|file| !file.is_visible() && file.ready().is_full()).collect();
-    for file in &late {
+/// When the work for the client must end, if a user waits for it.
+fn deadline_of(config: &Config, is_next: bool) -> Option<Instant> {
+    let is_awaited = matches!(config.process, Process::Run | Process::RunElevated(_)) && !is_next;
+    is_awaited.then(|| Instant::now() + COPY_TIMEOUT)
+}
+
+/// Completes the hidden files whose last blocks have arrived while the load ended, for [`leave_incomplete_files`]. To be called while
+/// the keeper still waits, because it then removes the permissions of incomplete files.
+///
+/// # Errors
+/// If such a file cannot be read.
+pub fn finalize_late_files(config: &Config, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
+    let is_for_client = |cache: &HubCache| cache.hub == Hub::HuggingFace && !paths::is_mounted(cache);
+    if !(config.has_online_client() && config.hub_cache.as_ref().is_some_and(is_for_client))
+        || model.is_overtaken()
+    {
+        return Ok(());
+    }
+    let deadline = deadline_of(config, is_next);
+    for file in model.files().iter().filter(|file| !file.is_visible() && file.ready().is_full()) {
         while deadline.is_none_or(|deadline| Instant::now() < deadline) && file.hash_next_block()? {}
         file.finalize()?;
-        if file.is_complete() {
-            model.publish(file.id())?;
-            super::place_file(cache, file)?;
-            super::unstage(cache, file)?;
-        }
+    }
+    Ok(())
+}
+
+/// Makes blobs of the hidden files that are complete.
+fn place_late_files(cache: &HubCache, model: &ModelFiles) -> Result<(), Error> {
+    let late: Vec<_> = model.files().iter().filter(|file| !file.is_visible() && file.is_complete()).collect();
+    for file in &late {
+        model.publish(file.id())?;
+        super::place_file(cache, file)?;
+        super::unstage(cache, file)?;
     }
     if !late.is_empty() {
         super::leave(cache, Some(model));
@@ -245,6 +265,7 @@ pub fn leave_killed_load(config: &Config, is_next: bool) -> Result<(), Error> {
     match ModelFiles::open_with(&config.files, objects(incomplete), start) {
         Ok(model) => {
             super::leave(cache, Some(&model));
+            finalize_late_files(config, &model, is_next)?;
             leave_incomplete_files(config, &model, is_next)
         }
         Err(error) => {

@@ -345,6 +345,7 @@ impl RunningDownload {
             self.load.destination.roll_back(&self.load.model, &[]);
         }
         self.load.destination.finish(Some(&self.load.model));
+        self.load.destination.finalize_late_files(config, &self.load.model, result.is_err())?;
         self.load.destination.leave_to_client(config, &self.load.model, result.is_err())?;
         let is_complete = result?;
         saved?;
@@ -396,6 +397,9 @@ impl RunningDownload {
                     }
                 }
                 _ = tick.tick() => {
+                    if let Some(source) = self.load.fetcher.write_error() {
+                        return Err(ossc_modeldir::Error::io("write into", self.load.destination.model_dir())(source).into());
+                    }
                     on_progress(Some(&self.progress()));
                     let timeout = if self.has_partial_file() { self.idle_timeout } else { self.start_timeout };
                     self.load.pending.give_up_if_idle(&self.load.fetcher, timeout);

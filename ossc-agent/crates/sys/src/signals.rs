@@ -17,8 +17,11 @@ pub(super) fn is_from_terminal(signal: nix::sys::signal::Signal) -> bool {
 }
 
 /// Unblocks all signals for this thread and those it starts. The signal mask is inherited (signal(7)), for example from
-/// a supervisor, and an agent that SIGTERM does not reach never ends.
+/// a supervisor, and an agent that SIGTERM does not reach never ends. An ignored SIGCHLD is inherited, too, and the kernel would discard the
+/// statuses of children (wait(2)).
 pub fn unblock() -> io::Result<()> {
+    // SAFETY: no handler is installed.
+    unsafe { nix::sys::signal::signal(nix::sys::signal::Signal::SIGCHLD, SigHandler::SigDfl) }?;
     SigSet::all().thread_unblock()?;
     Ok(())
 }
@@ -74,6 +77,15 @@ impl Signals {
         let kinds = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM].into_iter();
         let listen = |kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?));
         kinds.map(listen).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// Also receives the other signals that would end this process, which stands for its program. A real-time signal still does.
+    pub fn with_all_for_program(mut self) -> io::Result<Self> {
+        use nix::sys::signal::Signal::{SIGABRT, SIGPROF, SIGPWR, SIGVTALRM, SIGXCPU};
+        for kind in [SIGABRT, SIGPROF, SIGPWR, SIGVTALRM, SIGXCPU] {
+            self.0.push((kind, signal(SignalKind::from_raw(kind as i32))?));
+        }
+        Ok(self)
     }
 
     /// The next signal. Cancel safe.

@@ -71,13 +71,16 @@ impl Load<'_> {
         }
         let incomplete = self.progress().files.incomplete();
         if !(is_handed_over && self.hand_over_readers().await) {
+            let LoadParts { model, destination, .. } = &self.parts;
+            let finalized = (shutdown == Shutdown::Process)
+                .then(|| destination.finalize_late_files(self.config, model, false));
             let protection = self.parts.protection.take();
             self.release_readers(protection)?;
             self.finish_peers().await;
             let saved = self.parts.model.persist();
             self.roll_back_update();
             self.parts.destination.finish(Some(&self.parts.model));
-            if shutdown == Shutdown::Process {
+            if finalized.transpose()?.is_some() {
                 self.parts.destination.leave_to_client(self.config, &self.parts.model, false)?;
             }
             saved?;

@@ -9,10 +9,10 @@ use e2e::agent::{ALL_COMPLETE, AgentCommand, FILES_VISIBLE, exit};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, expect_way, wait_for_line};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WITH_GATE, expect_way, wait_for_line};
 use super::sudo::run_as_sudoer;
 use super::{READ_BUCKET, VLLM, expect_bucket, expect_model};
-use crate::keeper::{keepers, kill_agent};
+use crate::keeper::{keepers, kill_agent, wait_keeper_exit_of};
 
 /// Starts root in a container without capabilities.
 const WITHOUT_CAPABILITIES: [&str; 3] = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-all"];
@@ -126,6 +126,27 @@ fn run_and_all_readers_fail_at_once_if_only_the_agent_of_sudo_is_killed() -> any
     ensure!(ended.log_text().contains("the agent was killed"), "{}", ended.log_text());
     stall.remove();
     expect_bucket(&machine, &start.command(READ_BUCKET).run()?)
+}
+
+#[test]
+fn a_killed_agent_of_sudo_leaves_no_hidden_bytes() -> anyhow::Result<()> {
+    let (machine, go) = (Machine::with_hub(&[])?, "go");
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let running = run_as_sudoer(&machine)?
+        .arg(WITH_GATE)
+        .env("WAIT_FOR", machine.home().join(go))
+        .command(VLLM)
+        .spawn()?;
+    wait_for_line(&running, "started")?;
+    kill_elevated_agent(&machine)?;
+    wait_keeper_exit_of(&machine.model().join("ossc"))?;
+    stall.remove();
+    fs::write(machine.home().join(go), "")?;
+    let ended = running.wait()?;
+    machine.wait_until_idle()?;
+    let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count();
+    ensure!(hidden == 0, "{hidden} files are left: {}", ended.log_text());
+    expect_model(&machine, &ended)
 }
 
 #[test]

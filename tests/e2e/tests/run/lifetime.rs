@@ -286,6 +286,20 @@ fn an_early_end_leaves_the_client_the_space_that_it_needs() -> anyhow::Result<()
 }
 
 #[test]
+fn a_disk_that_fills_during_the_load_ends_the_wait_of_the_program() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let running = machine.run().option("--reader-timeout", "3600").command(VLLM).spawn()?;
+    wait_for_line(&running, SHARDS[0])?;
+    let mut ballast = fs::File::create(machine.home().join("ballast"))?;
+    ensure!(std::io::copy(&mut std::io::repeat(1), &mut ballast).is_err());
+    stall.remove();
+    let ended = running.wait()?;
+    ensure!(ended.log_text().contains("cannot write into"), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
 fn a_load_takes_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));

@@ -96,17 +96,27 @@ fn the_program_dies_with_the_process_that_was_started() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_program_handles_the_alarm_that_run_gets() -> anyhow::Result<()> {
+fn a_program_handles_the_signals_that_run_gets() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     for start in [run_as_sudoer(&machine)?, machine.run_as_root()] {
-        let script = "trap 'exit 7' ALRM; echo started; while :; do sleep 0.05; done";
-        let mut running = start.command(["sh", "-c", script]).spawn()?;
-        wait_for_line(&running, "started")?;
-        running.process().signal(Signal::SIGALRM)?;
-        running.wait()?.expect_status(7)?;
-        machine.wait_until_idle()?;
+        for signal in [Signal::SIGALRM, Signal::SIGABRT, Signal::SIGXCPU] {
+            let script =
+                format!("trap 'exit 7' {}; echo started; while :; do sleep 0.05; done", signal as i32);
+            let mut running = start.clone().command(["sh", "-c", &script]).spawn()?;
+            wait_for_line(&running, "started")?;
+            running.process().signal(signal)?;
+            running.wait()?.expect_status(7)?;
+            machine.wait_until_idle()?;
+        }
     }
     Ok(())
+}
+
+#[test]
+fn the_status_of_the_program_survives_an_ignored_sigchld() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let start = machine.run_as_root().wrapped_by(["env", "--ignore-signal=CHLD"]);
+    start.command(["sh", "-c", "exit 7"]).run()?.expect_status(7)
 }
 
 #[test]
