@@ -43,6 +43,7 @@ data:
         "ossc",
         "ossc-csi-node"
       ],
+      "directories": [],
       "diskBudget": "80%",
       "diskReserve": "16%",
       "endpoint": "",
@@ -87,7 +88,7 @@ spec:
         app.kubernetes.io/component: driver
       annotations:
         # Starts new drivers when the settings or the keys change.
-        ossc/config: "90e35edee0bfe6f18ee11d982dfe5323c0561e26f699568491aff2835060b006"
+        ossc/config: "b27b5d3b34ef80f6b2fb844210dffa71f8e39ddd792038ffb91de2e241ce6049"
     spec:
       serviceAccountName: ossc
       automountServiceAccountToken: true

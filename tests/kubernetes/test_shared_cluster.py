@@ -95,14 +95,13 @@ class SharedCluster(ClusterTest):
         wait_for("the unused copy to be deleted", lambda: first.url not in nodes.models("node1"), 60)
 
     def test_pods_read_only_below_the_listed_directories(self) -> None:
-        model, root = Model(), "/var/lib/shared"
+        model, root, installed = Model(), "/var/lib/shared", self.configure()
         model.files = {"config.json": b"{}", "model.bin": b"weights"}
-        Machine("node1").shell(f"""umask 022; mkdir -p {root}; cd {root}; rm -rf ./*; mkdir model link closed
+        Machine("node1").shell(f"""umask 022; mkdir -p {root}; cd {root}; mkdir model link closed
             printf {{}} > model/config.json; printf weights > blob; ln -s {root}/blob model/model.bin
             ln -s /etc/ossc/driver/driver.json link/config.json; ln -s /etc/ossc/driver folder
             install -m 640 blob closed/config.json""")
         self.addCleanup(Machine("node1").shell, f"rm -rf {root}/*")
-        installed = self.configure()
         pod = reader.start(volume(f"{root}/model", secret=""))
         self.report(pod.expect_refusal("volumes.directories"))
         pod.delete()

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use ossc_base::ByteSize;
+use ossc_config::Config;
 use ossc_status::{DiskBottleneck, LoadProgress};
 use ossc_sys::{file, memory};
 
@@ -43,12 +44,19 @@ pub(super) struct DiskBottleneckDetector {
     /// Highest rate so far, in bytes per second.
     peak_network_rate: u64,
     is_logged: bool,
+    /// What helps if the model fits into memory.
+    advice: &'static str,
 }
 
 impl DiskBottleneckDetector {
-    pub(super) fn new(model_dir: &Path) -> Self {
+    pub(super) fn new(config: &Config, model_dir: &Path) -> Self {
+        let advice = if config.sources.iter().all(|source| source.path().is_some()) {
+            "; --in-memory loads the model into memory instead, and `ossc-agent warm` reads the share without a copy"
+        } else {
+            "; --in-memory loads the model into memory instead"
+        };
         let stat_path = fs::File::open(model_dir).and_then(|dir| file::disk_stat_path(&dir)).ok().flatten();
-        Self { stat_path, began: Instant::now(), last: None, peak_network_rate: 0, is_logged: false }
+        Self { stat_path, began: Instant::now(), last: None, peak_network_rate: 0, is_logged: false, advice }
     }
 
     /// Compares the counters with the last sample, and logs the first bottleneck. `None` if the last sample is too
@@ -67,14 +75,14 @@ impl DiskBottleneckDetector {
             && !std::mem::replace(&mut self.is_logged, true)
         {
             let fits = memory::free_memory().is_some_and(|free| free.reclaimable > progress.total);
-            let advice = if fits { "; --in-memory loads the model into memory instead" } else { "" };
+            let advice = if fits { self.advice } else { "" };
             tracing::warn!(
                 event = "disk_bottleneck_detected",
                 disk = %ByteSize(disk.bytes_per_second),
                 network = %ByteSize(self.peak_network_rate),
                 left_s = disk.left_seconds,
                 in_memory_s = disk.in_memory_seconds,
-                "disk is slower than the network and limits the speed of the load{advice}"
+                "disk is slower than the source and limits the speed of the load{advice}"
             );
         }
         Some(bottleneck)

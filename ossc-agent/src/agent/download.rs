@@ -5,6 +5,7 @@ use std::io;
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
+use super::disk::DiskBottleneckDetector;
 use super::{Error, Outcome};
 use ossc_base::Object;
 use ossc_config::Config;
@@ -29,9 +30,17 @@ pub(crate) async fn with_progress(
 ) -> Result<Download, Error> {
     let mut reporter = None;
     let mut show = |progress: Option<&LoadProgress>| match (progress, &mut reporter) {
-        (Some(progress), None) => reporter = Some(ProgressReporter::start(progress)),
-        (Some(progress), Some(reporter)) => reporter.update(progress),
-        (None, Some(reporter)) => reporter.finish(),
+        (Some(progress), None) => {
+            reporter = Some((
+                ProgressReporter::start(progress),
+                DiskBottleneckDetector::new(config, &config.files.model_dir),
+            ))
+        }
+        (Some(progress), Some((reporter, disk))) => {
+            disk.check(progress);
+            reporter.update(progress);
+        }
+        (None, Some((reporter, _))) => reporter.finish(),
         (None, None) => {}
     };
     Ok(ossc_load::download::download(config, options, observer, &mut show).await?)

@@ -197,7 +197,7 @@ impl<'a> Load<'a> {
             service: ServiceNotifier::ready(&progress(&parts)),
             warmup: Warmup::start(config, model, std::mem::take(&mut parts.downloaded), learner, &view),
             command: LoadCommand::new(config),
-            disk: DiskBottleneckDetector::new(model.model_dir()),
+            disk: DiskBottleneckDetector::new(config, model.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,

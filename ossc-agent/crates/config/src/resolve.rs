@@ -56,7 +56,8 @@ pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config
 
 /// Refuses a load that could write into a directory that is its source, and limits the reads of one.
 fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> Result<(), Error> {
-    for (source, path) in config.sources.iter().filter_map(|source| Some((source, source.path()?))) {
+    for source in &mut config.sources {
+        let Some(path) = source.path() else { continue };
         // Other programs have a variable of that name, too.
         if let Some(text) = env.get("OSS_PATH").filter(|text| {
             text.starts_with(['/', '.']) && flags.from.is_empty() && env.get("OSSC_FROM").is_none()
@@ -65,9 +66,12 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
             return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
         }
         let has_no_target = flags.process == Process::Download && flags.model_dir.is_none();
-        let model_dir = if has_no_target { Path::new(&source.prefix) } else { &config.files.model_dir };
-        if let Some(written) =
-            [Some(model_dir), config.copy_dir.as_deref()].into_iter().flatten().find(|it| source.overlaps(it))
+        let model_dir =
+            if has_no_target { PathBuf::from(&source.prefix) } else { config.files.model_dir.clone() };
+        if let Some(written) = [Some(&model_dir), config.copy_dir.as_ref()]
+            .into_iter()
+            .flatten()
+            .find(|it| !source.keep_apart(it))
         {
             let wanted = format!(
                 "the load would write into its source {}; name a directory outside of it",

@@ -157,7 +157,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
         tracing::warn!(
             event = "invalid_objects_skipped",
             objects = invalid.summary(),
-            "left out objects that cannot be stored as files; rename them in the bucket if the model needs them"
+            "left out objects that cannot be stored as files; rename them in the source if the model needs them"
         );
     }
     for pattern in patterns.unmatched(&used) {

@@ -6,10 +6,11 @@
 mod access;
 mod file_body;
 mod listing;
+mod overlap;
 mod thread_pool;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -33,8 +34,6 @@ use ossc_base::{Object, Polynomial, lock};
 
 /// Most reads at a time. Lustre gives 32 streams 8.5 GiB/s (huggingface/transformers#48227).
 pub const MAX_PARALLEL_READS: u32 = 64;
-/// How long the check of the settings waits for the share.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 static PROVIDER: Provider = Provider {
     name: "the file system",
@@ -106,36 +105,6 @@ impl Config {
     pub fn path(&self) -> Option<PathBuf> {
         (*self.kind == DIRECTORY).then(|| format!("{}/{}", self.bucket, self.prefix).into())
     }
-
-    /// Whether a load into the directory `written` could change this source. A share that hangs counts by its path as it is written.
-    #[must_use]
-    pub fn overlaps(&self, written: &Path) -> bool {
-        let Some((source, written)) = self.path().zip(std::path::absolute(written).ok()) else {
-            return false;
-        };
-        let is_nested =
-            |source: &Path, written: &Path| written.starts_with(source) || source.starts_with(written);
-        let as_written = written.starts_with(&source);
-        let resolve = move || {
-            let (source, written) = (resolve_links(&source), resolve_links(&written));
-            if source.is_file() {
-                source == written || source.parent() == Some(&written)
-            } else {
-                is_nested(&source, &written)
-            }
-        };
-        // The driver, which must not wait, has a folder of its own.
-        as_written
-            || self.access.roots.is_none()
-                && ThreadPool::start(self.access.user)
-                    .is_ok_and(|pool| pool.wait_for(CHECK_TIMEOUT, resolve) == Some(true))
-    }
-}
-
-/// An absolute path without links, whose end need not exist.
-fn resolve_links(path: &Path) -> PathBuf {
-    let resolve = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
-    path.ancestors().find_map(resolve).unwrap_or_else(|| path.to_owned())
 }
 
 /// An open source of this kind. Clones share their state.
@@ -175,7 +144,7 @@ impl Directory {
     pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
         let (directory, prefix) = (self.clone(), &self.0.prefix);
         let mut observed = self.0.observer.start(RequestInfo::control(Operation::List, prefix, 1));
-        let walk = move || listing::walk(&directory.find_root()?, &directory.0.access, &directory.0.pool);
+        let walk = move || directory.walk(&directory.find_root()?);
         let walked = self.0.pool.spawn(walk).wait(self.0.timeout).await;
         let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
         observed.on_response(200, None);
@@ -186,7 +155,10 @@ impl Directory {
 
     pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
         let (directory, key) = (self.clone(), object.key.clone());
-        let stat = move || listing::stat(&directory.path_of(&key)?, &directory.0.access, key);
+        let stat = move || {
+            let path = directory.path_of(&key)?;
+            directory.describe(&path, key, &directory.0.access.metadata(&path)?)
+        };
         let current = self.0.pool.spawn(stat).wait(self.0.timeout).await;
         Ok(Object { name: object.name.clone(), ..current.map_err(|error| self.read_error(object, error))? })
     }

@@ -21,6 +21,8 @@ pub struct DirectoryAccess {
     pub(super) user: Option<(u32, u32)>,
     /// Each file must be below one of these; None = anywhere.
     pub(super) roots: Option<Vec<PathBuf>>,
+    /// The load writes into these, so no link may lead there.
+    pub(super) written: Vec<PathBuf>,
 }
 
 impl DirectoryAccess {
@@ -39,7 +41,7 @@ impl DirectoryAccess {
         }
         let id = |name| env.get(name)?.parse().ok();
         let user = if roots.is_some() { Some(NOBODY) } else { id("SUDO_UID").zip(id("SUDO_GID")) };
-        Ok(Self { user: user.filter(|_| nix::unistd::geteuid().is_root()), roots })
+        Ok(Self { user: user.filter(|_| nix::unistd::geteuid().is_root()), roots, written: Vec::new() })
     }
 
     /// What the server has, not what the client of this machine remembers.

@@ -3,7 +3,7 @@
 //! Reads bypass the page cache, so that the model is in memory once. A write changes the times of a file before its bytes, so a piece is
 //! right if the server still has the listed times after the read.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -13,18 +13,17 @@ use std::sync::Arc;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::Directory;
-use super::listing::etag_of;
 use super::thread_pool::JobHandle;
 use crate::error::Error;
 use crate::request_observer::{ObservedRequest, RequestInfo};
-use ossc_base::{ByteRange, ETag, Object};
+use ossc_base::{ByteRange, Object};
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer, current_metadata};
 
 /// Fewest and most bytes of a read. The consumer asks for small pieces if a stream is slow.
 const PIECE_BYTES: (usize, usize) = (256 << 10, 2 << 20);
 
-/// A buffer, its bytes of the range, and the version of the file after they were read.
-type Piece = (AlignedBuffer, Range<usize>, ETag);
+/// A buffer, its bytes of the range, and the metadata of the file after they were read.
+type Piece = (AlignedBuffer, Range<usize>, Metadata);
 
 #[derive(Debug)]
 pub(crate) struct FileBody {
@@ -108,8 +107,9 @@ impl FileBody {
         });
         let piece = reading.wait(self.directory.0.timeout).await;
         self.reading = None;
-        let (buffer, received, etag) =
+        let (buffer, received, about) =
             piece.map_err(|error| self.observed.fail(self.directory.read_error(&self.object, error)))?;
+        let etag = self.directory.etag_of(&about);
         if etag != self.object.etag {
             return Err(self.observed.fail(self.directory.changed(&self.object, etag.as_str())));
         }
@@ -153,5 +153,5 @@ fn read_piece(file: &File, at: u64, length: usize, mut buffer: AlignedBuffer) ->
         }
         count => count?,
     };
-    Ok((buffer, skipped..count.min(skipped + length), etag_of(&current_metadata(file)?)))
+    Ok((buffer, skipped..count.min(skipped + length), current_metadata(file)?))
 }

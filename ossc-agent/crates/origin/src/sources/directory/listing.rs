@@ -4,22 +4,28 @@
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, Read as _};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::thread_pool::ThreadPool;
+use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
+
 use super::{Directory, DirectoryAccess, PROVIDER};
 use crate::error::Error;
 use crate::list::choose::{Selection, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use ossc_base::{Algorithm, Digest, ETag, Object, SourceId};
+use ossc_sys::crc64::Crc64;
 use ossc_sys::small_file;
 
 /// Most files and folders, as for a bucket. With more, the path usually names a whole share by mistake.
 const MAX_ENTRIES: usize = 200_000;
+/// Folders that file systems add, such as NetApp's snapshots. NFS also renames open files that were removed to `.nfs` and a number.
+const OF_SERVERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
+/// Longest header that safetensors accepts.
+const MAX_HEADER_BYTES: u64 = 100_000_000;
 /// Longest file with the commit of a branch.
 const MAX_REFERENCE_BYTES: u64 = 4096;
 
@@ -57,33 +63,66 @@ impl Root {
     }
 }
 
-/// The version of a file. A program can keep the time of modification, but not that of the change (inode(7)). Devices and inode numbers
-/// differ among nodes.
-pub(super) fn etag_of(about: &Metadata) -> ETag {
-    let (modified, changed) = ((about.mtime(), about.mtime_nsec()), (about.ctime(), about.ctime_nsec()));
-    ETag::new(&format!("{}-{}.{:09}-{}.{:09}", about.len(), modified.0, modified.1, changed.0, changed.1))
-}
-
-/// The object of a regular file, without its name.
-pub(super) fn stat(path: &Path, access: &DirectoryAccess, key: String) -> io::Result<Object> {
-    describe(path, key, &access.metadata(path)?)
-}
-
-fn describe(path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
-    if !about.is_file() {
-        return Err(io::Error::other("it is a FIFO, a socket or a device; leave it out with --exclude"));
+impl Directory {
+    /// The version of a file. A program can keep the time of modification, but not that of the change (inode(7)). Devices and inode
+    /// numbers differ among nodes. Whole seconds, as in images and mounted buckets, do not tell two folders apart, so the path does.
+    pub(super) fn etag_of(&self, about: &Metadata) -> ETag {
+        let (modified, changed) = ((about.mtime(), about.mtime_nsec()), (about.ctime(), about.ctime_nsec()));
+        let mut place = Crc64::new(PROVIDER.polynomial);
+        place.update(self.0.bucket.as_bytes());
+        let place = if changed.1 == 0 { format!("-{:x}", place.value()) } else { String::new() };
+        ETag::new(&format!(
+            "{}-{}.{:09}-{}.{:09}{place}",
+            about.len(),
+            modified.0,
+            modified.1,
+            changed.0,
+            changed.1
+        ))
     }
-    // The name of a large blob in a hub's cache is its SHA-256. Users edit the small ones, which have git's hashes.
-    let blob =
-        fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
-    let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
-    Ok(Object {
-        size: about.len(),
-        etag: etag_of(about),
-        modified: about.modified()?,
-        digest,
-        ..empty_object(key)
-    })
+
+    /// The object of a regular file, without its name.
+    pub(super) fn describe(&self, path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
+        if !about.is_file() {
+            return Err(io::Error::other("it is a FIFO, a socket or a device; leave it out with --exclude"));
+        }
+        // The name of a large blob in a hub's cache is its SHA-256. Users edit the small ones, which have git's hashes.
+        let blob =
+            fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
+        let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
+        let is_checked = digest.is_none() && key.ends_with(".safetensors");
+        if is_checked && self.0.access.with(path, safetensors_bytes).is_ok_and(|bytes| bytes > about.len()) {
+            return Err(io::Error::other(
+                "it is shorter than its header says; start again when it is completely written",
+            ));
+        }
+        Ok(Object {
+            size: about.len(),
+            etag: self.etag_of(about),
+            modified: about.modified()?,
+            digest,
+            ..empty_object(key)
+        })
+    }
+}
+
+/// The size of a whole file, by its header (github.com/huggingface/safetensors, "Format").
+fn safetensors_bytes(path: &Path) -> io::Result<u64> {
+    #[derive(serde::Deserialize)]
+    struct Tensor {
+        data_offsets: Option<(u64, u64)>,
+    }
+    let (mut file, mut length) =
+        (fs::File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?, [0; 8]);
+    posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM)?;
+    file.read_exact(&mut length)?;
+    let length = Some(u64::from_le_bytes(length))
+        .filter(|length| *length <= MAX_HEADER_BYTES)
+        .ok_or(io::ErrorKind::InvalidData)?;
+    let tensors: HashMap<String, Tensor> =
+        serde_json::from_reader(io::BufReader::with_capacity(1 << 16, file.take(length)))?;
+    let data = tensors.values().filter_map(|tensor| Some(tensor.data_offsets?.1)).max();
+    Ok(data.unwrap_or(0).saturating_add(8 + length))
 }
 
 fn empty_object(key: String) -> Object {
@@ -100,53 +139,71 @@ pub(super) struct Walked {
     errors: HashMap<String, io::Error>,
 }
 
-pub(super) fn walk(root: &Root, access: &DirectoryAccess, pool: &ThreadPool) -> io::Result<Walked> {
-    let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
-    let about = access.metadata(&root.path)?;
-    if !about.is_dir() {
-        walked.add(root.key.clone(), describe(&root.path, root.key.clone(), &about));
-        return Ok(walked);
-    }
-    // Each folder with its key, and with the inodes on the way to it.
-    let (mut folders, mut count) =
-        (vec![(root.path.clone(), root.key.clone(), vec![(about.dev(), about.ino())])], 0);
-    while let Some((folder, above, inodes)) = folders.pop() {
-        let entries = match access.with(&folder, Path::read_dir) {
-            Err(error) if above != root.key => {
-                walked.add(format!("{above}/*"), Err(error));
-                continue;
-            }
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            pool.record_answer();
-            count += 1;
-            if count > MAX_ENTRIES {
-                return Err(io::Error::other(format!(
-                    "it has more than {MAX_ENTRIES} files; check that the path names one model"
-                )));
-            }
-            let (path, key) =
-                (folder.join(entry.file_name()), format!("{above}/{}", entry.file_name().to_string_lossy()));
-            let object = match access.metadata(&path) {
-                _ if entry.file_name().to_str().is_none() => {
-                    Err(io::Error::other("its name is not UTF-8; leave it out with --exclude"))
-                }
-                Ok(about) if inodes.contains(&(about.dev(), about.ino())) => {
-                    Err(io::Error::other("it is a link to a folder above it; leave it out with --exclude"))
-                }
-                Ok(about) if about.is_dir() => {
-                    folders.push((path, key, [&inodes[..], &[(about.dev(), about.ino())]].concat()));
+impl Directory {
+    pub(super) fn walk(&self, root: &Root) -> io::Result<Walked> {
+        let (access, pool) = (&self.0.access, &self.0.pool);
+        let is_written = |real: PathBuf| access.written.iter().any(|written| real.starts_with(written));
+        let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
+        let about = access.metadata(&root.path)?;
+        if !about.is_dir() {
+            walked.add(root.key.clone(), self.describe(&root.path, root.key.clone(), &about));
+            return Ok(walked);
+        }
+        // Each folder with its key, and with the inodes on the way to it.
+        let (mut folders, mut count) =
+            (vec![(root.path.clone(), root.key.clone(), vec![(about.dev(), about.ino())])], 0);
+        while let Some((folder, above, inodes)) = folders.pop() {
+            let entries = match access.with(&folder, Path::read_dir) {
+                Err(error) if above != root.key => {
+                    walked.add(format!("{above}/*"), Err(error));
                     continue;
                 }
-                about => about.and_then(|about| describe(&path, key.clone(), &about)),
+                entries => entries?,
             };
-            walked.add(key, object);
+            for entry in entries {
+                let entry = entry?;
+                pool.record_answer();
+                if entry
+                    .file_name()
+                    .to_str()
+                    .is_some_and(|name| OF_SERVERS.contains(&name) || name.starts_with(".nfs"))
+                {
+                    continue;
+                }
+                count += 1;
+                if count > MAX_ENTRIES {
+                    return Err(io::Error::other(format!(
+                        "it has more than {MAX_ENTRIES} files; check that the path names one model"
+                    )));
+                }
+                let (path, key) = (
+                    folder.join(entry.file_name()),
+                    format!("{above}/{}", entry.file_name().to_string_lossy()),
+                );
+                let object = match access.metadata(&path) {
+                    _ if entry.file_name().to_str().is_none() => {
+                        Err(io::Error::other("its name is not UTF-8; leave it out with --exclude"))
+                    }
+                    Ok(about) if inodes.contains(&(about.dev(), about.ino())) => Err(io::Error::other(
+                        "it is a link to a folder above it; leave it out with --exclude",
+                    )),
+                    Ok(_) if entry.file_type()?.is_symlink() && path.canonicalize().is_ok_and(is_written) => {
+                        Err(io::Error::other(
+                            "it is a link into the model directory; name another model directory",
+                        ))
+                    }
+                    Ok(about) if about.is_dir() => {
+                        folders.push((path, key, [&inodes[..], &[(about.dev(), about.ino())]].concat()));
+                        continue;
+                    }
+                    about => about.and_then(|about| self.describe(&path, key.clone(), &about)),
+                };
+                walked.add(key, object);
+            }
         }
+        walked.listed.sort_by(|a, b| a.object.key.cmp(&b.object.key));
+        Ok(walked)
     }
-    walked.listed.sort_by(|a, b| a.object.key.cmp(&b.object.key));
-    Ok(walked)
 }
 
 impl Walked {

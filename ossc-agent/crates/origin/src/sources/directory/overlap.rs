@@ -1,0 +1,47 @@
+//! Keeps the directories that a load writes apart from its source.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use super::thread_pool::ThreadPool;
+use crate::config::Config;
+
+/// How long the check of the settings waits for the share. One that hangs counts by its path as it is written.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Config {
+    /// Returns whether a load into the directory `written` leaves this source as it is. A listing then refuses links into it.
+    pub fn keep_apart(&mut self, written: &Path) -> bool {
+        let Some((source, written)) = self.path().zip(std::path::absolute(written).ok()) else { return true };
+        let is_apart = !written.starts_with(&source);
+        let check = move || {
+            let (source, written) = (resolve(&source), resolve(&written));
+            // A single file may lie further down.
+            let levels = if source.is_file() { 2 } else { usize::MAX };
+            (!is_within(&written, &source, usize::MAX) && !is_within(&source, &written, levels), written)
+        };
+        // The driver, which must not wait, has a folder of its own.
+        let pool = self.access.roots.is_none().then(|| ThreadPool::start(self.access.user).ok()).flatten();
+        let Some((is_apart, written)) = pool.and_then(|pool| pool.wait_for(TIMEOUT, check)) else {
+            return is_apart;
+        };
+        self.access.written.push(written);
+        is_apart
+    }
+}
+
+/// Whether `folder` is among so many `levels` of a path from its end. Bind mounts give a folder several paths.
+fn is_within(path: &Path, folder: &Path, levels: usize) -> bool {
+    let inode = |path: &Path| path.metadata().ok().map(|about| (about.dev(), about.ino()));
+    let wanted = inode(folder);
+    path.ancestors().take(levels).any(|above| above == folder || wanted.is_some() && inode(above) == wanted)
+}
+
+/// An absolute path without links, whose parts need not exist.
+fn resolve(path: &Path) -> PathBuf {
+    path.components().fold(PathBuf::new(), |above, part| match (part, above.parent()) {
+        (Component::ParentDir, Some(parent)) => parent.to_owned(),
+        _ => above.join(part).canonicalize().unwrap_or_else(|_| above.join(part)),
+    })
+}
