@@ -95,6 +95,6 @@ int main(int count, char **words) {
     stream_rate = atof(words[3]), total_rate = atof(words[4]);
     struct fuse_operations operations = {.getattr = share_getattr, .readdir = share_readdir, .open = share_open,
                                          .read = share_read, .release = share_release, .init = share_init};
-    char *options[] = {words[0], words[2], "-f", "-o", "ro,allow_other,max_threads=512"};
+    char *options[] = {words[0], words[2], "-f", "-o", "ro,allow_other,max_threads=512,max_idle_threads=512"};
     return fuse_main(5, options, &operations, NULL);
 }

@@ -171,7 +171,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         setup::slow_disk()?;
         (Some("docs/bench/warm.md"), warm::report(rounds, &machine, scratch.path()))
     } else if args.share {
-        setup::share()?;
+        setup::shares::bench()?;
         (
             Some("docs/bench/share.md"),
             share::report(args.rounds.unwrap_or(5) as usize, &machine, scratch.path()),

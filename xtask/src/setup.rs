@@ -6,6 +6,7 @@
 
 mod ebpf;
 mod hub_clients;
+pub(crate) mod shares;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -88,11 +89,6 @@ const SLOW_DISK_DEPENDENCIES: [Dependency; 3] = [
     needs("nbdkit", "nbdkit", "emulates a disk with a high latency"),
     needs("nbdfuse", "libnbd-bin", "provides that disk as a file"),
     needs("fusermount3", "fuse3", "mounts the directory of that file"),
-];
-
-const SHARE_DEPENDENCIES: [Dependency; 2] = [
-    needs("rclone", "rclone", "a copy to compare with"),
-    needs("fusermount3", "fuse3", "mounts the emulated share"),
 ];
 
 const STORE_DEPENDENCIES: [Dependency; 3] = [
@@ -314,21 +310,6 @@ fn conda(folder: &Path, packages: &[&str]) -> Result<PathBuf> {
 /// Installs the emulator of a slow disk, for `bench --warm`.
 pub(crate) fn slow_disk() -> Result<()> {
     programs(&SLOW_DISK_DEPENDENCIES)
-}
-
-/// Installs what `bench --share` needs.
-pub(crate) fn share() -> Result<()> {
-    programs(&SHARE_DEPENDENCIES)?;
-    if Path::new("/usr/include/fuse3").exists() { Ok(()) } else { install_packages(&["libfuse3-dev"]) }
-}
-
-/// Installs a server of NFS, for the tests `nfs::`.
-pub(crate) fn nfs() -> Result<()> {
-    if find("ganesha.nfsd").is_some() {
-        Ok(())
-    } else {
-        install_packages(&["nfs-ganesha", "nfs-ganesha-vfs"])
-    }
 }
 
 /// Installs cargo-deny and returns its path.

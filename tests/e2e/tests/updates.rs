@@ -94,36 +94,6 @@ impl Site {
         })
     }
 
-    fn with_share() -> anyhow::Result<Self> {
-        let site = Self::new(Dialect::Oss)?;
-        let share = site.node.disk().path().join("share/qwen");
-        fs::create_dir_all(&share)?;
-        Ok(Self { share: Some(share), ..site })
-    }
-
-    fn url(&self) -> String {
-        self.share.as_ref().map_or_else(|| self.node.origin().path(), |share| share.display().to_string())
-    }
-
-    /// The agent, with the source in its environment.
-    fn agent(&self) -> AgentCommand {
-        self.node.agent().envs(self.share.iter().map(|share| ("OSSC_FROM", share)))
-    }
-
-    /// As [`Self::upload`], also for a share, whose files are written in place.
-    fn publish(&mut self, files: &Files) -> anyhow::Result<()> {
-        if let Some(share) = &self.share {
-            for name in self.uploaded.keys().filter(|name| !files.contains_key(*name)) {
-                fs::remove_file(share.join(name))?;
-            }
-            for (name, text) in files.iter().filter(|(name, text)| self.uploaded.get(*name) != Some(text)) {
-                fs::write(share.join(name), text)?;
-            }
-        }
-        self.upload(files);
-        Ok(())
-    }
-
     /// A bucket with these files, which the user has downloaded.
     fn with_download(files: &Files) -> anyhow::Result<Self> {
         let mut site = Self::new(Dialect::Oss)?;

@@ -44,7 +44,7 @@ const NEED_A_REAL_PROCESSOR: [&str; 4] = [
 /// Runs the tests whose names contain one of `names` with this agent. Fails if a test fails, or if there is none.
 pub(super) fn run(kernels: &[KernelChoice], names: &[String], agent: &Path, boot: &str) -> Result<()> {
     if names.iter().any(|name| name.contains("nfs") || name.contains("updates")) {
-        setup::nfs()?;
+        setup::shares::nfs()?;
     }
     build::debug(&["ossc-agent"])?;
     let mut command = cmd::cargo(&["test", "--no-run", "--test=main"]);

@@ -11,7 +11,6 @@ use ossc_base::{Digest, TcpSample};
 pub struct Body<'a>(pub(super) Transport<'a>);
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(super) enum Transport<'a> {
     Http(HttpBody<'a>),
     File(FileBody),

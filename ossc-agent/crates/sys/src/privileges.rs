@@ -119,13 +119,31 @@ pub fn spawn<T: Send + 'static>(
 pub fn access_files_as(user: u32, group: u32) -> io::Result<()> {
     let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
     let of_user = || getgrouplist(&CString::new(User::from_uid(user).ok()??.name).ok()?, group).ok();
-    let groups: Vec<libc::gid_t> = of_user().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
+    let of_account = || of_user().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
+    let groups = groups_of_ancestor(user).unwrap_or_else(of_account);
     // SAFETY: the list has this many groups. The function of the C library would change all threads.
     Errno::result(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })?;
     // These report no error, but return the earlier id.
     let change = || (setfsgid(group), setfsuid(user));
     change();
     if change() == (group, user) { Ok(()) } else { Err(Errno::EPERM.into()) }
+}
+
+/// The further groups of the nearest process above this one that is the user's (proc_pid_status(5)). A static build cannot ask LDAP.
+fn groups_of_ancestor(user: Uid) -> Option<Vec<libc::gid_t>> {
+    let mut pid = std::os::unix::process::parent_id();
+    loop {
+        let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        let numbers = |name| -> Option<Vec<u32>> {
+            let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+            line.split_whitespace().map(|number| number.parse().ok()).collect()
+        };
+        if numbers("Uid:")?.first() == Some(&user.as_raw()) {
+            return numbers("Groups:");
+        }
+        pid = *numbers("PPid:")?.first()?;
+    }
 }
 
 /// Hides the memory of this process, and most of what /proc shows of it, from all users but root, and disables core

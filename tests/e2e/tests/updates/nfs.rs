@@ -1,4 +1,4 @@
-//! A test of a share on a real server of NFS: `cargo xtask vm 6.12 --test nfs`.
+//! Tests a share on a real NFS server. Run it with `cargo xtask vm 6.12 --test nfs`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -13,10 +13,42 @@ use e2e::scratch::{run, unmount};
 use e2e::{page_cache, user};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::Mode;
-use oss_server::Config;
+use oss_server::{Config, Dialect};
 use sha2::{Digest as _, Sha256};
 
 use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, with};
+
+impl Site {
+    pub(super) fn with_share() -> anyhow::Result<Self> {
+        let site = Self::new(Dialect::Oss)?;
+        let share = site.node.disk().path().join("share/qwen");
+        fs::create_dir_all(&share)?;
+        Ok(Self { share: Some(share), ..site })
+    }
+
+    pub(super) fn url(&self) -> String {
+        self.share.as_ref().map_or_else(|| self.node.origin().path(), |share| share.display().to_string())
+    }
+
+    /// The agent, with the source in its environment.
+    pub(super) fn agent(&self) -> AgentCommand {
+        self.node.agent().envs(self.share.iter().map(|share| ("OSSC_FROM", share)))
+    }
+
+    /// As [`Self::upload`], also for a share, whose files are written in place.
+    pub(super) fn publish(&mut self, files: &Files) -> anyhow::Result<()> {
+        if let Some(share) = &self.share {
+            for name in self.uploaded.keys().filter(|name| !files.contains_key(*name)) {
+                fs::remove_file(share.join(name))?;
+            }
+            for (name, text) in files.iter().filter(|(name, text)| self.uploaded.get(*name) != Some(text)) {
+                fs::write(share.join(name), text)?;
+            }
+        }
+        self.upload(files);
+        Ok(())
+    }
+}
 
 /// A share with a checkpoint. One shard has several blocks, and ends within a page.
 pub(super) fn share() -> anyhow::Result<(Site, PathBuf, Files)> {
@@ -240,6 +272,12 @@ fn the_agent_of_sudo_reads_as_its_caller() -> anyhow::Result<()> {
         "{}",
         ended.log_text()
     );
+    // No file in /etc names this group of the caller.
+    std::os::unix::fs::chown(share.join(CONFIG), None, Some(4711))?;
+    let sudo = r#"setpriv --ruid=0 --clear-groups "$@"; exit $?"#;
+    let caller = ["setpriv", &format!("--ruid={}", user::ID), "--groups=4711", "bash", "-pc", sudo, "-"]
+        .map(str::to_owned);
+    start.clone().wrapped_by(caller).run()?.expect_status(exit::OK)?;
     run(Command::new("chown").args(["-R", &user::ID.to_string()]).arg(&share))?;
     fs::set_permissions(&share, Permissions::from_mode(0o700))?;
     start.run()?.expect_status(exit::OK)?;

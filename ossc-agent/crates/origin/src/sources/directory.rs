@@ -1,4 +1,4 @@
-//! A directory of this machine as a kind of source, usually on a shared file system.
+//! A directory as a kind of source, usually on a shared file system.
 //!
 //! The path is split as a URL is: its parent is the bucket, and its last part the prefix. So keys are the same on all nodes, wherever
 //! they mount the share. Files are only opened for reading, and only by `thread_pool`.

@@ -1,4 +1,4 @@
-//! The rights with which a directory is read: a user, and for pods the allowed roots.
+//! The user who reads a directory, and for pods the allowed roots.
 
 use std::fs::{self, File};
 use std::io;

@@ -139,7 +139,7 @@ impl Drop for FileBody {
 }
 
 fn read_piece(file: &File, at: u64, length: usize, mut buffer: AlignedBuffer) -> io::Result<Piece> {
-    let skipped = (at % ALIGNMENT as u64) as usize;
+    let skipped = usize::try_from(at % ALIGNMENT as u64).map_err(io::Error::other)?;
     let (start, whole) = (at - skipped as u64, (skipped + length).next_multiple_of(ALIGNMENT));
     if buffer.len() < whole {
         buffer = AlignedBuffer::new(whole);
