@@ -175,7 +175,13 @@ async fn a_prefix_without_objects_is_an_error() {
     for kind in KINDS {
         let (_source, config) = start_any(kind);
         let listed = Client::new(Config { prefix: "other".to_owned(), ..config }).unwrap().list().await;
-        assert!(matches!(listed, Err(Error::NoObject { .. } | Error::File { .. })), "{kind:?}: {listed:?}");
+        let is_right = match &listed {
+            Err(Error::File { source, .. }) => {
+                **kind == DIRECTORY && source.kind() == std::io::ErrorKind::NotFound
+            }
+            listed => **kind != DIRECTORY && matches!(listed, Err(Error::NoObject { .. })),
+        };
+        assert!(is_right, "{kind:?}: {listed:?}");
     }
 }
 
