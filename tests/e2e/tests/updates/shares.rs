@@ -224,9 +224,11 @@ fn a_shard_that_is_still_written_replaces_no_copy() -> anyhow::Result<()> {
     let header =
         r#"{"__metadata__": {"format": "pt"}, "w": {"dtype": "U8", "shape": [4], "data_offsets": [0, 4]}}"#;
     let whole = [&(header.len() as u64).to_le_bytes(), header.as_bytes(), b"1234"].concat();
-    fs::write(share.join(shard(2, 2)), &whole[..whole.len() - 1])?;
-    expect_error(&site.download(), exit::REFUSED, &[&shard(2, 2), "shorter than its header"])?;
-    site.expect(&files)?;
+    for length in [0, 20, whole.len() - 1] {
+        fs::write(share.join(shard(2, 2)), &whole[..length])?;
+        expect_error(&site.download(), exit::REFUSED, &[&shard(2, 2), "shorter than its header"])?;
+        site.expect(&files)?;
+    }
     fs::write(share.join(shard(2, 2)), &whole)?;
     site.download().run()?.expect_status(exit::OK)?;
     ensure!(
@@ -240,7 +242,7 @@ fn a_shard_that_is_still_written_replaces_no_copy() -> anyhow::Result<()> {
 fn two_folders_with_equal_whole_seconds_are_two_versions() -> anyhow::Result<()> {
     let site = Site::with_share()?;
     let (images, mounted) = (site.node.disk().path().join("share"), site.node.disk().path().join("mounted"));
-    for version in ["one", "two"] {
+    for version in ["version-1", "version-2"] {
         fs::create_dir_all(images.join(version).join("m"))?;
         let file = images.join(version).join("m").join(SINGLE);
         fs::write(&file, version)?;
@@ -254,7 +256,7 @@ fn two_folders_with_equal_whole_seconds_are_two_versions() -> anyhow::Result<()>
             .expect_status(exit::OK)?;
         site.expect(&with(&Files::new(), SINGLE, version))
     };
-    load("one").and_then(|()| load("two")).and(unmount(&mounted))
+    load("version-1").and_then(|()| load("version-2")).and(unmount(&mounted))
 }
 
 #[test]

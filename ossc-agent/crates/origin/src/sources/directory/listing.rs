@@ -91,7 +91,11 @@ impl Directory {
             fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
         let is_checked = digest.is_none() && key.ends_with(".safetensors");
-        if is_checked && self.0.access.with(path, safetensors_bytes).is_ok_and(|bytes| bytes > about.len()) {
+        let is_short = || match self.0.access.with(path, safetensors_bytes) {
+            Ok(bytes) => bytes > about.len(),
+            Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
+        };
+        if is_checked && is_short() {
             return Err(io::Error::other(
                 "it is shorter than its header says; start again when it is completely written",
             ));
