@@ -1,102 +1,323 @@
 //! The bytes of a range of an object, lent to the consumer piece by piece.
+//!
+//! They come from a connection or a file into `piece_buffer`. A [`Sink`] receives those of plain HTTP without a buffer.
+//!
+//! A body that ends early, stalls or stays below the minimum rate is an error. After an error, and when a body is
+//! dropped before its end, the connection is closed, because the next response could not be told from the rest of the
+//! body.
 
+use std::fmt;
+use std::io;
+use std::time::{Duration, Instant};
+
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
+
+use super::chunked::ChunkedDecoder;
+use super::dial::Stream;
 use super::error::Error;
-use super::http_body::HttpBody;
+use super::piece_buffer::PieceBuffer;
+use super::request_observer::ObservedRequest;
+use super::response::ResponseHead;
 use super::sink::Sink;
-use super::sources::directory::FileBody;
+use super::sources::directory::FileReader;
 use ossc_base::{Digest, TcpSample};
 
+/// Longest wait for the end of the chunks.
+const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
+/// Minimum rate, bytes a second, over one and a half request timeouts of waiting. Below it, another connection does
+/// better. Far below the 100 KiB/s that is the least OSS lets a user throttle a request to (`x-oss-traffic-limit`),
+/// even if 50 share that.
+const MIN_BYTES_PER_SECOND: u64 = 2 << 10;
+
+/// A response whose head has been received, and whose body is still to come.
+pub(super) struct Response {
+    pub(super) stream: Stream,
+    pub(super) head: ResponseHead,
+    pub(super) observed: ObservedRequest,
+}
+
 /// A range while it is received. An error is final. If a future is dropped, no byte is lost: the next call continues.
-#[derive(Debug)]
-pub struct Body<'a>(pub(super) Transport<'a>);
-
-#[derive(Debug)]
-pub(super) enum Transport<'a> {
-    Http(HttpBody<'a>),
-    File(FileBody),
+#[derive(Default)]
+pub struct Body<'a> {
+    /// Gets the connection back after the whole body was received. None if it cannot serve another request.
+    idle: Option<&'a mut Option<Stream>>,
+    /// Longest silence of the server.
+    request_timeout: Duration,
+    target: String,
+    /// None after the whole body was received and the connection returned, or after an error.
+    stream: Option<Stream>,
+    /// In place of a connection.
+    file: Option<FileReader>,
+    /// Present if the body arrives in chunks, until the last one has ended.
+    chunks: Option<ChunkedDecoder>,
+    digest: Option<Digest>,
+    has_checksums: bool,
+    pieces: PieceBuffer,
+    /// Bytes that were not received yet.
+    remaining: u64,
+    min_rate: MinRateCheck,
+    /// Start of the wait for the next bytes, which goes on if its future is dropped.
+    waiting_since: Option<Instant>,
+    /// None after the request has ended.
+    observed: Option<ObservedRequest>,
 }
 
-/// Evaluates the same call for either transport.
-macro_rules! of_either {
-    ($transport:expr, $body:ident => $call:expr) => {
-        match $transport {
-            Transport::Http($body) => $call,
-            Transport::File($body) => $call,
+/// Measures the rate of the body. Only time spent waiting for the network counts, not the consumer's.
+#[derive(Debug, Default)]
+struct MinRateCheck {
+    bytes: u64,
+    waited: Duration,
+    /// Waiting time over which the rate is measured.
+    window: Duration,
+}
+
+impl<'a> Body<'a> {
+    /// The body of `response`, of `length` bytes. `idle` gets the connection back after the last of them.
+    pub(super) fn new(
+        idle: &'a mut Option<Stream>,
+        target: String,
+        response: Response,
+        length: u64,
+        request_timeout: Duration,
+        (digest, has_checksums): (Option<Digest>, bool),
+    ) -> Self {
+        let Response { stream, head, observed } = response;
+        Self {
+            idle: head.keep_alive.then_some(idle),
+            request_timeout,
+            target,
+            stream: Some(stream),
+            chunks: head.is_chunked().then(ChunkedDecoder::default),
+            digest,
+            has_checksums,
+            remaining: length,
+            min_rate: MinRateCheck::new(request_timeout * 3 / 2),
+            observed: Some(observed),
+            ..Self::default()
         }
-    };
-}
+    }
 
-impl Body<'_> {
+    /// The next `length` bytes of a file.
+    pub(super) fn of_file(file: FileReader, length: u64, observed: ObservedRequest) -> Self {
+        let (file, observed) = (Some(file), Some(observed));
+        Self { file, observed, remaining: length, has_checksums: true, ..Self::default() }
+    }
+
     /// Whether another request would tell nothing more about the digest of the object.
     #[must_use]
     pub fn has_checksums(&self) -> bool {
-        !matches!(&self.0, Transport::Http(body) if !body.has_checksums())
+        self.has_checksums
     }
 
     /// Digest of the whole object, if the response had it.
     #[must_use]
     pub fn object_digest(&self) -> Option<&Digest> {
-        let Transport::Http(body) = &self.0 else { return None };
-        body.object_digest()
+        self.digest.as_ref()
     }
 
-    /// The next bytes, lent from a buffer: at least one and at most `max`. None at the end of the range.
+    /// The next bytes, lent from a buffer: `max`, or as many as the buffer (2 MiB) or the range still has. None at the end of the range.
     pub async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, Error> {
-        of_either!(&mut self.0, body => body.next(max).await)
+        self.fill(max).await?;
+        self.finish_if_received();
+        Ok(self.pieces.lend(max))
     }
 
     /// Waits for the bytes that `next` returns for the same `max`; `next` then returns at once.
     pub async fn fill(&mut self, max: usize) -> Result<(), Error> {
-        match &mut self.0 {
-            Transport::Http(body) => body.fill(max).await,
-            Transport::File(body) => body.fill().await,
+        loop {
+            let wanted = self.pieces.missing(max, self.remaining);
+            if wanted == 0 || self.file.is_some() && !self.received().is_empty() {
+                break;
+            }
+            if let Err(error) = self.receive(wanted).await {
+                return Err(self.fail(error));
+            }
         }
+        if self.remaining == 0
+            && let (Some(chunks), Some(stream)) = (self.chunks.take(), &mut self.stream)
+        {
+            // Without the end of the chunks, the next response could not be found.
+            let idle = self.idle.take();
+            let finished = timeout(CHUNKS_TIMEOUT, chunks.finish(stream)).await;
+            self.idle = idle.filter(|_| matches!(finished, Ok(Ok(()))));
+        }
+        Ok(())
     }
 
     /// Waits for the first of these bytes, and receives those at hand. A consumer that takes them at once holds no buffer while it waits.
     pub async fn fill_some(&mut self, max: usize) -> Result<(), Error> {
-        match &mut self.0 {
-            Transport::Http(body) => body.fill_some(max).await,
-            Transport::File(body) => body.fill().await,
+        let wanted = self.pieces.missing(max, self.remaining);
+        if wanted == 0 || !self.pieces.received().is_empty() {
+            return Ok(());
         }
+        self.receive(wanted).await.map_err(|error| self.fail(error))
     }
 
     /// Announces that no call will ask for more bytes at once, so that a small buffer may do.
     pub fn limit_pieces(&mut self, bytes: usize) {
-        of_either!(&mut self.0, body => body.limit_pieces(bytes));
+        self.pieces.limit_pieces(bytes);
     }
 
     /// Whether [`Self::receive_into`] is possible.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        matches!(&self.0, Transport::Http(body) if body.is_plain())
+        self.chunks.is_none() && self.stream.as_ref().is_some_and(Stream::is_plain)
     }
 
     /// Has `sink` take the next bytes: at least one and at most `max`, as many as arrive soon. 0 at the end of the range. Only for
     /// a body that [`Self::is_plain`], and not while [`Self::received`] returns bytes.
     pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, Error> {
-        match &mut self.0 {
-            Transport::Http(body) => body.receive_into(sink, max).await,
-            Transport::File(_) => Err(Error::protocol("a file", "it has no socket")),
-        }
+        let count = match self.try_receive_into(sink, max).await {
+            Ok(count) => count,
+            Err(error) => return Err(self.fail(error)),
+        };
+        self.finish_if_received();
+        Ok(count)
     }
 
     /// Number of bytes that have arrived and were not lent yet.
     #[must_use]
     pub fn buffered(&self) -> usize {
-        let Transport::Http(body) = &self.0 else { return self.received().len() };
-        body.buffered()
+        let unread = self.stream.as_ref().map_or(0, Stream::unread_bytes);
+        self.pieces.received().len() + unread
     }
 
     /// Bytes that [`Self::fill`] has received and [`Self::next`] has not lent yet.
     #[must_use]
     pub fn received(&self) -> &[u8] {
-        of_either!(&self.0, body => body.received())
+        self.pieces.received()
     }
 
     /// What TCP has received since the last sample of the connection. `None` after the end of the body.
     pub fn tcp_sample(&mut self) -> Option<TcpSample> {
-        let Transport::Http(body) = &mut self.0 else { return None };
-        body.tcp_sample()
+        self.stream.as_mut()?.sample()
+    }
+
+    /// Receives at most `wanted` bytes into the buffer. A file fills the whole buffer.
+    async fn receive(&mut self, wanted: usize) -> Result<(), Error> {
+        if let Some(file) = &mut self.file {
+            let count = file.read(&mut self.pieces, self.remaining).await?;
+            return self.record(Ok(Ok(count))).map(|_| ());
+        }
+        self.wait_readable(wanted).await?;
+        let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
+        let received = match &mut self.chunks {
+            Some(chunks) => {
+                timeout(self.request_timeout, self.pieces.receive_chunked(stream, chunks, wanted)).await
+            }
+            None => timeout(self.request_timeout, self.pieces.receive(stream, wanted)).await,
+        };
+        self.record(received).map(|_| ())
+    }
+
+    async fn try_receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, Error> {
+        let max = max.min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        if max == 0 {
+            return Ok(0);
+        }
+        self.wait_readable(max).await?;
+        let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
+        let received = timeout(self.request_timeout, stream.receive_into(sink, max)).await;
+        self.record(received)
+    }
+
+    async fn wait_readable(&mut self, bytes: usize) -> Result<(), Error> {
+        self.waiting_since.get_or_insert_with(Instant::now);
+        let Some(stream) = &mut self.stream else { return Err(self.short_body()) };
+        let waited = stream.wait_readable(bytes).await;
+        waited.map_err(|error| Error::transport(&self.target, "receiving the body", error))
+    }
+
+    /// Records received bytes, and returns their number.
+    fn record(&mut self, received: Result<io::Result<usize>, Elapsed>) -> Result<usize, Error> {
+        let waited = self.waiting_since.take().map_or(Duration::ZERO, |since| since.elapsed());
+        let count = match received {
+            Ok(Ok(0)) => return Err(self.short_body()),
+            Ok(Ok(count)) => count,
+            Ok(Err(error)) => return Err(Error::transport(&self.target, "receiving the body", error)),
+            Err(_) => return Err(self.stalled(0, self.request_timeout)),
+        };
+        self.remaining = self.remaining.saturating_sub(count as u64);
+        if let Some(observed) = &mut self.observed {
+            observed.on_bytes(count as u64);
+        }
+        match self.min_rate.record(count as u64, waited) {
+            Some(bytes) => Err(self.stalled(bytes, self.min_rate.window)),
+            None => Ok(count),
+        }
+    }
+
+    /// Ends the request after an error: neither the connection nor the bytes in the buffer are used.
+    fn fail(&mut self, error: Error) -> Error {
+        (self.stream, self.file) = (None, None);
+        self.pieces = PieceBuffer::default();
+        match self.observed.take() {
+            Some(mut observed) => observed.fail(error),
+            None => error,
+        }
+    }
+
+    /// Ends the request, and returns the connection, after the last byte.
+    fn finish_if_received(&mut self) {
+        if self.remaining > 0 {
+            return;
+        }
+        if let Some(mut observed) = self.observed.take() {
+            observed.finish();
+        }
+        if let Some((stream, idle)) = self.stream.take().zip(self.idle.take()) {
+            *idle = Some(stream);
+        }
+    }
+
+    fn short_body(&self) -> Error {
+        Error::ShortBody { target: self.target.clone(), missing: self.remaining }
+    }
+
+    fn stalled(&self, bytes: u64, window: Duration) -> Error {
+        Error::Stalled { target: self.target.clone(), bytes, seconds: window.as_secs() }
+    }
+}
+
+impl fmt::Debug for Body<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Body")
+            .field("target", &self.target)
+            .field("missing", &self.remaining)
+            .finish_non_exhaustive()
+    }
+}
+
+impl MinRateCheck {
+    fn new(window: Duration) -> Self {
+        Self { bytes: 0, waited: Duration::ZERO, window }
+    }
+
+    /// Adds bytes that took `waited`. If a window ends below the minimum rate, returns the bytes of the window.
+    fn record(&mut self, bytes: u64, waited: Duration) -> Option<u64> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.waited = self.waited.saturating_add(waited);
+        if self.waited < self.window {
+            return None;
+        }
+        let bytes = std::mem::take(&mut self.bytes);
+        self.waited = Duration::ZERO;
+        (bytes < MIN_BYTES_PER_SECOND.saturating_mul(self.window.as_secs())).then_some(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn min_rate_check_reports_a_stall_but_not_a_slow_link() {
+        let run = |bytes: u64| {
+            let mut min_rate = MinRateCheck::new(Duration::from_secs(30));
+            (0..60).find_map(|_| min_rate.record(bytes, Duration::from_secs(1)))
+        };
+        assert_eq!(run(1), Some(30));
+        assert_eq!(run(3 << 10), None);
     }
 }

@@ -14,6 +14,7 @@ use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
 use super::request_observer::{Observers, RequestObserver};
 use super::retry::RetryState;
+use super::source::Source;
 use ossc_base::{ByteRange, Nic, Object, SourceId};
 use ossc_telemetry::metrics;
 
@@ -108,12 +109,8 @@ impl Client {
     /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its parent.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
-        self.sources
-            .iter()
-            .map(|located| {
-                located.session().map_or_else(|| located.source.url(""), |it| it.endpoint.server.origin())
-            })
-            .collect()
+        let server = |source: &Source| Some(source.http()?.session().endpoint.server.origin());
+        self.sources.iter().map(|it| server(&it.source).unwrap_or_else(|| it.source.url(""))).collect()
     }
 
     /// The commit that a load from Hugging Face is pinned to; None for other stores. Sends no request after a listing.
@@ -129,11 +126,7 @@ impl Client {
     /// The commit that changed each file last, by its path. Empty unless ModelScope was listed.
     #[must_use]
     pub fn last_commits(&self) -> std::collections::BTreeMap<String, String> {
-        self.sources
-            .iter()
-            .filter_map(|located| located.source.http())
-            .flat_map(|source| source.last_commits())
-            .collect()
+        self.sources.iter().filter_map(|it| it.source.http()).flat_map(|it| it.last_commits()).collect()
     }
 
     /// All objects of the model under the prefix, or the one object that the prefix names. An empty result is an error.
@@ -212,9 +205,8 @@ fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
     for _ in 0..connections {
         let (to, located) = (session.endpoint.authority().clone(), Arc::clone(located));
         tokio::spawn(async move {
-            if let Some(session) = located.session() {
-                session.dialer.connect_ahead(&to).await;
-            }
+            located.session()?.dialer.connect_ahead(&to).await;
+            Some(())
         });
     }
 }

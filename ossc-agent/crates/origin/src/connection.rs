@@ -18,12 +18,11 @@ use zeroize::Zeroizing;
 
 use self::signed_head::{Form, SignedHead};
 use super::authority::Authority;
-use super::body::{Body, Transport};
+use super::body::{Body, Response};
 use super::chunked::ChunkedDecoder;
 use super::credentials::keys::Credentials;
 use super::dial::{PendingDials, Stream};
 use super::error::Error;
-use super::http_body::{HttpBody, Response};
 use super::http_source::HttpSource;
 use super::located::{Sources, source_of};
 use super::request_observer::{Operation, RequestInfo};
@@ -143,9 +142,7 @@ impl Connection {
         let (source, session) = match &located.source {
             Source::Http(source) => (&**source, source.session()),
             Source::Directory(directory) => {
-                return Ok(Body(Transport::File(
-                    directory.get(object, range, self.request_info(object, range)).await?,
-                )));
+                return directory.get(object, range, self.request_info(object, range)).await;
             }
         };
         located.locate_once().await;
@@ -184,9 +181,7 @@ impl Connection {
             source.on_refused_headers();
         }
         let digest = source.digest_in(&|name| response.head.header(name), is_whole);
-        let body =
-            HttpBody::new(&mut self.idle, target, response, range.len(), session.request_timeout, digest);
-        Ok(Body(Transport::Http(body)))
+        Ok(Body::new(&mut self.idle, target, response, range.len(), session.request_timeout, digest))
     }
 
     fn request_info<'a>(&self, object: &'a Object, range: ByteRange) -> RequestInfo<'a> {

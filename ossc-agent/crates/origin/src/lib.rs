@@ -30,7 +30,6 @@ mod future;
 pub mod fuzzing;
 mod headers;
 mod http;
-mod http_body;
 mod http_source;
 mod list;
 mod located;

@@ -32,7 +32,7 @@ impl PieceBuffer {
         self.is_small = bytes <= SMALL_BYTES;
     }
 
-    fn capacity(&self) -> usize {
+    pub(super) fn capacity(&self) -> usize {
         let next = if self.is_small { SMALL_BYTES } else { LARGE_BYTES };
         self.buffer.as_ref().map_or(next, |buffer| buffer.len())
     }
@@ -87,6 +87,11 @@ impl PieceBuffer {
         let count = chunks.receive(stream, self.room(wanted)).await?;
         self.end += count;
         Ok(count)
+    }
+
+    /// Takes a buffer that was filled elsewhere, in place of one whose bytes were all lent.
+    pub(super) fn replace(&mut self, buffer: PooledBuffer, received: std::ops::Range<usize>) {
+        (self.buffer, self.start, self.end) = (Some(buffer), received.start, received.end);
     }
 
     fn room(&mut self, wanted: usize) -> &mut [u8] {

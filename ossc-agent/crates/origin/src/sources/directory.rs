@@ -4,7 +4,7 @@
 //! they mount the share. Files are only opened for reading, and only by `thread_pool`.
 
 mod access;
-mod file_body;
+mod file_reader;
 mod listing;
 mod overlap;
 mod thread_pool;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 
 pub use self::access::DirectoryAccess;
-pub(crate) use self::file_body::FileBody;
+pub(crate) use self::file_reader::FileReader;
 use self::listing::Root;
 use self::thread_pool::ThreadPool;
 use crate::config::{Config, Kind};
@@ -127,12 +127,8 @@ struct Shared {
 impl Directory {
     fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Self, Error> {
         let Config { bucket, prefix, access, request_timeout: timeout, .. } = config.clone();
-        let failed = |source| Error::File {
-            target: config.url(),
-            step: "change to the user who called sudo to read",
-            source,
-            advice: String::new(),
-        };
+        let (target, step) = (config.url(), "change to the user who called sudo to read");
+        let failed = |source| Error::File { target, step, source, advice: String::new() };
         let pool = ThreadPool::start(access.user).map_err(failed)?;
         Ok(Self(Arc::new(Shared { bucket, prefix, root: Mutex::default(), pool, access, timeout, observer })))
     }
@@ -183,12 +179,8 @@ impl Directory {
 
     fn changed(&self, object: &Object, found: &str) -> Error {
         let advice = "; the ETag of a file is its size, its time of modification and its time of change";
-        Error::Changed {
-            target: self.url(&object.key),
-            expected: object.etag.to_string(),
-            found: found.to_owned(),
-            advice,
-        }
+        let (target, expected) = (self.url(&object.key), object.etag.to_string());
+        Error::Changed { target, expected, found: found.to_owned(), advice }
     }
 
     /// A share that hangs or has lost its server is an outage. A soft mount of NFS gives `EIO` or `ETIMEDOUT` then (nfs(5)), and a
@@ -201,13 +193,14 @@ impl Directory {
         {
             return Error::Transport { target, step, source };
         }
-        let advice = match (source.kind(), self.0.access.user) {
-(io::ErrorKind::PermissionDenied, _) if self.0.access.roots.is_some() => " as user 65534, who reads for all pods".to_owned(),
-            (io::ErrorKind::PermissionDenied, Some((user, _))) => format!(" as user {user}, who has called sudo"),
-            (io::ErrorKind::PermissionDenied, None) if nix::unistd::geteuid().is_root() => {
+        let advice = match self.0.access.user {
+            _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
+            _ if self.0.access.roots.is_some() => " as user 65534, who reads for all pods".to_owned(),
+            Some((user, _)) => format!(" as user {user}, who has called sudo"),
+            None if nix::unistd::geteuid().is_root() => {
                 " as root, whom NFS refuses with root_squash (start ossc-agent as a user, with or without sudo)".to_owned()
             }
-            _ => String::new(),
+            None => String::new(),
         };
         Error::File { target, step, source, advice }
     }

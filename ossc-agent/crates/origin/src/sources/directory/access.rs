@@ -49,6 +49,11 @@ impl DirectoryAccess {
         self.with(path, |path| current_metadata(&open_path(path)?))
     }
 
+    /// Opens a file for reading, and does not wait for the writer of a FIFO that has replaced it.
+    pub(super) fn open(&self, path: &Path) -> io::Result<File> {
+        self.with(path, |path| File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path))
+    }
+
     /// Calls `action` with a path of the same file that no link can redirect any more, if the file is below a root.
     pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         let Some(roots) = &self.roots else { return action(path) };

@@ -5,11 +5,11 @@
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use super::{Directory, DirectoryAccess, PROVIDER};
 use crate::error::Error;
@@ -71,34 +71,26 @@ impl Directory {
         let mut place = Crc64::new(PROVIDER.polynomial);
         place.update(self.0.bucket.as_bytes());
         let place = if changed.1 == 0 { format!("-{:x}", place.value()) } else { String::new() };
-        ETag::new(&format!(
-            "{}-{}.{:09}-{}.{:09}{place}",
-            about.len(),
-            modified.0,
-            modified.1,
-            changed.0,
-            changed.1
-        ))
+        let [modified, changed] = [modified, changed].map(|(seconds, nanos)| format!("{seconds}.{nanos:09}"));
+        ETag::new(&format!("{}-{modified}-{changed}{place}", about.len()))
     }
 
     /// The object of a regular file, without its name.
     pub(super) fn describe(&self, path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
         if !about.is_file() {
-            return Err(io::Error::other("it is a FIFO, a socket or a device; leave it out with --exclude"));
+            return refuse("it is a FIFO, a socket or a device; leave it out with --exclude");
         }
         // The name of a large blob in a hub's cache is its SHA-256. Users edit the small ones, which have git's hashes.
         let blob =
             fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
         let is_checked = digest.is_none() && key.ends_with(".safetensors");
-        let is_short = || match self.0.access.with(path, safetensors_bytes) {
+        let is_short = || match self.0.access.open(path).and_then(safetensors_bytes) {
             Ok(bytes) => bytes > about.len(),
             Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
         };
         if is_checked && is_short() {
-            return Err(io::Error::other(
-                "it is shorter than its header says; start again when it is completely written",
-            ));
+            return refuse("it is shorter than its header says; start again when it is completely written");
         }
         Ok(Object {
             size: about.len(),
@@ -111,13 +103,12 @@ impl Directory {
 }
 
 /// The size of a whole file, by its header (github.com/huggingface/safetensors, "Format").
-fn safetensors_bytes(path: &Path) -> io::Result<u64> {
+fn safetensors_bytes(mut file: fs::File) -> io::Result<u64> {
     #[derive(serde::Deserialize)]
     struct Tensor {
         data_offsets: Option<(u64, u64)>,
     }
-    let (mut file, mut length) =
-        (fs::File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?, [0; 8]);
+    let mut length = [0; 8];
     posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM)?;
     file.read_exact(&mut length)?;
     let length = Some(u64::from_le_bytes(length))
@@ -127,6 +118,10 @@ fn safetensors_bytes(path: &Path) -> io::Result<u64> {
         serde_json::from_reader(io::BufReader::with_capacity(1 << 16, file.take(length)))?;
     let data = tensors.values().filter_map(|tensor| Some(tensor.data_offsets?.1)).max();
     Ok(data.unwrap_or(0).saturating_add(8 + length))
+}
+
+fn refuse<T>(reason: &str) -> io::Result<T> {
+    Err(io::Error::other(reason))
 }
 
 fn empty_object(key: String) -> Object {
@@ -167,34 +162,26 @@ impl Directory {
             for entry in entries {
                 let entry = entry?;
                 pool.record_answer();
-                if entry
-                    .file_name()
-                    .to_str()
-                    .is_some_and(|name| OF_SERVERS.contains(&name) || name.starts_with(".nfs"))
-                {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                if OF_SERVERS.contains(&name.as_str()) || name.starts_with(".nfs") {
                     continue;
                 }
                 count += 1;
                 if count > MAX_ENTRIES {
-                    return Err(io::Error::other(format!(
+                    return refuse(&format!(
                         "it has more than {MAX_ENTRIES} files; check that the path names one model"
-                    )));
+                    ));
                 }
-                let (path, key) = (
-                    folder.join(entry.file_name()),
-                    format!("{above}/{}", entry.file_name().to_string_lossy()),
-                );
+                let (path, key) = (folder.join(entry.file_name()), format!("{above}/{name}"));
                 let object = match access.metadata(&path) {
                     _ if entry.file_name().to_str().is_none() => {
-                        Err(io::Error::other("its name is not UTF-8; leave it out with --exclude"))
+                        refuse("its name is not UTF-8; leave it out with --exclude")
                     }
-                    Ok(about) if inodes.contains(&(about.dev(), about.ino())) => Err(io::Error::other(
-                        "it is a link to a folder above it; leave it out with --exclude",
-                    )),
+                    Ok(about) if inodes.contains(&(about.dev(), about.ino())) => {
+                        refuse("it is a link to a folder above it; leave it out with --exclude")
+                    }
                     Ok(_) if entry.file_type()?.is_symlink() && path.canonicalize().is_ok_and(is_written) => {
-                        Err(io::Error::other(
-                            "it is a link into the model directory; name another model directory",
-                        ))
+                        refuse("it is a link into the model directory; name another model directory")
                     }
                     Ok(about) if about.is_dir() => {
                         folders.push((path, key, [&inodes[..], &[(about.dev(), about.ino())]].concat()));

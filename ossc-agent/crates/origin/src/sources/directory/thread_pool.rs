@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::{runtime::Builder, sync::oneshot};
 
-use super::MAX_PARALLEL_READS;
 use ossc_sys::privileges::{self, Capability};
+
+const THREADS: usize = 2 * super::MAX_PARALLEL_READS as usize;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -37,16 +38,9 @@ impl ThreadPool {
             let start = || {
                 reader.map_or(Ok(()), |(user, group)| privileges::access_files_as(user, group))?;
                 let of_root = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
-                privileges::retain_capabilities(if reader.is_some_and(|(user, _)| user != 0) {
-                    &[]
-                } else {
-                    &of_root
-                });
-                let mut builder = tokio::runtime::Builder::new_current_thread();
-                builder
-                    .max_blocking_threads(2 * MAX_PARALLEL_READS as usize)
-                    .thread_name("ossc-share")
-                    .build()
+                let is_root = reader.is_none_or(|(user, _)| user == 0);
+                privileges::retain_capabilities(if is_root { &of_root } else { &[] });
+                Builder::new_current_thread().max_blocking_threads(THREADS).thread_name("ossc-share").build()
             };
             let runtime = match start() {
                 Ok(runtime) => runtime,
@@ -103,9 +97,9 @@ impl<T> JobHandle<T> {
                 Ok(result) => return result.map_err(io::Error::other)?,
                 Err(_) if self.answers.load(Ordering::Relaxed) != answers => {}
                 Err(_) => {
+                    let secs = timeout.as_secs();
                     let text = format!(
-                        "the file system has not answered for {} s; check its server and its mount",
-                        timeout.as_secs()
+                        "the file system has not answered for {secs} s; check its server and its mount"
                     );
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }

@@ -1,0 +1,107 @@
+//! Reads a file in pieces, each of the listed version.
+//!
+//! Reads bypass the page cache, so that the model is in memory once. A write changes the times of a file before its bytes, so a piece is
+//! right if the server still has the listed times after the read.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+
+use super::Directory;
+use super::thread_pool::JobHandle;
+use crate::body::Body;
+use crate::buffer_pool::PooledBuffer;
+use crate::error::Error;
+use crate::piece_buffer::PieceBuffer;
+use crate::request_observer::RequestInfo;
+use ossc_base::{ByteRange, Object};
+use ossc_sys::file::{ALIGNMENT, current_metadata};
+
+/// A buffer, its bytes of the range, and the metadata of the file after they were read.
+type Piece = (PooledBuffer, Range<usize>, Metadata);
+
+pub(crate) struct FileReader {
+    directory: Directory,
+    object: Object,
+    /// None only while this is dropped.
+    file: Option<Arc<File>>,
+    /// End of the range.
+    end: u64,
+    reading: Option<JobHandle<Piece>>,
+}
+
+impl Directory {
+    pub(crate) async fn get<'a>(
+        &self,
+        object: &Object,
+        range: ByteRange,
+        info: RequestInfo<'_>,
+    ) -> Result<Body<'a>, Error> {
+        let (directory, key, mut observed) = (self.clone(), object.key.clone(), self.0.observer.start(info));
+        let open = move || {
+            let file = directory.0.access.open(&directory.path_of(&key)?)?;
+            // Some file systems refuse `O_DIRECT`.
+            let set_flags = |flags| fcntl(&file, FcntlArg::F_SETFL(flags));
+            set_flags(OFlag::O_DIRECT).or_else(|_| set_flags(OFlag::empty()))?;
+            Ok(Some(Arc::new(file)))
+        };
+        let opened = self.0.pool.spawn(open).wait(self.0.timeout).await;
+        let file = opened.map_err(|error| observed.fail(self.read_error(object, error)))?;
+        observed.on_connected(None, None);
+        observed.on_response(200, None);
+        let (directory, object, end) = (self.clone(), object.clone(), range.end());
+        Ok(Body::of_file(FileReader { directory, object, file, end, reading: None }, range.len(), observed))
+    }
+}
+
+impl FileReader {
+    /// Fills an empty buffer with the first of the range's `remaining` bytes, and returns their number. Cancel safe.
+    pub(crate) async fn read(&mut self, pieces: &mut PieceBuffer, remaining: u64) -> Result<usize, Error> {
+        let Self { directory, object, file, end, reading } = self;
+        let job = reading.get_or_insert_with(|| {
+            let (file, range) = (file.clone(), ByteRange::new(*end - remaining, *end));
+            let buffer = PooledBuffer::acquire(pieces.capacity());
+            directory.0.pool.spawn(move || read_piece(&*file.ok_or(io::ErrorKind::NotFound)?, range, buffer))
+        });
+        let piece = job.wait(directory.0.timeout).await;
+        *reading = None;
+        let (buffer, received, about) = piece.map_err(|error| directory.read_error(object, error))?;
+        let etag = directory.etag_of(&about);
+        if etag != object.etag {
+            return Err(directory.changed(object, etag.as_str()));
+        }
+        if received.is_empty() {
+            return Err(Error::protocol(&directory.url(&object.key), "the file is shorter than its size"));
+        }
+        pieces.replace(buffer, received.clone());
+        Ok(received.len())
+    }
+}
+
+impl Drop for FileReader {
+    /// close(2) may wait for the share, too.
+    fn drop(&mut self) {
+        let file = self.file.take();
+        drop(self.directory.0.pool.spawn(move || Ok(file.map(drop))));
+    }
+}
+
+fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Result<Piece> {
+    let skipped = usize::try_from(range.start() % ALIGNMENT as u64).map_err(io::Error::other)?;
+    let start = range.start() - skipped as u64;
+    let end = usize::try_from(range.end() - start).unwrap_or(usize::MAX).min(buffer.len());
+    let bytes = buffer.get_mut(..end.next_multiple_of(ALIGNMENT)).unwrap_or_default();
+    let count = match file.read_at(bytes, start) {
+        // The file system needs another alignment (open(2), `O_DIRECT`).
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            fcntl(file, FcntlArg::F_SETFL(OFlag::empty()))?;
+            file.read_at(bytes, start)?
+        }
+        count => count?,
+    };
+    Ok((buffer, skipped..count.min(end), current_metadata(file)?))
+}
