@@ -3,26 +3,24 @@
 //! [`choose`] is pure. `cli` carries its result out, and chooses again without a gate if the gate or sudo fails.
 
 mod abandoned_load;
-mod blob_locks;
+mod downloader;
 mod other_load;
+pub(crate) mod readahead;
 pub(crate) mod sudo;
 mod watchdog;
 
-use std::time::Duration;
+use std::ffi::{CString, OsString};
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::process::{Command, Stdio};
 
 pub(crate) use self::abandoned_load::withdraw_abandoned_load;
-pub(crate) use self::blob_locks::{download_behind_locks, start_downloader};
+pub(crate) use self::downloader::{download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
 pub(crate) use self::watchdog::{Watchdog, watch_load};
-use ossc_config::{Config, Flags, OnChange, Process, Targets};
-use ossc_load::download::DownloadOptions;
+use ossc_config::{Config, OnChange, Process, Targets};
+use ossc_load::download::{CLIENT_IDLE_TIMEOUT, CLIENT_START_TIMEOUT, DownloadOptions};
 use ossc_load::other_users::is_loaded_by_other_user;
-
-/// How long a program waits for a download that receives nothing. Its client may have a way to the hub that the agent lacks.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same in the middle of a file, which the client would begin again. That is twice as long as the client itself waits there:
-/// 5 retries of 10 s (`http_get` in its `file_download.py`).
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What a process of `run` does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,12 +136,32 @@ pub(crate) fn choose(facts: Facts) -> Strategy {
     }
 }
 
-/// A download that the program can do itself gives up soon. Only `--reader-timeout` makes it wait longer: the timeout of a
-/// configuration file is for the readers of a service.
-pub(crate) fn download_options(config: &Config, flags: &Flags) -> DownloadOptions {
-    let gives_up_soon = Reader::of(config) != Reader::Files && flags.reader_timeout_sec.is_none();
-    let (idle_timeout, start_timeout) = gives_up_soon.then_some((IDLE_TIMEOUT, START_TIMEOUT)).unzip();
+/// A download that the program can do itself gives up soon.
+pub(crate) fn download_options(config: &Config) -> DownloadOptions {
+    let gives_up_soon = Reader::of(config) != Reader::Files && config.reader_timeout_of_flag.is_none();
+    let (idle_timeout, start_timeout) =
+        gives_up_soon.then_some((CLIENT_IDLE_TIMEOUT, CLIENT_START_TIMEOUT)).unzip();
     DownloadOptions { idle_timeout, start_timeout, ..DownloadOptions::default() }
+}
+
+/// Starts this program with the same arguments in another role, detached from this process. Process 1 passes no `input`.
+pub(crate) fn spawn_beside(role: Process, input: Stdio) -> io::Result<()> {
+    let (name, value) = role.variable();
+    // By its path, because ps(1) shows the name of the link otherwise.
+    let (program, arguments) = (std::env::current_exe()?.into_os_string(), std::env::args_os().skip(1));
+    if std::process::id() == 1 {
+        let variables = [(name.into(), value.into())].into_iter().chain(std::env::vars_os());
+        let environment = variables.map(|(name, value)| [name, value].join("=".as_ref()));
+        let arguments = c_strings([program].into_iter().chain(arguments))?;
+        return ossc_sys::spawn::spawn_detached_from_init(&arguments, &c_strings(environment)?);
+    }
+    ossc_sys::spawn::spawn_detached(
+        Command::new(program).args(arguments).env(name, value).stdin(input).stdout(Stdio::null()),
+    )
+}
+
+fn c_strings(words: impl Iterator<Item = OsString>) -> io::Result<Vec<CString>> {
+    words.map(|word| Ok(CString::new(word.into_vec())?)).collect()
 }
 
 #[cfg(test)]

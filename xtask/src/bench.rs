@@ -5,7 +5,8 @@
 //!
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
 //! (`--loads`), with several NICs (`nics`), in memory (`places`) and over TCP with a queue and loss (`tcp`), how long a
-//! short read waits (`reads`), how fast a complete model is read (`warm`), and one on a shared file system (`share`).
+//! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`), and how long
+//! engines take on a cold machine (`starts`).
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -29,6 +30,7 @@ mod reads;
 mod results;
 mod share;
 mod slow_disk;
+mod starts;
 mod table;
 mod tcp;
 mod warm;
@@ -95,13 +97,17 @@ pub(crate) struct Args {
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "quick", "columns", "tool"])]
     share: bool,
+    /// Instead, start vLLM and transformers from an emulated slow disk (an hour); a COLUMN is then vllm, transformers or first-command;
+    /// without one, writes docs/bench/starts.md
+    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "share", "quick", "tool"])]
+    starts: bool,
     /// With --tcp, measure this build of the agent, and build no release; may be repeated
     #[arg(long, value_name = "PROGRAM", requires = "tcp")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads and --places
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp and --share, 21 with a near store, else 3]
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp, --share and --starts, 21 with a near store, else 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -141,7 +147,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     // A wrong name is reported before the builds.
     if args.tcp {
         tcp::cases(&args.columns)?;
-    } else {
+    } else if !args.starts {
         comparison::columns(&args.columns)?;
     }
     cmd::require_root("bench")?;
@@ -176,6 +182,10 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
             Some("docs/bench/share.md"),
             share::report(args.rounds.unwrap_or(5) as usize, &machine, scratch.path()),
         )
+    } else if args.starts {
+        setup::slow_disk()?;
+        let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &machine, &load);
+        (args.columns.is_empty().then_some("docs/bench/starts.md"), report)
     } else if args.tcp {
         (None, tcp::report(args, &machine, scratch.path()))
     } else {

@@ -20,7 +20,7 @@ use super::way::{READY_LINE, RUN_TARGET, Way};
 use super::{Error, Outcome};
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
-use ossc_sys::signals::CaughtSignal;
+use ossc_sys::signals::{CaughtSignal, Signals};
 use ossc_sys::systemd;
 
 /// The COMMAND of a load, if there is one.
@@ -28,6 +28,8 @@ pub(super) struct LoadCommand<'a> {
     config: &'a Config,
     /// Process id of the launcher that starts the program, if this process does not.
     launcher: Option<u32>,
+    /// Whether its client waits at the locks of the blobs.
+    waits_at_locks: bool,
     /// Whether the program has yet to be started.
     is_waiting: bool,
     /// Process id of the program, if the agent was restarted while it ran.
@@ -42,7 +44,7 @@ pub(super) struct LoadCommand<'a> {
 }
 
 impl<'a> LoadCommand<'a> {
-    pub(super) fn new(config: &'a Config) -> Self {
+    pub(super) fn new(config: &'a Config, waits_at_locks: bool) -> Self {
         let (is_waiting, inherited) = match reexec::start_kind() {
             StartKind::Fresh => (!config.command.is_empty(), None),
             StartKind::Reexec => (false, None),
@@ -53,7 +55,17 @@ impl<'a> LoadCommand<'a> {
             _ => None,
         };
         let (child, is_stopped, ended, is_join_logged) = Default::default();
-        Self { config, launcher, is_waiting, inherited, child, is_stopped, ended, is_join_logged }
+        Self {
+            config,
+            launcher,
+            waits_at_locks,
+            is_waiting,
+            inherited,
+            child,
+            is_stopped,
+            ended,
+            is_join_logged,
+        }
     }
 
     /// Starts the program, unless it was started. `watch` is called before the program runs, with the id of the process
@@ -70,13 +82,19 @@ impl<'a> LoadCommand<'a> {
     }
 
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
-        if self.config.process.is_run() && self.inherited.is_none() {
-            let url = self.config.url();
+        let url = self.config.url();
+        if self.waits_at_locks {
+            Way::Locks.announce(format_args!(
+                "loading {url} while the program starts; it waits for each file that it needs"
+            ));
+        } else if self.config.process.is_run() && self.inherited.is_none() {
             Way::Gate.announce(format_args!(
                 "the files of {url} are visible; reads of missing bytes wait in the kernel"
             ));
         }
         let own = std::process::id();
+        let on_death =
+            if self.config.process.is_run() { OnParentDeath::Kill } else { OnParentDeath::Continue };
         match (self.launcher, self.inherited) {
             (Some(launcher), inherited) => {
                 watch(launcher);
@@ -87,12 +105,10 @@ impl<'a> LoadCommand<'a> {
             }
             (None, Some(pid)) => {
                 watch(own);
-                ChildProcess::from_pid(pid).map(Some)
+                ChildProcess::from_pid(pid, on_death).map(Some)
             }
             (None, None) => {
                 remaining_programs::adopt_orphans();
-                let on_death =
-                    if self.config.process.is_run() { OnParentDeath::Kill } else { OnParentDeath::Continue };
                 ChildProcess::start(
                     &self.config.command,
                     &agent_only_variables(self.config),
@@ -132,6 +148,17 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
+    /// Waits for the program after the end of the load, and forwards signals to it.
+    pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> Outcome {
+        while self.child.is_some() {
+            tokio::select! {
+                caught = signals.next() => drop(self.on_signal(caught)),
+                status = self.exited() => return Outcome::CommandExited(status),
+            }
+        }
+        self.ended.map_or(Outcome::Stopped, |(status, _)| Outcome::CommandExited(status))
+    }
+
     /// The program has exited.
     pub(super) fn on_exit(&mut self, status: ExitStatus, is_load_complete: bool) {
         self.child = None;
@@ -147,7 +174,7 @@ impl<'a> LoadCommand<'a> {
             tracing::info!(
                 target: RUN_TARGET,
                 event = "load_continued",
-                "the program has ended; completing the files that its client has returned"
+                "the program has ended; completing the model for the processes that it may have started"
             );
         }
     }
@@ -249,7 +276,7 @@ mod tests {
             ossc_config::resolve(&Flags { command, ..Flags::default() }, &environment).unwrap()
         };
         let (with, without) = (config(vec!["true".into()]), config(Vec::new()));
-        let (mut waiting, mut absent) = (LoadCommand::new(&with), LoadCommand::new(&without));
+        let (mut waiting, mut absent) = (LoadCommand::new(&with, false), LoadCommand::new(&without, false));
         let Some(Outcome::CommandExited(status)) = waiting.on_signal(CaughtSignal(Signal::SIGTERM)) else {
             panic!("the load goes on")
         };

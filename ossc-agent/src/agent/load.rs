@@ -1,6 +1,7 @@
 //! Event loop of a running load. `events` handles the events, from fetched files to signals, and `end` shuts the parts
 //! down in order.
 
+mod client_locks;
 mod completion;
 mod end;
 mod events;
@@ -26,8 +27,8 @@ use super::remaining_programs::Remaining;
 use super::service::ServiceNotifier;
 use super::status_server::OperatorCommands;
 use super::warmup::Warmup;
-use super::{Error, Outcome};
-use ossc_base::millis;
+use super::{Error, Outcome, Way};
+use ossc_base::{error_chain, millis};
 use ossc_config::{Config, OnChange};
 use ossc_load::download::IDLE_TIMEOUT;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
@@ -70,6 +71,8 @@ enum Exit {
     /// The load is over.
     Ended(Outcome),
     Failed(Error),
+    /// The client of the program fetches the rest, because the load cannot.
+    LeftToClient(Error),
     /// The agent must restart, because an object changed in the object store.
     Restart,
 }
@@ -110,6 +113,8 @@ struct Load<'a> {
     shutdown_mode: ShutdownMode,
     /// Neither another agent nor later readers need the model.
     is_model_unneeded: bool,
+    /// The client of the program waits for the files that this load gives up.
+    is_client_next: bool,
 }
 
 /// Runs the load until an event ends it, and shuts it down.
@@ -135,6 +140,13 @@ pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Er
         Exit::Failed(error) => {
             load.shut_down().await?;
             Err(error)
+        }
+        Exit::LeftToClient(error) => {
+            load.is_client_next = !load.command.has_ended();
+            let (command, signals) = load.shut_down().await?;
+            Way::Alone
+                .announce(format_args!("the program downloads the model itself: {}", error_chain(&error)));
+            Ok(LoadEnd::Finished { outcome: command.wait_for_end(signals).await, is_model_unneeded: false })
         }
         Exit::Restart => {
             let command = load.command.pid();
@@ -196,7 +208,7 @@ impl<'a> Load<'a> {
             copy: DiskCopy::start(config, model, &parts.fetcher),
             service: ServiceNotifier::ready(&progress(&parts)),
             warmup: Warmup::start(config, model, std::mem::take(&mut parts.downloaded), learner, &view),
-            command: LoadCommand::new(config),
+            command: LoadCommand::new(config, parts.locks.is_some()),
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
@@ -209,6 +221,7 @@ impl<'a> Load<'a> {
             has_setup_capabilities: true,
             shutdown_mode: ShutdownMode::FailReaders,
             is_model_unneeded: true,
+            is_client_next: false,
             config,
             parts,
             cancelled,
@@ -235,6 +248,9 @@ impl<'a> Load<'a> {
         }
         if !self.parts.probes.is_attaching() {
             self.drop_setup_capabilities();
+        }
+        if let Some(error) = self.serve_client() {
+            return Some(Exit::LeftToClient(error));
         }
         if self.command.has_promised_model() && !self.is_complete() {
             self.parts.pending.give_up_if_idle(&self.parts.fetcher, IDLE_TIMEOUT);

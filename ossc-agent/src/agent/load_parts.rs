@@ -12,6 +12,7 @@ use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
 use ossc_fetch::Fetcher;
+use ossc_hub_cache::BlobLocks;
 use ossc_load::shards::ShardCheck;
 use ossc_load::{Destination, PendingFiles};
 use ossc_modeldir::ModelFiles;
@@ -35,6 +36,8 @@ pub(super) struct LoadParts {
     pub(super) protection: Option<ReaderProtection>,
     /// Complete files of the model that the cache of a hub's clients has outside of the load: names, sizes, descriptors.
     pub(super) downloaded: Vec<(String, u64, File)>,
+    /// The locks of the incomplete files, if the client of the program waits there and not at the gate.
+    pub(super) locks: Option<BlobLocks>,
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,
     pub(super) events: UnboundedReceiver<ossc_fetch::Event>,

@@ -17,7 +17,7 @@ use super::load_parts::LoadParts;
 use super::protection::{ReaderProtection, is_gate_disabled};
 use super::{Error, header_prefetch, model_dirs, observe, service, shared_order};
 use ossc_base::Object;
-use ossc_config::{Config, Process};
+use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
 use ossc_load::{Destination, FetchOptions, Layout, Listing, Load, PeerUse};
@@ -85,19 +85,14 @@ pub(super) async fn prepare(
     };
     // From here on, a signal must not end the process before it has dealt with its readers.
     let signals =
-        early_signals
-            .map_or_else(Signals::listen, Ok)
-            .and_then(|signals| {
-                if config.process == Process::Run { signals.with_all_for_program() } else { Ok(signals) }
-            })
-            .map_err(ossc_sys::Error::context("receive signals"));
+        early_signals.map_or_else(Signals::listen, Ok).map_err(ossc_sys::Error::context("receive signals"));
     layout.start(config, client, fetch, move |load| {
         let signals = signals?;
         let initial_bytes_ready = load.fetcher.progress().bytes_ready;
         let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
         let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
-        load.show_gated()?;
+        let locks = load.show_gated()?;
         let downloaded = load.open_other_files();
         let Load { model, destination, fetcher, peers, pending, events, sender, shards, .. } = load;
         if let Some(peers) = &peers {
@@ -120,6 +115,7 @@ pub(super) async fn prepare(
             probes,
             protection,
             downloaded,
+            locks,
             comparison,
             events,
             signals,

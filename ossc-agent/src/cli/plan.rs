@@ -3,6 +3,7 @@
 
 mod select;
 mod show;
+mod starts;
 
 use std::fs::File;
 use std::io::{self, Read, Write, stdin, stdout};
@@ -26,6 +27,10 @@ const STANDARD: &str = "-";
 pub(super) struct Plan {
     #[command(subcommand)]
     task: PlanCommand,
+
+    /// Use this user's records of what the programs of `run` read while they start; MODEL is then an id or the end of a command, such as 'vllm serve'
+    #[arg(long, global = true, conflicts_with_all = ["state_dir", "config"])]
+    starts: bool,
 
     /// State directory, which has the learned orders [env: OSSC_STATE_DIR] [default: /var/lib/ossc]
     #[arg(long, value_name = "DIR", global = true)]
@@ -84,6 +89,8 @@ enum Error {
     Unknown(String),
     #[error("'{0}' matches several models; use an id that `ossc-agent plan show` lists")]
     Ambiguous(String),
+    #[error("there is no place for this user's records: set HOME or XDG_STATE_HOME to a folder of this user")]
+    NoHome,
     #[error("cannot {what} {}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot import {}", path.display())]
@@ -98,7 +105,7 @@ impl Plan {
             Err(error) => {
                 print_message(ossc_base::error_chain(&error));
                 match error {
-                    Error::Config(_) | Error::Unknown(_) | Error::Ambiguous(_) => Exit::USAGE,
+                    Error::Config(_) | Error::Unknown(_) | Error::Ambiguous(_) | Error::NoHome => Exit::USAGE,
                     Error::PlanStore(_) | Error::Io { .. } | Error::Import { .. } => Exit::INTERNAL,
                 }
             }
@@ -106,6 +113,9 @@ impl Plan {
     }
 
     fn perform(self, env: &Environment) -> Result<(), Error> {
+        if self.starts {
+            return starts::perform(self.task);
+        }
         let flags = Flags { state_dir: self.state_dir, config: self.config, ..Flags::default() };
         let store = PlanStore::new(&ossc_config::state_dir(&flags, env)?);
         match self.task {

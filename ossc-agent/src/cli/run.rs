@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Command, ExitStatus};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
 
 use clap::Args;
@@ -19,7 +19,7 @@ use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
 use crate::agent::{self, Error, Outcome, RUN_TARGET, Way};
-use crate::run::{self, Facts, Privileges, Strategy, Watchdog, sudo};
+use crate::run::{self, Facts, Privileges, Strategy, Watchdog, readahead, sudo};
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{AccessFlags, Config, Environment, Flags, Process};
 use ossc_load::download::DownloadOptions;
@@ -60,6 +60,19 @@ impl Run {
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
         }
+        match (flags.process, ossc_config::warmup(&flags, &environment)) {
+            // Without that process, the program only starts more slowly.
+            (Process::Run, Some(_)) if readahead::start_records().is_some() => {
+                run::spawn_beside(Process::RunReadahead(std::process::id()), Stdio::null()).ok();
+            }
+            (Process::RunReadahead(program), log) => {
+                privileges::wipe_env_vars(&ossc_config::secret_variables());
+                let _log = log.map(|log| logging::start_brief(&log, flags.log_level.is_some()));
+                readahead::read_ahead(&flags.command, program, readahead::log).ok();
+                return Exit::SUCCESS;
+            }
+            _ => {}
+        }
         let config = match ossc_config::resolve(&flags, &environment) {
             Ok(config) => config,
             // A file of the settings may have changed since the launcher has read it. Only the launcher starts the program.
@@ -90,7 +103,7 @@ impl Run {
             Err(_) => Privileges::None,
         };
         let agent_options = agent_options(&flags).collect();
-        let launch = Launch { agent_options, options: run::download_options(&config, &flags), config, log };
+        let launch = Launch { agent_options, options: run::download_options(&config), config, log };
         launch.start(privileges, "use --sudo to start it during the download")
     }
 }

@@ -3,12 +3,14 @@
 use std::ffi::OsString;
 use std::io::{BufWriter, IsTerminal, stderr, stdout};
 use std::path::PathBuf;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use super::message::print_message;
+use super::message::{print_message, print_result};
 use super::{Exit, exit, logging};
 use ossc_bpf::{FaultProbeMode, ReadProbeMode};
 use ossc_config::{Log, LogFormat, LogLevel};
+use ossc_sys::command::shell_status;
 use ossc_trace::{Config, Format};
 
 /// Arguments of `ossc-agent trace`.
@@ -27,8 +29,12 @@ pub(super) struct Trace {
     cgroups: Vec<PathBuf>,
 
     /// File to trace, or directory whose files are traced, with those of all directories below (repeatable)
-    #[arg(long = "path", value_name = "DIR|FILE", required = true)]
+    #[arg(long = "path", value_name = "DIR|FILE", required_unless_present = "start")]
     paths: Vec<PathBuf>,
+
+    /// Instead, read ahead the own files of PROGRAM as `run` does, and list them with the bytes that it has used; needs no root
+    #[arg(long, requires = "command", conflicts_with_all = ["pids", "cgroups", "paths", "duration", "output", "format", "top", "reads"])]
+    start: bool,
 
     /// End after this many seconds
     #[arg(long, value_name = "SECS", value_parser = seconds)]
@@ -67,6 +73,12 @@ impl Trace {
         if let Err(error) = logging::start(&log) {
             return exit::report(&error, false);
         }
+        if self.start {
+            let program =
+                self.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
+            let failed = |source| exit::report(&crate::agent::Error::Command { program, source }, true);
+            return trace_start(&self.command).map(shell_status).map_or_else(failed, Exit::of_program);
+        }
         if self.output.is_none()
             && matches!(self.format, Format::Perfetto | Format::Html)
             && stdout().is_terminal()
@@ -92,6 +104,20 @@ impl Trace {
             Err(error) => exit::of_trace(&error),
         }
     }
+}
+
+/// `--start`. The table follows when the start is over.
+fn trace_start(words: &[OsString]) -> std::io::Result<ExitStatus> {
+    let (program, arguments) = words.split_first().ok_or(std::io::ErrorKind::NotFound)?;
+    let mut child = ossc_sys::start_state::restore(Command::new(program).args(arguments)).spawn()?;
+    let observed = crate::run::readahead::read_ahead(words, child.id(), |report| {
+        for (path, [ahead, used]) in report.files {
+            print_result(format_args!("{ahead:>10} ahead {used:>10} used  {path}"));
+        }
+        print_result(report.summary);
+    });
+    observed.unwrap_or_else(|error| print_message(ossc_base::error_chain(&error)));
+    child.wait()
 }
 
 /// Seconds with an optional fraction.

@@ -166,7 +166,7 @@ impl ElevatedAgent {
         let killed = Arc::clone(is_killed);
         let record = move |status: &ExitStatus| killed.store(status.signal().is_some(), Ordering::Relaxed);
         let mut agent = tokio::task::spawn_blocking(move || self.0.wait().inspect(record));
-        let mut signals = Signals::listen()?.with_all_for_program()?;
+        let mut signals = Signals::listen()?;
         let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
         let abandoned = async {
@@ -187,14 +187,18 @@ impl ElevatedAgent {
         // The agent may continue for programs that remain. The write fails if it has ended already.
         pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
         let is_unneeded = is_stopped && !has_joined_program(&config.files.model_dir);
+        let mut last = None;
         let of_agent = tokio::select! {
             ended = &mut agent => ended,
-            () = async { while !is_unneeded && !signals.next().await.is_shutdown() {} } => {
+            () = async { while !is_unneeded && !last.insert(signals.next().await).is_shutdown() {} } => {
                 drop(pipe);
                 agent.await
             }
         };
-        Ok(of_agent.ok().and_then(Result::ok).filter(|_| is_agent_decisive).unwrap_or(status))
+        // The closed pipe ends the agent as SIGINT does, whichever signal this process has got.
+        let own = last.filter(|last| last.is_shutdown()).map(|last| ExitStatus::from_raw(last.0 as i32));
+        let of_agent = of_agent.ok().and_then(Result::ok).filter(|_| is_agent_decisive);
+        Ok(of_agent.map_or(status, |ended| own.filter(|_| !ended.success()).unwrap_or(ended)))
     }
 }
 

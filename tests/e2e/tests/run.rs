@@ -1,6 +1,7 @@
 //! Tests of `ossc-agent run`: each way, and what the program gets in it.
 
 mod abandoned;
+mod agent_locks;
 mod conda;
 mod differential;
 mod engines;
@@ -11,6 +12,7 @@ mod machine;
 mod offline;
 mod partial_files;
 mod programs;
+mod readahead;
 mod settings;
 mod shared_cache;
 mod signals;
@@ -97,7 +99,7 @@ fn the_client_fetches_the_rest_if_the_download_is_killed() -> anyhow::Result<()>
     let ended = run_behind_locks(&machine, machine.run(), || {
         let downloader = *machine.processes("downloader")?.first().context("no download runs")?;
         kill(downloader, Signal::SIGKILL)?;
-        machine.wait_until_idle()
+        machine.wait_until_load_is_gone()
     })?;
     let to_client = machine.sent_weights(&[false]);
     ensure!(to_client == SHARDS[1..], "to the client {to_client:?}");
@@ -337,6 +339,7 @@ fn the_first_command_of_the_readme_prints_one_line_for_its_way() -> anyhow::Resu
 
 #[test]
 fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
+    let script = tempfile::Builder::new().suffix(".py").tempfile_in("/tmp")?;
     for (typed, working) in [
         ("vllm serve org/name --port 1", "ossc-agent run vllm serve org/name --port 1"),
         ("--from hf://org/name python 'a b.py'", "ossc-agent run --from hf://org/name python 'a b.py'"),
@@ -352,7 +355,10 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
         ("run org/name vllm bench", "ossc-agent run --from hf://org/name vllm bench"),
         ("run --model-dir d vllm serve org/name", "add --from hf://org/name/, and give the program d "),
         ("run 'vllm bench --api-key private'", "ossc-agent run vllm bench --api-key ..."),
-        ("download org/name", "ossc-agent download hf://org/name"),
+        ("download org/name", "write hf://org/name"),
+        ("run server --from hf://org/name", "ossc-agent run --from URL PROGRAM"),
+        ("run hf download org/name --local-dir d", "ossc-agent download hf://ORG/NAME FOLDER"),
+        ("run \"$SCRIPT\" -v", "ossc-agent run python3 /"),
     ] {
         let binary = Build::UnderTest.binary()?;
         let mut command = user::command_with("sh", &Vec::from_iter(binary.parent().map(Into::into)))?;
@@ -360,6 +366,7 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
         let output = command
             .env_clear()
             .env("HOME", "/nonexistent")
+            .env("SCRIPT", script.path())
             .env("HF_ENDPOINT", "http://127.0.0.1:9")
             .output()?;
         let text = String::from_utf8(output.stderr)?;

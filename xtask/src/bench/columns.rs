@@ -27,7 +27,6 @@ pub(super) enum Goal {
     /// This many files of this size are complete in memory.
     Loaded(u32, u64),
     LlamaAnswers,
-    VllmAnswers,
 }
 
 /// The path to the store. A rate of 0 is no limit.
@@ -53,7 +52,7 @@ const WITH_ENGINES: &[Tool] = &[Agent, AgentInMemory, S5cmd, Rclone, Cached];
 
 /// All columns. AWS names 100 to 200 ms for a first byte ("Optimizing Amazon S3 performance"), and most edges of Hugging
 /// Face's CDN gave a connection 8.7 MB/s (github.com/huggingface/xet-core/issues/821).
-pub(super) const COLUMNS: [Column; 9] = [
+pub(super) const COLUMNS: [Column; 8] = [
     Column {
         name: "near-files",
         goal: Goal::Read(8, 192 * MIB),
@@ -112,8 +111,6 @@ pub(super) const COLUMNS: [Column; 9] = [
         tools: &[AgentInMemory, AgentDownload, S5cmd, Crt, HfDownload],
     },
     Column { name: "llama", goal: Goal::LlamaAnswers, path: distant(30, 60, 250), tools: WITH_ENGINES },
-    // The link needs 20 s for the model.
-    Column { name: "vllm", goal: Goal::VllmAnswers, path: distant(30, 60, 27), tools: WITH_ENGINES },
 ];
 
 impl NetworkPath {

@@ -149,7 +149,6 @@ impl Comparison<'_> {
                 return Ok(Model { files: workload.names(), bytes: workload.bytes(), size, engine: None });
             }
             Goal::LlamaAnswers => Engine::llama(self.disk.join("bucket"))?,
-            Goal::VllmAnswers => Engine::vllm()?,
         };
         engine.read_into_page_cache()?;
         // The warm-up: it also reads the programs of the engine from the disk.

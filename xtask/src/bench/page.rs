@@ -36,9 +36,9 @@ const METHOD: &str = "\
   bytes, and there are no files to map.
 - **Like ossutil** is a [program](../../xtask/bench/like_ossutil.go) that reads as `ossutil cp -r` does with its defaults. No package
   registry has ossutil, and neither Debian nor PyPI has ossfs.
-- **llama.cpp and vLLM** start and answer a request, vLLM with `--enforce-eager`.
+- **llama.cpp** starts and answers a request.
 
-Other measurements: [a short read during a load](reads.md), [several NICs](nics.md), [disk and memory](places.md), [warm starts](warm.md), [a share](share.md), [many nodes](cluster.md).
+Other measurements: [cold starts of vLLM and transformers](starts.md), [a short read during a load](reads.md), [several NICs](nics.md), [disk and memory](places.md), [warm starts](warm.md), [a share](share.md), [many nodes](cluster.md).
 ";
 
 /// A measured column and its heading.
@@ -61,7 +61,6 @@ pub(super) fn tables(results: &Results) -> String {
         let (table, what) = match column.goal {
             Goal::Read(..) => (&mut used, "files are read: "),
             Goal::LlamaAnswers => (&mut used, "llama.cpp answers: "),
-            Goal::VllmAnswers => (&mut used, "vLLM answers: "),
             Goal::Loaded(..) => (&mut loaded, ""),
         };
         table.push((format!("{what}{}", measured.setting), measured));

@@ -25,9 +25,9 @@ const READMES: Translated = ["README.md", "README.zh-CN.md"];
 const PICTURES: Translated = ["docs/bench/seconds.svg", "docs/bench/seconds.zh-CN.svg"];
 const SECONDS: Translated = ["s", "秒"];
 const CAPTION: Translated = [
-    "Medians of at least 5 rounds, each tool with its defaults, on one machine with the test server. In brackets: the model, and a \
-     distant store's latency and its speed for one connection / for all.",
-    "至少 5 轮的中位数，各工具均使用默认设置，与测试服务器共用一台机器。括号内为模型大小，以及远端存储的延迟和单连接 / 总带宽。",
+    "Medians of at least 5 rounds, each tool with its defaults, on one machine with two processors and the test server. vLLM has started \
+     there once before; its files are on a slow disk, and the link needs 20 s for its model. [The method](docs/bench/README.md) has all settings.",
+    "至少 5 轮的中位数，各工具均使用默认设置，与测试服务器共用一台双核机器。vLLM 此前启动过一次，其文件位于慢速磁盘上，链路传输模型需要 20 秒。全部设置见[测量方法](docs/bench/README.md)。",
 ];
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];
@@ -42,16 +42,47 @@ const LOADS: &[(Tool, Translated)] = &[
     (Tool::Crt, ["AWS CRT"; 2]),
     (Tool::HfTransfer, ["hf_transfer"; 2]),
 ];
-const LOADED: Translated = ["Until a model is loaded", "加载完整个模型"];
+const STARTS: &[(Tool, Translated)] =
+    &[(Tool::Agent, ["ossc-agent run vllm serve"; 2]), (Tool::HfDownload, ["vllm serve"; 2])];
+
+/// The column that `starts` measures.
+pub(super) const FIRST_COMMAND: &str = "first-command";
 
 /// A column that the READMEs quote, its title there, and the tools to quote if they take part.
 struct Quote(&'static str, Translated, &'static [(Tool, Translated)]);
 
-const QUOTES: [Quote; 4] = [
-    Quote("near-files", ["Until a model is read", "读完整个模型"], USES),
-    Quote("distant-30ms", LOADED, LOADS),
-    Quote("distant-cdn", LOADED, LOADS),
-    Quote("llama", ["Until llama.cpp answers", "llama.cpp 开始应答"], USES),
+const QUOTES: [Quote; 5] = [
+    Quote(
+        FIRST_COMMAND,
+        [
+            "From a cold machine to the first token, model on a distant hub",
+            "从冷启动到首个 token，模型位于远端模型库",
+        ],
+        STARTS,
+    ),
+    Quote(
+        "llama",
+        ["Until llama.cpp answers, 2.3 GB in a distant bucket", "llama.cpp 开始应答，2.3 GB 位于远端存储桶"],
+        USES,
+    ),
+    Quote(
+        "near-files",
+        ["Until a program has read 1.6 GB from a nearby bucket", "程序从近端存储桶读完 1.6 GB"],
+        USES,
+    ),
+    Quote(
+        "distant-30ms",
+        ["Until 4.3 GB are loaded from a distant bucket", "从远端存储桶加载完 4.3 GB"],
+        LOADS,
+    ),
+    Quote(
+        "distant-cdn",
+        [
+            "Until 2.1 GB are loaded over slow connections, as from a CDN",
+            "通过类似 CDN 的慢速连接加载完 2.1 GB",
+        ],
+        LOADS,
+    ),
 ];
 
 /// Whether the READMEs quote this tool in this column, once it has enough rounds.
@@ -98,10 +129,7 @@ fn groups(results: &Results, language: usize) -> Vec<Group> {
         let cells = tools.iter().filter_map(|(tool, name)| Some((name[language], column.cell(*tool)?)));
         let bars =
             cells.map(|(name, cell)| (cell.seconds.len() >= MIN_ROUNDS).then(|| (name, cell.median())));
-        Some(Group {
-            title: format!("{} ({})", title[language], column.setting),
-            bars: bars.collect::<Option<_>>()?,
-        })
+        Some(Group { title: title[language].to_owned(), bars: bars.collect::<Option<_>>()? })
     };
     QUOTES.iter().filter_map(group).collect()
 }
@@ -141,6 +169,6 @@ mod tests {
         results.insert(measured("near-files", &[(Tool::Agent, &five), (Tool::S5cmd, &five[1..])]));
         results.insert(measured("llama", &[(Tool::Agent, &five), (Tool::Rclone, &[1.0])]));
         let quoted: Vec<_> = groups(&results, 0).into_iter().map(|group| (group.title, group.bars)).collect();
-        assert_eq!(quoted, [("Until llama.cpp answers (1 x 1 MiB)".to_owned(), vec![("with ossc", 3.0)])]);
+        assert_eq!(quoted, [(QUOTES[1].1[0].to_owned(), vec![("with ossc", 3.0)])]);
     }
 }

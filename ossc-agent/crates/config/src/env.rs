@@ -14,6 +14,13 @@ use ossc_origin::{SettingError, Variables};
 pub struct Environment(HashMap<String, String>);
 
 impl Environment {
+    /// The folder for the state of this user's programs (XDG Base Directory Specification).
+    #[must_use]
+    pub fn state_home(&self) -> Option<std::path::PathBuf> {
+        let named = self.get("XDG_STATE_HOME").filter(|path| path.starts_with('/'));
+        named.map(Into::into).or_else(|| Some(self.home_dir()?.join(".local/state")))
+    }
+
     /// The environment of this process; variables that are not UTF-8 are left out.
     #[must_use]
     pub fn from_process() -> Self {

@@ -28,8 +28,8 @@ pub enum Error {
     #[error("no {what}: give {flag}, set {env}, or write \"{key}\" in the configuration file")]
     Missing { what: &'static str, flag: &'static str, env: &'static str, key: &'static str },
     /// No setting names a model, and the COMMAND names none that can be loaded.
-    #[error("no model to load: {reason}; name one with --from")]
-    NoModel { reason: String },
+    #[error("no model to load: {reason}; {advice}")]
+    NoModel { reason: String, advice: &'static str },
     /// The program of `run` would not use the cache or the hub of the load.
     #[error(
         "the program sets {name} itself; to load its model, give ossc-agent the same value: {name}=VALUE ossc-agent run ..."
@@ -43,8 +43,8 @@ pub enum Error {
     FolderOfProgram { name: &'static str },
     /// The name of a model of a hub, without the hub.
     #[error(
-        "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}`, or \
-         ms://{name} for ModelScope; a bucket is oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
+        "'{name}' does not name its hub: write hf://{name} for Hugging Face, or ms://{name} for ModelScope; \
+         a bucket is oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
     )]
     NoScheme { name: String },
     /// A setting is missing, and sudo has removed the variables.

@@ -200,7 +200,7 @@ pub struct Flags {
     #[arg(long, value_name = "DIR")]
     pub copy_dir: Option<PathBuf>,
 
-    /// Do not read complete files from a disk into the page cache ahead of their readers [env: OSSC_WARM=false]
+    /// Do not read ahead from a disk: neither complete files of the model, nor with `run` those of the program [env: OSSC_WARM=false]
     #[arg(long)]
     #[serde(rename = "warm", deserialize_with = "lenient::is_off")]
     pub no_warm: bool,

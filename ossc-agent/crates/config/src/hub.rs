@@ -119,6 +119,16 @@ impl Config {
         self.has_online_client() && self.on_change == crate::OnChange::default()
     }
 
+    /// Whether an agent holds that client at its locks, and not in the kernel. A kill of all processes then leaves no link to an
+    /// incomplete file.
+    #[must_use]
+    pub fn waits_at_locks(&self) -> bool {
+        self.has_locking_client()
+            && self.is_continued_by_client()
+            && !self.has_local_files_only
+            && !self.eviction.is_limited()
+    }
+
     /// A variable by which the program of `run` gives its client another cache or another hub than `env` does.
     pub(super) fn variable_of_program(&self, env: &Environment) -> Option<&'static str> {
         // An offline program has no other way to the files, so the guess must not keep them from it.

@@ -44,7 +44,7 @@ pub use flags::{Flags, PrefetchFlags};
 pub use hub::{Hub, HubCache, is_commit};
 pub use hub_command::Weights;
 pub use process::Process;
-pub use resolve::{model_dir, resolve, resolve_json, state_dir};
+pub use resolve::{model_dir, resolve, resolve_json, state_dir, warmup};
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;
 
@@ -102,6 +102,9 @@ pub struct Config {
     pub copy_dir: Option<PathBuf>,
     /// Read complete files from a disk into the page cache ahead of their readers.
     pub warm_page_cache: bool,
+    /// `--reader-timeout`. Only this makes the client of a program wait longer: the timeout of a configuration file is for the readers of
+    /// a service.
+    pub reader_timeout_of_flag: Option<Duration>,
     /// Observe accesses with eBPF probes and learn their order.
     pub observe: bool,
     /// Exit with status 0 when every file is complete.

@@ -4,6 +4,7 @@
 //! off, need not be valid. The help texts get the names of the variables from the table here.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -102,11 +103,15 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
     urls = urls.over(of_file.clone());
-    let named = if urls.is_empty() && !flags.command.is_empty() {
-        Some(named.map_err(|error| Error::NoModel { reason: error.reason })?)
-    } else {
-        None
-    };
+    let named =
+        if urls.is_empty() && !flags.command.is_empty() {
+            Some(named.map_err(|error| Error::NoModel {
+                reason: error.reason,
+                advice: advice_for(&flags.command),
+            })?)
+        } else {
+            None
+        };
     urls.extend(named.iter().map(|named| named.url.clone()));
     // An error about a missing URL comes later.
     urls.resize(urls.len().max(1), String::new());
@@ -125,6 +130,19 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         }
     }
     Ok(Merged { named, weights, ..merged })
+}
+
+/// What would give a COMMAND without a model one.
+fn advice_for(command: &[OsString]) -> &'static str {
+    let has =
+        |option: &str| command.iter().any(|word| word.to_string_lossy().split('=').next() == Some(option));
+    if has("--from") {
+        "write --from before the program: ossc-agent run --from URL PROGRAM"
+    } else if has("--local-dir") {
+        "this loads a model into a folder: ossc-agent download hf://ORG/NAME FOLDER"
+    } else {
+        "name one with --from"
+    }
 }
 
 /// The URLs of the flags, else those of the environment.

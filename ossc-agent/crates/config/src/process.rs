@@ -24,6 +24,8 @@ pub enum Process {
     RunElevated(u32),
     /// Cleans up if the load of the launcher with this process id is killed. Its standard input is a socket to that load.
     RunWatchdog(u32),
+    /// Reads ahead the own files of the program with this process id, and records them.
+    RunReadahead(u32),
 }
 
 impl Process {
@@ -35,6 +37,7 @@ impl Process {
             Some(("downloader", pid)) => Self::RunDownloader(pid),
             Some(("elevated", pid)) => Self::RunElevated(pid),
             Some(("watchdog", pid)) => Self::RunWatchdog(pid),
+            Some(("readahead", pid)) => Self::RunReadahead(pid),
             _ => Self::Run,
         }
     }
@@ -53,6 +56,7 @@ impl Process {
             Self::RunDownloader(pid) => format!("downloader:{pid}"),
             Self::RunElevated(pid) => format!("elevated:{pid}"),
             Self::RunWatchdog(pid) => format!("watchdog:{pid}"),
+            Self::RunReadahead(pid) => format!("readahead:{pid}"),
         };
         (VARIABLE, value)
     }

@@ -68,11 +68,8 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
         let has_no_target = flags.process == Process::Download && flags.model_dir.is_none();
         let model_dir =
             if has_no_target { PathBuf::from(&source.prefix) } else { config.files.model_dir.clone() };
-        if let Some(written) = [Some(&model_dir), config.copy_dir.as_ref()]
-            .into_iter()
-            .flatten()
-            .find(|it| !source.keep_apart(it))
-        {
+        let mut written = [&model_dir].into_iter().chain(&config.copy_dir);
+        if let Some(written) = written.find(|it| !source.keep_apart(it)) {
             let wanted = format!(
                 "the load would write into its source {}; name a directory outside of it",
                 path.display()
@@ -109,6 +106,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         refusal_timeout: if is_volume { Volume::REFUSAL_TIMEOUT } else { Duration::ZERO },
         ..fetch(settings)?
     };
+    let reader_timeout_of_flag =
+        flags.reader_timeout_sec.map(|_| fetch.reader_timeout.unwrap_or(Duration::MAX));
     if settings.exit_when_complete && !settings.command.is_empty() {
         warnings.push(
             "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"
@@ -170,6 +169,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         in_memory: settings.in_memory,
         copy_dir: settings.copy_dir.clone(),
         warm_page_cache: !settings.no_warm,
+        reader_timeout_of_flag,
         // Naming targets turns observation on, whatever the file says.
         observe: !settings.no_observe || !settings.pids.is_empty() || !settings.cgroups.is_empty(),
         exit_when_complete: settings.exit_when_complete,
@@ -269,6 +269,13 @@ fn secret_values(env: &Environment) -> SecretVariables {
     let names = source::secret_variables().into_iter().filter_map(|name| name.to_str().ok());
     let set = names.filter_map(|name| Some((name.to_owned(), Zeroizing::new(env.get_raw(name)?.to_owned()))));
     SecretVariables(set.collect())
+}
+
+/// Whether files are read ahead, and how that is logged. A program without a model has these settings, too.
+pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
+    let (file, path) = read_file(flags, env).unwrap_or((Json::Null, PathBuf::new()));
+    let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
+    merged.map_or(!flags.no_warm, |merged| !merged.settings.no_warm).then(|| log(flags))
 }
 
 /// The state directory alone, for commands that need no model. Called by `cli`.

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use super::previous_snapshot::{self, Update};
 use super::stale_files::LoadedFiles;
-use super::{Contents, Index, Listed, Reference, choice};
+use super::{BlobLocks, Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, Process};
@@ -39,6 +39,8 @@ pub struct HubFiles {
     reference: Reference,
     /// The client links the blobs into the snapshot. SGLang takes the weights that it finds there for all that the repository has.
     has_only_blobs: bool,
+    /// An agent shows no incomplete file either.
+    waits_at_locks: bool,
     /// The load is that of `run`, whose user also starts programs without ossc.
     is_of_run: bool,
 }
@@ -73,8 +75,9 @@ impl HubFiles {
         } else {
             Reference::Create
         };
-        let is_of_run = config.process.is_run();
-        let mut hub = Self { last_commits, reference, has_only_blobs, is_of_run, ..Self::new(cache, commit) };
+        let (is_of_run, waits_at_locks, hub) =
+            (config.process.is_run(), config.waits_at_locks(), Self::new(cache, commit));
+        let mut hub = Self { last_commits, reference, has_only_blobs, waits_at_locks, is_of_run, ..hub };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
         if config.has_online_client() {
             // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
@@ -104,6 +107,7 @@ impl HubFiles {
             last_commits,
             reference,
             has_only_blobs,
+            waits_at_locks: false,
             is_of_run: false,
         }
     }
@@ -293,8 +297,9 @@ impl HubFiles {
         if names.is_empty() { Ok(()) } else { super::remove_from_snapshot(&self.cache, &self.commit, names) }
     }
 
-    /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate.
-    pub fn show_all(&self, model: &ModelFiles) -> Result<(), Error> {
+    /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate, or behind the
+    /// locks that this returns.
+    pub fn show_all(&self, model: &ModelFiles) -> Result<Option<BlobLocks>, Error> {
         let is_complete = model.files().iter().all(|file| file.is_complete());
         match Update::read(&self.cache).filter(|_| !is_complete) {
             Some(update) => {
@@ -313,12 +318,25 @@ impl HubFiles {
         }
         let mut files: Vec<_> = model.files().iter().collect();
         files.sort_by_key(|file| FileRole::of(&file.object().name));
+        let locks = (self.waits_at_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
         for file in files {
-            if !(file.is_complete() && super::place_file(&self.cache, file)?) {
+            if file.is_complete() {
+                super::show_complete(&self.cache, file)?;
+            } else if locks.is_none() {
                 super::link_staged(&self.cache, file.object())?;
             }
         }
-        self.show(model.files())
+        self.show(model.files()).map(|()| locks)
+    }
+
+    /// `None`: the cache has no flock(2).
+    fn lock_incomplete(&self, model: &ModelFiles) -> Option<BlobLocks> {
+        let mut locks = BlobLocks::new(&self.cache);
+        self.commit.clone_into(&mut locks.commit);
+        // The downloader of a second `run` then waits for the end of this load.
+        locks.try_reserve();
+        let incomplete = model.files().iter().filter(|file| !file.is_complete());
+        locks.take(incomplete.map(|file| file.object().clone())).ok().map(|_| locks)
     }
 
     /// Shows one complete file of a download in the cache, under all of its names.

@@ -1,11 +1,12 @@
 //! Shows a model in the cache of its hub's clients, where engines look for it.
 //!
-//! The model directory is `ossc` in the model's folder of the cache, and has the files that are being loaded. Behind a gate,
-//! their entries in the cache are symbolic links into it. A complete file replaces its link (`placement`), so after a load the
+//! The model directory is `ossc` in the model's folder of the cache, and has the files that are being loaded. For a program
+//! that does not wait at the client's locks (`blob_locks`), their entries in the cache are symbolic links into it. A complete file replaces its link (`placement`), so after a load the
 //! cache is that of a client, and the model directory has only the ready files. A model in memory keeps its links.
 //!
 //! A load calls this through its destination, and through the [`HubFiles`] of its listing.
 
+mod blob_locks;
 mod choice;
 mod contents;
 mod error;
@@ -29,6 +30,7 @@ use std::time::Duration;
 
 use nix::unistd::{AccessFlags, eaccess};
 
+pub use self::blob_locks::BlobLocks;
 use self::contents::shared_blobs;
 pub use self::contents::{Contents, copy_cached_files, link_from_other_repository, path};
 pub use self::error::Error;
@@ -37,7 +39,7 @@ use self::folder::Folder;
 pub use self::folder::may_write;
 use self::index::Index;
 use self::links::{link_without_symlink, remove_broken_links, remove_links};
-pub use self::locks::LockFolder;
+use self::locks::LockFolder;
 pub use self::partial_files::{
     finalize_late_files, has_timed_out_copy, leave_incomplete_files, leave_killed_load, remove_partial_files,
     resume_partial_files,
@@ -199,6 +201,11 @@ fn link_staged(cache: &HubCache, object: &Object) -> Result<(), Error> {
         Ok(())
     };
     link().map_err(failed(cache))
+}
+
+/// Lets the clients find a complete, visible file. One in memory gets a symbolic link.
+fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+    if place_file(cache, file)? { Ok(()) } else { link_staged(cache, file.object()) }
 }
 
 /// Links the names of these objects in the snapshot to their blobs, if these exist. An entry that a client or an editor has

@@ -1,6 +1,6 @@
 //! The lock files of huggingface_hub for the blobs of a model.
 //!
-//! They get the owner and the mode that the client would give them. `run` decides when to hold them.
+//! They get the owner and the mode that the client would give them. `blob_locks` decides when to hold them.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -17,7 +17,7 @@ use ossc_config::HubCache;
 const LOCK_MODE: u32 = 0o664;
 
 /// `.locks/models--ORG--NAME` of a cache.
-pub struct LockFolder {
+pub(crate) struct LockFolder {
     folder: Folder,
     /// Locked by the process that downloads the model.
     handle: File,
@@ -25,12 +25,12 @@ pub struct LockFolder {
 
 impl LockFolder {
     /// The path of this folder in a cache.
-    pub fn path_in(cache: &HubCache) -> PathBuf {
+    pub(crate) fn path_in(cache: &HubCache) -> PathBuf {
         cache.folder.with_file_name(".locks").join(cache.folder.file_name().unwrap_or_default())
     }
 
     /// Creates the folder. Fails on a file system without flock(2), where clients before 1.0 take the mere file for the lock.
-    pub fn create(cache: &HubCache) -> io::Result<Self> {
+    pub(crate) fn create(cache: &HubCache) -> io::Result<Self> {
         let folder = Folder::create(&HubCache { folder: Self::path_in(cache), ..cache.clone() })?;
         let (probe, path) = folder.new_file()?;
         let locked = try_lock(&probe);
@@ -41,17 +41,17 @@ impl LockFolder {
     }
 
     /// Its path as long as it is open.
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.folder.path()
     }
 
     /// Reserves the model for this process, unless another one has it. Some file systems lock no folders.
-    pub fn try_reserve(&self) -> bool {
+    pub(crate) fn try_reserve(&self) -> bool {
         try_lock(&self.handle).unwrap_or(true)
     }
 
     /// Takes the lock file with this name. `None`: a client has it.
-    pub fn try_take(&self, name: &str) -> io::Result<Option<File>> {
+    pub(crate) fn try_take(&self, name: &str) -> io::Result<Option<File>> {
         let path = self.path().join(name);
         let file = match File::create_new(&path) {
             Ok(file) => {

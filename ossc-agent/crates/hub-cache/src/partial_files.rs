@@ -16,7 +16,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use super::folder::{Folder, path_of};
 use super::paths;
 use crate::error::Error;
-use ossc_base::{BlockIndex, ByteSize, Object};
+use ossc_base::{BlockIndex, ByteRange, ByteSize, Object};
 use ossc_config::{Config, Hub, HubCache, Process};
 use ossc_modeldir::{FileRecord, ModelFiles, StartOptions};
 use ossc_sys::crc64::Crc64;
@@ -116,8 +116,8 @@ pub fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
 
 /// Leaves the incomplete files of a `run` that has ended to the hub's client: it gets their beginnings as its partial files.
 ///
-/// A file stays for the next load if most of its blocks are further ones, unless the client `is_next`, or the disk cannot hold it a second
-/// time. A file that has all blocks becomes a blob.
+/// A file stays for the next load if most of its blocks are further ones, unless the client `is_next`, or the disk is tight. There, the
+/// beginnings are moved, as far as they leave room for the client. A file that has all blocks becomes a blob.
 ///
 /// # Errors
 /// If a file cannot be removed.
@@ -137,15 +137,31 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
         place_late_files(cache, model)?;
     }
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
-    let needed = incomplete.iter().map(|file| file.object().size).fold(0, u64::saturating_add);
-    // A client that does not continue a partial file needs the whole size beside it.
-    let has_room = |further: u64| FreeSpace::has_room(model.model_dir(), needed.saturating_add(further));
+    let sum = |bytes: fn(&ossc_modeldir::File) -> u64| {
+        incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add)
+    };
+    // A client that does not continue a partial file needs the whole size beside it. llama.cpp always continues.
+    let needed = if cache.is_for_llama_cpp { 0 } else { sum(|file| file.object().size) };
+    let (free, ready) =
+        (FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX), sum(|file| file.ready().bytes()));
+    let is_tight = free < needed.saturating_add(ready);
+    let mut room = free.saturating_add(ready).saturating_sub(needed);
+    let sources: Vec<_> = incomplete.iter().filter_map(|file| Some((*file, file.open().ok()?))).collect();
+    if is_tight {
+        // No record may name the blocks that are about to be moved.
+        discard(cache, model, |_| true)?;
+    }
     let mut given = Vec::new();
-    for file in incomplete.iter().filter(|file| has_room(file.ready().bytes())) {
-        match write_partial(cache, file, has_locks, deadline) {
-            // The client never removes the hidden file, which would be a second copy of these bytes.
-            Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(&file.object().name),
-            Ok(_) => {}
+    for (file, source) in &sources {
+        let limit = if is_tight { Limit::Bytes(room) } else { Limit::Deadline(deadline) };
+        match write_partial(cache, file, source, has_locks, limit) {
+            Ok(length) => {
+                room = room.saturating_sub(length);
+                // The client never removes the hidden file, which would be a second copy of these bytes.
+                given.extend(
+                    (length.saturating_mul(2) >= file.ready().bytes()).then_some(&file.object().name),
+                );
+            }
             Err(error) => tracing::debug!(
                 event = "partial_file_not_written",
                 file = %file.object().name,
@@ -154,14 +170,17 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
             ),
         }
     }
-    let is_all_needless = is_next || !has_room(0);
-    if incomplete.is_empty() || given.is_empty() && !is_all_needless {
+    if incomplete.is_empty() || is_tight || given.is_empty() && !is_next {
         return Ok(());
     }
-    let (staging, is_given) = (model.staging(), |object: &Object| given.contains(&&object.name));
+    discard(cache, model, |object| is_next || given.contains(&&object.name))
+}
+
+/// Removes the incomplete files of these objects.
+fn discard(cache: &HubCache, model: &ModelFiles, is_needless: impl Fn(&Object) -> bool) -> Result<(), Error> {
+    let staging = model.staging();
     let records = staging.records()?;
-    let needless =
-        records.iter().filter(|it| !it.is_complete() && (is_all_needless || is_given(it.object())));
+    let needless = records.iter().filter(|it| !it.is_complete() && is_needless(it.object()));
     // Their ready files tell which files of the snapshot are stale after the next commit.
     let snapshot = super::snapshot_dir(cache, &cache.revision);
     let is_update =
@@ -220,17 +239,15 @@ fn free_missing_blocks(file: &ossc_modeldir::File) {
         .collect();
     for run in blocks.chunk_by(|one, next| one.0 == next.0) {
         if let (Some((false, first)), Some((_, last))) = (run.first(), run.last()) {
-            let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-            // Some file systems have no holes.
-            fallocate(
-                &*opened,
-                flags,
-                first.start().cast_signed(),
-                (last.end() - first.start()).cast_signed(),
-            )
-            .ok();
+            punch_hole(&opened, ByteRange::new(first.start(), last.end()));
         }
     }
+}
+
+fn punch_hole(file: &File, range: ByteRange) {
+    let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    // Some file systems have no holes.
+    fallocate(file, flags, range.start().cast_signed(), range.len().cast_signed()).ok();
 }
 
 /// Whether [`leave_incomplete_files`] had no time for the whole beginning of a file.
@@ -275,18 +292,41 @@ pub fn leave_killed_load(config: &Config, is_next: bool) -> Result<(), Error> {
     }
 }
 
+/// What ends the copy of a partial file early.
+#[derive(Clone, Copy)]
+enum Limit {
+    Deadline(Option<Instant>),
+    /// The source is discarded, and each block is freed when it is copied.
+    Bytes(u64),
+}
+
 /// Makes the ready blocks at the beginning of a file its partial file, unless that is longer or in use. Returns its length.
 fn write_partial(
     cache: &HubCache,
     file: &ossc_modeldir::File,
+    source: &File,
     has_lock: bool,
-    deadline: Option<Instant>,
+    limit: Limit,
 ) -> io::Result<u64> {
     let suffix = if cache.is_for_llama_cpp { OF_LLAMA_CPP } else { OF_HUGGINGFACE_HUB };
     let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY));
     // A file that has all blocks is not verified yet, and a client refuses to continue it.
-    let blocks = file.ready().first_missing(0).filter(|blocks| *blocks > 0);
-    let Some(((name, temporary), blocks)) = names.zip(blocks) else { return Ok(0) };
+    let mut blocks = file.ready().first_missing(0).unwrap_or(0);
+    let mut deadline = None;
+    match limit {
+        Limit::Deadline(time) => deadline = time,
+        Limit::Bytes(room) => {
+            blocks = (0..blocks)
+                .find(|block| file.layout().range_of(BlockIndex(*block)).end() > room)
+                .unwrap_or(blocks);
+            // Its further blocks make room for the copy.
+            punch_hole(
+                source,
+                ByteRange::new(file.layout().range_of(BlockIndex(blocks)).start(), file.layout().size()),
+            );
+        }
+    }
+    let Some((name, temporary)) = names.filter(|_| blocks > 0) else { return Ok(0) };
     let (folder, layout) = (Folder::enter(cache)?, file.layout());
     let earlier = || {
         open(&folder, &name).map_or(Ok(0), |partial| {
@@ -305,11 +345,14 @@ fn write_partial(
     let (mut copy, path) = blobs.new_file()?;
     fs::rename(path, &at)?;
     let mut write = || {
-        let (source, mut bytes, mut length) = (file.open()?, Vec::new(), 0);
+        let (mut bytes, mut length) = (Vec::new(), 0);
         for block in (0..blocks).take_while(|_| deadline.is_none_or(|deadline| Instant::now() < deadline)) {
             let range = layout.range_of(BlockIndex(block));
             bytes.resize(usize::try_from(range.len()).map_err(io::Error::other)?, 0);
             source.read_exact_at(&mut bytes, range.start())?;
+            if let Limit::Bytes(_) = limit {
+                punch_hole(source, range);
+            }
             copy.write_all(&bytes)?;
             length = range.end();
         }

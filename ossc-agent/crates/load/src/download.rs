@@ -31,6 +31,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_RESTARTS: u32 = 8;
 /// How long a download without a reader timeout waits while no byte arrives.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The same while a hub's client waits, and no file is partly there. That client may have a way to the hub that this process lacks.
+pub const CLIENT_START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same in the middle of a file, which the client would begin again. That is twice as long as the client itself waits there:
+/// 5 retries of 10 s (`http_get` in its `file_download.py`).
+pub const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Where the files go, and when the download ends.
 #[derive(Debug, Clone, Copy, Default)]
@@ -401,8 +406,7 @@ impl RunningDownload {
                         return Err(ossc_modeldir::Error::io("write into", self.load.destination.model_dir())(source).into());
                     }
                     on_progress(Some(&self.progress()));
-                    let timeout = if self.has_partial_file() { self.idle_timeout } else { self.start_timeout };
-                    self.load.pending.give_up_if_idle(&self.load.fetcher, timeout);
+                    self.load.pending.give_up_if_stalled(&self.load.fetcher, self.start_timeout, self.idle_timeout);
                 }
             }
         }
@@ -426,11 +430,6 @@ impl RunningDownload {
         {
             self.load.fetcher.plan_first(file.id());
         }
-    }
-
-    fn has_partial_file(&self) -> bool {
-        let complete = self.load.model.files().iter().filter(|file| file.is_complete());
-        self.progress().ready > complete.map(|file| file.object().size).sum()
     }
 
     fn progress(&self) -> LoadProgress {

@@ -32,7 +32,7 @@ use self::shards::ShardCheck;
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
-use ossc_hub_cache::HubFiles;
+use ossc_hub_cache::{BlobLocks, HubFiles};
 use ossc_modeldir::{Location, ModelFiles, StartOptions};
 use ossc_origin::{AuditLog, Client, Observers};
 use ossc_peer::Peers;
@@ -223,8 +223,9 @@ pub struct Load {
 
 impl Load {
     /// Lets programs find all files at the destination. They are visible in the model directory, the incomplete ones behind a gate.
-    pub fn show_gated(&self) -> Result<(), Error> {
-        Ok(self.hub.as_ref().map_or(Ok(()), |hub| hub.show_all(&self.model))?)
+    /// Returns the locks at which a hub's client waits for these instead.
+    pub fn show_gated(&self) -> Result<Option<BlobLocks>, Error> {
+        Ok(self.hub.as_ref().map_or(Ok(None), |hub| hub.show_all(&self.model))?)
     }
 
     /// Opens the files of the model that the destination has outside of the load. Returns them with their names and sizes.

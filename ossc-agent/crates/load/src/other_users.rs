@@ -93,7 +93,7 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
                 && fs::metadata(&path).is_ok_and(|state| state.uid() != geteuid().as_raw()) =>
         {
             let cause = if UsageLock::is_held(model_dir) {
-                "an ossc-agent of another user serves it; restart that agent"
+                "another ossc-agent serves it, with sudo or as another user; restart that agent"
             } else if eaccess(model_dir, AccessFlags::W_OK).is_err() {
                 "this user may not write in it; ask its owner to update it"
             } else if fs::metadata(&path).is_ok_and(|state| state.uid() == 0) {

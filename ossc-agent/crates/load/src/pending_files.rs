@@ -10,7 +10,7 @@ use crate::error::Error;
 use ossc_base::{ByteSize, FileId};
 use ossc_fetch::{Event, Fetcher};
 use ossc_modeldir::{File, ModelFiles};
-use ossc_status::RefusedFile;
+use ossc_status::{LoadProgress, RefusedFile};
 
 /// Most files that an error message names.
 const MAX_NAMED: usize = 10;
@@ -83,6 +83,14 @@ impl PendingFiles {
                 self.refused.entry(*file).or_insert_with(|| why.clone());
             }
         }
+    }
+
+    /// The same with one timeout while no file is partly there, so that giving up loses nothing, and another one afterwards.
+    pub fn give_up_if_stalled(&mut self, fetcher: &Fetcher, at_start: Duration, within_file: Duration) {
+        let complete = self.model.files().iter().filter(|file| file.is_complete());
+        let has_partial_file =
+            LoadProgress::of(fetcher, 0).ready > complete.map(|file| file.object().size).sum();
+        self.give_up_if_idle(fetcher, if has_partial_file { within_file } else { at_start });
     }
 
     fn name(&self, file: FileId) -> Option<String> {

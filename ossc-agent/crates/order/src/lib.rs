@@ -4,7 +4,9 @@
 //!
 //! An [`AccessRecorder`] records each load. The run is stored by model and command ([`RecordedRuns`], on disk in a
 //! [`PlanStore`]). [`merge()`] combines the stored runs into the plan of the next load, and [`Readahead`] predicts from
-//! this plan what each reader needs next. Only `plan_store` does I/O.
+//! this plan what each reader needs next. Only `plan_store` reads and writes files.
+//!
+//! A [`StartRecord`] has the order in which a program reads its own files.
 
 mod command;
 mod default_plan;
@@ -19,6 +21,7 @@ mod plan_store;
 mod readahead;
 mod recorder;
 mod shared_runs;
+mod start_record;
 
 pub use command::command_name;
 pub use default_plan::{default_plan, initial_plan, rest_of_header, weights_before_copies, whole_files};
@@ -29,6 +32,7 @@ pub use plan_store::{Error, PlanStore};
 pub use readahead::Readahead;
 pub use recorder::{AccessRecorder, AccessStep};
 pub use shared_runs::ORDER_OBJECT;
+pub use start_record::{StartRecord, StartStep};
 
 use ossc_base::{ByteRange, FileId};
 

@@ -12,10 +12,11 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
-use nix::unistd::geteuid;
+use nix::unistd::{AccessFlags, eaccess, geteuid};
 
 use super::model::ModelId;
 use super::plan_file::{PlanFileError, RecordedRuns};
+use super::start_record::StartRecord;
 
 /// Directory below the state directory.
 const DIRECTORY: &str = "orders";
@@ -70,6 +71,28 @@ impl PlanStore {
         Self { directory: state_dir.join(DIRECTORY) }
     }
 
+    /// The store of this user's start records, below `XDG_STATE_HOME`. `None` if that is in a folder of another user, as after `sudo -E`.
+    #[must_use]
+    pub fn of_starts(state_home: &Path) -> Option<Self> {
+        let directory = state_home.join("ossc/starts");
+        let (nearest, about) = directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)))?;
+        let is_own = about.uid() == geteuid().as_raw()
+            || about.uid() == 0 && eaccess(nearest, AccessFlags::W_OK).is_ok();
+        is_own.then_some(Self { directory })
+    }
+
+    /// Loads a start record; `None` if there is no file.
+    pub fn load_start(&self, id: &ModelId) -> Result<Option<StartRecord>, Error> {
+        let path = self.path(id);
+        let parsed = read(&path)?.map(|text| StartRecord::parse(&text)).transpose();
+        parsed.map_err(|source| Error::Damaged { path, source })
+    }
+
+    /// Saves a start record, and replaces its file.
+    pub fn save_start(&self, record: &StartRecord) -> Result<(), Error> {
+        self.replace(&record.id(), &record.encode())
+    }
+
     /// Loads the runs of a model; `None` if there is no file.
     pub fn load(&self, id: &ModelId) -> Result<Option<RecordedRuns>, Error> {
         let path = self.path(id);
@@ -83,9 +106,13 @@ impl PlanStore {
 
     /// Saves the runs of a model, and replaces its file.
     pub fn save(&self, recorded: &RecordedRuns) -> Result<(), Error> {
-        let path = self.path(&recorded.id());
+        self.replace(&recorded.id(), &recorded.encode())
+    }
+
+    fn replace(&self, id: &ModelId, text: &[u8]) -> Result<(), Error> {
+        let path = self.path(id);
         let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
-        let written = self.create_directory().and_then(|()| write(&temporary, &recorded.encode()));
+        let written = self.create_directory().and_then(|()| write(&temporary, text));
         let replaced = written.and_then(|()| fs::rename(&temporary, &path));
         replaced.map_err(|source| {
             // If this fails, the next save removes the file.

@@ -8,13 +8,13 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
 use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid, getpgrp};
 use tokio::sync::oneshot;
 
 use super::group_signals::GroupSignals;
 use super::privileges;
-use super::signals::{Signals, is_from_terminal};
+use super::signals::{OtherSignals, Signals, is_from_terminal};
 use super::spawn::{kill_with_parent, spawn_paused};
 
 /// Exit status of a program that a signal ended: this number plus that of the signal, as in shells.
@@ -38,8 +38,14 @@ pub fn exit_status(code: u8) -> ExitStatus {
 pub enum OnParentDeath {
     /// It runs on.
     Continue,
-    /// It is killed, too, because the caller takes this process for the program. Only the main thread may start it.
+    /// It is killed, too, because the caller takes this process for the program. So it also gets the rarer signals of this process. Only the main thread may start it.
     Kill,
+}
+
+impl OnParentDeath {
+    fn listen(self) -> io::Result<Option<OtherSignals>> {
+        (self == Self::Kill).then(OtherSignals::listen).transpose()
+    }
 }
 
 /// The running program.
@@ -49,6 +55,7 @@ pub struct ChildProcess {
     exit_status: oneshot::Receiver<io::Result<ExitStatus>>,
     /// `None` for a process that is no child.
     group_signals: Option<GroupSignals>,
+    other_signals: Option<OtherSignals>,
 }
 
 impl ChildProcess {
@@ -72,17 +79,19 @@ impl ChildProcess {
         if on_parent_death == OnParentDeath::Kill {
             kill_with_parent(&mut command);
         }
+        let other_signals = on_parent_death.listen()?;
         let pid = spawn_paused(&mut command, watch)?.id();
         tracing::info!(event = "command_started", program = %program.to_string_lossy(), pid, "command started");
-        Self::from_pid(pid).map(Some)
+        Ok(Some(Self { other_signals, ..Self::from_pid(pid, OnParentDeath::Continue)? }))
     }
 
     /// Takes over a child that this process has started, perhaps before it re-executed itself.
     ///
     /// # Errors
     /// Those of starting a thread.
-    pub fn from_pid(pid: u32) -> io::Result<Self> {
-        Ok(Self { group_signals: Some(GroupSignals::watch()), ..Self::with_waiter(pid, wait_for_pid)? })
+    pub fn from_pid(pid: u32, on_parent_death: OnParentDeath) -> io::Result<Self> {
+        let (group_signals, other_signals) = (Some(GroupSignals::watch()), on_parent_death.listen()?);
+        Ok(Self { group_signals, other_signals, ..Self::with_waiter(pid, wait_for_pid)? })
     }
 
     /// A process whose end `wait` reports. It is called on a thread of its own.
@@ -96,7 +105,7 @@ impl ChildProcess {
             // The receiver is gone only when the agent is ending anyway.
             drop(sender.send(wait(pid)));
         })?;
-        Ok(Self { pid, exit_status, group_signals: None })
+        Ok(Self { pid, exit_status, group_signals: None, other_signals: None })
     }
 
     /// Its process id.
@@ -106,12 +115,14 @@ impl ChildProcess {
 
     /// Waits until the program exits. Cancel safe.
     pub async fn wait(&mut self) -> ExitStatus {
-        let waited = match &mut self.group_signals {
-            Some(signals) => tokio::select! {
-                waited = &mut self.exit_status => waited,
-                never = signals.expire() => never,
-            },
-            None => (&mut self.exit_status).await,
+        let waited = loop {
+            let Self { exit_status, group_signals, other_signals, .. } = self;
+            tokio::select! {
+                biased;
+                Some(number) = async { Some(other_signals.as_mut()?.next().await) } => self.forward(number),
+                waited = exit_status => break waited,
+                Some(()) = async { group_signals.as_mut()?.expire().await } => {}
+            }
         };
         // Its process would count as one that the program has left behind.
         self.group_signals = None;
@@ -148,11 +159,16 @@ impl ChildProcess {
 
     /// Forwards a signal to the program, unless it has got that signal as a member of the same process group.
     pub fn forward_signal(&mut self, signal: Signal) {
+        self.forward(signal as libc::c_int);
+    }
+
+    fn forward(&mut self, signal: libc::c_int) {
         let is_to_group = self.group_signals.as_mut().is_some_and(|signals| signals.take(signal));
         if (is_to_group || is_from_terminal(signal)) && getpgid(Some(self.pid)) == Ok(getpgrp()) {
             return;
         }
-        if let Err(error) = kill(self.pid, signal) {
+        // SAFETY: the call takes only numbers. That of nix knows no real-time signals.
+        if let Err(error) = Errno::result(unsafe { libc::kill(self.pid.as_raw(), signal) }) {
             tracing::debug!(
                 event = "signal_not_forwarded",
                 %error,

@@ -136,11 +136,16 @@ impl FreeSpace {
         Ok(Self { bytes, inodes: (facts.files() > 0).then(|| facts.files_free()), is_memory })
     }
 
-    /// Whether these bytes fit on the file system of a folder. True if that is not known.
+    /// Free bytes of the file system of a folder, if they are known.
+    #[must_use]
+    pub fn bytes_in(folder: &Path) -> Option<u64> {
+        std::fs::File::open(folder).and_then(Self::of).ok()?.bytes
+    }
+
+    /// Whether these bytes fit there. True if that is not known.
     #[must_use]
     pub fn has_room(folder: &Path, bytes: u64) -> bool {
-        let space = std::fs::File::open(folder).and_then(Self::of);
-        space.ok().and_then(|space| space.bytes).is_none_or(|free| free >= bytes)
+        Self::bytes_in(folder).is_none_or(|free| free >= bytes)
     }
 }
 

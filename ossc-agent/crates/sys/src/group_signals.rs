@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::SigSet;
 use tokio::time::Instant;
 
 use super::procfs;
@@ -34,8 +34,8 @@ impl GroupSignals {
     }
 
     /// Whether the group has received this signal, which this process has just caught.
-    pub(super) fn take(&mut self, signal: Signal) -> bool {
-        let (received, bit) = (self.received | self.take_pending(), 1 << (signal as i32 - 1));
+    pub(super) fn take(&mut self, signal: libc::c_int) -> bool {
+        let (received, bit) = (self.received | self.take_pending(), 1 << (signal - 1));
         self.received = received & !bit;
         received & bit != 0
     }

@@ -10,11 +10,13 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
 
 use nix::errno::Errno;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use nix::sys::mman::{MmapAdvise, ProtFlags, madvise};
+use nix::sys::mman::{MmapAdvise, ProtFlags, madvise, mlock};
 use nix::sys::stat::{fstat, major, minor};
 use nix::sys::uio::pread;
 
@@ -96,6 +98,26 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
             outcome => return Ok(outcome.map(drop)?),
         }
     }
+}
+
+/// Opens a regular file that has blocks, so no FIFO, no device and no file of /proc or /sys. Waits for no lease.
+pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
+    let open = |path: &Path, flags| fs::File::options().read(true).custom_flags(flags).open(path).ok();
+    let found = open(path, libc::O_PATH)?;
+    let size = found.metadata().ok().filter(|about| about.is_file() && about.blocks() > 0)?.len();
+    Some((open(format!("/proc/self/fd/{}", found.as_raw_fd()).as_ref(), libc::O_NONBLOCK)?, size))
+}
+
+/// Reads a short range of such a file into the page cache, and returns its length when it is there. Raises no `IN_ACCESS` (inotify(7)).
+pub fn read_ahead(path: &Path, start: u64, length: u64) -> Option<u64> {
+    let ((file, size), advice) = (open_stored(path)?, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
+    let (length, page) = (length.min(size.checked_sub(start + 1)? + 1), page_size() as u64);
+    posix_fadvise(&file, start.cast_signed(), length.cast_signed(), advice).ok()?;
+    let last = ByteRange::new((start + length - 1) / page * page, start + length);
+    let mapping = Mapping::new(&file, last, ProtFlags::PROT_READ).ok()?;
+    // SAFETY: exactly the mapping just made. Before Linux 5.14, only this call waits for a page without reading it.
+    populate_page(&mapping, 0).or_else(|_| unsafe { mlock(mapping.start(), mapping.len()) }).ok();
+    Some(length)
 }
 
 /// Bytes of the range in the page cache; `None` if the kernel does not report them.

@@ -20,7 +20,7 @@ use std::path::Path;
 pub use cgroup::{CgroupMembership, cgroup_v2_path, own_cgroups, parse_cgroup};
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
 pub(crate) use maps::own_file_mappings;
-pub use maps::{FileMapping, file_mappings};
+pub use maps::{FileMapping, file_mappings, touched_code};
 pub use meminfo::{MEMINFO, meminfo_field};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
 pub use status::{SignalMasks, is_alive, is_local_administrator, parent_pid, process_id_of, signal_masks};

@@ -2,7 +2,9 @@
 //! command. Used by the event loops of `agent` and `trace`.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
+use std::task::Poll;
 
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, raise, sigaction};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -12,8 +14,8 @@ static KEYS: [(libc::c_int, AtomicBool); 2] =
     [(libc::SIGINT, AtomicBool::new(false)), (libc::SIGQUIT, AtomicBool::new(false))];
 
 /// Whether the last such signal came from the terminal, which sends it to the whole foreground process group.
-pub(super) fn is_from_terminal(signal: nix::sys::signal::Signal) -> bool {
-    KEYS.iter().any(|(number, is_key)| *number == signal as i32 && is_key.load(Ordering::SeqCst))
+pub(super) fn is_from_terminal(signal: libc::c_int) -> bool {
+    KEYS.iter().any(|(number, is_key)| *number == signal && is_key.load(Ordering::SeqCst))
 }
 
 /// Unblocks all signals for this thread and those it starts. The signal mask is inherited (signal(7)), for example from
@@ -79,24 +81,62 @@ impl Signals {
         kinds.map(listen).collect::<io::Result<_>>().map(Self)
     }
 
-    /// Also receives the other signals that would end this process, which stands for its program. A real-time signal still does.
-    pub fn with_all_for_program(mut self) -> io::Result<Self> {
-        use nix::sys::signal::Signal::{SIGABRT, SIGPROF, SIGPWR, SIGVTALRM, SIGXCPU};
-        for kind in [SIGABRT, SIGPROF, SIGPWR, SIGVTALRM, SIGXCPU] {
-            self.0.push((kind, signal(SignalKind::from_raw(kind as i32))?));
-        }
-        Ok(self)
-    }
-
     /// The next signal. Cancel safe.
     pub async fn next(&mut self) -> CaughtSignal {
         std::future::poll_fn(|context| {
             for (kind, signal) in &mut self.0 {
                 if signal.poll_recv(context).is_ready() {
-                    return std::task::Poll::Ready(CaughtSignal(*kind));
+                    return Poll::Ready(CaughtSignal(*kind));
                 }
             }
-            std::task::Poll::Pending
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+/// Receives the other signals that would end a process, if another process has sent them. This one has its own SIGPIPE, SIGIO and SIGXFSZ.
+#[derive(Debug)]
+pub(super) struct OtherSignals(Vec<(libc::c_int, Arc<AtomicU32>, Signal)>);
+
+impl OtherSignals {
+    pub(super) fn listen() -> io::Result<Self> {
+        use libc::{SIGABRT, SIGIO, SIGPIPE, SIGPROF, SIGPWR, SIGSTKFLT, SIGVTALRM, SIGXCPU, SIGXFSZ};
+        let own = nix::unistd::getpid().as_raw();
+        let listen = |number| {
+            let pending = Arc::new(AtomicU32::new(0));
+            let counted = Arc::clone(&pending);
+            let count = move |info: &libc::siginfo_t| {
+                // SAFETY: a signal of a process has its sender, and a code below 1 (sigaction(2)).
+                let is_of_other = info.si_code <= libc::SI_USER && unsafe { info.si_pid() } != own;
+                counted.fetch_add(is_of_other.into(), Ordering::SeqCst);
+            };
+            // SAFETY: the handler only changes an atomic value, which is async-signal-safe.
+            unsafe { signal_hook_registry::register_sigaction(number, count) }?;
+            Ok((number, pending, signal(SignalKind::from_raw(number))?))
+        };
+        let numbers = [SIGABRT, SIGIO, SIGPIPE, SIGPROF, SIGPWR, SIGSTKFLT, SIGVTALRM, SIGXCPU, SIGXFSZ];
+        numbers
+            .into_iter()
+            .chain(libc::SIGRTMIN()..=libc::SIGRTMAX())
+            .map(listen)
+            .collect::<io::Result<_>>()
+            .map(Self)
+    }
+
+    /// The number of the next signal. Cancel safe.
+    pub(super) async fn next(&mut self) -> libc::c_int {
+        std::future::poll_fn(|context| {
+            for (number, pending, signal) in &mut self.0 {
+                while signal.poll_recv(context) == Poll::Ready(Some(())) {}
+                if pending
+                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1))
+                    .is_ok()
+                {
+                    return Poll::Ready(*number);
+                }
+            }
+            Poll::Pending
         })
         .await
     }

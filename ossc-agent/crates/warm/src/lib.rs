@@ -7,10 +7,11 @@
 //! reader needs soon can have a low I/O priority. Otherwise a program that starts would wait behind the queue of the disk
 //! for each page of its own code and libraries, up to half a second with `mq-deadline`.
 //!
-//! Started by `agent` for a load whose files are complete, and by `ossc-agent warm`.
+//! Started by `agent` for a load whose files are complete, and by `ossc-agent warm`. [`start`] reads the files of the program itself.
 
 mod budget;
 mod schedule;
+pub mod start;
 
 use std::io;
 use std::os::fd::AsFd;

@@ -6,18 +6,20 @@ use std::time::Duration;
 
 use super::{DRAIN_TIMEOUT, Load, ShutdownMode};
 use crate::agent::Error;
+use crate::agent::command::LoadCommand;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use ossc_config::Config;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
 use ossc_peer::Peers;
+use ossc_sys::signals::Signals;
 
 /// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
 /// in all, and in these, the keeper must have ended as well.
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Load<'_> {
+impl<'a> Load<'a> {
     /// Saves the progress and leaves everything else as if this process had died: the keeper holds the readers.
     pub(super) async fn leave_to_keeper(mut self) {
         self.end_spans(&self.progress());
@@ -37,8 +39,8 @@ impl Load<'_> {
     /// Shuts the load down. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an
     /// error, before anything else. With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, files
     /// stay visible, and the keeper holds the readers until the next agent takes them over. That needs a
-    /// keeper that outlives the agent: the last holder fails its readers in either mode.
-    pub(super) async fn shut_down(mut self) -> Result<(), Error> {
+    /// keeper that outlives the agent: the last holder fails its readers in either mode. Returns what the program needs if it runs on.
+    pub(super) async fn shut_down(mut self) -> Result<(LoadCommand<'a>, Signals), Error> {
         let is_incomplete = self.parts.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over =
             self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !self.is_unread_update();
@@ -73,7 +75,7 @@ impl Load<'_> {
         if !(is_handed_over && self.hand_over_readers().await) {
             let LoadParts { model, destination, .. } = &self.parts;
             let finalized = (shutdown == Shutdown::Process)
-                .then(|| destination.finalize_late_files(self.config, model, false));
+                .then(|| destination.finalize_late_files(self.config, model, self.is_client_next));
             let protection = self.parts.protection.take();
             self.release_readers(protection)?;
             self.finish_peers().await;
@@ -81,7 +83,11 @@ impl Load<'_> {
             self.roll_back_update();
             self.parts.destination.finish(Some(&self.parts.model));
             if finalized.transpose()?.is_some() {
-                self.parts.destination.leave_to_client(self.config, &self.parts.model, false)?;
+                self.parts.destination.leave_to_client(
+                    self.config,
+                    &self.parts.model,
+                    self.is_client_next,
+                )?;
             }
             saved?;
         }
@@ -94,7 +100,7 @@ impl Load<'_> {
                 "load stopped before all files were complete; start the agent again to continue it"
             );
         }
-        Ok(())
+        Ok((self.command, self.parts.signals))
     }
 
     /// Shows the previous version if this one has stayed incomplete.

@@ -87,6 +87,7 @@ impl Load<'_> {
             // It was evicted, and is complete again.
             return self.place_files(&[file]);
         }
+        self.release_lock(&file);
         self.record_file_span(&file);
         if self.is_complete() {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.

@@ -46,15 +46,25 @@ pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsS
     }
 }
 
-/// Names the command that works if the program of `run` is an assignment, a URL, a model or a whole command line, or is not in the
+/// Names the command that works if the program of `run` is a script, an assignment, a URL, a model or a whole command line, or is not in the
 /// `PATH` that sudo has set.
 pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString]) {
     let Error::Command { program, source } = error else { return };
+    let mut words = arguments.get(1..).unwrap_or_default().to_vec();
+    let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
+    if Path::new(program).is_file() {
+        if Path::new(program).extension().is_some_and(|extension| extension == "py") {
+            words.insert(at, "python3".into());
+        } else if !program.contains('/') {
+            words.splice(at..=at, [format!("./{program}").into()]);
+        } else {
+            return;
+        }
+        return print_message(format_args!("to start this file: ossc-agent {}", shell_words(&words)));
+    }
     if source.kind() != std::io::ErrorKind::NotFound {
         return;
     }
-    let mut words = arguments.get(1..).unwrap_or_default().to_vec();
-    let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
     let is_model = program.split_once('/').is_some_and(|(owner, _)| !Path::new(owner).exists())
         && ossc_config::is_repository(program);
     if is_model || program.contains("://") && !program.contains(' ') {

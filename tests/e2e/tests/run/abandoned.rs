@@ -157,7 +157,7 @@ fn a_program_with_its_whole_model_outlives_the_agent_of_sudo() -> anyhow::Result
         run_as_sudoer(&machine)?.env("WAIT_FOR", &go).command(["sh", "-c", WAIT_IN_SHELL]).spawn()?;
     running.wait_for(ALL_COMPLETE)?;
     kill_elevated_agent(&machine)?;
-    machine.wait_until_idle()?;
+    machine.wait_until_load_is_gone()?;
     fs::write(go, "")?;
     running.wait()?.expect_status(exit::OK)
 }

@@ -14,13 +14,14 @@ use super::sudo::run_as_sudoer;
 use super::{READ_BUCKET, VLLM, expect_bucket};
 use crate::MIB;
 
-/// When the file `go` exists, prints its process id, the children that wait(2) knows, and the zombies after the download.
+/// When the file `go` exists, prints its process id, the children that wait(2) knows, and the zombies after the download. Three
+/// processes stay: the one that reads ahead, and a parent for it and for the downloader.
 const INIT: &str = "
 import glob, os, sys, time
 while not os.path.exists(sys.argv[1]): time.sleep(0.01)
 try: print('child', os.wait())
 except ChildProcessError: pass
-while len(glob.glob('/proc/[0-9]*')) > 2: time.sleep(0.01)
+while len(glob.glob('/proc/[0-9]*')) > 4: time.sleep(0.01)
 print(os.getpid(), [stat for stat in glob.glob('/proc/[0-9]*/stat') if ') Z ' in open(stat).read()])
 ";
 

@@ -87,6 +87,17 @@ pub(super) fn start_partial_load(
     Ok((running, stall))
 }
 
+/// Leaves only so many bytes of the disk to the user.
+pub(super) fn fill_disk(machine: &Machine, free: u64) -> anyhow::Result<()> {
+    let filler = fs::File::create(machine.home().join("filler"))?;
+    let disk = nix::sys::statvfs::fstatvfs(&filler)?;
+    Ok(nix::fcntl::posix_fallocate(
+        &filler,
+        0,
+        i64::try_from(disk.blocks_available() * disk.fragment_size() - free)?,
+    )?)
+}
+
 /// Bytes of the disk that the incomplete files of a load and the partial files of the client take.
 pub(super) fn incomplete_bytes(machine: &Machine) -> anyhow::Result<u64> {
     let list = |folder| fs::read_dir(machine.model().join(folder));
@@ -128,7 +139,8 @@ fn a_gated_download_that_stays_incomplete_is_no_success() -> anyhow::Result<()> 
         let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
         let running = start.arg(WITH_GATE).command(HF_DOWNLOAD).spawn()?;
         running.wait_for("command_exited")?;
-        let ended = if is_refused { running.wait() } else { running.interrupt() }?;
+        let ended = if is_refused { running.wait() } else { running.terminate() }?;
+        ensure!(is_refused || ended.status.signal() == Some(Signal::SIGTERM as i32), "{}", ended.status);
         ensure!(!ended.status.success(), "sudo {has_sudo}, refused {is_refused}:\n{}", ended.log_text());
         machine.wait_until_idle()?;
     }
@@ -269,18 +281,19 @@ fn an_early_end_leaves_the_client_the_space_that_it_needs() -> anyhow::Result<()
         let machine = Machine::with_hub(&[])?;
         let (running, _stall) = start_partial_load(&machine, has_gate)?;
         if is_disk_full {
-            let filler = fs::File::create(machine.home().join("filler"))?;
-            let disk = nix::sys::statvfs::fstatvfs(&filler)?;
-            nix::fcntl::posix_fallocate(
-                &filler,
-                0,
-                i64::try_from(disk.blocks_available() * disk.fragment_size() - BLOCK_BYTES)?,
-            )?;
+            fill_disk(&machine, BLOCK_BYTES)?;
         }
         running.terminate()?;
         machine.wait_until_idle()?;
         let kept = incomplete_bytes(&machine)?;
-        ensure!((kept == 0) == is_disk_full, "full: {is_disk_full}, {kept} bytes are kept");
+        let size = if has_gate { BLOCK_BYTES * 64 } else { WEIGHT_BYTES };
+        let has_room = nix::sys::statvfs::statvfs(&machine.home())
+            .map(|disk| disk.blocks_available() * disk.fragment_size())?
+            >= size;
+        ensure!(
+            if is_disk_full { kept == 0 || has_room } else { kept > 0 },
+            "full: {is_disk_full}, {kept} bytes are kept"
+        );
     }
     Ok(())
 }

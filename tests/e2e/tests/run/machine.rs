@@ -22,7 +22,9 @@ pub(super) const WEIGHT_BYTES: u64 = 300_000;
 /// The shards of a plain repository.
 pub(super) const SHARDS: [&str; 2] = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"];
 /// A setting that needs the agent, so that a privileged `run` holds the readers of a hub's model in the kernel.
-pub(super) const WITH_GATE: &str = "--http=127.0.0.1:0";
+pub(super) const WITH_GATE: &str = "--expire-time=86400";
+/// A setting that needs the agent, but no incomplete file in the cache: huggingface_hub waits at its locks.
+pub(super) const WITH_AGENT: &str = "--http=127.0.0.1:0";
 /// Has a script wait for the file that `WAIT_FOR` names, as the programs in Python do.
 pub(super) const WAIT_IN_SHELL: &str = r#"if test -n "$WAIT_FOR"; then touch "$WAIT_FOR.ready"; until test -e "$WAIT_FOR"; do sleep 0.01; done; fi"#;
 /// The event of the line that names the way.
@@ -220,6 +222,15 @@ impl Machine {
         let pids =
             fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         Ok(pids.filter(is_marked).map(Pid::from_raw).collect())
+    }
+
+    /// Waits until only the program and the process that reads its files ahead are left.
+    pub(super) fn wait_until_load_is_gone(&self) -> anyhow::Result<()> {
+        eventually(|| {
+            let left = self.processes("")?;
+            ensure!(left == self.processes("readahead")?, "processes are left: {left:?}");
+            Ok(())
+        })
     }
 
     /// Waits until `run` has left no process.

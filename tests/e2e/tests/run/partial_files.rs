@@ -8,11 +8,12 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 use e2e::agent::exit;
+use e2e::eventually::eventually;
 use e2e::python;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Entry, Fault, Object, Operation, Rule, synthetic};
 
-use super::lifetime::{BLOCK_BYTES, stall_last_byte, start_partial_load, wait_for_partial_load};
+use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, start_partial_load, wait_for_partial_load};
 use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load, wait_for_line};
 use super::{VLLM, expect_model};
 use crate::MIB;
@@ -151,7 +152,7 @@ fn a_waiting_client_continues_the_file_of_a_download_that_is_killed() -> anyhow:
     fs::write(machine.site.scratch_dir().join("go"), "")?;
     wait_for_line(&running, SHARDS[0])?;
     kill(*machine.processes("downloader")?.first().context("no download runs")?, Signal::SIGKILL)?;
-    machine.wait_until_idle()?;
+    machine.wait_until_load_is_gone()?;
     stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
     let ended = running.wait()?;
     // Only the client asks for a range without an end.
@@ -169,6 +170,45 @@ fn a_waiting_client_continues_the_file_of_a_download_that_is_killed() -> anyhow:
 #[test]
 fn llama_cpp_and_run_continue_a_download_that_was_interrupted() -> anyhow::Result<()> {
     [Signal::SIGINT, Signal::SIGKILL].into_iter().try_for_each(|signal| continue_after(signal, false))
+}
+
+#[test]
+fn a_tight_disk_keeps_as_much_progress_as_leaves_room_for_the_client() -> anyhow::Result<()> {
+    // Only llama.cpp always continues. The last of the 40 blocks never arrives.
+    for (is_llama, free_blocks, kept_blocks) in [(true, 2, 39..=39), (false, 21, 15..=20)] {
+        let (name, size) = (if is_llama { "m-Q8_0.gguf" } else { "model.safetensors" }, BLOCK_BYTES * 40);
+        let machine = Machine::with_weights(&[name])?;
+        machine.put_object(name, Object::synthetic(1, size));
+        machine.install("llama-server", "#!/bin/sh\n")?;
+        let stall = |after| {
+            Rule::new(Fault::Stall { after, time: None }).operation(Operation::Get).key(name).at(size - 1)
+        };
+        let _stalls = [stall(Some(size - 1)).times(1), stall(None)]
+            .map(|rule| machine.site.origin().server().faults().add(rule));
+        let start = machine.run().option("--block-size", BLOCK_BYTES.to_string()).env("WAIT_FOR", "never");
+        let running =
+            start.command(if is_llama { ["llama-server", "-hf", "org/name"] } else { VLLM }).spawn()?;
+        let mut expected = vec![0; usize::try_from(BLOCK_BYTES * 39)?];
+        synthetic::fill(1, 0, &mut expected);
+        eventually(|| {
+            let mut hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.flatten();
+            ensure!(
+                hidden.any(|file| fs::read(file.path()).is_ok_and(|bytes| bytes.starts_with(&expected))),
+                "blocks are missing"
+            );
+            Ok(())
+        })?;
+        fill_disk(&machine, BLOCK_BYTES * free_blocks)?;
+        running.terminate()?;
+        machine.wait_until_idle()?;
+        let found = fs::read(partial_files(&machine)?.first().context("no partial file")?)?;
+        ensure!(
+            expected.starts_with(&found) && kept_blocks.contains(&(found.len() as u64 / BLOCK_BYTES)),
+            "{} bytes",
+            found.len()
+        );
+    }
+    Ok(())
 }
 
 #[test]

@@ -99,12 +99,18 @@ fn the_program_dies_with_the_process_that_was_started() -> anyhow::Result<()> {
 fn a_program_handles_the_signals_that_run_gets() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     for start in [run_as_sudoer(&machine)?, machine.run_as_root()] {
-        for signal in [Signal::SIGALRM, Signal::SIGABRT, Signal::SIGXCPU] {
-            let script =
-                format!("trap 'exit 7' {}; echo started; while :; do sleep 0.05; done", signal as i32);
+        use Signal::{SIGABRT, SIGALRM, SIGIO, SIGPIPE, SIGXCPU, SIGXFSZ};
+        // 40 is a real-time signal.
+        for signal in
+            [SIGALRM, SIGABRT, SIGXCPU, SIGPIPE, SIGIO, SIGXFSZ].map(|it| it as i32).into_iter().chain([40])
+        {
+            let script = format!("trap 'exit 7' {signal}; echo started; while :; do sleep 0.05; done");
             let mut running = start.clone().command(["sh", "-c", &script]).spawn()?;
             wait_for_line(&running, "started")?;
-            running.process().signal(signal)?;
+            let pid = running.process().pid()?;
+            e2e::scratch::run(
+                std::process::Command::new("bash").args(["-c", &format!("kill -{signal} {pid}")]),
+            )?;
             running.wait()?.expect_status(7)?;
             machine.wait_until_idle()?;
         }

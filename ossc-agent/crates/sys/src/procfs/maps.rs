@@ -1,6 +1,9 @@
 //! Parser of /proc/PID/maps (proc_pid_maps(5)).
 
+use std::collections::HashSet;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 
 use ossc_base::ByteRange;
 
@@ -26,6 +29,26 @@ pub fn file_mappings(pid: u32) -> io::Result<Vec<FileMapping>> {
 /// The files that this process has mapped.
 pub(crate) fn own_file_mappings() -> io::Result<Vec<FileMapping>> {
     Ok(super::read(super::OWN, "maps")?.lines().filter_map(parse_line).collect())
+}
+
+/// The mapped ranges of the programs and libraries of a process, each with the numbers of the grains that it has touched. A page is
+/// present only where a process has used it or a neighbour (bit 63, proc_pid_pagemap(5)). At most 8 GiB of a range are examined.
+pub fn touched_code(pid: u32, grain: u64) -> io::Result<Vec<(String, Vec<u32>)>> {
+    let (maps, pagemap) = (super::read(pid, "maps")?, File::open(format!("/proc/{pid}/pagemap"))?);
+    let files = || maps.lines().filter_map(|line| Some((line, line.get(line.find('/')?..)?)));
+    let code: HashSet<_> = files().filter(|it| it.0.contains(" r-xp ")).map(|(_, path)| path).collect();
+    let (page, mut touched) = (crate::pages::page_size() as u64, Vec::new());
+    for (line, path) in files().filter(|(_, path)| code.contains(path) && !path.ends_with(" (deleted)")) {
+        let Some(FileMapping { memory, offset, .. }) = parse_line(line) else { continue };
+        let mut entries = vec![[0; 8]; usize::try_from(memory.len().min(8 << 30) / page).unwrap_or(0)];
+        pagemap.read_exact_at(entries.as_flattened_mut(), memory.start() / page * 8)?;
+        let present = (0..).zip(entries).filter(|(_, entry)| u64::from_ne_bytes(*entry) >> 63 == 1);
+        let mut grains =
+            Vec::from_iter(present.flat_map(|(at, _)| u32::try_from((offset + at * page) / grain)));
+        grains.dedup();
+        touched.push((path.to_owned(), grains));
+    }
+    Ok(touched)
 }
 
 /// Parses `START-END MODE OFFSET MAJOR:MINOR INODE PATH`, where all numbers but the inode are hexadecimal. `None` for

@@ -66,7 +66,7 @@ pub(super) struct Case {
     pub(super) program: Program,
     pub(super) client: Client,
     pub(super) cache: Cache,
-    /// With `--sudo`, and readers wait in the kernel.
+    /// With `--sudo`, and a setting that needs the agent.
     pub(super) has_gate: bool,
     pub(super) course: Course,
     /// The later start without `run` has no hub.

@@ -1,0 +1,154 @@
+//! Holds huggingface_hub's lock of each blob until a load has completed that blob.
+//!
+//! The client takes `.locks/models--ORG--NAME/ID.lock` by flock(2) before it fetches a blob, and uses the blob if it exists
+//! afterwards (`_hf_hub_download_to_cache_dir` in its `file_download.py`). If this process ends earlier, the locks are released, and the
+//! client fetches the rest. A waiting client opens the lock file 20 times a second, so inotify(7) names the files that it needs next.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::time::{Duration, Instant};
+
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+
+use super::{Error, LockFolder};
+use ossc_base::Object;
+use ossc_config::HubCache;
+
+/// How long after its last look at a lock a client counts as waiting: 40 of its intervals.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The locks of the blobs that are being fetched.
+pub struct BlobLocks {
+    cache: HubCache,
+    folder: io::Result<LockFolder>,
+    /// The commit that is loaded.
+    pub commit: String,
+    /// By the name of the lock file.
+    held: HashMap<String, Lock>,
+    demands: Option<Inotify>,
+    /// When a client has last tried a lock that is held.
+    last_wait: Option<Instant>,
+}
+
+struct Lock {
+    file: File,
+    /// Name of the model's file, until the client has asked for it.
+    undemanded: Option<String>,
+    /// The complete file, if the lock stays until the client asks for it. Without symbolic links, the client would copy the blob.
+    unlinked: Option<Object>,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Otherwise a duplicate of the descriptor would keep it.
+        self.file.unlock().ok();
+    }
+}
+
+impl BlobLocks {
+    /// No lock yet. Without write permission, only [`Self::take`] fails, so a load still detects whether the model is complete.
+    pub fn new(cache: &HubCache) -> Self {
+        let (commit, held, demands, last_wait) = Default::default();
+        Self { cache: cache.clone(), folder: LockFolder::create(cache), commit, held, demands, last_wait }
+    }
+
+    /// Reserves the model for this process. Returns false if another one has it.
+    pub fn try_reserve(&self) -> bool {
+        self.folder.as_ref().map_or(true, LockFolder::try_reserve)
+    }
+
+    /// Takes the locks of these objects, and returns those that the client does not fetch itself.
+    ///
+    /// # Errors
+    /// If the cache is read-only, or has no flock(2).
+    pub fn take(&mut self, objects: impl IntoIterator<Item = Object>) -> Result<Vec<Object>, Error> {
+        let mut taken = Vec::new();
+        for object in objects {
+            let is_taken = self.take_one(&object);
+            if is_taken.map_err(|source| Error::Folder { path: LockFolder::path_in(&self.cache), source })? {
+                taken.push(object);
+            }
+        }
+        // Without inotify, the files arrive in their usual order.
+        let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
+        let folder = self.folder.as_ref().ok().map(LockFolder::path);
+        self.demands = inotify.zip(folder).and_then(|(inotify, folder)| {
+            inotify.add_watch(&folder, AddWatchFlags::IN_OPEN).is_ok().then_some(inotify)
+        });
+        Ok(taken)
+    }
+
+    fn name_of(&self, object: &Object) -> io::Result<String> {
+        Ok(format!("{}.lock", super::blob_of(&self.cache, object)?))
+    }
+
+    fn take_one(&mut self, object: &Object) -> io::Result<bool> {
+        let name = self.name_of(object)?;
+        if self.held.contains_key(&name) {
+            return Ok(true);
+        }
+        let blob = self.cache.folder.join("blobs").join(name.trim_end_matches(".lock"));
+        let folder = self.folder.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
+        let Some(file) = folder.try_take(&name)? else { return Ok(false) };
+        // The client may have completed it since the listing.
+        if fs::symlink_metadata(&blob).is_ok_and(|blob| blob.is_file()) {
+            return Ok(false);
+        }
+        self.held.insert(name, Lock { file, undemanded: Some(object.name.clone()), unlinked: None });
+        Ok(true)
+    }
+
+    /// Lets the client use the blob of this object, which exists.
+    pub fn release(&mut self, object: &Object) {
+        let name = self.name_of(object).unwrap_or_default();
+        let Some(lock) = self.held.get_mut(&name) else { return };
+        super::remove_partial_files(&self.cache, object, true);
+        if self.cache.has_no_symlinks && lock.undemanded.is_some() && self.demands.is_some() {
+            lock.unlinked = Some(object.clone());
+        } else {
+            self.held.remove(&name);
+        }
+    }
+
+    /// Makes a complete, visible file of an agent a blob, and releases its lock. After an error, the client fetches the file.
+    pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<(), Error> {
+        let shown = super::show_complete(&self.cache, file);
+        self.release(file.object());
+        shown
+    }
+
+    /// Names of the files at whose locks a client has begun to wait.
+    pub fn new_demands(&mut self) -> Vec<String> {
+        let events =
+            self.demands.iter().flat_map(|demands| std::iter::from_fn(|| demands.read_events().ok()));
+        let names = events.flatten().filter_map(|event| event.name?.into_string().ok());
+        let demand = |name| {
+            let lock = self.held.get_mut(&name)?;
+            self.last_wait = Some(Instant::now());
+            if let Some(object) = &lock.unlinked {
+                // After an error, the client makes its copy.
+                super::link_snapshot(&self.cache, &self.commit, [object]).ok();
+                return self.held.remove(&name)?.undemanded.take();
+            }
+            lock.undemanded.take()
+        };
+        names.filter_map(demand).collect()
+    }
+
+    /// Whether a client waits at a lock, as far as [`Self::new_demands`] has seen.
+    pub fn is_awaited(&self) -> bool {
+        self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT)
+    }
+
+    /// Whether no lock of a blob is held.
+    pub fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// The descriptors that have the reservation and the locks.
+    pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.folder.iter().map(AsFd::as_fd).chain(self.held.values().map(|lock| lock.file.as_fd()))
+    }
+}

@@ -1,0 +1,105 @@
+//! The record of the files that a program reads while it starts.
+//!
+//! It has names and ranges, never contents. `plan_store` keeps it as one JSON object.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::{ModelId, PlanFileError, command_name};
+
+const FORMAT: &str = "ossc-start-1";
+
+/// The path of a file, and the number of one of its grains.
+pub type StartStep = (String, u32);
+
+/// What one command has read, in the order of the first access.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartRecord {
+    format: String,
+    /// The path of the program, with its subcommand, script or module.
+    pub command: String,
+    /// The grains of the last start.
+    pub steps: Vec<StartStep>,
+    /// The further grains of the start before, if that had many. The last one may have failed.
+    pub earlier: Vec<StartStep>,
+}
+
+impl StartRecord {
+    /// Bytes of a grain: what the kernel reads around a page fault, by the default of `read_ahead_kb`.
+    pub const GRAIN: u64 = 128 << 10;
+    /// Most steps of a start, and most bytes of a path. They keep the file below 64 MiB.
+    pub const LIMITS: (usize, usize) = (60_000, 512);
+
+    /// The empty record of a command line. `find` returns the path of a program.
+    pub fn new(words: &[OsString], find: impl FnOnce(&Path) -> Option<PathBuf>) -> Option<Self> {
+        let is_env =
+            |word: &OsString| Path::new(word).ends_with("env") || word.to_string_lossy().contains('=');
+        let words = words.get(words.iter().position(|word| !is_env(word))?..)?;
+        let (name, program) = (command_name(words)?, find(words.first()?.as_ref())?);
+        let second = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
+        let is_subcommand = second.len() <= 16 && second.bytes().all(|byte| byte.is_ascii_lowercase());
+        let rest = name.split_once(' ').map_or(if is_subcommand { second } else { "" }, |(_, script)| script);
+        let command = format!("{} {rest}", program.display()).trim_end().to_owned();
+        Some(Self { format: FORMAT.to_owned(), command, ..Self::default() })
+    }
+
+    /// The name of its file.
+    pub fn id(&self) -> ModelId {
+        ModelId::of(&[(self.command.clone(), 0)])
+    }
+
+    /// Encodes it as JSON.
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Parses and checks the JSON.
+    pub fn parse(text: &[u8]) -> Result<Self, PlanFileError> {
+        let record: Self = serde_json::from_slice(text)?;
+        let is_step = |(path, _): &StartStep| path.starts_with('/') && path.len() <= Self::LIMITS.1;
+        let is_list = |steps: &[StartStep]| steps.len() <= Self::LIMITS.0 && steps.iter().all(is_step);
+        let is_valid = record.format == FORMAT && is_list(&record.steps) && is_list(&record.earlier);
+        let problem = "it has another format than ossc-start-1, too many steps, or a relative or long path";
+        is_valid.then_some(record).ok_or(PlanFileError::Invalid(problem))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(line: &str) -> Option<StartRecord> {
+        let words: Vec<_> = line.split(' ').map(Into::into).collect();
+        StartRecord::new(&words, |name| Some(Path::new("/bin").join(name)))
+    }
+
+    #[test]
+    fn a_record_is_named_by_program_and_subcommand_without_other_arguments() {
+        for (line, name) in [
+            ("/usr/bin/env KEY=secret /v/vllm serve org/name", Some("/v/vllm serve")),
+            ("server --key secret", Some("/bin/server")),
+            ("python3 -u -m sglang.launch_server secret", Some("/bin/python3 -m sglang.launch_server")),
+            ("env A=1", None),
+        ] {
+            assert_eq!(record(line).map(|record| record.command).as_deref(), name);
+        }
+    }
+
+    #[test]
+    fn only_records_within_the_limits_are_parsed() {
+        let (with, (steps, path)) =
+            (|steps| StartRecord { steps, ..record("cat").unwrap() }, StartRecord::LIMITS);
+        let valid = with(vec![("/a".to_owned(), u32::MAX); steps]);
+        assert_eq!(StartRecord::parse(&valid.encode()).unwrap(), valid);
+        for record in [
+            with(vec![("/a".to_owned(), 0); steps + 1]),
+            with(vec![("a".to_owned(), 0)]),
+            with(vec![("/".repeat(path + 1), 0)]),
+            StartRecord::default(),
+        ] {
+            assert!(StartRecord::parse(&record.encode()).is_err());
+        }
+    }
+}

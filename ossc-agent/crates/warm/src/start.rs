@@ -1,0 +1,108 @@
+//! Records the files that a program reads while it starts, and reads them ahead.
+//!
+//! It needs no privileges. /proc shows the pages of libraries, `import_watcher` the modules of Python, and `replay` reads what the last
+//! record names. Every start is observed, but only one that adds to the record replaces it.
+
+mod import_watcher;
+mod replay;
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use self::import_watcher::ImportWatcher;
+use self::replay::Replay;
+pub use self::replay::StartReport;
+use ossc_order::{Error, PlanStore, StartRecord};
+use ossc_sys::procfs;
+
+/// Interval of looks at whether the program has ended. Its caller may wait for the standard error, which this process has, too.
+const TICK: Duration = Duration::from_millis(20);
+/// The shortest interval of saves during the start. A container may end without a warning.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Times without a new file after which the report is due, and the start is over. An engine loads its weights in between.
+const REPORT_AFTER: Duration = Duration::from_secs(30);
+const END_AFTER: Duration = Duration::from_secs(120);
+
+/// The path of a program, as execvp(3) finds it with this `PATH` and working directory.
+pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) -> Option<PathBuf> {
+    let folders = if name.components().count() > 1 { "".as_ref() } else { folders };
+    let mut paths = std::env::split_paths(folders).map(|folder| directory.join(folder).join(name));
+    std::path::absolute(paths.find(|path| path.is_file())?).ok()
+}
+
+/// Serves the start of the process `program` and its descendants, and returns after it. `empty` names their command. Calls `report` once.
+pub fn observe(
+    store: &PlanStore,
+    empty: StartRecord,
+    program: u32,
+    report: impl FnOnce(StartReport),
+) -> Result<(), Error> {
+    // A damaged record is replaced like a missing one.
+    let replay = Arc::new(Replay::new(store.load_start(&empty.id()).ok().flatten().unwrap_or(empty)));
+    let (watcher, mut report) = (ImportWatcher::start(&replay), Some(report));
+    replay.start(&watcher);
+    let mut processes = ProcessTree { members: [program].into(), ..ProcessTree::default() };
+    let (began, mut saved_at) = (Instant::now(), Instant::now());
+    loop {
+        let (polled_at, has_program) = (Instant::now(), procfs::is_alive(program));
+        let is_over = !processes.poll(&replay, &watcher) && !has_program || replay.quiet_time() >= END_AFTER;
+        // The polls take a fortieth of the time, and become rare after the start.
+        let next_poll = polled_at + (polled_at.elapsed() * 40).max(replay.quiet_time() / 8).max(TICK);
+        // The kernel queues 16,384 events, and a call takes some 60.
+        (0..if has_program { 0 } else { 256 }).map_while(|_| watcher.next_events()).for_each(drop);
+        if let Some(report) = report.take_if(|_| !has_program || replay.quiet_time() >= REPORT_AFTER) {
+            report(replay.report());
+        }
+        if is_over || saved_at.elapsed() >= SAVE_INTERVAL.max(began.elapsed() / 4) {
+            replay.next_record().map_or(Ok(()), |record| store.save_start(&record))?;
+            saved_at = Instant::now();
+        }
+        if is_over {
+            return Ok(());
+        }
+        while Instant::now() < next_poll && procfs::is_alive(program) == has_program {
+            std::thread::sleep(TICK);
+        }
+    }
+}
+
+/// A program and its descendants.
+#[derive(Default)]
+struct ProcessTree {
+    members: BTreeSet<u32>,
+    /// All processes whose parent was looked up.
+    examined: HashSet<u32>,
+    /// The programs and libraries that were seen in each process.
+    libraries: HashSet<(u32, String)>,
+}
+
+impl ProcessTree {
+    /// Records the code that the processes have touched. Returns whether any is left.
+    fn poll(&mut self, replay: &Replay, watcher: &ImportWatcher) -> bool {
+        for pid in
+            procfs::process_ids().unwrap_or_default().into_iter().filter(|pid| self.examined.insert(*pid))
+        {
+            let is_member = procfs::parent_pid(pid).is_ok_and(|parent| self.members.contains(&parent));
+            self.members.extend(is_member.then_some(pid));
+        }
+        self.members.retain(|pid| procfs::is_alive(*pid));
+        // `run` itself is the first member, until it becomes the program. The processes of other users are closed.
+        let (exe, mut is_left) = (|pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok(), false);
+        for &pid in
+            self.members.iter().filter(|pid| exe(**pid).is_some() && exe(**pid) != exe(std::process::id()))
+        {
+            is_left = true;
+            // Later libraries have lower addresses.
+            for (path, grains) in procfs::touched_code(pid, StartRecord::GRAIN).into_iter().flatten().rev() {
+                grains.into_iter().for_each(|grain| replay.on_access((path.clone(), grain)));
+                if self.libraries.insert((pid, path.clone())) {
+                    watcher.enter_library(pid, path.as_ref());
+                }
+            }
+        }
+        is_left
+    }
+}

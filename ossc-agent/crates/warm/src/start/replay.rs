@@ -1,0 +1,185 @@
+//! Reads the steps of the last record ahead of the program, and collects the next record.
+//!
+//! The program sets the pace: each step that it uses allows four more. So a stale record costs one window of reads.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
+
+use nix::sys::resource::{UsageWho, getrusage};
+
+use super::ImportWatcher;
+use crate::budget::{MemoryBudget, MemoryUse};
+use ossc_base::{ByteSize, ignore_poison, lock};
+use ossc_order::{StartRecord, StartStep};
+
+/// Reads at a time. They fill a cloud disk, and a read of the program waits behind at most 2 MiB.
+const THREADS: usize = 16;
+/// Steps that are read before the program has used one.
+const WINDOW: usize = 1000;
+/// A start with fewer steps gets no record: it waits less than a second for a cloud disk.
+const MIN_STEPS: usize = 500;
+const GRAIN: u64 = StartRecord::GRAIN;
+
+/// What was read ahead in a start.
+#[derive(Debug)]
+pub struct StartReport {
+    /// By the path of each file: bytes that were read ahead or found in memory, and those of them that the program has used.
+    pub files: BTreeMap<String, [u64; 2]>,
+    /// The sums as a sentence.
+    pub summary: String,
+    /// Whether more than a tenth came from a disk.
+    pub is_cold: bool,
+}
+
+pub(super) struct Replay {
+    last: StartRecord,
+    known: HashSet<StartStep>,
+    state: Mutex<State>,
+    resumed: Condvar,
+    /// Bytes that this process had read from disks before.
+    read_before: u64,
+}
+
+#[derive(Default)]
+struct State {
+    /// Index of the next step to read, and the steps beyond the window that are allowed.
+    next: usize,
+    credit: usize,
+    /// Each step that was read with its length, and the sum of the lengths.
+    read: Vec<(StartStep, u64)>,
+    bytes: u64,
+    /// What the program has read, how many of these steps were saved, and when it has reached its last file.
+    observed: Vec<StartStep>,
+    seen: HashSet<StartStep>,
+    saved: usize,
+    last_new_file: Option<Instant>,
+}
+
+/// Bytes that this process has read from disks; `ru_inblock` counts sectors (kernel/sys.c).
+fn disk_bytes() -> u64 {
+    getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.block_reads().unsigned_abs() * 512)
+}
+
+impl Replay {
+    pub(super) fn new(last: StartRecord) -> Self {
+        let known = last.steps.iter().chain(&last.earlier).cloned().collect();
+        Self { last, known, state: Mutex::default(), resumed: Condvar::new(), read_before: disk_bytes() }
+    }
+
+    /// Starts the threads that read ahead. Fewer of them are only slower.
+    pub(super) fn start(self: &Arc<Self>, watcher: &Arc<ImportWatcher>) {
+        let budget = Arc::new(Mutex::new(MemoryBudget::new(MemoryUse::default())));
+        for _ in 0..THREADS.min(self.known.len()) {
+            let (replay, watcher, budget) = (Arc::clone(self), Arc::clone(watcher), Arc::clone(&budget));
+            let thread = std::thread::Builder::new().name("ossc-replay".to_owned());
+            thread.spawn(move || while replay.read_next(&watcher, &budget).is_some() {}).ok();
+        }
+    }
+
+    fn read_next(&self, watcher: &ImportWatcher, budget: &Mutex<MemoryBudget>) -> Option<()> {
+        let is_early = |state: &mut State| state.next >= WINDOW + state.credit;
+        let mut state = ignore_poison(self.resumed.wait_while(lock(&self.state), is_early));
+        let step @ (path, grain) = self.last.steps.iter().chain(&self.last.earlier).nth(state.next)?;
+        // All bytes must fit into memory together, or the first ones would be evicted before their use.
+        state.next += lock(budget).reserve(GRAIN, Some(state.bytes)).then_some(1)?;
+        drop(state);
+        watcher.enter_module(path.as_ref());
+        let bytes = ossc_sys::page_cache::read_ahead(path.as_ref(), u64::from(*grain) * GRAIN, GRAIN);
+        if path.ends_with("/RECORD") && *grain == 0 && self.is_cold() {
+            watcher.read_listed_inodes(path.as_ref());
+        }
+        let mut state = lock(&self.state);
+        state.read.extend(bytes.map(|bytes| (step.clone(), bytes)));
+        state.bytes += bytes.unwrap_or(0);
+        // A file that is gone does not count against the window.
+        state.credit += usize::from(bytes.is_none());
+        Some(())
+    }
+
+    /// Records an access of the program.
+    pub(super) fn on_access(&self, step: StartStep) {
+        let (mut state, (max_steps, max_path)) = (lock(&self.state), StartRecord::LIMITS);
+        if state.observed.len() < max_steps && step.0.len() <= max_path && state.seen.insert(step.clone()) {
+            state.credit += 4 * usize::from(self.known.contains(&step));
+            state.last_new_file = (step.1 == 0).then(Instant::now).or(state.last_new_file);
+            state.observed.push(step);
+            self.resumed.notify_one();
+        }
+    }
+
+    /// Time since the last new file. Zero before the first one, because `run` may download for a long time.
+    pub(super) fn quiet_time(&self) -> Duration {
+        lock(&self.state).last_new_file.map_or(Duration::ZERO, |time| time.elapsed())
+    }
+
+    fn is_cold(&self) -> bool {
+        let bytes = lock(&self.state).bytes;
+        bytes > 0 && disk_bytes() - self.read_before > bytes / 10
+    }
+
+    pub(super) fn report(&self) -> StartReport {
+        let (is_cold, state, mut files) = (self.is_cold(), lock(&self.state), BTreeMap::new());
+        for (step, bytes) in &state.read {
+            let [ahead, used] = files.entry(step.0.clone()).or_insert([0; 2]);
+            (*ahead, *used) = (*ahead + bytes, *used + bytes * u64::from(state.seen.contains(step)));
+        }
+        let (size, count, disk) =
+            (ByteSize(state.bytes), files.len(), ByteSize(disk_bytes() - self.read_before));
+        let used = files.values().map(|[_, used]| used).sum::<u64>() * 100 / state.bytes.max(1);
+        let summary =
+            format!("read ahead {size} in {count} files of the program, {disk} from disk; {used} % used");
+        StartReport { files, summary, is_cold }
+    }
+
+    /// The record that should replace the saved one, if any. A start that fails early or only prints its help has few new files. A warm
+    /// one maps whole large folios, so it adds no ranges to the files that are known.
+    pub(super) fn next_record(&self) -> Option<StartRecord> {
+        let (is_cold, mut state, mut record) = (self.is_cold(), lock(&self.state), self.last.clone());
+        let files: HashSet<_> = self.known.iter().map(|(path, _)| path).collect();
+        let is_kept = |step: &&StartStep| is_cold || self.known.contains(*step) || !files.contains(&step.0);
+        let (count, last) = (state.observed.len(), &self.last.steps);
+        record.steps = state.observed.iter().filter(is_kept).cloned().collect();
+        record.earlier = last.iter().filter(|step| !state.seen.contains(*step)).cloned().collect();
+        let is_whole = record.earlier.len() * 10 <= last.len();
+        record.earlier.retain(|_| !is_whole);
+        let new = record.steps.iter().filter(|step| !self.known.contains(*step)).count();
+        let is_better = new * 50 > last.len() || is_cold && is_whole;
+        (is_better && count >= MIN_STEPS && std::mem::replace(&mut state.saved, count) < count)
+            .then_some(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn steps(files: std::ops::Range<u32>, grain: u32) -> Vec<StartStep> {
+        files.map(|file| (format!("/{file}"), grain)).collect()
+    }
+
+    /// The steps and the earlier ones after a warm start with a record of 1,000 files.
+    fn next(observed: Vec<StartStep>) -> Option<(Vec<StartStep>, Vec<StartStep>)> {
+        let mut last = StartRecord::default();
+        last.steps = steps(0..1000, 0);
+        let replay = Replay::new(last);
+        observed.into_iter().for_each(|step| replay.on_access(step));
+        let record = replay.next_record();
+        assert_eq!(replay.next_record(), None, "nothing is new since");
+        record.map(|record| (record.steps, record.earlier))
+    }
+
+    #[test]
+    fn a_warm_start_replaces_the_record_only_for_new_files_and_keeps_the_old_ones() {
+        assert_eq!(next(steps(0..1010, 0)), None, "the same files");
+        assert_eq!(next(steps(0..600, 0)), None, "an early end");
+        let with_folios = |files| [steps(files, 0), steps(0..1000, 1)].concat();
+        assert_eq!(next(with_folios(0..1000)), None);
+        assert_eq!(next(with_folios(10..1500)), Some((steps(10..1500, 0), Vec::new())), "an upgrade");
+        assert_eq!(
+            next(steps(900..1500, 0)),
+            Some((steps(900..1500, 0), steps(0..900, 0))),
+            "perhaps a failure"
+        );
+    }
+}

@@ -1,0 +1,38 @@
+//! Serves a hub's client that waits at its own locks.
+
+use super::Load;
+use crate::error::{Error, LoadError};
+use ossc_base::error_chain;
+use ossc_load::download::{CLIENT_IDLE_TIMEOUT, CLIENT_START_TIMEOUT};
+use ossc_modeldir::File;
+
+impl Load<'_> {
+    /// Gives a complete file to the client.
+    pub(super) fn release_lock(&mut self, file: &File) {
+        if let Some(Err(error)) = self.parts.locks.as_mut().map(|locks| locks.release_file(file)) {
+            tracing::warn!(
+                event = "file_hand_over_failed",
+                file = %file.object().name,
+                error = error_chain(&error),
+                "cannot move a complete file into the cache of the hub's clients; the client fetches it itself"
+            );
+        }
+    }
+
+    /// Fetches first what the client waits for. Returns why the load should leave the rest to the client.
+    pub(super) fn serve_client(&mut self) -> Option<Error> {
+        let parts = &mut self.parts;
+        for file in parts.locks.as_mut()?.new_demands().iter().rev().filter_map(|name| parts.model.find(name))
+        {
+            parts.fetcher.plan_first(file.id());
+        }
+        let (at_start, within_file) = match self.config.reader_timeout_of_flag {
+            Some(timeout) => (timeout, timeout),
+            None => (CLIENT_START_TIMEOUT, CLIENT_IDLE_TIMEOUT),
+        };
+        parts.pending.give_up_if_stalled(&parts.fetcher, at_start, within_file);
+        let failed = ossc_modeldir::Error::io("write into", parts.destination.model_dir());
+        let write_error = parts.fetcher.write_error().map(|source| LoadError::from(failed(source)));
+        parts.pending.completion_error().or(write_error).map(Error::from)
+    }
+}

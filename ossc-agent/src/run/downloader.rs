@@ -1,0 +1,156 @@
+//! Downloads a model while huggingface_hub waits at its own lock files.
+
+use std::io;
+use std::os::fd::{AsFd, RawFd};
+use std::time::Duration;
+
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use super::Watchdog;
+use crate::agent::download::with_progress;
+use crate::agent::download::{StopSignals, block_on};
+use crate::agent::{Way, has_joined_program};
+use crate::error::{Error, LoadError};
+use ossc_base::text::parse_bool;
+use ossc_base::{ByteSize, Object};
+use ossc_config::{Config, Environment, HubCache, Process};
+use ossc_hub_cache::BlobLocks;
+use ossc_load::download::{Download, DownloadObserver, DownloadOptions};
+use ossc_sys::procfs;
+
+/// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
+const FIRST_DESCRIPTOR: RawFd = 10;
+
+/// This program with the same arguments, as the downloader for this process.
+///
+/// Its standard input is a pipe whose other end stays open in this process, so the program and its background processes inherit it.
+pub(crate) fn start_downloader() -> io::Result<()> {
+    let (reader, writer) = io::pipe()?;
+    super::spawn_beside(Process::RunDownloader(std::process::id()), reader.into())?;
+    if std::process::id() != 1 {
+        fcntl(writer, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
+    }
+    Ok(())
+}
+
+/// Whether the program is alive, or a process that it has left in the background, as a start script does.
+fn has_clients(program: u32) -> bool {
+    let input = io::stdin();
+    procfs::is_alive(program)
+        || poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
+}
+
+/// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes and the programs of
+/// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends.
+///
+/// # Errors
+/// Those of a download, and [`ossc_modeldir::Error::Busy`] if an agent or `download` loads this model.
+pub(crate) fn download_behind_locks(
+    config: &Config,
+    options: DownloadOptions,
+    cache: &HubCache,
+    program: u32,
+) -> Result<Download, Error> {
+    let locks = BlobLocks::new(cache);
+    // Two downloads would share the blobs among them, but only one can have the model directory.
+    let is_taken = || !locks.try_reserve();
+    let is_announced = is_taken();
+    if is_announced {
+        Way::announce_other_load(&config.url());
+    }
+    while is_taken() {
+        if !has_clients(program) {
+            return Ok(Download::default());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    ossc_sys::process::raise_nofile_limit()
+        .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
+    block_on(async {
+        let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+        let mut downloader = Downloader { cache, locks, program, stop, is_announced, watchdog: None };
+        let download = with_progress(config, options, &mut downloader).await?;
+        while download.is_complete && !downloader.locks.is_empty() && downloader.next_demand().await.is_some()
+        {
+        }
+        Ok(download)
+    })
+}
+
+/// The part of the download that serves the program's client.
+struct Downloader<'a> {
+    cache: &'a HubCache,
+    locks: BlobLocks,
+    program: u32,
+    stop: StopSignals,
+    /// Whether the line of the way is printed.
+    is_announced: bool,
+    /// Has duplicates of all locks, once there is a file to fetch.
+    watchdog: Option<Watchdog>,
+}
+
+impl DownloadObserver for Downloader<'_> {
+    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), LoadError> {
+        let missing = objects.len();
+        *objects = self.locks.take(std::mem::take(objects))?;
+        let is_left_to_client = objects.len() < missing;
+        // Without Xet, the client keeps the files of repositories apart.
+        if Environment::from_process().get("HF_HUB_DISABLE_XET").and_then(parse_bool) != Some(true) {
+            let cache = self.cache;
+            for object in
+                objects.extract_if(.., |object| ossc_hub_cache::link_from_other_repository(cache, object))
+            {
+                self.completed(&object);
+            }
+        }
+        self.watchdog = if objects.is_empty() { None } else { Watchdog::start(config) };
+        if let Some(watchdog) = &self.watchdog {
+            self.locks.descriptors().for_each(|lock| watchdog.hold(lock));
+        }
+        if self.is_announced {
+            return Ok(());
+        }
+        let (url, bytes) =
+            (config.url(), objects.iter().map(|object| object.size).fold(0, u64::saturating_add));
+        if objects.is_empty() && is_left_to_client {
+            Way::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
+        } else if objects.is_empty() {
+            Way::Present.announce(format_args!("nothing to download of {url}"));
+        } else {
+            let size = ByteSize(bytes);
+            Way::Locks.announce(format_args!(
+                "downloading {size} of {url} while the program starts; it waits for each file that it needs"
+            ));
+        }
+        Ok(())
+    }
+
+    fn completed(&mut self, object: &Object) {
+        self.locks.release(object);
+    }
+
+    fn listed_commit(&mut self, commit: &str) {
+        commit.clone_into(&mut self.locks.commit);
+    }
+
+    async fn next_demand(&mut self) -> Option<Vec<String>> {
+        loop {
+            let names = self.locks.new_demands();
+            if !names.is_empty() {
+                return Some(names);
+            }
+            // The client of an engine in the background, or of a second server, would have to begin the file again.
+            let is_awaited = self.locks.is_awaited();
+            if !is_awaited && !has_clients(self.program) && !has_joined_program(&self.cache.model_dir()) {
+                return None;
+            }
+            if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {
+                return stopped;
+            }
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Tests of the record of a program's own files, and of reading them ahead.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, AgentOutput, Build, exit};
+use e2e::eventually::eventually;
+use e2e::python;
+use e2e::scratch::run;
+use serde_json::{Value, json};
+
+use super::machine::{Machine, wait_for_line};
+
+const MODULES: usize = 600;
+/// When the file `go` exists, imports as many modules as `COUNT` says, in a child process.
+const PROGRAM: &str = "
+import importlib, os, time
+print('started', flush=True)
+while not os.path.exists(os.environ['WAIT_FOR']): time.sleep(0.01)
+if os.fork(): os.wait()
+else: [importlib.import_module(f'package.m{number}') for number in range(int(os.environ['COUNT']))]
+";
+
+/// A machine without a model, with a package of root's.
+struct Engine(Machine);
+
+impl Engine {
+    fn install() -> anyhow::Result<Self> {
+        let engine = Self(Machine::with_hub(&[])?);
+        fs::create_dir_all(engine.package())?;
+        for number in 0..MODULES {
+            fs::write(
+                engine.package().join(format!("m{number}.py")),
+                format!("text = '{}'", "secret".repeat(999)),
+            )?;
+        }
+        run(Command::new(python::interpreter()?).args(["-m", "compileall", "-q"]).arg(engine.package()))?;
+        let interpreter = python::interpreter()?.into_string().ok().context("path of Python")?;
+        engine.0.install("engine", &format!("#!{interpreter}\n{PROGRAM}"))?;
+        fs::copy(Build::UnderTest.binary()?, engine.0.site.scratch_dir().join("ossc-agent"))?;
+        Ok(engine)
+    }
+
+    fn package(&self) -> PathBuf {
+        self.0.site.disk().path().join("library/package")
+    }
+
+    fn modules(&self) -> anyhow::Result<Vec<PathBuf>> {
+        Ok(fs::read_dir(self.package().join("__pycache__"))?.flatten().map(|entry| entry.path()).collect())
+    }
+
+    fn records(&self) -> Vec<PathBuf> {
+        fs::read_dir(self.0.home().join(".local/state/ossc/starts"))
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .collect()
+    }
+
+    fn with_program(&self, start: AgentCommand, count: usize) -> AgentCommand {
+        let start =
+            start.env("PYTHONPATH", self.package().with_file_name("")).env("COUNT", count.to_string());
+        start.env("WAIT_FOR", self.0.home().join("go")).command(["engine"])
+    }
+
+    /// Lets the program import `count` modules when they are watched and `is_ready` has succeeded.
+    fn start(&self, count: usize, is_ready: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<AgentOutput> {
+        let running = self.with_program(self.0.run(), count).spawn()?;
+        wait_for_line(&running, "started")?;
+        let watch = format!(" ino:{:x} ", self.package().join("__pycache__").metadata()?.ino());
+        let ready = eventually(|| {
+            let process = *self.0.processes("readahead")?.first().context("no process reads ahead")?;
+            let mut descriptors = fs::read_dir(format!("/proc/{process}/fdinfo"))?.flatten();
+            ensure!(
+                descriptors.any(|it| fs::read_to_string(it.path()).is_ok_and(|text| text.contains(&watch))),
+                "no watch"
+            );
+            is_ready()
+        });
+        fs::write(self.0.home().join("go"), "")?;
+        let ended = running.wait()?;
+        self.0.wait_until_idle()?;
+        fs::remove_file(self.0.home().join("go"))?;
+        ready.and(ended.expect_status(exit::OK)).map(|()| ended)
+    }
+
+    /// The output of a command of the user.
+    fn output(&self, words: &[&str]) -> anyhow::Result<String> {
+        let output = self.0.alone(words)?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    fn plan(&self, words: &[&str]) -> anyhow::Result<String> {
+        self.output(&[&["ossc-agent", "plan", "--starts"], words].concat())
+    }
+
+    /// The table of `trace --start` for a program that imports nothing.
+    fn trace(&self) -> anyhow::Result<String> {
+        self.output(&["WAIT_FOR=/", "COUNT=0", "ossc-agent", "trace", "--start", "--", "engine"])
+    }
+
+    fn replace_steps(&self, steps: impl Iterator<Item = PathBuf>) -> anyhow::Result<()> {
+        let path = self.records().pop().context("no record")?;
+        let mut record: Value = serde_json::from_slice(&fs::read(&path)?)?;
+        record["steps"] = steps.map(|path| json!([path, 0])).collect();
+        Ok(fs::write(path, record.to_string())?)
+    }
+}
+
+#[test]
+fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    engine.start(MODULES, || Ok(()))?;
+    let [record] = &engine.records()[..] else { anyhow::bail!("not one record") };
+    let (text, about) = (fs::read_to_string(record)?, record.metadata()?);
+    ensure!(
+        (about.uid(), about.mode() & 0o777) == (e2e::user::ID, 0o600) && !text.contains("secret"),
+        "{about:?}"
+    );
+    ensure!(text.matches("/package/__pycache__/").count() == MODULES && text.contains("/libc.so"), "{text}");
+    // Neither a warm start nor a short one spoils it.
+    engine.start(1, || Ok(()))?;
+    ensure!(
+        fs::read_to_string(record)?.matches("/package/__pycache__/").count() == MODULES,
+        "modules are lost"
+    );
+
+    let exported = engine.0.home().join("exported").display().to_string();
+    engine.plan(&["export", "engine", &exported])?;
+    engine.plan(&["forget", "--all"])?;
+    ensure!(engine.records().is_empty(), "a record is left");
+    engine.plan(&["import", &exported])?;
+    ensure!(engine.plan(&["show"])?.contains("/engine"), "the record is not shown");
+
+    run(Command::new("sync").arg("-f").arg(engine.package()))?;
+    let modules = engine.modules()?;
+    for module in &modules {
+        nix::fcntl::posix_fadvise(
+            fs::File::open(module)?,
+            0,
+            0,
+            nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+        )?;
+    }
+    let cached = || -> anyhow::Result<usize> {
+        let pages = Command::new("fincore")
+            .args(["--noheadings", "--raw", "--output=PAGES"])
+            .args(&modules)
+            .output()?
+            .stdout;
+        Ok(String::from_utf8(pages)?.lines().filter(|line| *line != "0").count())
+    };
+    ensure!(cached()? == 0, "modules stay in memory");
+    let ended = engine.start(MODULES, || {
+        // The kernel may evict pages at any time.
+        ensure!(cached()? > MODULES * 9 / 10, "the modules are not read ahead");
+        Ok(())
+    })?;
+    ended.expect_event("program_read_ahead", &["% used"])
+}
+
+#[test]
+fn a_record_that_is_stale_damaged_or_names_a_fifo_costs_little() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    engine.start(MODULES, || Ok(()))?;
+    let sources = (0..MODULES).map(|number| engine.package().join(format!("m{number}.py")));
+    engine.replace_steps(sources.chain(engine.modules()?))?;
+    let table = engine.trace()?;
+    let rows = table.lines().filter(|row| row.contains("/package/") && row.contains(" 0 used  /")).count();
+    ensure!((1..=1000).contains(&rows) && table.contains("; 0 % used"), "{rows} files are read: {table}");
+
+    let fifo = engine.0.home().join("fifo");
+    run(Command::new("mkfifo").args(["-m", "666"]).arg(&fifo))?;
+    let mut writer = Command::new("sh").args(["-c", ": > $0"]).arg(&fifo).spawn()?;
+    engine.replace_steps(
+        [fifo, "/dev/zero".into(), "/proc/kmsg".into(), engine.package().join("m1.py")].into_iter(),
+    )?;
+    let (table, has_reader) = (engine.trace(), writer.try_wait()?.is_some());
+    writer.kill().and_then(|()| writer.wait())?;
+    ensure!(!has_reader && table?.contains(" in 1 files "), "the FIFO was opened, or the file was not");
+
+    let record = engine.records().pop().context("no record")?;
+    fs::write(&record, "{\"steps\": [")?;
+    engine.start(MODULES, || Ok(()))?;
+    ensure!(fs::read_to_string(record)?.contains("/package/"), "the damaged record stays");
+    Ok(())
+}
+
+#[test]
+fn nothing_reads_ahead_with_no_warm_or_in_the_home_of_another_user() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    for start in
+        [engine.0.run().arg("--no-warm"), engine.0.run().env("OSSC_WARM", "false"), engine.0.run_as_root()]
+    {
+        let running = engine.with_program(start, MODULES).spawn()?;
+        wait_for_line(&running, "started")?;
+        let processes = engine.0.processes("readahead")?;
+        running.terminate()?;
+        ensure!(processes.is_empty() && !engine.0.home().join(".local").exists(), "{processes:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_script_that_activates_a_virtual_environment_gets_its_packages_recorded() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    let environment = engine.0.site.disk().path().join("venv");
+    run(Command::new(python::interpreter()?).args(["-m", "venv", "--without-pip"]).arg(&environment))?;
+    let packages =
+        fs::read_dir(environment.join("lib"))?.next().context("no lib")??.path().join("site-packages");
+    std::os::unix::fs::symlink(engine.package(), packages.join("package"))?;
+    engine.0.install("program", PROGRAM)?;
+    let folder = engine.0.site.scratch_dir().display().to_string();
+    let script = format!(
+        "#!/bin/sh\nunset PYTHONPATH; . {}/bin/activate; python3 {folder}/program\n",
+        environment.display()
+    );
+    engine.0.install("engine", &script)?;
+    engine.start(MODULES, || Ok(()))?;
+    let text = fs::read_to_string(engine.records().pop().context("no record")?)?;
+    ensure!(text.matches("/site-packages/package/__pycache__/").count() == MODULES, "{text}");
+    Ok(())
+}

@@ -1,0 +1,310 @@
+//! Bench: cold and warm starts of real engines from a slow disk.
+//!
+//! The report is docs/bench/starts.md. The first command of the README also goes into its picture.
+
+use std::collections::hash_map::{Entry, HashMap};
+use std::fs::{self, Permissions};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+
+use super::columns::{NetworkPath, distant};
+use super::contenders::Tool;
+use super::mount::Mount;
+use super::results::{Cell, Measured, Results};
+use super::slow_disk::SlowDisk;
+use super::table::{median, sorted};
+use super::{PREFIX, agent, engines, machine, page, quotes, select, turns};
+use crate::cmd;
+use crate::server::{Dialect, Server, Settings};
+
+/// The link needs 20 s for the model, with one connection or with many.
+const HUB: NetworkPath = distant(100, 60, 27);
+const REPOSITORY: &str = "openai-community/gpt2";
+const NOBODY: u32 = 65534;
+const TRANSFORMERS: &str = "import sys, transformers
+print(transformers.pipeline('text-generation', sys.argv[1])('The capital of France is', max_new_tokens=1), flush=True)";
+
+/// The record that a start finds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Start {
+    WithoutOssc,
+    First,
+    Recorded,
+    RecordedAsRoot,
+    /// It names files of the environment that no engine reads.
+    Stale,
+}
+
+/// Whether the page cache is empty, the start, and its name.
+type Case = (bool, Start, &'static str);
+
+/// Each start with ossc is compared with the last one without it above it.
+const LOCAL: &[Case] = &[
+    (false, Start::WithoutOssc, "warm, without ossc"),
+    (false, Start::Recorded, "warm, with the record"),
+    (true, Start::Recorded, "cold, with the record"),
+    (true, Start::RecordedAsRoot, "cold, with the record, as root"),
+    (true, Start::WithoutOssc, "cold, without ossc"),
+    (true, Start::First, "cold, first start"),
+    (true, Start::Stale, "cold, with a stale record"),
+];
+const FROM_HUB: &[Case] =
+    &[(true, Start::WithoutOssc, "cold, without ossc"), (true, Start::Recorded, "cold, with the record")];
+
+/// The name of a table on the command line, its heading and its cases.
+const TABLES: [(&str, &str, &[Case]); 3] = [
+    ("transformers", "transformers, with the model in memory", LOCAL),
+    ("vllm", "`vllm serve`, with the model in memory", LOCAL),
+    (quotes::FIRST_COMMAND, "`vllm serve`, with the model on a distant hub", FROM_HUB),
+];
+
+/// The files of all starts.
+struct Machine {
+    /// On the slow disk, and root's.
+    environment: PathBuf,
+    home: PathBuf,
+    model: PathBuf,
+    hub: Server,
+}
+
+/// Seconds until the first token. Processor seconds and MiB from disks of the process that reads ahead.
+type Sample = [f64; 3];
+
+/// Measures the tables whose names begin with one of `names`, or all. Returns the report.
+pub(super) fn report(names: &[String], rounds: usize, description: &str, load: &str) -> Result<String> {
+    let (tables, (installed, bucket)) = (select(&TABLES, |table| table.0, names)?, engines::install_vllm()?);
+    // An ordinary user may not reach the target folder.
+    let scratch =
+        tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir_in("/var/tmp")?;
+    let (disk, memory) = (
+        SlowDisk::start(scratch.path(), 8, Some(1_000_000_000))?,
+        Mount::tmpfs(scratch.path().join("model"), "mode=755")?,
+    );
+    let environment = disk.path().join("environment");
+    cmd::run(Command::new("cp").arg("-a").arg(&installed).arg(&environment))?;
+    cmd::run(Command::new("cp").arg("-rT").arg(bucket.join(PREFIX)).arg(memory.path()))?;
+    fs::copy(agent::release_build(), environment.join("bin/ossc-agent"))?;
+    let vllm = fs::read_to_string(environment.join("bin/vllm"))?;
+    fs::write(
+        environment.join("bin/vllm"),
+        vllm.replace(&*installed.to_string_lossy(), &environment.to_string_lossy()),
+    )?;
+    // The package for processors has another name than that whose version the command asks for.
+    let alias = environment.join("lib/python3.12/site-packages/vllm-0.dist-info");
+    fs::create_dir(&alias)?;
+    fs::write(alias.join("METADATA"), format!("Name: vllm\nVersion: {}+cpu\n", engines::vllm_version()?))?;
+    fs::write(environment.join("answer.py"), TRANSFORMERS)?;
+    let (directory, repository) = (Some(memory.path().to_owned()), Some(REPOSITORY.to_owned()));
+    let hub =
+        Server::start(&Settings { directory, repository, dialect: Dialect::HuggingFace, ..HUB.settings() })?;
+    let machine =
+        Machine { environment, home: disk.path().join("home"), model: memory.path().to_owned(), hub };
+    let mut text = format!(
+        "# Cold starts of engines\n\n\
+         Written by `cargo xtask bench --starts`. Seconds until the first token: medians of {rounds} interleaved rounds, with the fastest and the \
+         slowest one.\n\n{description}\n\
+         The engines belong to root, and run as an ordinary user on the processor, vLLM with `--enforce-eager`. They and the home folder are on an \
+         emulated disk of 1 ms and 125 MB/s. Cold means that the page cache, directories and inodes were dropped. The model is GPT-2. The hub is the \
+         test server, which answers after {} ms over a link that needs 20 s for the model. The record is that of one cold start. A stale one \
+         names only files that the engine does not read. Each ratio is to the nearest row without ossc above it. The last two columns are of the \
+         process that reads ahead.\n",
+        HUB.latency_ms
+    );
+    let mut records = HashMap::new();
+    for (name, heading, cases) in tables {
+        let is_vllm = *name != "transformers";
+        if let Entry::Vacant(record) = records.entry(is_vllm) {
+            machine.measure(name, (true, Start::First, ""), None)?;
+            record.insert(machine.saved_record()?);
+        }
+        let mut samples = vec![Vec::new(); cases.len()];
+        for (round, turn) in
+            (0..rounds).flat_map(|round| turns(round, cases.len()).map(move |turn| (round, turn)))
+        {
+            let sample = machine.measure(name, cases[turn], records.get(&is_vllm))?;
+            eprintln!("{name}, round {round}, {}: {sample:.2?}", cases[turn].2);
+            samples[turn].push(sample);
+        }
+        text += &format!(
+            "\n| {heading} | seconds | ratio | processor, s | read, MiB |\n|---|---|---|---|---|\n{}",
+            rows(cases, &samples)
+        );
+        if *name == quotes::FIRST_COMMAND && rounds >= quotes::MIN_ROUNDS {
+            publish(&samples, &disk.path(), load)?;
+        }
+    }
+    Ok(text)
+}
+
+fn rows(cases: &[Case], samples: &[Vec<Sample>]) -> String {
+    let (mut rows, mut without) = (String::new(), f64::NAN);
+    for ((_, start, name), samples) in cases.iter().zip(samples) {
+        let [seconds, processor, read] =
+            [0, 1, 2].map(|at| median(&sorted(samples.iter().map(|sample| sample[at]))));
+        rows += &format!("| {name} | {} |", page::seconds(samples.iter().map(|sample| sample[0])));
+        if *start == Start::WithoutOssc {
+            (without, rows) = (seconds, rows + " | | |\n");
+        } else {
+            rows += &format!(" {:.2} | {processor:.2} | {read:.0} |\n", seconds / without);
+        }
+    }
+    rows
+}
+
+/// Adds the samples of [`FROM_HUB`] to the results that the READMEs quote.
+fn publish(samples: &[Vec<Sample>], disk: &Path, load: &str) -> Result<()> {
+    let cell = |(tool, samples): (Tool, &Vec<Sample>)| Cell {
+        tool,
+        seconds: samples.iter().map(|sample| (sample[0] * 1e3).round() / 1e3).collect(),
+        memory_mib: None,
+    };
+    let mut results = Results::read(&cmd::root())?;
+    results.insert(Measured {
+        name: quotes::FIRST_COMMAND.to_owned(),
+        setting: HUB.describe(),
+        link_seconds: None,
+        machine: machine::hardware(disk)?,
+        date: machine::today(),
+        load: load.to_owned(),
+        cells: [Tool::HfDownload, Tool::Agent].into_iter().zip(samples).map(cell).collect(),
+    });
+    quotes::publish(&cmd::root(), &results)
+}
+
+impl Machine {
+    fn records(&self) -> PathBuf {
+        self.home.join(".local/state/ossc/starts")
+    }
+
+    /// The path and the contents of the only record.
+    fn saved_record(&self) -> Result<(PathBuf, Value)> {
+        let path = fs::read_dir(self.records())?.next().context("the start has left no record")??.path();
+        Ok((path.clone(), serde_json::from_slice(&fs::read(path)?)?))
+    }
+
+    /// Gives the user of a start a new home folder with its record.
+    fn prepare_home(&self, start: Start, record: Option<&(PathBuf, Value)>) -> Result<u32> {
+        cmd::run_quietly(Command::new("rm").arg("-rf").arg(&self.home))?;
+        fs::create_dir_all(self.records())?;
+        if let Some((path, mut record)) = record.cloned().filter(|_| start != Start::First) {
+            if start == Start::Stale {
+                let headers = cmd::output(
+                    Command::new("find").arg(&self.environment).args(["-type", "f", "-name", "*.h"]),
+                )?;
+                record["steps"] = headers.lines().map(|path| json!([path, 0])).collect();
+            }
+            fs::write(path, record.to_string())?;
+        }
+        let user = if start == Start::RecordedAsRoot { 0 } else { NOBODY };
+        for path in cmd::output(Command::new("find").arg(&self.home))?.lines() {
+            chown(path, Some(user), Some(user))?;
+        }
+        Ok(user)
+    }
+
+    fn measure(
+        &self,
+        table: &str,
+        (is_cold, start, _): Case,
+        record: Option<&(PathBuf, Value)>,
+    ) -> Result<Sample> {
+        let (user, port) =
+            (self.prepare_home(start, record)?, TcpListener::bind("127.0.0.1:0")?.local_addr()?.port());
+        let model =
+            if table == quotes::FIRST_COMMAND { REPOSITORY.into() } else { self.model.to_string_lossy() };
+        let program = match table {
+            "transformers" => format!("python3 {}/answer.py {model}", self.environment.display()),
+            _ => format!(
+                "vllm serve {model} --host 127.0.0.1 --port {port} --max-model-len 512 --enforce-eager"
+            ),
+        };
+        let mut command = Command::new("/usr/bin/env");
+        command
+            .args(["ossc-agent", "run"].iter().filter(|_| start != Start::WithoutOssc))
+            .args(program.split(' '));
+        command.env_clear().env("PATH", format!("{}/bin:/usr/bin:/bin", self.environment.display()));
+        command.env("HOME", &self.home).env("TMPDIR", &self.home).env("HF_ENDPOINT", self.hub.endpoint());
+        command.envs([
+            ("VLLM_NO_USAGE_STATS", "1"),
+            ("VLLM_CPU_KVCACHE_SPACE", "1"),
+            ("HF_HUB_DISABLE_XET", "1"),
+        ]);
+        let log = self.model.with_file_name("log");
+        command.uid(user).gid(user).process_group(0).current_dir(&self.home).stderr(fs::File::create(&log)?);
+        command.stdout(if table == "transformers" {
+            Stdio::piped()
+        } else {
+            fs::File::options().append(true).open(&log)?.into()
+        });
+        cmd::run_quietly(&mut Command::new("sync"))?;
+        if is_cold {
+            fs::write("/proc/sys/vm/drop_caches", "3")?;
+        }
+        let (began, mut engine) = (Instant::now(), command.spawn()?);
+        let answered = wait_for_answer(&mut engine, port, &model).map(|()| began.elapsed().as_secs_f64());
+        let [processor, read] =
+            self.readahead_process().and_then(|process| usage(&process)).unwrap_or_default();
+        cmd::run_quietly(Command::new("kill").args(["-KILL", "--", &format!("-{}", engine.id())])).ok();
+        engine.wait()?;
+        while self.readahead_process().is_some() {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok([answered.with_context(|| fs::read_to_string(log).unwrap_or_default())?, processor, read])
+    }
+
+    /// Its folder in /proc.
+    fn readahead_process(&self) -> Option<PathBuf> {
+        let marks = ["OSSC_RUN_ROLE=readahead".to_owned(), format!("HOME={}", self.home.display())];
+        fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(|process| {
+            fs::read_to_string(process.join("environ"))
+                .is_ok_and(|variables| marks.iter().all(|mark| variables.contains(mark)))
+        })
+    }
+}
+
+/// Processor seconds and MiB from disks (proc_pid_stat(5), proc_pid_io(5)).
+fn usage(process: &Path) -> Option<[f64; 2]> {
+    let (stat, io) =
+        (fs::read_to_string(process.join("stat")).ok()?, fs::read_to_string(process.join("io")).ok()?);
+    let ticks: f64 =
+        stat.rsplit(')').next()?.split_whitespace().skip(11).take(2).flat_map(str::parse::<f64>).sum();
+    let bytes: f64 = io.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()?;
+    Some([ticks / 100.0, bytes / f64::from(1 << 20)])
+}
+
+/// Waits for a line of the output if that is a pipe, and for a completion otherwise.
+fn wait_for_answer(engine: &mut Child, port: u16, model: &str) -> Result<()> {
+    if let Some(output) = &mut engine.stdout {
+        ensure!(
+            BufReader::new(output).lines().map_while(Result::ok).any(|line| line.contains("generated_text")),
+            "no answer"
+        );
+        return Ok(());
+    }
+    let body = json!({"model": model, "prompt": "The capital of France is", "max_tokens": 1}).to_string();
+    while engine.try_wait()?.is_none() {
+        let Ok(mut server) = TcpStream::connect(("127.0.0.1", port)) else {
+            std::thread::sleep(Duration::from_millis(50));
+            continue;
+        };
+        let (head, mut response) =
+            ("Host: localhost\r\nConnection: close\r\nContent-Type: application/json", String::new());
+        write!(
+            server,
+            "POST /v1/completions HTTP/1.1\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        )?;
+        server.read_to_string(&mut response)?;
+        ensure!(response.contains("\"choices\""), "vLLM has answered: {response}");
+        return Ok(());
+    }
+    bail!("vLLM has ended without an answer")
+}
