@@ -97,8 +97,8 @@ pub(crate) struct Args {
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "quick", "columns", "tool"])]
     share: bool,
-    /// Instead, start vLLM and transformers from an emulated slow disk (an hour); a COLUMN is then vllm, transformers or first-command;
-    /// without one, writes docs/bench/starts.md
+    /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
+    /// transformers-recorded or first-command; writes docs/bench/starts.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "share", "quick", "tool"])]
     starts: bool,
     /// With --tcp, measure this build of the agent, and build no release; may be repeated
@@ -185,7 +185,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.starts {
         setup::slow_disk()?;
         let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &machine, &load);
-        (args.columns.is_empty().then_some("docs/bench/starts.md"), report)
+        (None, report)
     } else if args.tcp {
         (None, tcp::report(args, &machine, scratch.path()))
     } else {

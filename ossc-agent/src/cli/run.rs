@@ -67,6 +67,7 @@ impl Run {
             }
             (Process::RunReadahead(program), log) => {
                 privileges::wipe_env_vars(&ossc_config::secret_variables());
+                ossc_sys::process::lower_priority();
                 let _log = log.map(|log| logging::start_brief(&log, flags.log_level.is_some()));
                 readahead::read_ahead(&flags.command, program, readahead::log).ok();
                 return Exit::SUCCESS;

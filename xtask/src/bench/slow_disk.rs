@@ -30,7 +30,9 @@ impl SlowDisk {
             (directory.join("nbd.sock"), directory.join("nbd"), directory.join("disk"));
         fs::create_dir_all(&nbd)?;
         fs::create_dir_all(&mounted)?;
-        let mut server = cmd::die_with_parent("nbdkit");
+        // A real disk takes no processor from its reader.
+        let mut server = cmd::die_with_parent("nice");
+        server.args(["-19", "nbdkit"]);
         server.args(["--foreground", "--threads", "16", "--unix"]).arg(&socket).arg("--filter=delay");
         server.args(rate.map(|_| "--filter=rate"));
         server.args(["memory", &format!("{gigabytes}G"), "rdelay=1ms", "wdelay=1ms"]);
@@ -38,8 +40,8 @@ impl SlowDisk {
         let server = ChildGuard::spawn(&mut server)?;
         wait_for(&socket)?;
         let image = nbd.join("image");
-        let mut fuse = cmd::die_with_parent("nbdfuse");
-        fuse.args(["--connections", "8"]).arg(&image).arg("--unix").arg(&socket);
+        let mut fuse = cmd::die_with_parent("nice");
+        fuse.args(["-19", "nbdfuse", "--connections", "8"]).arg(&image).arg("--unix").arg(&socket);
         let fuse = ChildGuard::spawn(&mut fuse)?;
         wait_for(&image)?;
         let mut losetup = Command::new("losetup");

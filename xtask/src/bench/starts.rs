@@ -46,12 +46,14 @@ enum Start {
 /// Whether the page cache is empty, the start, and its name.
 type Case = (bool, Start, &'static str);
 
-/// Each start with ossc is compared with the last one without it above it.
-const LOCAL: &[Case] = &[
+/// Each start with ossc is compared with the first row.
+const RECORDED: &[Case] = &[
     (false, Start::WithoutOssc, "warm, without ossc"),
     (false, Start::Recorded, "warm, with the record"),
     (true, Start::Recorded, "cold, with the record"),
     (true, Start::RecordedAsRoot, "cold, with the record, as root"),
+];
+const UNRECORDED: &[Case] = &[
     (true, Start::WithoutOssc, "cold, without ossc"),
     (true, Start::First, "cold, first start"),
     (true, Start::Stale, "cold, with a stale record"),
@@ -59,11 +61,14 @@ const LOCAL: &[Case] = &[
 const FROM_HUB: &[Case] =
     &[(true, Start::WithoutOssc, "cold, without ossc"), (true, Start::Recorded, "cold, with the record")];
 
+const PAGE: &str = "docs/bench/starts.md";
 /// The name of a table on the command line, its heading and its cases.
-const TABLES: [(&str, &str, &[Case]); 3] = [
-    ("transformers", "transformers, with the model in memory", LOCAL),
-    ("vllm", "`vllm serve`, with the model in memory", LOCAL),
-    (quotes::FIRST_COMMAND, "`vllm serve`, with the model on a distant hub", FROM_HUB),
+const TABLES: [(&str, &str, &[Case]); 5] = [
+    ("transformers-recorded", "transformers with a record", RECORDED),
+    ("transformers-unrecorded", "transformers without a useful record", UNRECORDED),
+    ("vllm-recorded", "`vllm serve` with a record", RECORDED),
+    ("vllm-unrecorded", "`vllm serve` without a useful record", UNRECORDED),
+    (quotes::FIRST_COMMAND, "`vllm serve` with the model on a distant hub", FROM_HUB),
 ];
 
 /// The files of all starts.
@@ -78,7 +83,7 @@ struct Machine {
 /// Seconds until the first token. Processor seconds and MiB from disks of the process that reads ahead.
 type Sample = [f64; 3];
 
-/// Measures the tables whose names begin with one of `names`, or all. Returns the report.
+/// Measures the tables whose names begin with one of `names`, or all, and replaces them in the page. Returns the page.
 pub(super) fn report(names: &[String], rounds: usize, description: &str, load: &str) -> Result<String> {
     let (tables, (installed, bucket)) = (select(&TABLES, |table| table.0, names)?, engines::install_vllm()?);
     // An ordinary user may not reach the target folder.
@@ -107,20 +112,20 @@ pub(super) fn report(names: &[String], rounds: usize, description: &str, load: &
         Server::start(&Settings { directory, repository, dialect: Dialect::HuggingFace, ..HUB.settings() })?;
     let machine =
         Machine { environment, home: disk.path().join("home"), model: memory.path().to_owned(), hub };
-    let mut text = format!(
+    let head = format!(
         "# Cold starts of engines\n\n\
-         Written by `cargo xtask bench --starts`. Seconds until the first token: medians of {rounds} interleaved rounds, with the fastest and the \
+         Written by `cargo xtask bench --starts`. Seconds until the first token: medians of interleaved rounds, with the fastest and the \
          slowest one.\n\n{description}\n\
          The engines belong to root, and run as an ordinary user on the processor, vLLM with `--enforce-eager`. They and the home folder are on an \
-         emulated disk of 1 ms and 125 MB/s. Cold means that the page cache, directories and inodes were dropped. The model is GPT-2. The hub is the \
+         emulated disk of 1 ms and 125 MB/s. Cold means that the page cache, directories and inodes were dropped. The model is GPT-2, in memory unless it is on the hub. The hub is the \
          test server, which answers after {} ms over a link that needs 20 s for the model. The record is that of one cold start. A stale one \
-         names only files that the engine does not read. Each ratio is to the nearest row without ossc above it. The last two columns are of the \
+         names only files that the engine does not read. Each ratio is to the first row of its table. The last two columns are of the \
          process that reads ahead.\n",
         HUB.latency_ms
     );
     let mut records = HashMap::new();
     for (name, heading, cases) in tables {
-        let is_vllm = *name != "transformers";
+        let is_vllm = !name.starts_with("transformers");
         if let Entry::Vacant(record) = records.entry(is_vllm) {
             machine.measure(name, (true, Start::First, ""), None)?;
             record.insert(machine.saved_record()?);
@@ -133,15 +138,24 @@ pub(super) fn report(names: &[String], rounds: usize, description: &str, load: &
             eprintln!("{name}, round {round}, {}: {sample:.2?}", cases[turn].2);
             samples[turn].push(sample);
         }
-        text += &format!(
-            "\n| {heading} | seconds | ratio | processor, s | read, MiB |\n|---|---|---|---|---|\n{}",
-            rows(cases, &samples)
-        );
+        let columns =
+            format!("{rounds} rounds, seconds | ratio | processor, s | read, MiB |\n|---|---|---|---|---|");
+        write_page(&head, &format!("| {heading} | {columns}\n{}", rows(cases, &samples)))?;
         if *name == quotes::FIRST_COMMAND && rounds >= quotes::MIN_ROUNDS {
             publish(&samples, &disk.path(), load)?;
         }
     }
-    Ok(text)
+    Ok(fs::read_to_string(cmd::root().join(PAGE))?)
+}
+
+/// Writes the page with this table and its earlier other ones.
+fn write_page(head: &str, table: &str) -> Result<()> {
+    let earlier = fs::read_to_string(cmd::root().join(PAGE)).unwrap_or_default();
+    let find = |heading| {
+        [table].into_iter().chain(earlier.split("\n\n")).find(|it| it.starts_with(&format!("| {heading} |")))
+    };
+    let tables: Vec<_> = TABLES.iter().filter_map(|table| find(table.1)).map(str::trim_end).collect();
+    Ok(fs::write(cmd::root().join(PAGE), format!("{head}\n{}\n", tables.join("\n\n")))?)
 }
 
 fn rows(cases: &[Case], samples: &[Vec<Sample>]) -> String {
@@ -220,11 +234,11 @@ impl Machine {
             (self.prepare_home(start, record)?, TcpListener::bind("127.0.0.1:0")?.local_addr()?.port());
         let model =
             if table == quotes::FIRST_COMMAND { REPOSITORY.into() } else { self.model.to_string_lossy() };
-        let program = match table {
-            "transformers" => format!("python3 {}/answer.py {model}", self.environment.display()),
-            _ => format!(
-                "vllm serve {model} --host 127.0.0.1 --port {port} --max-model-len 512 --enforce-eager"
-            ),
+        let is_script = table.starts_with("transformers");
+        let program = if is_script {
+            format!("python3 {}/answer.py {model}", self.environment.display())
+        } else {
+            format!("vllm serve {model} --host 127.0.0.1 --port {port} --max-model-len 512 --enforce-eager")
         };
         let mut command = Command::new("/usr/bin/env");
         command
@@ -239,7 +253,7 @@ impl Machine {
         ]);
         let log = self.model.with_file_name("log");
         command.uid(user).gid(user).process_group(0).current_dir(&self.home).stderr(fs::File::create(&log)?);
-        command.stdout(if table == "transformers" {
+        command.stdout(if is_script {
             Stdio::piped()
         } else {
             fs::File::options().append(true).open(&log)?.into()

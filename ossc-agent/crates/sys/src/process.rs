@@ -148,6 +148,14 @@ pub fn monotonic_ns() -> u64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanos)
 }
 
+/// Lets other programs have the processor first. Only for a process with a session of its own, which the scheduler may treat as one
+/// group (sched(7), "The autogroup feature"), and before it starts threads.
+pub fn lower_priority() {
+    // SAFETY: the call takes only numbers.
+    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
+    std::fs::write("/proc/self/autogroup", "10").ok();
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

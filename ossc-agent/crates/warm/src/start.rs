@@ -20,6 +20,8 @@ use ossc_sys::procfs;
 
 /// Interval of looks at whether the program has ended. Its caller may wait for the standard error, which this process has, too.
 const TICK: Duration = Duration::from_millis(20);
+/// Longest time between two polls during the start, even if a busy machine makes them slow.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The shortest interval of saves during the start. A container may end without a warning.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Times without a new file after which the report is due, and the start is over. An engine loads its weights in between.
@@ -50,7 +52,8 @@ pub fn observe(
         let (polled_at, has_program) = (Instant::now(), procfs::is_alive(program));
         let is_over = !processes.poll(&replay, &watcher) && !has_program || replay.quiet_time() >= END_AFTER;
         // The polls take a fortieth of the time, and become rare after the start.
-        let next_poll = polled_at + (polled_at.elapsed() * 40).max(replay.quiet_time() / 8).max(TICK);
+        let next_poll =
+            polled_at + (polled_at.elapsed() * 40).min(MAX_PAUSE).max(replay.quiet_time() / 8).max(TICK);
         // The kernel queues 16,384 events, and a call takes some 60.
         (0..if has_program { 0 } else { 256 }).map_while(|_| watcher.next_events()).for_each(drop);
         if let Some(report) = report.take_if(|_| !has_program || replay.quiet_time() >= REPORT_AFTER) {
@@ -81,7 +84,8 @@ struct ProcessTree {
 
 impl ProcessTree {
     /// Records the code that the processes have touched. Returns whether any is left.
-    fn poll(&mut self, replay: &Replay, watcher: &ImportWatcher) -> bool {
+    fn poll(&mut self, replay: &Replay, watcher: &Arc<ImportWatcher>) -> bool {
+        let mut new = Vec::new();
         for pid in
             procfs::process_ids().unwrap_or_default().into_iter().filter(|pid| self.examined.insert(*pid))
         {
@@ -98,10 +102,16 @@ impl ProcessTree {
             // Later libraries have lower addresses.
             for (path, grains) in procfs::touched_code(pid, StartRecord::GRAIN).into_iter().flatten().rev() {
                 grains.into_iter().for_each(|grain| replay.on_access((path.clone(), grain)));
-                if self.libraries.insert((pid, path.clone())) {
-                    watcher.enter_library(pid, path.as_ref());
-                }
+                new.extend(self.libraries.insert((pid, path.clone())).then_some((pid, path)));
             }
+        }
+        if !new.is_empty() {
+            // This may wait for the disk, which must not count as the cost of a poll.
+            let watcher = Arc::clone(watcher);
+            let enter = move || {
+                new.iter().filter_map(|(pid, path)| watcher.enter_library(*pid, path.as_ref())).count()
+            };
+            std::thread::Builder::new().spawn(enter).ok();
         }
         is_left
     }

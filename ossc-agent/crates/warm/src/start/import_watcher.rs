@@ -119,7 +119,7 @@ impl ImportWatcher {
             prefixes.flat_map(|it| ["lib", "local/lib"].map(|lib| it.join(lib))).flat_map(fs::read_dir);
         let versions =
             folders.flatten().flatten().map(|it| it.path()).filter(|it| is_python(it) && !it.is_symlink());
-        let roots = versions.flat_map(|it| [it.join("site-packages"), it.join("dist-packages"), it]);
+        let roots = versions.flat_map(|it| [it.clone(), it.join("site-packages"), it.join("dist-packages")]);
         let named = get("PYTHONPATH=").split(':').filter(|it| !it.is_empty()).map(|it| directory.join(it));
         for root in roots.chain(named) {
             self.enter(&root);
@@ -142,7 +142,8 @@ impl ImportWatcher {
         let mut list = vec![0; usize::try_from(size.min(MAX_LIST_BYTES)).ok()?];
         lock(&self.own_reads).extend(self.watch(path.parent()?.to_owned()).map(|()| path.to_owned()));
         file.read_exact(&mut list).ok()?;
-        for line in String::from_utf8_lossy(&list).lines() {
+        // From the end, so that a program that has caught up does the other half.
+        for line in String::from_utf8_lossy(&list).lines().rev() {
             fs::symlink_metadata(root.join(line.split(',').next()?)).ok();
         }
         Some(())
