@@ -1,4 +1,4 @@
-//! Reads the steps of the last record ahead of the program, and collects the next record.
+//! Reads the last record ahead of the program, and collects the next one.
 //!
 //! The program sets the pace: each step that it uses allows four more. So a stale record costs one window of reads.
 
