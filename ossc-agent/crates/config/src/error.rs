@@ -43,8 +43,8 @@ pub enum Error {
     FolderOfProgram { name: &'static str },
     /// The name of a model of a hub, without the hub.
     #[error(
-        "'{name}' does not name its hub: write hf://{name} for Hugging Face, or ms://{name} for ModelScope; \
-         a bucket is oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
+        "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}` or \
+         `ossc-agent run --from hf://{name} PROGRAM`, or ms://{name} for ModelScope; a bucket is oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
     )]
     NoScheme { name: String },
     /// A setting is missing, and sudo has removed the variables.

@@ -102,7 +102,7 @@ pub struct Config {
     pub copy_dir: Option<PathBuf>,
     /// Read complete files from a disk into the page cache ahead of their readers.
     pub warm_page_cache: bool,
-    /// `--reader-timeout`. Only this makes the client of a program wait longer: the timeout of a configuration file is for the readers of
+    /// `--reader-timeout` of `run`. Only this makes the client of a program wait longer: the timeout of a configuration file is for the readers of
     /// a service.
     pub reader_timeout_of_flag: Option<Duration>,
     /// Observe accesses with eBPF probes and learn their order.

@@ -106,8 +106,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         refusal_timeout: if is_volume { Volume::REFUSAL_TIMEOUT } else { Duration::ZERO },
         ..fetch(settings)?
     };
-    let reader_timeout_of_flag =
-        flags.reader_timeout_sec.map(|_| fetch.reader_timeout.unwrap_or(Duration::MAX));
+    let reader_timeout_of_flag = flags
+        .reader_timeout_sec
+        .filter(|_| flags.process.is_run())
+        .map(|_| fetch.reader_timeout.unwrap_or(Duration::MAX));
     if settings.exit_when_complete && !settings.command.is_empty() {
         warnings.push(
             "--exit-when-complete has no effect with a PROGRAM: the agent ends when the command ends"

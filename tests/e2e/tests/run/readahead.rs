@@ -34,7 +34,7 @@ impl Engine {
         for number in 0..MODULES {
             fs::write(
                 engine.package().join(format!("m{number}.py")),
-                format!("text = '{}'", "secret".repeat(999)),
+                format!("text = '{}'", "CONTENT".repeat(999)),
             )?;
         }
         run(Command::new(python::interpreter()?).args(["-m", "compileall", "-q"]).arg(engine.package()))?;
@@ -107,6 +107,7 @@ impl Engine {
     fn replace_steps(&self, steps: impl Iterator<Item = PathBuf>) -> anyhow::Result<()> {
         let path = self.records().pop().context("no record")?;
         let mut record: Value = serde_json::from_slice(&fs::read(&path)?)?;
+        record["earlier"] = json!([]);
         record["steps"] = steps.map(|path| json!([path, 0])).collect();
         Ok(fs::write(path, record.to_string())?)
     }
@@ -119,7 +120,7 @@ fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyh
     let [record] = &engine.records()[..] else { anyhow::bail!("not one record") };
     let (text, about) = (fs::read_to_string(record)?, record.metadata()?);
     ensure!(
-        (about.uid(), about.mode() & 0o777) == (e2e::user::ID, 0o600) && !text.contains("secret"),
+        (about.uid(), about.mode() & 0o777) == (e2e::user::ID, 0o600) && !text.contains("CONTENT"),
         "{about:?}"
     );
     ensure!(text.matches("/package/__pycache__/").count() == MODULES && text.contains("/libc.so"), "{text}");
@@ -139,6 +140,8 @@ fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyh
 
     run(Command::new("sync").arg("-f").arg(engine.package()))?;
     let modules = engine.modules()?;
+    // Other tests read the same installation of Python, which adds steps before these.
+    engine.replace_steps(modules.iter().cloned())?;
     for module in &modules {
         nix::fcntl::posix_fadvise(
             fs::File::open(module)?,
