@@ -11,7 +11,8 @@ pub(super) fn perform(task: PlanCommand) -> Result<(), Error> {
     // By the id or the end of the command.
     let select = |text: Option<&String>| {
         let mut ids = store.list()?;
-        ids.retain(|id| text.is_none_or(|text| id.as_str() == text || command(id).ends_with(text)));
+        let is_match = |id: &ModelId, text: &str| id.as_str() == text || command(id).ends_with(text);
+        ids.retain(|id| text.is_none_or(|text| !text.is_empty() && is_match(id, text)));
         text.filter(|_| ids.is_empty()).map_or(Ok(ids), |text| Err(Error::Unknown(text.clone())))
     };
     match task {

@@ -133,6 +133,7 @@ fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyh
 
     let exported = engine.0.home().join("exported").display().to_string();
     engine.plan(&["export", "engine", &exported])?;
+    ensure!(engine.plan(&["forget", ""]).is_err() && record.exists(), "an empty name has matched");
     engine.plan(&["forget", "--all"])?;
     ensure!(engine.records().is_empty(), "a record is left");
     engine.plan(&["import", &exported])?;
