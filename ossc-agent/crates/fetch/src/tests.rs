@@ -264,6 +264,22 @@ fn a_permanent_failure_reaches_exactly_the_readers_of_its_blocks() {
 }
 
 #[test]
+fn a_refused_block_does_not_fail_the_earlier_blocks_of_its_request() {
+    let origin = Origin::new(1 << 20, |request| {
+        let is_refused = request.range.end() > 19 * BLOCK;
+        Reply { fault: is_refused.then_some(RetryAction::GiveUp), ..Reply::default() }
+    });
+    let mut load = Load::start(1, 1, &[20 * BLOCK], origin);
+    // A measured speed lets requests grow.
+    assert_eq!(load.demand(0, 0, 17 * BLOCK).recv().unwrap(), Ok(()));
+    load.fetcher.start_background();
+    assert!(matches!(load.event(), Event::Refused(..)));
+    let requests = blocks(&load.origin.requests());
+    assert!(requests.iter().any(|(start, end)| *start < 19 && *end == 20), "no long request: {requests:?}");
+    assert_eq!(load.fetcher.progress().bytes_ready, 19 * BLOCK, "{requests:?}");
+}
+
+#[test]
 fn tries_are_bounded() {
     for (action, requests) in
         [(RetryAction::TryAgain, 8..=8), (RetryAction::SlowDown, 5..=40), (RetryAction::GiveUp, 1..=1)]

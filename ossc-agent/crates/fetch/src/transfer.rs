@@ -121,6 +121,17 @@ impl<'a> Transfer<'a> {
         self.crc64 = Crc64::new(self.file.object().polynomial);
     }
 
+    /// Returns all remaining blocks but the first to the queue. False if there are none.
+    pub(super) fn keep_first_block(&mut self) -> bool {
+        let rest = self.remaining.blocks.start + 1..self.remaining.blocks.end;
+        if rest.is_empty() {
+            return false;
+        }
+        (self.remaining.blocks.end, self.end) = (rest.start, self.block_end());
+        self.shared.queue.give_back(&Extent { file: self.remaining.file, blocks: rest });
+        true
+    }
+
     /// Fetches the remaining blocks from a source that uses this NIC, and has to connect first if `is_new_connection`. Returns
     /// `Break` if the file has failed, was evicted or lost bytes, or if the load is shutting down.
     pub(super) async fn fetch(

@@ -328,6 +328,8 @@ impl<C: Connection + 'static> Worker<C> {
                     shared.on_throttled();
                     retry.after_throttled(fastrand::f64())
                 }
+                // The store may refuse only a later block of the range.
+                RetryAction::GiveUp if !is_stream && transfer.keep_first_block() => continue,
                 RetryAction::GiveUp => None,
                 RetryAction::GiveUpFile => {
                     let object = file.object();
