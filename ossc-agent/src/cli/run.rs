@@ -24,6 +24,7 @@ use ossc_base::{ByteSize, error_chain};
 use ossc_config::{AccessFlags, Config, Environment, Flags, Process};
 use ossc_load::download::DownloadOptions;
 use ossc_load::{Error as LoadError, unverified_note};
+use ossc_modeldir::UsageLock;
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{privileges, start_state};
@@ -57,6 +58,9 @@ impl Run {
     pub(super) fn run(self) -> Exit {
         let environment = Environment::from_process().without_foreign_source();
         let flags = Flags { process: Process::of_run(&environment), ..self.access.0 };
+        if matches!(flags.process, Process::RunReadahead(_)) {
+            ossc_sys::process::lower_priority();
+        }
         if let Err(source) = privileges::set_nondumpable() {
             return exit::of_system("keep memory out of core files", source, false);
         }
@@ -67,7 +71,6 @@ impl Run {
             }
             (Process::RunReadahead(program), log) => {
                 privileges::wipe_env_vars(&ossc_config::secret_variables());
-                ossc_sys::process::lower_priority();
                 let _log = log.map(|log| logging::start_brief(&log, flags.log_level.is_some()));
                 readahead::read_ahead(&flags.command, program, readahead::log).ok();
                 return Exit::SUCCESS;
@@ -240,6 +243,9 @@ impl Launch {
                 } else {
                     Exit::of_program(status)
                 }
+            }
+            Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
+                self.start(Privileges::None, "another process is loading this model")
             }
             Err(failure) => self.start(Privileges::None, &error_chain(&failure).to_string()),
         }

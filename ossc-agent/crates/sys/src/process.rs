@@ -149,7 +149,8 @@ pub fn monotonic_ns() -> u64 {
 }
 
 /// Lets other programs have the processor first. Only for a process with a session of its own, which the scheduler may treat as one
-/// group (sched(7), "The autogroup feature"), and before it starts threads.
+/// group (sched(7), "The autogroup feature"), and before it starts threads. It must still be dumpable, because its files in /proc
+/// belong to root otherwise (proc_pid(5)).
 pub fn lower_priority() {
     // SAFETY: the call takes only numbers.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };

@@ -230,3 +230,22 @@ fn a_script_that_activates_a_virtual_environment_gets_its_packages_recorded() ->
     ensure!(text.matches("/site-packages/package/__pycache__/").count() == MODULES, "{text}");
     Ok(())
 }
+
+#[test]
+fn the_process_that_reads_ahead_has_a_low_priority_also_as_a_group() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    // The kernel takes one such setting of ordinary users in 100 ms, for the whole machine (`proc_sched_autogroup_set_nice`).
+    eventually(|| {
+        let running = engine.with_program(engine.0.run(), MODULES).spawn()?;
+        wait_for_line(&running, "started")?;
+        let process = *engine.0.processes("readahead")?.first().context("no process reads ahead")?;
+        let (stat, group) =
+            ["stat", "autogroup"].map(|name| fs::read_to_string(format!("/proc/{process}/{name}"))).into();
+        running.terminate()?;
+        engine.0.wait_until_idle()?;
+        ensure!(stat?.split(' ').nth(18) == Some("10"), "another nice value");
+        // Not each kernel has such groups.
+        ensure!(group.as_ref().ok().is_none_or(|group| group.ends_with("nice 10\n")), "{group:?}");
+        Ok(())
+    })
+}

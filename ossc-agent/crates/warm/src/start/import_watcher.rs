@@ -135,18 +135,14 @@ impl ImportWatcher {
         self.enter(package).and(fs::metadata(package.join(format!("{name}.py"))).ok().map(drop))
     }
 
-    /// Reads the inodes of the files that a distribution's `RECORD` lists. `importlib.metadata` checks that each one exists
-    /// (`Distribution.files`, since Python 3.12), which raises no event. transformers has it do that for the whole environment.
-    pub(super) fn read_listed_inodes(&self, path: &Path) -> Option<()> {
+    /// The files that a distribution's `RECORD` lists. `importlib.metadata` checks that each one exists (`Distribution.files`,
+    /// since Python 3.12), which raises no event. transformers has it do that for the whole environment.
+    pub(super) fn listed_files(&self, path: &Path) -> Option<Vec<PathBuf>> {
         let (root, (mut file, size)) = (path.ancestors().nth(2)?, ossc_sys::page_cache::open_stored(path)?);
         let mut list = vec![0; usize::try_from(size.min(MAX_LIST_BYTES)).ok()?];
         lock(&self.own_reads).extend(self.watch(path.parent()?.to_owned()).map(|()| path.to_owned()));
         file.read_exact(&mut list).ok()?;
-        // From the end, so that a program that has caught up does the other half.
-        for line in String::from_utf8_lossy(&list).lines().rev() {
-            fs::symlink_metadata(root.join(line.split(',').next()?)).ok();
-        }
-        Some(())
+        String::from_utf8_lossy(&list).lines().map(|line| Some(root.join(line.split(',').next()?))).collect()
     }
 
     /// Watches a package and those in it, each with its bytecode. That also reads their directories into memory.

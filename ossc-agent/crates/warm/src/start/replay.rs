@@ -2,7 +2,8 @@
 //!
 //! The program sets the pace: each step that it uses allows four more. So a stale record costs one window of reads.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,8 @@ const THREADS: usize = 16;
 const WINDOW: usize = 1000;
 /// A start with fewer steps gets no record: it waits less than a second for a cloud disk.
 const MIN_STEPS: usize = 500;
+/// Inodes that a thread reads in a row. Those of one folder share a few blocks.
+const INODES: usize = 64;
 const GRAIN: u64 = StartRecord::GRAIN;
 
 /// What was read ahead in a start.
@@ -46,6 +49,8 @@ struct State {
     /// Index of the next step to read, and the steps beyond the window that are allowed.
     next: usize,
     credit: usize,
+    /// Files of which the program reads only the inodes, before the next step.
+    inodes: VecDeque<PathBuf>,
     /// Each step that was read with its length, and the sum of the lengths.
     read: Vec<(StartStep, u64)>,
     bytes: u64,
@@ -78,18 +83,29 @@ impl Replay {
     }
 
     fn read_next(&self, watcher: &ImportWatcher, budget: &Mutex<MemoryBudget>) -> Option<()> {
-        let is_early = |state: &mut State| state.next >= WINDOW + state.credit;
+        let is_early = |state: &mut State| state.next >= WINDOW + state.credit && state.inodes.is_empty();
         let mut state = ignore_poison(self.resumed.wait_while(lock(&self.state), is_early));
+        if let count @ 1.. = state.inodes.len().min(INODES) {
+            let paths: Vec<_> = state.inodes.drain(..count).collect();
+            drop(state);
+            for path in paths {
+                std::fs::symlink_metadata(path).ok();
+            }
+            return Some(());
+        }
         let step @ (path, grain) = self.last.steps.iter().chain(&self.last.earlier).nth(state.next)?;
         // All bytes must fit into memory together, or the first ones would be evicted before their use.
         state.next += lock(budget).reserve(GRAIN, Some(state.bytes)).then_some(1)?;
         drop(state);
         watcher.enter_module(path.as_ref());
         let bytes = ossc_sys::page_cache::read_ahead(path.as_ref(), u64::from(*grain) * GRAIN, GRAIN);
-        if path.ends_with("/RECORD") && *grain == 0 && self.is_cold() {
-            watcher.read_listed_inodes(path.as_ref());
-        }
+        let is_list = path.ends_with("/RECORD") && *grain == 0 && self.is_cold();
+        let listed = is_list.then(|| watcher.listed_files(path.as_ref())).flatten();
         let mut state = lock(&self.state);
+        if let Some(listed) = listed {
+            state.inodes.extend(listed);
+            self.resumed.notify_all();
+        }
         state.read.extend(bytes.map(|bytes| (step.clone(), bytes)));
         state.bytes += bytes.unwrap_or(0);
         // A file that is gone does not count against the window.
