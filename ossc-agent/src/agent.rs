@@ -123,6 +123,8 @@ pub fn run(
         Some(in_memory) => destination.by_path(in_memory.model_dir()),
         None => destination,
     };
+    // The tmpfs of an earlier agent has the files of the version that is there.
+    let earlier = in_memory.as_ref().filter(|it| it.is_new_mount).and_then(|_| destination.version());
     let mut is_visible = false;
     let result = load(config, &destination, listen_fds, log, &mut is_visible);
     *has_started |= is_visible;
@@ -130,6 +132,7 @@ pub fn run(
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
         (Ok((_, true)), Some(in_memory)) => in_memory.unmount(),
         (Ok((Outcome::CommandExited(_), false)), Some(_)) => tracing::info!(
+            target: RUN_TARGET,
             event = "model_kept_in_memory",
             model_dir = %destination.model_dir().display(),
             "the model stays in memory for programs that the command has left behind; `umount` the model directory when \
@@ -138,6 +141,7 @@ pub fn run(
         _ => {}
     }
     if config.in_memory {
+        destination.restore_version(earlier.as_deref());
         destination.finish(None);
     }
     if let Err(Error::Interrupted(signal)) = result {

@@ -148,15 +148,18 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Waits for the program after the end of the load, and forwards signals to it.
-    pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> Outcome {
+    /// Waits for the program after the end of the load, and forwards signals to it. Also returns what remains of it.
+    pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> (Outcome, Remaining) {
         while self.child.is_some() {
             tokio::select! {
                 caught = signals.next() => drop(self.on_signal(caught)),
-                status = self.exited() => return Outcome::CommandExited(status),
+                status = self.exited() => self.on_exit(status, true),
             }
         }
-        self.ended.map_or(Outcome::Stopped, |(status, _)| Outcome::CommandExited(status))
+        let Some((status, remaining)) = self.ended(&[], false) else {
+            return (Outcome::Stopped, Remaining::Nothing);
+        };
+        (Outcome::CommandExited(status), remaining)
     }
 
     /// The program has exited.
@@ -194,8 +197,9 @@ impl<'a> LoadCommand<'a> {
     /// only the program of another `run`. `is_awaited`: the load is incomplete and continues for programs that remain.
     pub(super) fn ended(&mut self, readers: &[u32], is_awaited: bool) -> Option<(ExitStatus, Remaining)> {
         let (status, programs) = self.ended.as_mut()?;
-        if is_awaited && self.config.process.is_run() && has_joined_program(&self.config.files.model_dir) {
-            if !std::mem::replace(&mut self.is_join_logged, true) {
+        let may_be_needed = (is_awaited || self.config.in_memory) && self.config.process.is_run();
+        if may_be_needed && has_joined_program(&self.config.files.model_dir) {
+            if is_awaited && !std::mem::replace(&mut self.is_join_logged, true) {
                 tracing::info!(
                     target: RUN_TARGET,
                     event = "load_continued",

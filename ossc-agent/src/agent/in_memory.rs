@@ -33,7 +33,7 @@ pub(super) struct TmpfsModelDir {
     /// An agent mounted the tmpfs, in this run or in an earlier one.
     is_agent_mount: bool,
     /// The tmpfs was mounted in this run.
-    is_new_mount: bool,
+    pub(super) is_new_mount: bool,
     /// The directory was created in this run.
     is_new_directory: bool,
 }

@@ -27,8 +27,8 @@ use super::remaining_programs::Remaining;
 use super::service::ServiceNotifier;
 use super::status_server::OperatorCommands;
 use super::warmup::Warmup;
-use super::{Error, Outcome, Way};
-use ossc_base::{error_chain, millis};
+use super::{Error, Outcome};
+use ossc_base::millis;
 use ossc_config::{Config, OnChange};
 use ossc_load::download::IDLE_TIMEOUT;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
@@ -141,13 +141,7 @@ pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Er
             load.shut_down().await?;
             Err(error)
         }
-        Exit::LeftToClient(error) => {
-            load.is_client_next = !load.command.has_ended();
-            let (command, signals) = load.shut_down().await?;
-            Way::Alone
-                .announce(format_args!("the program downloads the model itself: {}", error_chain(&error)));
-            Ok(LoadEnd::Finished { outcome: command.wait_for_end(signals).await, is_model_unneeded: false })
-        }
+        Exit::LeftToClient(cause) => Ok(load.leave_to_client(&cause).await),
         Exit::Restart => {
             let command = load.command.pid();
             load.leave_to_keeper().await;

@@ -50,6 +50,8 @@ pub(super) struct ShownFiles {
     model_dir: PathBuf,
     /// Empty if the program's client fetches what is missing.
     paths: Vec<PathBuf>,
+    /// The folder of the blobs, if the program reaches files of the load only through links there.
+    blobs: Option<PathBuf>,
 }
 
 impl ShownFiles {
@@ -61,22 +63,31 @@ impl ShownFiles {
             Some(cache) => tree.add(&cache.folder, |name| name == HubCache::MODEL_DIR).ok(),
             None => tree.add(&model_dir, |name| name == STATE_DIR).ok(),
         };
-        Self { model_dir, paths: tree.files.into_iter().map(|(path, _)| path).collect() }
+        let blobs =
+            config.hub_cache.as_ref().filter(|_| config.waits_at_locks()).map(|it| it.folder.join("blobs"));
+        Self { model_dir, paths: tree.files.into_iter().map(|(path, _)| path).collect(), blobs }
     }
 
     /// After a kill of the agent: whether its keeper has hidden incomplete files, or nothing holds their readers.
     pub(super) fn are_lost(&self) -> bool {
-        self.paths.iter().any(|path| !path.exists())
-            || is_abandoned(&self.model_dir) && has_holes(&self.model_dir)
+        let shows_holes = || match &self.blobs {
+            Some(blobs) => {
+                let mut paths = std::fs::read_dir(blobs).into_iter().flatten().flatten().map(|it| it.path());
+                paths.any(|path| path.is_symlink() && is_incomplete(&path))
+            }
+            None => has_holes(&self.model_dir),
+        };
+        self.paths.iter().any(|path| !path.exists()) || is_abandoned(&self.model_dir) && shows_holes()
     }
 }
 
 /// Whether a file has a hole, or cannot be opened, as behind a kernel lock.
+fn is_incomplete(path: &Path) -> bool {
+    File::open(path).and_then(|file| has_hole(&file)).unwrap_or(true)
+}
+
 fn has_holes(model_dir: &Path) -> bool {
     let mut tree = FileTree::default();
     tree.add(model_dir, |name| name == STATE_DIR).is_err()
-        || tree
-            .files
-            .iter()
-            .any(|(path, _)| File::open(path).and_then(|file| has_hole(&file)).unwrap_or(true))
+        || tree.files.iter().any(|(path, _)| is_incomplete(path))
 }

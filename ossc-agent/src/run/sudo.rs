@@ -21,13 +21,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, umask};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::Watchdog;
 use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
-use crate::agent::{READY_LINE, has_joined_program};
+use crate::agent::{READY_LINE, has_joined_program, join_load};
 use crate::error::Error;
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
@@ -161,14 +162,17 @@ impl ElevatedAgent {
         is_killed: &Arc<AtomicBool>,
         shown: &ShownFiles,
     ) -> io::Result<ExitStatus> {
-        let mut pipe = self.0.stdin.take();
+        let (mut pipe, sudo) = (self.0.stdin.take(), Pid::from_raw(self.0.id().cast_signed()));
         // The agent reports its errors itself. The runtime waits for this task, also after an error.
         let killed = Arc::clone(is_killed);
         let record = move |status: &ExitStatus| killed.store(status.signal().is_some(), Ordering::Relaxed);
         let mut agent = tokio::task::spawn_blocking(move || self.0.wait().inspect(record));
         let mut signals = Signals::listen()?;
+        // The agent is not the parent of an engine that a script leaves behind, and would free its memory.
+        let joined = config.in_memory.then(|| join_load(&config.files.model_dir));
         let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
+        drop(joined);
         let abandoned = async {
             while !(is_killed.load(Ordering::Relaxed) && shown.are_lost()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -186,6 +190,10 @@ impl ElevatedAgent {
             status.success() && !is_stopped && config.is_load_optional() && !agent.is_finished();
         // The agent may continue for programs that remain. The write fails if it has ended already.
         pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
+        if !agent.is_finished() {
+            // sudo stops with its command, but does not continue with it. Any process of the session may send this (kill(2)).
+            kill(sudo, Signal::SIGCONT).ok();
+        }
         let is_unneeded = is_stopped && !has_joined_program(&config.files.model_dir);
         let mut last = None;
         let of_agent = tokio::select! {

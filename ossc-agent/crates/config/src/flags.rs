@@ -147,8 +147,8 @@ pub struct Flags {
     #[arg(long = "request-timeout", value_name = "SECONDS")]
     pub request_timeout_sec: Option<u32>,
 
-    /// How long a reader waits for bytes that do not arrive before it gets an error; 20 if it is not set and `run`
-    /// downloads a hub's model without privileges [default: 3600]
+    /// How long a reader waits for bytes that do not arrive before it gets an error; a hub's client behind `run` waits
+    /// for 20, or 120 in the middle of a file [default: 3600]
     #[arg(long = "reader-timeout", value_name = "SECONDS")]
     pub reader_timeout_sec: Option<u32>,
 

@@ -50,7 +50,7 @@ use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
 pub use self::placement::{leave, place_file, take_back, unstage};
 pub use self::previous_snapshot::{has_previous_snapshot, roll_back_snapshot};
-pub use self::reference::confirm_update;
+pub use self::reference::{confirm_update, restore_reference};
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;
@@ -130,7 +130,7 @@ pub fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
 }
 
 /// The commit that the clients take for the revision when they cannot ask the hub, if they have a snapshot of it.
-fn cached_commit(cache: &HubCache) -> Option<String> {
+pub fn cached_commit(cache: &HubCache) -> Option<String> {
     let commit = match cache.hub {
         Hub::HuggingFace if !is_commit(&cache.revision) => {
             let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));

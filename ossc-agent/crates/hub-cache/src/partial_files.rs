@@ -152,7 +152,9 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
         discard(cache, model, |_| true)?;
     }
     let mut given = Vec::new();
-    for (file, source) in &sources {
+    // A reader that still has a file open must not find holes in its ready blocks.
+    let is_read = |source: &File| ossc_sys::lease::is_open_elsewhere(source.as_fd()).unwrap_or(false);
+    for (file, source) in sources.iter().filter(|(_, source)| !(is_tight && is_read(source))) {
         let limit = if is_tight { Limit::Bytes(room) } else { Limit::Deadline(deadline) };
         match write_partial(cache, file, source, has_locks, limit) {
             Ok(length) => {

@@ -53,6 +53,26 @@ pub fn confirm_update(cache: &HubCache) -> Result<(), Error> {
         .map_err(failed(cache))
 }
 
+/// Lets the branch name `earlier` again, or nothing, if its snapshot has lost files with the memory that they were in. A client that
+/// is offline would take the rest for the model.
+pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<(), Error> {
+    let has_branch = cache.hub == Hub::HuggingFace && !is_commit(&cache.revision);
+    let Some(named) = cached_commit(cache).filter(|_| has_branch) else { return Ok(()) };
+    let restore = |folder: Folder| {
+        let (reference, mut has_lost) = (Path::new(REFS).join(&cache.revision), false);
+        folder.find(&Path::new(SNAPSHOTS).join(&named))?.walk(Path::new(""), &mut |parent, name, _| {
+            has_lost |= !parent.path().join(name.file_name().unwrap_or_default()).exists();
+            Ok(())
+        })?;
+        match earlier {
+            _ if !has_lost => Ok(()),
+            Some(earlier) => folder.write(&reference, earlier.as_bytes()),
+            None => folder.remove(&reference),
+        }
+    };
+    Folder::enter(cache).and_then(restore).map_err(failed(cache))
+}
+
 /// Ends a recorded update. Unless it is complete, or a client has moved the branch since, the branch names its earlier commit again.
 pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
     let Some([branch, earlier, new]) = read(folder) else { return Ok(()) };

@@ -187,6 +187,23 @@ impl Destination {
         }
     }
 
+    /// The version that offline programs find, for [`Self::restore_version`].
+    pub fn version(&self) -> Option<String> {
+        ossc_hub_cache::cached_commit(self.target()?)
+    }
+
+    /// Shows this earlier version again, or none, after a model in memory was freed. To be called before [`Self::finish`].
+    pub fn restore_version(&self, earlier: Option<&str>) {
+        if let Some(Err(error)) = self.target().map(|cache| ossc_hub_cache::restore_reference(cache, earlier))
+        {
+            tracing::warn!(
+                event = "reference_not_restored",
+                error = error_chain(&error),
+                "the branch in the cache names a snapshot without files; a client that is online completes it"
+            );
+        }
+    }
+
     /// Leaves the place to its user when a load ends. Without the `model` of a load, does nothing while another process has the model
     /// directory.
     pub fn finish(&self, model: Option<&ModelFiles>) {

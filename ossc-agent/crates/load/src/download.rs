@@ -402,11 +402,8 @@ impl RunningDownload {
                     }
                 }
                 _ = tick.tick() => {
-                    if let Some(source) = self.load.fetcher.write_error() {
-                        return Err(ossc_modeldir::Error::io("write into", self.load.destination.model_dir())(source).into());
-                    }
+                    self.load.pending.check(&self.load.fetcher, self.start_timeout, self.idle_timeout)?;
                     on_progress(Some(&self.progress()));
-                    self.load.pending.give_up_if_stalled(&self.load.fetcher, self.start_timeout, self.idle_timeout);
                 }
             }
         }

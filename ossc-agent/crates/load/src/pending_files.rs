@@ -86,11 +86,23 @@ impl PendingFiles {
     }
 
     /// The same with one timeout while no file is partly there, so that giving up loses nothing, and another one afterwards.
-    pub fn give_up_if_stalled(&mut self, fetcher: &Fetcher, at_start: Duration, within_file: Duration) {
+    ///
+    /// # Errors
+    /// If a write has failed, or all files are given up.
+    pub fn check(
+        &mut self,
+        fetcher: &Fetcher,
+        at_start: Duration,
+        within_file: Duration,
+    ) -> Result<(), Error> {
+        if let Some(source) = fetcher.write_error() {
+            return Err(ossc_modeldir::Error::io("write into", self.model.model_dir())(source).into());
+        }
         let complete = self.model.files().iter().filter(|file| file.is_complete());
         let has_partial_file =
             LoadProgress::of(fetcher, 0).ready > complete.map(|file| file.object().size).sum();
         self.give_up_if_idle(fetcher, if has_partial_file { within_file } else { at_start });
+        self.completion_error().map_or(Ok(()), Err)
     }
 
     fn name(&self, file: FileId) -> Option<String> {

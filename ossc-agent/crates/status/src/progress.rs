@@ -103,7 +103,10 @@ impl ProgressReporter {
         }
         let since = self.last_line.elapsed();
         let received = progress.received().saturating_sub(self.last_received);
-        if since < LOG_INTERVAL || received < LOG_STEP_BYTES {
+        if since < LOG_INTERVAL
+            || received < LOG_STEP_BYTES
+            || progress.files.complete == progress.files.total
+        {
             return;
         }
         let rate = per_second(received, since);

@@ -1,7 +1,7 @@
 //! Serves a hub's client that waits at its own locks.
 
 use super::Load;
-use crate::error::{Error, LoadError};
+use crate::error::Error;
 use ossc_base::error_chain;
 use ossc_load::download::{CLIENT_IDLE_TIMEOUT, CLIENT_START_TIMEOUT};
 use ossc_modeldir::File;
@@ -30,9 +30,6 @@ impl Load<'_> {
             Some(timeout) => (timeout, timeout),
             None => (CLIENT_START_TIMEOUT, CLIENT_IDLE_TIMEOUT),
         };
-        parts.pending.give_up_if_stalled(&parts.fetcher, at_start, within_file);
-        let failed = ossc_modeldir::Error::io("write into", parts.destination.model_dir());
-        let write_error = parts.fetcher.write_error().map(|source| LoadError::from(failed(source)));
-        parts.pending.completion_error().or(write_error).map(Error::from)
+        parts.pending.check(&parts.fetcher, at_start, within_file).err().map(Error::from)
     }
 }

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{DRAIN_TIMEOUT, Load, ShutdownMode};
-use crate::agent::Error;
+use super::{DRAIN_TIMEOUT, Load, LoadEnd, ShutdownMode};
 use crate::agent::command::LoadCommand;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
+use crate::agent::remaining_programs::Remaining;
+use crate::agent::{Error, Way};
+use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
@@ -39,8 +41,8 @@ impl<'a> Load<'a> {
     /// Shuts the load down. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an
     /// error, before anything else. With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, files
     /// stay visible, and the keeper holds the readers until the next agent takes them over. That needs a
-    /// keeper that outlives the agent: the last holder fails its readers in either mode. Returns what the program needs if it runs on.
-    pub(super) async fn shut_down(mut self) -> Result<(LoadCommand<'a>, Signals), Error> {
+    /// keeper that outlives the agent: the last holder fails its readers in either mode.
+    pub(super) async fn shut_down(&mut self) -> Result<(), Error> {
         let is_incomplete = self.parts.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over =
             self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !self.is_unread_update();
@@ -100,7 +102,28 @@ impl<'a> Load<'a> {
                 "load stopped before all files were complete; start the agent again to continue it"
             );
         }
-        Ok((self.command, self.parts.signals))
+        Ok(())
+    }
+
+    /// Shuts the load down, and waits for the program, whose client fetches the rest. No error of the load ends that program.
+    pub(super) async fn leave_to_client(mut self, cause: &Error) -> LoadEnd {
+        self.is_client_next = !self.command.has_ended();
+        if let Err(error) = self.shut_down().await {
+            tracing::warn!(
+                event = "shutdown_failed",
+                error = error_chain(&error),
+                "cannot leave the incomplete files to the hub's client, which fetches them again"
+            );
+        }
+        let (command, signals) = self.into_command();
+        Way::Alone.announce(format_args!("the program downloads the model itself: {}", error_chain(cause)));
+        let (outcome, remaining) = command.wait_for_end(signals).await;
+        LoadEnd::Finished { outcome, is_model_unneeded: remaining == Remaining::Nothing }
+    }
+
+    /// Drops all other parts, which releases the client's locks.
+    fn into_command(self) -> (LoadCommand<'a>, Signals) {
+        (self.command, self.parts.signals)
     }
 
     /// Shows the previous version if this one has stayed incomplete.

@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::io::Read as _;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use e2e::agent::exit;
+use e2e::agent::{TIMEOUT, exit};
 use e2e::eventually::eventually;
+use e2e::process::Process;
 use e2e::python;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Entry, Fault, Object, Operation, Rule, synthetic};
@@ -103,6 +104,25 @@ fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again() -> anyhow::Resu
         );
     }
     Ok(())
+}
+
+#[test]
+fn a_tight_disk_frees_no_block_of_a_file_that_a_reader_has_open() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (mut running, _stall) = start_partial_load(&machine, true)?;
+    let mut script = Command::new("sh");
+    script.args(["-c", r#"exec sleep 600 3<"$0""#]).arg(machine.model().join("ossc").join(SHARDS[1]));
+    let reader = Process::spawn(&mut script)?;
+    let file = format!("/proc/{}/fd/3", reader.pid()?);
+    eventually(|| Ok(fs::metadata(&file)?))?;
+    fill_disk(&machine, BLOCK_BYTES)?;
+    // The keeper stays for this reader.
+    running.process().signal(Signal::SIGTERM)?;
+    running.process().wait(TIMEOUT)?;
+    let bytes = fs::metadata(&file)?.blocks() * 512;
+    ensure!(bytes >= BLOCK_BYTES, "{bytes} bytes are left");
+    drop(reader);
+    machine.wait_until_idle()
 }
 
 #[test]
