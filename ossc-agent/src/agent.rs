@@ -78,14 +78,14 @@ pub enum Outcome {
     Interrupted(Signal),
     /// Every file is complete, and the config ends the run then.
     Complete,
-    /// The COMMAND exited with this status.
+    /// The PROGRAM exited with this status.
     CommandExited(ExitStatus),
 }
 
-/// Runs the load until a signal arrives, the COMMAND exits, or, if the config says so, all files are complete. If an
+/// Runs the load until a signal arrives, the PROGRAM exits, or, if the config says so, all files are complete. If an
 /// object changed in the object store and the config asks for a restart, executes the program again and does not return.
 /// `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
-/// `log` is the log file, which is reopened on SIGHUP. Sets `has_started` when the files have been visible, and the COMMAND
+/// `log` is the log file, which is reopened on SIGHUP. Sets `has_started` when the files have been visible, and the PROGRAM
 /// may have run.
 pub fn run(
     config: &Config,
@@ -187,7 +187,7 @@ fn load(
 ) -> Result<(Outcome, bool), Error> {
     let inherited = take_over(destination.model_dir(), listen_fds)?;
     let is_takeover = inherited.is_some();
-    // Before the probes are attached, so that a COMMAND has the same limit whenever it starts.
+    // Before the probes are attached, so that a PROGRAM has the same limit whenever it starts.
     ossc_bpf::raise_memlock_limit();
     if let Err(error) = mlock::lock_code() {
         tracing::debug!(event = "code_not_locked", %error, "cannot lock the agent's code in memory");

@@ -69,7 +69,7 @@ pub enum Error {
     /// No keeper would hold readers if this process died.
     #[error(transparent)]
     Keeper(#[from] ossc_keeper::Error),
-    /// The COMMAND cannot be started.
+    /// The PROGRAM cannot be started.
     #[error("cannot start {}", without_secret(program))]
     Command { program: String, source: io::Error },
     /// The agent of `run --sudo` was killed, so the program lacks files or has read holes.

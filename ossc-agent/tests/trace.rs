@@ -1,7 +1,7 @@
 //! Tests of `ossc-agent trace` with the built binary. Readers access files in a known pattern, and the tests compare it
 //! with what the trace reports. They need root, eBPF, tracefs and Python, as the tests of `bpf` do.
 //!
-//! The tests do not sleep. A reader that must wait reads from a pipe, and the trace of a COMMAND ends with the command.
+//! The tests do not sleep. A reader that must wait reads from a pipe, and the trace of a PROGRAM ends with the command.
 #![expect(clippy::unwrap_used, reason = "the helpers of these tests fail the test too")]
 
 #[path = "trace/special_accesses.rs"]
@@ -179,7 +179,7 @@ threads = [threading.Thread(target=run, args=(k,)) for k in range(4)]
 }
 
 #[test]
-fn faults_of_a_mapping_cover_what_was_touched_and_little_more() {
+fn faults_of_a_mapping_cover_what_was_touched_and_little_more_slow() {
     for (place, how) in places().into_iter().flat_map(|place| HOW_FAULTS.map(|how| (place.clone(), how))) {
         let model = Model::on(&place);
         let trace = Trace::with(
@@ -294,7 +294,7 @@ fn a_signal_ends_it_with_the_summary() {
 }
 
 #[test]
-fn the_end_has_the_documented_status() {
+fn the_end_has_the_documented_status_slow() {
     let model = Model::on(&std::env::temp_dir());
     let file = model.path("a.gguf");
     let end = |arguments: &[&str]| -> Output {
@@ -350,7 +350,7 @@ fn without_the_privileges_it_says_so() {
 }
 
 #[test]
-fn the_documents_for_other_programs_are_whole() {
+fn the_documents_for_other_programs_are_whole_slow() {
     let model = Model::on(&std::env::temp_dir());
     let folder = tempfile::tempdir().unwrap();
     let write = |format: &str| {

@@ -112,7 +112,7 @@ fn parse_strace(text: &str, file: &Path) -> Accesses {
 }
 
 #[test]
-fn llama_cpp_is_seen_as_strace_sees_it() {
+fn llama_cpp_is_seen_as_strace_sees_it_slow() {
     let model = installed("OSSC_TEST_MODEL");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/demo/run_llama.py");
     let (traced, expected, summary) = observe(&model, &[script]);

@@ -48,7 +48,7 @@ fn the_corpus_finds_no_fault() {
 }
 
 #[test]
-fn mutated_inputs_find_no_fault() {
+fn mutated_inputs_find_no_fault_slow() {
     let (seed, runs) = (env_number("OSSC_FUZZ_SEED", 1), env_number("OSSC_FUZZ_RUNS", MUTATED_INPUTS));
     for &(name, target) in TARGETS {
         let corpus = corpus(name);

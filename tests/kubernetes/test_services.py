@@ -1,6 +1,6 @@
 """The guides' commands for services and containers work as printed, on a node.
 
-Podman stands in for Docker, and a script that reads the model for vLLM. tests/e2e/tests/manual.rs runs the commands that need no
+Podman stands in for Docker, and a script that reads the model for vLLM. tests/e2e/tests/cli/manual.rs runs the commands that need no
 machine of their own, and `cargo xtask dist --try` those that need systemd.
 """
 

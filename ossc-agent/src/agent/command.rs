@@ -1,4 +1,4 @@
-//! Starts the COMMAND of a load, forwards signals to it, and waits for its exit. If it leaves programs behind that may
+//! Starts the PROGRAM of a load, forwards signals to it, and waits for its exit. If it leaves programs behind that may
 //! read the model, the load continues for them.
 //!
 //! The program does not wait for the eBPF probes, which the kernel attaches meanwhile. They find it and its child processes
@@ -23,7 +23,7 @@ use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
 use ossc_sys::signals::{CaughtSignal, Signals};
 use ossc_sys::systemd;
 
-/// The COMMAND of a load, if there is one.
+/// The PROGRAM of a load, if there is one.
 pub(super) struct LoadCommand<'a> {
     config: &'a Config,
     /// Process id of the launcher that starts the program, if this process does not.

@@ -255,7 +255,7 @@ fn command_of<'a>(recorded: &'a RecordedRuns, runs: &[&Run]) -> Option<&'a str> 
     recorded.commands.iter().find(|(_, all)| has_first(all)).map(|(name, _)| name.as_str())
 }
 
-/// The name under which the order is stored: that of the COMMAND, of the first observed process, or [`ALL_READERS`].
+/// The name under which the order is stored: that of the PROGRAM, of the first observed process, or [`ALL_READERS`].
 fn command_key(config: &Config) -> String {
     let words = match config.targets.pids.first() {
         _ if !config.command.is_empty() => config.command.clone(),

@@ -52,7 +52,7 @@ pub(super) enum LoadEnd {
     },
     /// An object changed in the object store, and the agent must restart. Files and readers are as they were.
     ObjectChanged {
-        /// Process id of the COMMAND, if there is one.
+        /// Process id of the PROGRAM, if there is one.
         command: Option<u32>,
     },
 }

@@ -1,7 +1,7 @@
 //! Restarts the agent in the same process when a file has to be replaced. That is the case after an object changed in
 //! the object store, or if an existing file is not its object. The agent executes its program again, which its keeper
 //! treats like a crash and a takeover. Readers of all other files therefore stay held, and no committed block is
-//! fetched again. Readers of the replaced version get an error, and the new version is a new file. A COMMAND keeps
+//! fetched again. Readers of the replaced version get an error, and the new version is a new file. A PROGRAM keeps
 //! running, and the restarted agent waits for it by its process id. Called by `agent::run` when the loop of `load` has
 //! ended for this reason.
 
@@ -12,7 +12,7 @@ use ossc_config::{Config, Environment};
 
 /// Least time between the start and a restart. Objects that an upload replaces one by one then cause one restart.
 pub(super) const MIN_UPTIME: Duration = Duration::from_secs(5);
-/// Passes the process id of the COMMAND to the restarted program; 0 if there is none.
+/// Passes the process id of the PROGRAM to the restarted program; 0 if there is none.
 const REEXEC_VARIABLE: &str = "OSSC_RESTARTED";
 
 /// Whether this program was restarted in its process.
@@ -20,9 +20,9 @@ const REEXEC_VARIABLE: &str = "OSSC_RESTARTED";
 pub(super) enum StartKind {
     /// It was not.
     Fresh,
-    /// It was, and there is no COMMAND.
+    /// It was, and there is no PROGRAM.
     Reexec,
-    /// It was, and the COMMAND with this process id runs.
+    /// It was, and the PROGRAM with this process id runs.
     ReexecWithCommand(u32),
 }
 

@@ -1,8 +1,8 @@
-//! Finds programs that may read the model after the COMMAND has ended. Examples are a server that a script left in the
+//! Finds programs that may read the model after the PROGRAM has ended. Examples are a server that a script left in the
 //! background, and a container that it started. Used by `command`.
 //!
-//! The agent adopts what the COMMAND leaves behind (PR_SET_CHILD_SUBREAPER), so these processes are its children. What
-//! another service has started on behalf of the COMMAND is known only by its reads.
+//! The agent adopts what the PROGRAM leaves behind (PR_SET_CHILD_SUBREAPER), so these processes are its children. What
+//! another service has started on behalf of the PROGRAM is known only by its reads.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 
 use ossc_sys::procfs;
 
-/// How long a program that another service starts for the COMMAND has until its first read: several times as long as a
+/// How long a program that another service starts for the PROGRAM has until its first read: several times as long as a
 /// container with an inference engine takes.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the worker processes of an engine may need to end after it, before the memory of the model can be freed.
@@ -21,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Most programs in a log line.
 const MAX_NAMED: usize = 5;
 
-/// What remains after the end of the COMMAND.
+/// What remains after the end of the PROGRAM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Remaining {
     /// No program that may read the model.
@@ -32,19 +32,19 @@ pub(super) enum Remaining {
     Unknown,
 }
 
-/// The programs that remain after the end of the COMMAND.
+/// The programs that remain after the end of the PROGRAM.
 #[derive(Debug)]
 pub(super) struct RemainingPrograms {
-    /// When the COMMAND ended.
+    /// When the PROGRAM ended.
     since: Instant,
-    /// Whether the COMMAND may have started a program that has not read yet.
+    /// Whether the PROGRAM may have started a program that has not read yet.
     may_have_started_others: bool,
     last_check: Option<(Instant, Remaining)>,
     /// What the last log line named.
     logged: Option<String>,
 }
 
-/// Makes this process the parent of the processes that the COMMAND leaves behind.
+/// Makes this process the parent of the processes that the PROGRAM leaves behind.
 pub(super) fn adopt_orphans() {
     if let Err(error) = set_child_subreaper(true) {
         tracing::warn!(
@@ -55,7 +55,7 @@ pub(super) fn adopt_orphans() {
     }
 }
 
-/// Reaps adopted processes that have ended. The COMMAND and the keeper are left to the threads that wait for them.
+/// Reaps adopted processes that have ended. The PROGRAM and the keeper are left to the threads that wait for them.
 pub(super) fn reap_orphans(command: Option<u32>) {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, ..)) =
@@ -73,7 +73,7 @@ fn is_keeper(pid: u32) -> bool {
 }
 
 impl RemainingPrograms {
-    /// The COMMAND has ended.
+    /// The PROGRAM has ended.
     pub(super) fn after_command(may_have_started_others: bool) -> Self {
         Self { since: Instant::now(), may_have_started_others, last_check: None, logged: None }
     }
@@ -112,13 +112,13 @@ impl RemainingPrograms {
     }
 }
 
-/// Whether processes that the COMMAND has left behind are alive.
+/// Whether processes that the PROGRAM has left behind are alive.
 pub(super) fn has_children() -> bool {
     reap_orphans(None);
     !living_programs(&[]).is_empty()
 }
 
-/// Names the processes that the COMMAND has left behind, and those of `readers` that are alive.
+/// Names the processes that the PROGRAM has left behind, and those of `readers` that are alive.
 fn living_programs(readers: &[u32]) -> String {
     let own = std::process::id();
     let is_left = |pid: &u32| {

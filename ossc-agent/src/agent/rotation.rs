@@ -1,6 +1,6 @@
 //! Log rotation: reopens the log and the audit log on SIGHUP. The agent handles the signal as soon as it starts,
 //! because the default action would end the process. Driven by `agent::run`. The loop of `load` also forwards the
-//! signal to a COMMAND.
+//! signal to a PROGRAM.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -58,7 +58,9 @@ pub(super) fn serve(
     };
     let hosts = config.status_hosts.iter().cloned().chain(own_host_names()).collect();
     let collector = Arc::new(StatusCollector::new(info, components, load.initial_bytes_ready, load.started));
-    protection.iter().for_each(|protection| protection.show(&collector));
+    if let Some(protection) = protection {
+        protection.show(&collector);
+    }
     let state = ServerState {
         view: Arc::clone(&collector),
         cancel: config.command.is_empty().then_some(commands.cancel),

@@ -27,7 +27,7 @@ pub(super) struct TargetFilter {
 }
 
 impl TargetFilter {
-    /// Matches these targets, or every process if `is_match_all`. A COMMAND is added later (`add_pid`).
+    /// Matches these targets, or every process if `is_match_all`. A PROGRAM is added later (`add_pid`).
     pub(super) fn new(targets: &Targets, is_match_all: bool) -> Self {
         let canonical = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
         Self {

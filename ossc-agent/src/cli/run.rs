@@ -72,7 +72,14 @@ impl Run {
             (Process::RunReadahead(program), log) => {
                 privileges::wipe_env_vars(&ossc_config::secret_variables());
                 let _log = log.map(|log| logging::start_brief(&log, flags.log_level.is_some()));
-                readahead::read_ahead(&flags.command, program, readahead::log).ok();
+                if let Err(error) = readahead::read_ahead(&flags.command, program, readahead::log) {
+                    let error = error_chain(&error);
+                    tracing::info!(
+                        event = "start_record_not_saved",
+                        error,
+                        "the next start cannot use this one's record"
+                    );
+                }
                 return Exit::SUCCESS;
             }
             _ => {}
@@ -87,7 +94,7 @@ impl Run {
                 return exit::report(&error.into(), false);
             }
             Err(error) => {
-                print_message(format_args!("starting the program alone: {}", error_chain(&error)));
+                print_message(format_args!("starting the program without ossc: {}", error_chain(&error)));
                 return execute(&flags.command, false);
             }
         };
@@ -171,7 +178,7 @@ impl Launch {
             }
         }
         let join = || agent::join_load(&config.files.model_dir);
-        // The own downloader is no other load.
+        // The downloader of this `run` does not count as another load.
         let joined = (strategy == Strategy::Locks).then(join);
         match strategy {
             Strategy::Gate => return self.with_gate(),
@@ -285,7 +292,7 @@ impl Launch {
     }
 
     fn alone(&self, reason: impl Display) -> Exit {
-        Way::Alone.announce(format_args!("starting the program alone: {reason}"));
+        Way::Alone.announce(format_args!("starting the program without ossc: {reason}"));
         execute(&self.config.command, self.log.is_none())
     }
 }

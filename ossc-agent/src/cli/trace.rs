@@ -109,6 +109,11 @@ impl Trace {
 /// `--start`. The table follows when the start is over.
 fn trace_start(words: &[OsString]) -> std::io::Result<ExitStatus> {
     let (program, arguments) = words.split_first().ok_or(std::io::ErrorKind::NotFound)?;
+    if crate::run::readahead::start_records().is_none() {
+        print_message(
+            "nothing is read ahead or recorded: set HOME or XDG_STATE_HOME to a folder of this user",
+        );
+    }
     let mut child = ossc_sys::start_state::restore(Command::new(program).args(arguments)).spawn()?;
     let observed = crate::run::readahead::read_ahead(words, child.id(), |report| {
         for (path, [ahead, used]) in report.files {

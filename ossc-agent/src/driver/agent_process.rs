@@ -168,7 +168,7 @@ impl Launch {
         }
         let status = child.wait().await.map_err(Error::io("wait for the agent of", &record.dir))?;
         let error = fs::read_to_string(error_file).ok().filter(|error| !error.is_empty());
-        Ok(error.unwrap_or_else(|| format!("the agent has ended with {status}")))
+        Ok(error.unwrap_or_else(|| format!("the agent exited with {status}")))
     }
 
     /// The configuration file. The chart's own settings for peers override those of the driver.

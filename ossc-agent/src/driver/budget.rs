@@ -52,7 +52,7 @@ impl TryFrom<String> for Budget {
             None => text.trim().trim_end_matches('i').parse().ok().map(|ByteSize(bytes)| Self::Bytes(bytes)),
         };
         budget.ok_or_else(|| {
-            format!("'{text}' is no budget: write a size such as 500Gi, or a share such as 80%")
+            format!("'{text}' is not a budget: write a size such as 500Gi, or a share such as 80%")
         })
     }
 }

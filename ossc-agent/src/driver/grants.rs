@@ -57,7 +57,7 @@ impl Grants {
         Self { file, by_id: RefCell::new(stored.unwrap_or_default()) }
     }
 
-    /// The versions that these keys have read, if the store has accepted them within `max_age`. None is no limit.
+    /// The versions that these keys have read, if the store has accepted them within `max_age`. None means no limit.
     pub(super) fn versions(&self, id: &GrantId, max_age: Option<Duration>) -> Option<Vec<String>> {
         let grants = self.by_id.borrow();
         let grant =

@@ -39,7 +39,7 @@ pub(crate) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
     let abandoned = Error::Load(ossc_load::Error::AbandonedLoad { model_dir: model_dir.clone() });
     match &config.hub_cache {
         Some(cache) if ossc_hub_cache::unlink_staged(cache).is_ok() => Ok(Some(abandoned)),
-        // Releases before d038c667 leave the state directory of a complete model closed.
+        // Builds of 0.1.0 before 2026-12-25 leave the state directory of a complete model closed.
         None if !has_holes(model_dir) => Ok(None),
         _ => Err(abandoned),
     }

@@ -189,7 +189,9 @@ impl ElevatedAgent {
         let is_agent_decisive =
             status.success() && !is_stopped && config.is_load_optional() && !agent.is_finished();
         // The agent may continue for programs that remain. The write fails if it has ended already.
-        pipe.iter_mut().for_each(|pipe| pipe.write_all(&[shell_status(status)]).unwrap_or_default());
+        if let Some(pipe) = &mut pipe {
+            pipe.write_all(&[shell_status(status)]).unwrap_or_default();
+        }
         if !agent.is_finished() {
             // sudo stops with its command, but does not continue with it. Any process of the session may send this (kill(2)).
             kill(sudo, Signal::SIGCONT).ok();

@@ -4,7 +4,7 @@
 use super::*;
 
 #[test]
-fn what_becomes_of_a_mapping_is_followed() {
+fn what_becomes_of_a_mapping_is_followed_slow() {
     // Maps 4..12 MiB, grows the mapping to 4..20, reads 14, unmaps 5..7, maps anonymous memory over 4..5 and reads it.
     // A child process reads 9.
     let script = "

@@ -117,7 +117,7 @@ pub struct AgentCommand {
     arguments: Vec<OsString>,
     environment: BTreeMap<OsString, OsString>,
     command: Vec<OsString>,
-    /// Whether the COMMAND is a Python program of the ordinary user.
+    /// Whether the PROGRAM is a Python program of the ordinary user.
     has_engine: bool,
     /// Whether the agent chooses the takeover deadline.
     has_own_deadline: bool,
@@ -201,21 +201,21 @@ impl AgentCommand {
         self
     }
 
-    /// Adds `-- COMMAND`.
+    /// Adds `-- PROGRAM`.
     #[must_use]
     pub fn command<T: AsRef<OsStr>>(mut self, command: impl IntoIterator<Item = T>) -> Self {
         self.command = command.into_iter().map(|word| word.as_ref().to_owned()).collect();
         self
     }
 
-    /// Lets the ordinary user run the Python of the tests in the COMMAND.
+    /// Lets the ordinary user run the Python of the tests in the PROGRAM.
     #[must_use]
     pub fn with_python(mut self) -> Self {
         self.has_engine = true;
         self
     }
 
-    /// Adds a COMMAND that runs Python with these arguments as the ordinary user.
+    /// Adds a PROGRAM that runs Python with these arguments as the ordinary user.
     pub fn engine<T: AsRef<OsStr>>(self, arguments: impl IntoIterator<Item = T>) -> anyhow::Result<Self> {
         let program = user::SETPRIV.map(OsString::from).into_iter().chain([python::interpreter()?]);
         Ok(self
@@ -316,9 +316,9 @@ pub struct Agent {
 pub struct AgentOutput {
     /// The exit status.
     pub status: ExitStatus,
-    /// The whole log, including the standard error of a COMMAND.
+    /// The whole log, including the standard error of a PROGRAM.
     pub log: Vec<Event>,
-    /// The standard output of the agent and its COMMAND.
+    /// The standard output of the agent and its PROGRAM.
     pub output: String,
 }
 
@@ -359,7 +359,7 @@ impl Agent {
         &self.log
     }
 
-    /// The standard output so far, of the agent and its COMMAND.
+    /// The standard output so far, of the agent and its PROGRAM.
     #[must_use]
     pub fn output(&self) -> &EventLog {
         &self.output

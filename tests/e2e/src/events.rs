@@ -2,7 +2,7 @@
 //!
 //! `agent` uses it. A thread reads the pipe to its end, so that the agent never blocks on it, and each line wakes the
 //! waiting tests. Tests compare the field `event`, the stable name of what happened, and not the message. A line that
-//! is not JSON (a panic, or output of a COMMAND) is kept as text.
+//! is not JSON (a panic, or output of a PROGRAM) is kept as text.
 
 use std::io::{BufRead, BufReader, Read};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};

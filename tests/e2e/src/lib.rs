@@ -1,6 +1,6 @@
 //! Harness of the end-to-end tests: a real agent, a real kernel, the test OSS server.
 //!
-//! The tests in `tests/main.rs` use it, with one module per promise. When a handle is dropped, the harness ends,
+//! The tests in `tests/main.rs` use it, with one folder per feature. When a handle is dropped, the harness ends,
 //! unmounts and removes everything that the handle stands for, even if the test fails. Tests wait for events (a line in
 //! the agent's log, or a number of bytes that the server has sent) with a timeout that only a hanging agent reaches.
 

@@ -1,9 +1,9 @@
 //! Driver of the tests with random failures, which carries out a [`Plan`] under readers. It has three profiles:
 //!
-//! - `tests/crash_storm.rs` kills the agent many times during one load.
-//! - `tests/node_week.rs` starts, stops, kills and resets the containers of a node.
+//! - `tests/recovery/crash_storm.rs` kills the agent many times during one load.
+//! - `tests/recovery/node_week.rs` starts, stops, kills and resets the containers of a node.
 //! - The soak test ([`run`]) loads random models under faults, kills, restarts and evictions. It runs one plan, or step,
-//!   after the other: `ossc-soak` for hours, `tests/soak.rs` for half a minute. A failure is reported with the seed and
+//!   after the other: `ossc-soak` for hours, `tests/recovery/soak.rs` for half a minute. A failure is reported with the seed and
 //!   the number of the step, and `--step` repeats that step alone.
 //!
 //! A seed determines everything except timing. The driver asserts this, and 5 and 6 only outside of containers:

@@ -18,7 +18,7 @@ use crate::sys::{self, OpenView};
 
 /// User and group `nobody`.
 pub const ID: u32 = 65534;
-/// Words in front of a command line that root starts, such as the COMMAND of an agent, to run it as this user.
+/// Words in front of a command line that root starts, such as the PROGRAM of an agent, to run it as this user.
 pub const SETPRIV: [&str; 5] =
     ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig=keep"];
 

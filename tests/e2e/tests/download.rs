@@ -1,6 +1,9 @@
 //! Tests of `ossc-agent download`. It needs no privileges, shows only complete files, and loses nothing when it is killed.
 //! An agent goes on with its files, and a Python wheel installs the program.
 
+pub(crate) mod small;
+mod without_reader;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -157,7 +160,7 @@ fn limit_socket_buffers() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_killed_download_fetches_only_blocks_in_flight_again() -> anyhow::Result<()> {
+fn a_killed_download_fetches_only_blocks_in_flight_again_slow() -> anyhow::Result<()> {
     const CONNECTIONS: u64 = 2;
     /// Larger than a block of this model, and what the server may have sent into the socket of a killed download.
     const IN_FLIGHT: u64 = 2 * MIB;
@@ -303,7 +306,7 @@ fn an_agent_resumes_the_download_of_another_user() -> anyhow::Result<()> {
 }
 
 #[test]
-fn pip_installs_the_program() -> anyhow::Result<()> {
+fn pip_installs_the_program_slow() -> anyhow::Result<()> {
     let origin = Origin::start(Config::default(), model())?;
     let scratch = Scratch::directory()?;
     let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging");

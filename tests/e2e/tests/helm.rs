@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use e2e::python;
 
 #[test]
-fn the_chart_makes_valid_objects_and_explains_mistakes() -> anyhow::Result<()> {
+fn the_chart_makes_valid_objects_and_explains_mistakes_slow() -> anyhow::Result<()> {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/helm/check.py");
     // Without -B, Python writes a folder into the tree.
     let output =

@@ -3,6 +3,11 @@
 //!
 //! The client is huggingface_hub, with which vLLM, SGLang and transformers look for models.
 
+pub(crate) mod cache;
+mod choice;
+mod modelscope_cache;
+mod protocol;
+
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -17,7 +22,7 @@ use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
 
-use crate::{MIB, peers, readers, verify};
+use crate::{MIB, model_dir::verify, peers, readers};
 
 /// A user without any privilege.
 const NOBODY: u32 = 65534;
@@ -42,17 +47,17 @@ found.delete_revisions(revision).execute()
 ";
 
 #[test]
-fn readers_of_every_kind_see_correct_bytes() -> anyhow::Result<()> {
+fn readers_of_every_kind_see_correct_bytes_slow() -> anyhow::Result<()> {
     from_store(Dialect::HuggingFace, readers::readers_of_every_kind_see_correct_bytes_on_ext4)
 }
 
 #[test]
-fn eight_nodes_read_the_model_once() -> anyhow::Result<()> {
-    from_store(Dialect::HuggingFace, peers::eight_nodes_read_the_model_once)
+fn eight_nodes_read_the_model_once_slow() -> anyhow::Result<()> {
+    from_store(Dialect::HuggingFace, peers::eight_nodes_read_the_model_once_slow)
 }
 
 #[test]
-fn verify_detects_changed_files() -> anyhow::Result<()> {
+fn verify_detects_changed_files_slow() -> anyhow::Result<()> {
     from_store(Dialect::HuggingFace, verify::verify_detects_changed_objects)
 }
 
@@ -135,7 +140,7 @@ fn verify_found(site: &TestNode) -> anyhow::Result<()> {
 }
 
 #[test]
-fn engines_find_the_model_by_its_name_while_it_loads() -> anyhow::Result<()> {
+fn engines_find_the_model_by_its_name_while_it_loads_slow() -> anyhow::Result<()> {
     let site = site()?;
     let agent = agent(&site).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
@@ -151,7 +156,7 @@ fn engines_find_the_model_by_its_name_while_it_loads() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_download_is_in_the_cache_or_in_the_named_folder() -> anyhow::Result<()> {
+fn a_download_is_in_the_cache_or_in_the_named_folder_slow() -> anyhow::Result<()> {
     let site = site()?;
     let named = site.disk().path().join("named");
     for argument in [None, Some(&named)] {
@@ -179,7 +184,7 @@ fn a_download_is_in_the_cache_or_in_the_named_folder() -> anyhow::Result<()> {
 }
 
 #[test]
-fn modelscope_has_a_cache_of_its_own() -> anyhow::Result<()> {
+fn modelscope_has_a_cache_of_its_own_slow() -> anyhow::Result<()> {
     let site = site_of(Dialect::ModelScope)?;
     load(&site, &site.agent().env_remove("MODEL_DIR").env("MODELSCOPE_CACHE", cache(&site)))?;
     let folder = cache(&site).join("models/org--name/snapshots/master");
@@ -190,7 +195,7 @@ fn modelscope_has_a_cache_of_its_own() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_command_names_the_model() -> anyhow::Result<()> {
+fn the_command_names_the_model_slow() -> anyhow::Result<()> {
     let site = site()?;
     let engine = site.scratch_dir().join("vllm");
     let interpreter = python::interpreter()?.into_string().ok().context("path of Python")?;
@@ -229,7 +234,7 @@ fn the_command_names_the_quantization() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_complete_model_needs_no_hub() -> anyhow::Result<()> {
+fn a_complete_model_needs_no_hub_slow() -> anyhow::Result<()> {
     let site = site()?;
     load(&site, &agent(&site))?;
     let log = site.origin().server().log();
@@ -244,7 +249,7 @@ fn a_complete_model_needs_no_hub() -> anyhow::Result<()> {
 }
 
 #[test]
-fn agent_and_client_use_the_files_of_each_other() -> anyhow::Result<()> {
+fn agent_and_client_use_the_files_of_each_other_slow() -> anyhow::Result<()> {
     let site = site()?;
     client(&site, FIND)?;
     let sent = load(&site, &agent(&site))?;
@@ -260,7 +265,7 @@ fn agent_and_client_use_the_files_of_each_other() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_new_commit_loads_only_what_it_changes() -> anyhow::Result<()> {
+fn a_new_commit_loads_only_what_it_changes_slow() -> anyhow::Result<()> {
     let site = site()?;
     load(&site, &agent(&site))?;
     site.origin().server().put("config.json", Object::synthetic(1, 800));
@@ -274,7 +279,7 @@ fn a_new_commit_loads_only_what_it_changes() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_revision_that_the_client_removed_is_back_after_the_next_load() -> anyhow::Result<()> {
+fn a_revision_that_the_client_removed_is_back_after_the_next_load_slow() -> anyhow::Result<()> {
     let site = site()?;
     load(&site, &agent(&site))?;
     site.origin().server().put("config.json", Object::synthetic(1, 800));
@@ -307,7 +312,7 @@ fn the_cache_stays_with_its_user() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_user_cannot_stop_the_agent_with_fifos_in_the_cache() -> anyhow::Result<()> {
+fn a_user_cannot_stop_the_agent_with_fifos_in_the_cache_slow() -> anyhow::Result<()> {
     let site = site()?;
     let folder = cache(&site).join("models--org--name");
     fs::create_dir_all(folder.join("refs"))?;

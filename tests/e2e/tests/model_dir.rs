@@ -1,6 +1,12 @@
 //! Tests of starts with a model directory that already contains files. Files of an earlier load are kept, resumed or
 //! renamed, and the directory then contains the model.
 
+mod comparison;
+mod evict;
+mod hostile;
+pub(crate) mod in_memory;
+pub(crate) mod verify;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -18,7 +24,7 @@ use nix::mount::{MsFlags, mount};
 use oss_server::{Config, Fault, Object, Operation, Rule};
 
 use crate::MIB;
-use crate::keeper::wait_keeper_exit;
+use crate::recovery::keeper::wait_keeper_exit;
 
 const SHARD: u64 = 6 * MIB + 99;
 
@@ -199,7 +205,7 @@ fn walk_as_other_user(site: &TestNode) -> anyhow::Result<Option<String>> {
 }
 
 #[test]
-fn other_users_walk_through_a_complete_model_only() -> anyhow::Result<()> {
+fn other_users_walk_through_a_complete_model_only_slow() -> anyhow::Result<()> {
     let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(3, SHARD))?;
     let stall = Fault::Stall { after: None, time: None };
     let held = site.origin().server().faults().add(Rule::new(stall).operation(Operation::Get).skip(1));

@@ -1,5 +1,11 @@
-//! Tests of peer-to-peer loads, in which many nodes read OSS about once. The server sends about one model in total, and
-//! every node has every byte.
+//! Tests of loads with peers, which read the store about once.
+
+mod distant;
+mod in_memory;
+pub(crate) mod manifest;
+mod names;
+pub(crate) mod origin_rate;
+mod serving;
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -25,8 +31,7 @@ use crate::MIB;
 /// Event at the end of a load with peers, with the bytes by source.
 pub(crate) const PEER_STATS_REPORTED: &str = "peer_stats_reported";
 
-/// Starts an agent on every node, waits until all loads are complete, stops the agents, and verifies the files. Returns
-/// the output of each agent.
+/// Runs an agent on every node until all loads are complete, and verifies the files. Returns the output of each agent.
 fn load_everywhere(
     cluster: &Cluster,
     start: impl Fn(u8) -> AgentCommand,
@@ -81,14 +86,14 @@ pub(crate) fn two_nodes_read_the_model_once() -> anyhow::Result<()> {
 }
 
 #[test]
-pub(crate) fn eight_nodes_read_the_model_once() -> anyhow::Result<()> {
+pub(crate) fn eight_nodes_read_the_model_once_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(8, origin_config(), shards(2, 96 * MIB + 5))?;
     load_everywhere(&cluster, |node| cluster.agent(node))?;
     check_sent(&cluster, 110)
 }
 
 #[test]
-fn each_zone_reads_the_model_once() -> anyhow::Result<()> {
+fn each_zone_reads_the_model_once_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(4, origin_config(), shards(2, 48 * MIB + 5))?;
     let zone = |node| if node % 2 == 0 { "even" } else { "odd" };
     load_everywhere(&cluster, |node| cluster.agent(node).option("--peers-zone", zone(node)))?;
@@ -211,7 +216,7 @@ fn compare(cluster: &Cluster, agents: &[Agent]) -> anyhow::Result<()> {
 }
 
 #[test]
-fn peer_statistics_match_the_server_log() -> anyhow::Result<()> {
+fn peer_statistics_match_the_server_log_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(3, origin_config(), shards(2, 48 * MIB + 9))?;
     let logs = Scratch::directory()?;
     let log = |node: u8| logs.path().join(format!("audit-{node}"));
@@ -400,7 +405,7 @@ fn a_node_that_finds_nobody_begins_with_few_requests() -> anyhow::Result<()> {
 }
 
 #[test]
-fn nodes_that_know_one_other_find_all() -> anyhow::Result<()> {
+fn nodes_that_know_one_other_find_all_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(4, origin_config(), shards(2, 64 * MIB))?;
     // All nodes know the first one, which knows no other node.
     let seed = cluster.address(0).to_string();
@@ -439,7 +444,7 @@ fn forged_peer_blocks_are_detected_and_refetched() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()> {
+fn a_reader_does_not_wait_for_a_peer_that_does_not_answer_slow() -> anyhow::Result<()> {
     repeat_after_stalls(|| {
         let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
         let first = agent_with_list(&cluster, 0)?;
@@ -461,7 +466,7 @@ fn a_reader_does_not_wait_for_a_peer_that_does_not_answer() -> anyhow::Result<()
 }
 
 #[test]
-fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
+fn trickling_peer_does_not_delay_a_load_slow() -> anyhow::Result<()> {
     repeat_after_stalls(|| {
         let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
         let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::SlowTrickle)?;
@@ -476,7 +481,7 @@ fn trickling_peer_does_not_delay_a_load() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_load_goes_on_when_a_node_dies() -> anyhow::Result<()> {
+fn a_load_goes_on_when_a_node_dies_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(4, origin_config(), shards(2, 96 * MIB))?;
     let mut agents: Vec<Agent> =
         cluster.nodes().map(|node| cluster.agent(node).spawn()).collect::<anyhow::Result<_>>()?;

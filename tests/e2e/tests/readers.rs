@@ -4,6 +4,14 @@
 //! The same run with the gate switched off, which is possible only in builds with debug assertions, must report wrong
 //! bytes. Otherwise these tests would prove nothing.
 
+mod gate;
+mod kernel_lock;
+mod once;
+mod pod;
+mod reader_itself;
+mod timeout;
+mod ways_in;
+
 use std::path::Path;
 
 use anyhow::ensure;
@@ -29,22 +37,22 @@ pub(crate) fn readers_of_every_kind_see_correct_bytes_on_ext4() -> anyhow::Resul
 }
 
 #[test]
-fn readers_of_every_kind_see_correct_bytes_on_xfs() -> anyhow::Result<()> {
+fn readers_of_every_kind_see_correct_bytes_on_xfs_slow() -> anyhow::Result<()> {
     check_all_correct(FileSystem::Xfs)
 }
 
 #[test]
-fn readers_of_every_kind_see_correct_bytes_on_btrfs() -> anyhow::Result<()> {
+fn readers_of_every_kind_see_correct_bytes_on_btrfs_slow() -> anyhow::Result<()> {
     check_all_correct(FileSystem::Btrfs)
 }
 
 #[test]
-fn readers_of_every_kind_see_correct_bytes_on_tmpfs() -> anyhow::Result<()> {
+fn readers_of_every_kind_see_correct_bytes_on_tmpfs_slow() -> anyhow::Result<()> {
     check_all_correct(FileSystem::Tmpfs)
 }
 
 #[test]
-fn readers_without_the_gate_see_wrong_bytes() -> anyhow::Result<()> {
+fn readers_without_the_gate_see_wrong_bytes_slow() -> anyhow::Result<()> {
     let ReaderLoadResult { outcomes, .. } = load_under_readers(FileSystem::Ext4, Gate::Off)?;
     let wrong = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::WrongByte(_))).count();
     ensure!(wrong > 0, "no reader saw a wrong byte, so these tests cannot fail: {outcomes:#?}");
@@ -52,7 +60,7 @@ fn readers_without_the_gate_see_wrong_bytes() -> anyhow::Result<()> {
 }
 
 #[test]
-fn release_build_has_no_switch_to_disable_the_gate() -> anyhow::Result<()> {
+fn release_build_has_no_switch_to_disable_the_gate_slow() -> anyhow::Result<()> {
     let has_switch = |binary: &Path| -> anyhow::Result<bool> {
         let bytes = std::fs::read(binary)?;
         Ok(bytes.windows(GATE_SWITCH.len()).any(|window| window == GATE_SWITCH.as_bytes()))

@@ -82,7 +82,7 @@ fn run_behind_locks(
 }
 
 #[test]
-fn without_privileges_the_client_waits_for_each_blob_at_its_lock() -> anyhow::Result<()> {
+fn without_privileges_the_client_waits_for_each_blob_at_its_lock_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let ended = run_behind_locks(&machine, machine.run(), || Ok(()))?;
     let (to_agent, to_client) = (machine.sent_weights(&[true]), machine.sent_weights(&[false]));
@@ -94,7 +94,7 @@ fn without_privileges_the_client_waits_for_each_blob_at_its_lock() -> anyhow::Re
 }
 
 #[test]
-fn the_client_fetches_the_rest_if_the_download_is_killed() -> anyhow::Result<()> {
+fn the_client_fetches_the_rest_if_the_download_is_killed_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let ended = run_behind_locks(&machine, machine.run(), || {
         let downloader = *machine.processes("downloader")?.first().context("no download runs")?;
@@ -121,7 +121,7 @@ fn a_download_that_receives_nothing_leaves_file_and_space_to_the_client() -> any
 }
 
 #[test]
-fn a_silent_hub_does_not_keep_the_program_from_starting() -> anyhow::Result<()> {
+fn a_silent_hub_does_not_keep_the_program_from_starting_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     machine.install("vllm", "#!/bin/sh\nexit 7\n")?;
     machine.site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
@@ -131,7 +131,7 @@ fn a_silent_hub_does_not_keep_the_program_from_starting() -> anyhow::Result<()> 
 }
 
 #[test]
-fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers() -> anyhow::Result<()> {
+fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let [lower, upper, work] = ["lower", "upper", "work"].map(|name| machine.site.disk().path().join(name));
     [&lower, &upper, &work].into_iter().try_for_each(fs::create_dir)?;
@@ -148,7 +148,7 @@ fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers() -> anyhow::Re
 }
 
 #[test]
-fn a_blob_of_the_shared_store_is_left_to_the_client() -> anyhow::Result<()> {
+fn a_blob_of_the_shared_store_is_left_to_the_client_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     ensure!(machine.alone(&VLLM)?.status.success(), "the client has failed");
     // The client makes this layout after a download with Xet.
@@ -213,7 +213,7 @@ fn without_privileges_a_bucket_is_downloaded_first() -> anyhow::Result<()> {
 }
 
 #[test]
-fn with_privileges_readers_wait_in_the_kernel_and_other_runs_just_start() -> anyhow::Result<()> {
+fn with_privileges_readers_wait_in_the_kernel_and_other_runs_just_start_slow() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
     let mut runs = Vec::new();
@@ -230,7 +230,7 @@ fn with_privileges_readers_wait_in_the_kernel_and_other_runs_just_start() -> any
 }
 
 #[test]
-fn a_hub_model_that_an_agent_loads_needs_no_second_load() -> anyhow::Result<()> {
+fn a_hub_model_that_an_agent_loads_needs_no_second_load_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let agent = machine.site.agent().env_remove("MODEL_DIR").env("HOME", machine.home()).spawn()?;
@@ -319,7 +319,7 @@ fn the_program_has_the_state_and_the_end_that_it_has_alone() -> anyhow::Result<(
 }
 
 #[test]
-fn the_first_command_of_the_readme_prints_one_line_for_its_way() -> anyhow::Result<()> {
+fn the_first_command_of_the_readme_prints_one_line_for_its_way_slow() -> anyhow::Result<()> {
     let readme = include_str!("../../../README.md");
     let first =
         readme.lines().map(str::trim).find(|line| line.starts_with("ossc-agent ")).context("no command")?;

@@ -23,7 +23,7 @@ use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
 
 use crate::MIB;
 use crate::download::MISSING;
-use crate::keeper::wait_keeper_exit;
+use crate::recovery::keeper::wait_keeper_exit;
 
 const INDEX: &str = "model.safetensors.index.json";
 const CONFIG: &str = "config.json";
@@ -349,7 +349,7 @@ fn a_first_download_shows_no_shard_before_the_index() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_kill_at_any_step_of_the_switch_leaves_no_mixture() -> anyhow::Result<()> {
+fn a_kill_at_any_step_of_the_switch_leaves_no_mixture_slow() -> anyhow::Result<()> {
     let mut site = Site::with_download(&checkpoint("v0", 2))?;
     let mut partial_states = 0;
     // strace counts each system call by itself.

@@ -9,7 +9,6 @@ use super::clock::ServerClock;
 use super::credentials;
 use super::endpoint::AddressingStyle;
 use super::error::{ErrorResponse, ServiceError};
-use super::headers::MAX_OBJECT_BYTES;
 use super::sources::bucket::page::{self, Paging};
 use super::sources::oss::codes::PROVIDER;
 use super::sources::{huggingface, modelscope, oss, s3};
@@ -31,7 +30,7 @@ pub const TARGETS: &[(&str, Target)] = &[
 fn listing(bytes: &[u8]) {
     const BASE: &str = "m/";
     let check = |object: &Object| {
-        assert!(object.size <= MAX_OBJECT_BYTES, "{object:?}");
+        assert!(object.size <= ossc_base::Object::MAX_SIZE, "{object:?}");
         assert!(object.etag.as_str().bytes().all(|byte| byte.is_ascii_graphic()), "{object:?}");
     };
     modelscope::api::parse_page(bytes).unwrap_or_default().iter().for_each(check);

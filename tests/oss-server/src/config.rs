@@ -40,9 +40,9 @@ pub struct Config {
     pub public: bool,
     /// Whether requesters pay for their requests, and must declare this with each request.
     pub requester_pays: bool,
-    /// Rate limit for all connections together, in bytes per second. 0 is no limit.
+    /// Rate limit for all connections together, in bytes per second. 0 means no limit.
     pub rate: u64,
-    /// Rate limit for each connection, in bytes per second. 0 is no limit.
+    /// Rate limit for each connection, in bytes per second. 0 means no limit.
     pub connection_rate: u64,
     /// Delays of responses and of new connections.
     pub distance: Distance,

@@ -59,7 +59,7 @@ impl TokenBucket {
 pub(crate) struct ConnectionLimits {
     connection: TokenBucket,
     reply: TokenBucket,
-    /// Limit of the response in bytes per second. 0 is no limit.
+    /// Limit of the response in bytes per second. 0 means no limit.
     reply_rate: u64,
 }
 
@@ -97,7 +97,7 @@ pub(crate) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Creates a limiter with these limits in bytes per second. 0 is no limit.
+    /// Creates a limiter with these limits in bytes per second. 0 means no limit.
     pub(crate) fn new(shared_rate: u64, connection_rate: u64) -> Self {
         Self {
             state: Mutex::new(State { shared_rate, connection_rate, ..State::default() }),
@@ -120,7 +120,7 @@ impl RateLimiter {
         self.change(|state| state.closed = true);
     }
 
-    /// Starts a response with its own limit in bytes per second. 0 is no limit.
+    /// Starts a response with its own limit in bytes per second. 0 means no limit.
     pub(crate) fn begin_reply(&self, own: &mut ConnectionLimits, rate: u64) {
         let now = Instant::now();
         own.connection.skip_idle(now);

@@ -16,13 +16,13 @@ const PYTHON: &str = "OSSC_TEST_PYTHON";
 const STS: [&str; 3] = ["STS.sdk", "sts-secret", "CAISsdk/token+value=="];
 
 #[test]
-fn the_official_sdks_of_oss_work() -> anyhow::Result<()> {
+fn the_official_sdks_of_oss_work_slow() -> anyhow::Result<()> {
     // 2 SDKs x 2 signature versions x 2 types of keys x 2 addressing styles x 5 checks.
     check(Dialect::Oss, &[], 80, &[Authorization::V4Header, Authorization::V1Header])
 }
 
 #[test]
-fn the_official_sdk_of_s3_works() -> anyhow::Result<()> {
+fn the_official_sdk_of_s3_works_slow() -> anyhow::Result<()> {
     // 2 types of keys x 2 addressing styles x 5 checks.
     check(Dialect::S3, &["--s3"], 20, &[Authorization::Aws])
 }

@@ -29,7 +29,7 @@ pub(super) enum Goal {
     LlamaAnswers,
 }
 
-/// The path to the store. A rate of 0 is no limit.
+/// The path to the store. A rate of 0 means no limit.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NetworkPath {
     pub(super) tls: bool,

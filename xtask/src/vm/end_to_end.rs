@@ -23,21 +23,21 @@ const THREADS: usize = 2;
 /// Tests of a descriptor that a program has opened while its file was incomplete. Before Linux 6.14, open(2) waits for the whole
 /// file, so there is no such descriptor.
 const NEED_PRE_CONTENT_EVENTS: [&str; 9] = [
-    "keeper::keeper_fails_readers_of_a_replaced_object",
-    "keeper::keeper_fails_readers_that_outlive_an_interrupted_agent",
-    "keeper::keeper_fails_readers_when_no_agent_takes_over",
-    "shutdown::a_file_that_stays_open_ends_early_and_holds_nobody_up",
-    "shutdown::a_machine_that_shuts_down_is_not_held_up",
-    "ways_in::after_the_end::proc_descriptors_show_no_bytes_after_the_agent_exits",
-    "ways_in::copies::seek_hole_sees_holes_and_is_logged",
-    "ways_in::mounts::readers_beside_an_overlayfs_get_their_range_at_once",
-    "privileges::reads_of_any_user_wait_for_their_own_bytes",
+    "recovery::keeper::keeper_fails_readers_of_a_replaced_object",
+    "recovery::keeper::keeper_fails_readers_that_outlive_an_interrupted_agent",
+    "recovery::keeper::keeper_fails_readers_when_no_agent_takes_over",
+    "recovery::shutdown::a_file_that_stays_open_ends_early_and_holds_nobody_up",
+    "recovery::shutdown::a_machine_that_shuts_down_is_not_held_up",
+    "readers::ways_in::after_the_end::proc_descriptors_show_no_bytes_after_the_agent_exits",
+    "readers::ways_in::copies::seek_hole_sees_holes_and_is_logged",
+    "readers::ways_in::mounts::readers_beside_an_overlayfs_get_their_range_at_once",
+    "service::privileges::reads_of_any_user_wait_for_their_own_bytes",
 ];
 /// Tests that load gigabytes, run a dozen agents at once or convert a real model, which takes an emulated processor too long.
 const NEED_A_REAL_PROCESSOR: [&str; 4] = [
-    "ways_in::mounts::llama_cpp_answers_from_a_model_on_overlayfs",
-    "keeper_service::stops::two_hundred_seeded_stops_show_no_zeros",
-    "memory::agent_memory_stays_below_its_limit",
+    "readers::ways_in::mounts::llama_cpp_answers_from_a_model_on_overlayfs",
+    "recovery::keeper_service::stops::two_hundred_seeded_stops_show_no_zeros",
+    "service::memory::agent_memory_stays_below_its_limit",
     "hub::eight_nodes_read_the_model_once",
 ];
 

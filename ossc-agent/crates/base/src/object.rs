@@ -30,6 +30,10 @@ pub struct Object {
 }
 
 impl Object {
+    /// Bytes of the largest object of any store: 48.8 TiB (OSS, its limits page). A larger size means a broken response, and its block
+    /// tables could use up the memory.
+    pub const MAX_SIZE: u64 = 50_000 << 30;
+
     /// The digest, if it is a CRC-64 that can be combined from the checksums of the blocks.
     #[must_use]
     pub fn crc64(&self) -> Option<u64> {

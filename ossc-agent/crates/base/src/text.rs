@@ -9,7 +9,7 @@ const UTF_8_BOM: &[u8] = b"\xEF\xBB\xBF";
 /// Opening and closing quotes. Word processors and chat programs insert the round ones.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// The bytes are no text in a known encoding.
+/// The bytes are not text in a known encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8 text; save the file as UTF-8")]
 pub struct TextDecodeError {

@@ -1,4 +1,4 @@
-//! Decodes entries of the eBPF ring buffer. Bytes that are no valid record give `None`.
+//! Decodes entries of the eBPF ring buffer. Bytes that are not a valid record give `None`.
 
 use ossc_common::{
     KIND_END, KIND_FAULT, KIND_FORK, KIND_HOLES, KIND_MAP, KIND_OPEN, KIND_PAGE_FAULT, KIND_READ, KIND_REMAP,

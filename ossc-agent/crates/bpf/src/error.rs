@@ -1,4 +1,4 @@
-//! Errors of the eBPF probes. A feature that the kernel merely lacks is no error: [`ProbeSummary`](super::ProbeSummary)
+//! Errors of the eBPF probes. A feature that the kernel merely lacks is not an error: [`ProbeSummary`](super::ProbeSummary)
 //! lists it, and the agent works without it.
 
 use std::io;

@@ -27,7 +27,7 @@ pub enum Error {
     /// A required setting is missing.
     #[error("no {what}: give {flag}, set {env}, or write \"{key}\" in the configuration file")]
     Missing { what: &'static str, flag: &'static str, env: &'static str, key: &'static str },
-    /// No setting names a model, and the COMMAND names none that can be loaded.
+    /// No setting names a model, and the PROGRAM names none that can be loaded.
     #[error("no model to load: {reason}; {advice}")]
     NoModel { reason: String, advice: &'static str },
     /// The program of `run` would not use the cache or the hub of the load.
@@ -83,7 +83,7 @@ impl From<SettingError> for Error {
 }
 
 impl Error {
-    /// Whether there is a COMMAND, but nothing to load for it. The message is one line with the reason.
+    /// Whether there is a PROGRAM, but nothing to load for it. The message is one line with the reason.
     #[must_use]
     pub fn is_no_model(&self) -> bool {
         match self {

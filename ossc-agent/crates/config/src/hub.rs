@@ -89,7 +89,7 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
         let home = home_dir(env, starts_engine);
         Some((cache.folder)(&repository, env, home.as_deref())?.join(HubCache::MODEL_DIR))
     };
-    // With sudo, a load with a COMMAND uses another cache than one without.
+    // With sudo, a load with a PROGRAM uses another cache than one without.
     model_dir(true).filter(|path| path.is_dir()).or_else(|| model_dir(false))
 }
 

@@ -1,4 +1,4 @@
-//! Finds the model that a COMMAND names, and the weights that it reads.
+//! Finds the model that a PROGRAM names, and the weights that it reads.
 //!
 //! So `ossc-agent run vllm serve ORG/NAME` needs no `--from`. Takes only what needs no guess: the known argument of a known
 //! engine, with the name of a model of a hub. Otherwise it gives the reason. `merge` calls it.
@@ -17,10 +17,10 @@ use self::engines::{ENGINES, Engine, Family};
 use super::{Environment, hub, source_url};
 use ossc_base::text::{escape_control, parse_bool};
 
-/// The weights that a COMMAND reads from the repository of a hub.
+/// The weights that a PROGRAM reads from the repository of a hub.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Weights {
-    /// The program is no known engine.
+    /// The program is not a known engine.
     #[default]
     Unknown,
     /// Mistral's `consolidated*.safetensors` if the repository has them, else as [`Self::Indexed`].
@@ -42,7 +42,7 @@ pub enum Weights {
     Other,
 }
 
-/// The model of a COMMAND.
+/// The model of a PROGRAM.
 #[derive(Clone)]
 pub(super) struct NamedModel {
     /// As for `--from`.
@@ -53,7 +53,7 @@ pub(super) struct NamedModel {
     pub(super) env: Environment,
 }
 
-/// Why a COMMAND has no model to load.
+/// Why a PROGRAM has no model to load.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NoModel {
     pub(super) reason: String,
@@ -65,7 +65,7 @@ pub(super) struct NoModel {
 const OTHER_CACHES: [&str; 8] =
     ["docker", "podman", "nerdctl", "crictl", "kubectl", "ssh", "sudo", "setpriv"];
 
-/// A COMMAND that starts a known engine.
+/// A PROGRAM that starts a known engine.
 struct Start<'a> {
     /// The programs that start it, with their arguments.
     wrappers: &'a [&'a str],
@@ -73,7 +73,7 @@ struct Start<'a> {
     arguments: Arguments,
 }
 
-/// The model of a hub that the COMMAND reads from the cache, and the weights that it reads of any model.
+/// The model of a hub that the PROGRAM reads from the cache, and the weights that it reads of any model.
 pub(super) fn find(command: &[OsString], env: &Environment) -> (Result<NamedModel, NoModel>, Weights) {
     let words: Vec<&str> = command.iter().map(|word| word.to_str().unwrap_or_default()).collect();
     let Some(start) = Start::find(&words) else {
@@ -81,7 +81,7 @@ pub(super) fn find(command: &[OsString], env: &Environment) -> (Result<NamedMode
         let word = words.first().and_then(|word| word.split('=').next()).unwrap_or_default();
         let first = word.split(' ').next().filter(|first| !first.contains('/'));
         let program = escape_control(first.unwrap_or_else(|| file_name(word)));
-        let reason = format!("{program} is no known engine, such as `vllm serve` or llama-server");
+        let reason = format!("{program} is not a known engine, such as `vllm serve` or llama-server");
         return (Err(NoModel { reason, is_of_hub: false }), Weights::Unknown);
     };
     (start.model(env), start.weights())

@@ -60,13 +60,13 @@ pub struct Config {
     pub files: ossc_modeldir::Config,
     /// Where engines look for the model by its name, if the model directory is there.
     pub hub_cache: Option<HubCache>,
-    /// The words of the COMMAND that name the model, if no setting does.
+    /// The words of the PROGRAM that name the model, if no setting does.
     pub named_by: Option<String>,
-    /// The weights that the COMMAND reads from the cache of a hub; None = the choice of files does not depend on a COMMAND.
+    /// The weights that the PROGRAM reads from the cache of a hub; None = the choice of files does not depend on a PROGRAM.
     pub weights: Option<Weights>,
-    /// Whether the COMMAND keeps the client of the hub offline, so that it gets only the files of the load.
+    /// Whether the PROGRAM keeps the client of the hub offline, so that it gets only the files of the load.
     pub is_command_offline: bool,
-    /// Whether the COMMAND asks the client for `local_files_only`, and does not seem to ask the hub if that fails.
+    /// Whether the PROGRAM asks the client for `local_files_only`, and does not seem to ask the hub if that fails.
     pub has_local_files_only: bool,
     /// Threads, connections, source addresses.
     pub fetch: ossc_fetch::Config,

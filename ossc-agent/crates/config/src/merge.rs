@@ -73,9 +73,9 @@ pub(super) struct Merged {
     pub(super) further: Vec<Flags>,
     /// Keys of the file that no setting has.
     pub(super) unknown: Vec<String>,
-    /// The model that the COMMAND names, if no setting does.
+    /// The model that the PROGRAM names, if no setting does.
     pub(super) named: Option<NamedModel>,
-    /// The weights that the COMMAND reads of a model of a hub.
+    /// The weights that the PROGRAM reads of a model of a hub.
     pub(super) weights: Weights,
 }
 
@@ -132,7 +132,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     Ok(Merged { named, weights, ..merged })
 }
 
-/// What would give a COMMAND without a model one.
+/// What would give a PROGRAM without a model one.
 fn advice_for(command: &[OsString]) -> &'static str {
     let has =
         |option: &str| command.iter().any(|word| word.to_string_lossy().split('=').next() == Some(option));

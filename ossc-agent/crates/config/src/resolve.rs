@@ -251,7 +251,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 }
 
 /// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not replace the
-/// choice of one GGUF model that the COMMAND names. An offline COMMAND cannot fetch the rest, so it gets the files of a download.
+/// choice of one GGUF model that the PROGRAM names. An offline PROGRAM cannot fetch the rest, so it gets the files of a download.
 fn choose_for_command(config: &mut Config, weights: &Weights) {
     let [source] = &mut config.sources[..] else { return };
     let is_gguf = matches!(weights, Weights::Gguf { .. });

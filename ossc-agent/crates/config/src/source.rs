@@ -92,7 +92,7 @@ pub fn secret_variables() -> Vec<&'static CStr> {
     secrets_of(|_| true)
 }
 
-/// The secret variables that only this load uses. A COMMAND gets the keys for other stores than OSS, and the tokens of hubs, with
+/// The secret variables that only this load uses. A PROGRAM gets the keys for other stores than OSS, and the tokens of hubs, with
 /// which engines ask for the model by its name.
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {

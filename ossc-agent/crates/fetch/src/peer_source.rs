@@ -171,6 +171,8 @@ impl FetchContext {
     /// Has this node and its peers read less, because the object store throttles requests.
     pub(super) fn on_throttled(&self) {
         self.connections.with(|path| path.on_throttled(Instant::now()));
-        self.peers.iter().for_each(Peers::on_throttled);
+        if let Some(peers) = &self.peers {
+            peers.on_throttled();
+        }
     }
 }

@@ -8,7 +8,7 @@ use ossc_base::{BlockSize, Layout};
 use ossc_flow::ConnectionController;
 
 /// Highest speed that sizes are made for, in bytes per second: 32 MiB in 100 ms. At this size the number of requests per
-/// second is no cost.
+/// second costs little.
 const MAX_SPEED: f64 = (320 << 20) as f64;
 /// Speed from which a connection fills a large buffer within 100 ms.
 const FAST_SPEED: f64 = (20 << 20) as f64;

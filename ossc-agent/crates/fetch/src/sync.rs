@@ -17,7 +17,8 @@ impl<T> Lock<T> {
         Self(Mutex::new(state))
     }
 
-    /// Runs `update` on the state. It must not block, run callbacks, or take another lock.
+    /// Runs `update` on the state. It must not block or run callbacks. The only further lock that it may take is that of a
+    /// `BlockPicker`, whose owner never takes this one.
     pub(super) fn with<R>(&self, update: impl FnOnce(&mut T) -> R) -> R {
         let mut state = ignore_poison(self.0.lock());
         update(&mut state)

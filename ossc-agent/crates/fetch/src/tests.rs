@@ -145,7 +145,7 @@ fn blocks(requests: &[Request]) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn sixteen_readers_and_the_background_fetch_each_block_once() {
+fn sixteen_readers_and_the_background_fetch_each_block_once_slow() {
     let sizes = [9 * BLOCK + 5, 0, 1, 6 * BLOCK];
     let mut load = Load::start(2, 4, &sizes, Origin::new(300_001, plain));
     load.fetcher.plan(FileId(3), ByteRange::new(BLOCK, 2 * BLOCK));

@@ -249,7 +249,9 @@ impl<'a> Transfer<'a> {
             self.shared.bytes_arrived.fetch_add(bytes as u64, Ordering::Relaxed);
             self.shared.nics.on_bytes(request.nic, bytes as u64, now);
             request.meter.on_bytes(bytes as u64, now);
-            self.shared.peers.iter().for_each(|peers| peers.on_origin_bytes(bytes as u64));
+            if let Some(peers) = &self.shared.peers {
+                peers.on_origin_bytes(bytes as u64);
+            }
         }
     }
 

@@ -83,7 +83,7 @@ t=threading.Thread(target=grow); t.start(); t.join()";
 
 /// A mapping can grow later, and no event reports that.
 #[test]
-fn a_mapping_waits_for_the_whole_file_and_a_read_beside_it_does_not() {
+fn a_mapping_waits_for_the_whole_file_and_a_read_beside_it_does_not_slow() {
     let fixture = GateFixture::with_mode(DISK, EXACT, 1000);
     fixture.file.fill(page(0));
     let grown = fixture.shell(&format!("exec python3 -c '{GROW}' \"$1\""));
@@ -97,7 +97,7 @@ fn a_mapping_waits_for_the_whole_file_and_a_read_beside_it_does_not() {
 /// The events of a group that was taken over from version 0.1.0 do not say which thread maps the file.
 #[cfg(debug_assertions)]
 #[test]
-fn in_a_group_of_version_0_1_0_each_access_waits_for_the_whole_file() {
+fn in_a_group_of_version_0_1_0_each_access_waits_for_the_whole_file_slow() {
     let fixture = GateFixture::with_group(DISK, EXACT, 1000, Group::reporting_processes().unwrap());
     fixture.file.fill(page(0));
     let grown = fixture.shell(&format!("exec python3 -c '{GROW}' \"$1\""));
@@ -114,7 +114,7 @@ fn in_a_group_of_version_0_1_0_each_access_waits_for_the_whole_file() {
 }
 
 #[test]
-fn whole_file_programs_get_right_bytes() {
+fn whole_file_programs_get_right_bytes_slow() {
     for root in [DISK, TMPFS] {
         for line in ["cat \"$1\"", "cp \"$1\" \"$1.copy\" && cat \"$1.copy\""] {
             let fixture = GateFixture::on(root);
@@ -256,7 +256,7 @@ fn readers_beyond_the_capacity_wait_their_turn() {
 }
 
 #[test]
-fn readers_of_random_ranges_never_see_a_hole() {
+fn readers_of_random_ranges_never_see_a_hole_slow() {
     let fixture = GateFixture::with_mode(DISK, EXACT, 5);
     let mut random = fastrand::Rng::with_seed(7);
     let ranges: Vec<_> = (0..60)

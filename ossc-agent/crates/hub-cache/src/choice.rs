@@ -1,6 +1,6 @@
 //! Leaves out the files of a hub's repository that the engine does not read.
 //!
-//! For a COMMAND that reads the cache, a load has only the files that the engine surely reads. The hub's client fetches any other
+//! For a PROGRAM that reads the cache, a load has only the files that the engine surely reads. The hub's client fetches any other
 //! file when the engine asks for it. Other loads have all files, but one GGUF model. `files` calls this.
 
 mod gguf;
@@ -18,7 +18,7 @@ use ossc_base::{ByteSize, Object, SourceId};
 use ossc_config::{Config, Weights};
 use ossc_origin::{Client, Listing};
 
-/// Largest index that is read, and largest file without weights that is loaded for a COMMAND. The index of DeepSeek-V3 has 9 MB,
+/// Largest index that is read, and largest file without weights that is loaded for a PROGRAM. The index of DeepSeek-V3 has 9 MB,
 /// and the `tokenizer.json` of Gemma 3 has 33 MB.
 const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
 

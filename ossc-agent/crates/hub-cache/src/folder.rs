@@ -278,7 +278,7 @@ impl Folder {
         }
     }
 
-    /// Removes an entry below this folder that is no folder, if it exists.
+    /// Removes an entry below this folder that is not a folder, if it exists.
     pub(super) fn remove(&self, name: &Path) -> io::Result<()> {
         let remove = |parent: Self| fs::remove_file(parent.path().join(name.file_name().unwrap_or_default()));
         self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove).or_else(ignore_missing)

@@ -42,7 +42,7 @@ pub(super) fn snapshot(cache: &HubCache, commit: &str) -> PathBuf {
     if cache.is_flat { PathBuf::new() } else { Path::new(SNAPSHOTS).join(commit) }
 }
 
-/// The entry that is the file itself once it is complete. ModelScope's client has no blobs, but d038c667 made some in its cache.
+/// The entry that is the file itself once it is complete. ModelScope's client has no blobs, but version 0.1.0 made some in its cache.
 pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathBuf> {
     let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
     if cache.hub == Hub::HuggingFace || fs::symlink_metadata(cache.folder.join(&blob)).is_ok() {

@@ -231,7 +231,7 @@ fn is_damaged(folder: &Folder, cache: &HubCache, record: &FileRecord) -> bool {
 }
 
 /// Leaves no damaged file in the cache, and no file in the model directory that the cache has or links to. This also converts
-/// the caches of d038c667, in which all blobs are symbolic links.
+/// the caches of version 0.1.0, in which all blobs are symbolic links.
 fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Result<()> {
     let mut complete = Vec::new();
     for record in records {

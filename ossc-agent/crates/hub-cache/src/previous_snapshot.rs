@@ -23,7 +23,7 @@ use ossc_modeldir::{Condition, FileRecord, FileRole, STATE_DIR, Staging};
 /// The folder with both of the following.
 const PREVIOUS: &str = ".ossc-previous";
 const RECORD: &str = ".ossc-previous/update.json";
-/// As deep as a snapshot, so that the links of d038c667 still lead to their blobs.
+/// As deep as a snapshot, so that the links of version 0.1.0 still lead to their blobs.
 const SAVED: &str = ".ossc-previous/files";
 /// ModelScope lists at most 3,000 files.
 const MAX_RECORD_BYTES: u64 = 16 << 20;

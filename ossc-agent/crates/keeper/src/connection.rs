@@ -20,7 +20,7 @@ const PROGRAM_NAME: &str = "ossc-agent";
 #[derive(Debug)]
 pub(super) struct Connection {
     socket: OwnedFd,
-    /// `None` if the keeper is no child process: it was taken over, or the service started it.
+    /// `None` if the keeper is not a child process: it was taken over, or the service started it.
     child: Option<Child>,
     /// The keeper has answered that it runs outside of the container of this process.
     pub(super) is_outer: bool,

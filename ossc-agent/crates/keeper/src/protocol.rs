@@ -133,7 +133,7 @@ pub(super) enum Received {
     Message(Message, Vec<OwnedFd>),
     /// A message of another version.
     Version(u64),
-    /// Bytes that are no known message.
+    /// Bytes that are not a known message.
     Unknown,
     /// The other end is closed.
     Closed,

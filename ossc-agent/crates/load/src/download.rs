@@ -97,7 +97,9 @@ pub async fn download(
         };
         let (client, destination, mut listing) = listed?;
         let offered = listing.objects.clone();
-        listing.hub.iter().for_each(|hub| observer.listed_commit(&hub.commit));
+        if let Some(hub) = &listing.hub {
+            observer.listed_commit(&hub.commit);
+        }
         observer.claim(config, &mut listing.objects)?;
         let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
         listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
@@ -167,7 +169,7 @@ async fn list(
     let client = super::connect(config, Observers::default())?;
     let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;
     let destination = target::resolve(config, options.names_folder, &mut listing.objects);
-    // The COMMAND fetches what it needs of them.
+    // The PROGRAM fetches what it needs of them.
     if let Some(hub) = listing.hub.as_mut().filter(|_| config.command.is_empty()) {
         hub.add_tool_files(config, &mut listing.objects, &mut listing.excluded);
     }

@@ -35,10 +35,6 @@ use super::{ModelFiles, foreign_files, model_link, name_conflicts, previous_vers
 use ossc_base::{BlockSize, FileId, Object};
 use ossc_sys::pages::page_size;
 
-/// Largest object of any store, 48.8 TiB (OSS, its limits page). The block tables of a larger one could use up the
-/// memory.
-const MAX_OBJECT_SIZE: u64 = 50_000 << 30;
-
 /// How a start treats files that exist.
 #[derive(Debug, Default)]
 pub struct StartOptions {
@@ -99,7 +95,7 @@ pub(super) fn open(
     } = start;
     let base = std::path::absolute(&config.model_dir).map_err(Error::io("resolve", &config.model_dir))?;
     let tree = object_path::check(objects, base.as_os_str().len())?;
-    if let Some((_, object)) = tree.files.iter().find(|(_, object)| object.size > MAX_OBJECT_SIZE) {
+    if let Some((_, object)) = tree.files.iter().find(|(_, object)| object.size > Object::MAX_SIZE) {
         return Err(Error::TooLarge { key: object.key.clone(), size: object.size });
     }
     let total = tree.files.iter().fold(0u64, |sum, (_, object)| sum.saturating_add(object.size));

@@ -1,4 +1,4 @@
-//! Small HTTPS requests to an API that is no store.
+//! Small HTTPS requests to an API that is not a store.
 //!
 //! The CSI driver calls the API server of Kubernetes with it. No proxy is used, and no request is repeated.
 
@@ -51,7 +51,7 @@ impl ApiClient {
     }
 }
 
-/// The server of an endpoint in the form of [`Client::servers`](crate::Client::servers); None if the text is no address.
+/// The server of an endpoint in the form of [`Client::servers`](crate::Client::servers); None if the text is not an address.
 #[must_use]
 pub fn origin_of(endpoint: &str) -> Option<String> {
     Authority::parse(uri::split_address(endpoint.trim()).0).ok().map(|server| server.origin())

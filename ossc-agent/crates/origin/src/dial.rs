@@ -146,7 +146,7 @@ impl Dialer {
             }
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
             lock(tried).push(remote.address());
-            // A load balancer may complete the handshake for a server that is silent, so this is no answer yet.
+            // A load balancer may complete the handshake for a server that is silent, so this is not an answer yet.
             let is_answer = |_: &_| false;
             // On the heap, because the state of a handshake would make the future of each request large.
             match remote.watch(Box::pin(self.secure(to, stream)), is_answer).await {

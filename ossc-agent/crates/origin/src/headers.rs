@@ -20,8 +20,6 @@ pub(crate) const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
 pub(crate) const RETRY_HEADERS: [&str; 2] = ["retry-after", "ratelimit"];
 /// Header with the region of the bucket, also on S3's error responses.
 pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
-/// Largest object that OSS stores, 48.8 TB (help.aliyun.com "limits"); a larger size means a broken response.
-pub(crate) const MAX_OBJECT_BYTES: u64 = 48_800_000_000_000;
 
 /// Whether the time in a listing is that of a `Last-Modified`, which has no fraction of a second.
 pub(crate) fn is_same_second(listed: SystemTime, header: SystemTime) -> bool {

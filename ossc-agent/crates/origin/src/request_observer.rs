@@ -72,7 +72,7 @@ pub struct Observers {
 pub(super) struct RequestObserver {
     observers: Observers,
     pub(super) metrics: metrics::RequestMetrics,
-    /// Responses that are no sign of an outage.
+    /// Responses that are not a sign of an outage.
     pub(super) answers: Counter,
 }
 
@@ -157,7 +157,9 @@ impl ObservedRequest {
     pub(super) fn on_bytes(&mut self, bytes: u64) {
         if let Some(received) = &self.received_bytes {
             received.inc_by(bytes);
-            self.observer.observers.spans.iter().for_each(TraceExporter::on_first_byte);
+            if let Some(spans) = &self.observer.observers.spans {
+                spans.on_first_byte();
+            }
         }
         if let Some(record) = &mut self.record {
             record.bytes += bytes;

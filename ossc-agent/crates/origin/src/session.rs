@@ -283,7 +283,7 @@ pub(crate) struct ControlRequest<'a> {
     pub(crate) key: &'a str,
     pub(crate) query: &'a [(&'a str, &'a str)],
     pub(crate) headers: &'a [(&'static str, &'a str)],
-    /// Path and query of a request to a hub, whose redirects are no errors; None for a bucket.
+    /// Path and query of a request to a hub, whose redirects are not errors; None for a bucket.
     pub(crate) hub_target: Option<&'a str>,
 }
 

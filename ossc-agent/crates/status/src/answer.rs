@@ -48,7 +48,7 @@ pub(super) enum Listener {
 pub struct ServerState {
     /// Status of the load.
     pub view: Arc<StatusCollector>,
-    /// Ends the load; `None` with a COMMAND, because the load then ends with it.
+    /// Ends the load; `None` with a PROGRAM, because the load then ends with it.
     pub cancel: Option<UnboundedSender<()>>,
     /// Evicts a file.
     pub evict: UnboundedSender<EvictRequest>,

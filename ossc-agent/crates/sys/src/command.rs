@@ -53,7 +53,7 @@ impl OnParentDeath {
 pub struct ChildProcess {
     pid: Pid,
     exit_status: oneshot::Receiver<io::Result<ExitStatus>>,
-    /// `None` for a process that is no child.
+    /// `None` for a process that is not a child.
     group_signals: Option<GroupSignals>,
     other_signals: Option<OtherSignals>,
 }

@@ -35,7 +35,7 @@ impl FileTree {
             let mut names: Vec<_> = entries.iter().map(fs::DirEntry::file_name).collect();
             names.retain(|name| !is_skipped(name));
             names.sort();
-            // A link to nowhere, or a file that has gone since, is no file.
+            // A link to nowhere, or a file that has gone since, is not a file.
             let paths = names.iter().map(|name| path.join(name)).filter(|path| path.exists());
             paths.into_iter().try_for_each(|path| self.add(&path, is_skipped))?;
         }

@@ -94,7 +94,7 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
     loop {
         match pread(file, &mut [0], last) {
             Err(Errno::EINTR) => {}
-            // If the file has become shorter, pread(2) reads nothing, which is no error.
+            // If the file has become shorter, pread(2) reads nothing, which is not an error.
             outcome => return Ok(outcome.map(drop)?),
         }
     }

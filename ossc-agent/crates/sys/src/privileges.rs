@@ -23,7 +23,7 @@ use super::process::disable_core_files;
 /// The agent once readers are held: it marks its own files with a `trusted.` attribute (`SYS_ADMIN`, xattr(7)), the
 /// model directory may belong to another user (`DAC_OVERRIDE`, `FOWNER`), who gets the folders in it if it is in the cache
 /// of a hub's client (`CHOWN`), and so may files whose use it checks (`LEASE`,
-/// fcntl(2)) and a COMMAND that gets signals (`KILL`),
+/// fcntl(2)) and a PROGRAM that gets signals (`KILL`),
 /// maps of the probes need a capability before Linux 5.19 (`BPF`), and a restarted keeper asks the OOM killer to spare
 /// it (`SYS_RESOURCE`). Threads that start after that inherit theirs from it: the gate after an eviction
 /// (`SYS_PTRACE`, `DAC_READ_SEARCH`), and further threads that fetch (`DAC_READ_SEARCH`).

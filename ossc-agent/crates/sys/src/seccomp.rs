@@ -1,6 +1,6 @@
 //! Runs a function on a thread that cannot open files, by a seccomp filter.
 //!
-//! This keeps a library from reading a large file that the caller does not need. It is no security boundary.
+//! This keeps a library from reading a large file that the caller does not need. It is not a security boundary.
 
 use std::{io, thread};
 

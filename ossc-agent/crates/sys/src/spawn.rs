@@ -69,7 +69,7 @@ pub(super) fn kill_with_parent(command: &mut Command) {
     unsafe { command.pre_exec(arm) };
 }
 
-/// Spawns `command` as a daemon (daemon(7)): it is no child of this process, gets no signals from the terminal, and has no
+/// Spawns `command` as a daemon (daemon(7)): it is not a child of this process, gets no signals from the terminal, and has no
 /// descriptors but the standard streams.
 ///
 /// # Errors

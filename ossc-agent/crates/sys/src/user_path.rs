@@ -23,7 +23,7 @@ pub fn open(path: &Path) -> io::Result<File> {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
     if !about.is_file() && (user.is_some() || ![0, geteuid().as_raw()].contains(&about.uid())) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is no regular file"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
     }
     File::open(path_of(&found))
 }

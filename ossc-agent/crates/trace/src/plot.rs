@@ -18,7 +18,7 @@ const OFFSET_BINS: u64 = 1024;
 /// A range of a file that a thread accessed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PlotMark {
-    /// One line, or several merged ones, with gaps if it is no sweep.
+    /// One line, or several merged ones, with gaps if it is not a sweep.
     pub(super) access: CoalescedAccess,
     /// Whether the range was accessed from its start to its end, so that the plot shows a diagonal; otherwise the
     /// accesses are scattered in it.

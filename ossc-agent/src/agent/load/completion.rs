@@ -10,7 +10,6 @@ use crate::agent::copy::DiskCopy;
 use crate::agent::load_parts::LoadParts;
 use ossc_base::{ByteSize, millis};
 use ossc_load::{count_unverified, unverified_note};
-use ossc_peer::Peers;
 
 impl Load<'_> {
     /// Whether every file was complete once. Some may be evicted since.
@@ -23,7 +22,7 @@ impl Load<'_> {
         self.config.exit_when_complete && self.config.command.is_empty()
     }
 
-    /// How the load ends if `signal` stops it now. An interrupted download is no success.
+    /// How the load ends if `signal` stops it now. An interrupted download is not a success.
     pub(super) fn stop_outcome(&self, signal: Signal) -> Outcome {
         match (self.is_download(), self.is_complete() && self.is_copied()) {
             (false, _) => Outcome::Stopped,
@@ -82,9 +81,13 @@ impl Load<'_> {
             "all files complete{}",
             unverified_note(unverified)
         );
-        self.parts.spans.iter().for_each(|spans| spans.record_step("complete", self.parts.visible_since, []));
+        if let Some(spans) = &self.parts.spans {
+            spans.record_step("complete", self.parts.visible_since, []);
+        }
         self.end_spans(&progress);
-        self.parts.peers.iter().for_each(Peers::log_stats);
+        if let Some(peers) = &self.parts.peers {
+            peers.log_stats();
+        }
         // Saved now, in case this process is killed later.
         self.save_access_order();
         if self.is_download() && !self.is_finished() {

@@ -14,7 +14,6 @@ use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_keeper::Shutdown;
 use ossc_modeldir::File;
-use ossc_peer::Peers;
 use ossc_sys::signals::Signals;
 
 /// How long blocks in flight may still arrive when the container or the machine ends. A pod that is evicted may have 2 s
@@ -27,12 +26,16 @@ impl<'a> Load<'a> {
         self.end_spans(&self.progress());
         self.evictor.finish().await;
         self.reporter.finish();
-        self.parts.peers.iter().for_each(Peers::drain);
+        if let Some(peers) = &self.parts.peers {
+            peers.drain();
+        }
         self.parts.model.cancel_sync();
         self.checkpointer.wait().await;
         self.save_progress();
         self.save_final_order().await;
-        self.parts.peers.iter().for_each(Peers::shutdown);
+        if let Some(peers) = &self.parts.peers {
+            peers.shutdown();
+        }
         tracing::info!(event = "agent_restarting", "restarting the agent to load the changed objects");
         // Dropping the gate would fail the held readers.
         std::mem::forget(self.parts.protection.take());
@@ -51,8 +54,8 @@ impl<'a> Load<'a> {
         }
         let shutdown = if is_incomplete { Shutdown::detect() } else { Shutdown::Process };
         is_handed_over = is_handed_over && !self.fail_readers_if_last(shutdown);
-        if is_handed_over {
-            self.parts.protection.iter().for_each(|protection| protection.gate().keep_on_failure());
+        if is_handed_over && let Some(protection) = &self.parts.protection {
+            protection.gate().keep_on_failure();
         }
         if !self.config.sync_at_exit {
             self.parts.model.cancel_sync();
@@ -61,7 +64,9 @@ impl<'a> Load<'a> {
         drop(self.copy.take());
         self.evictor.finish().await;
         self.reporter.finish();
-        self.parts.peers.iter().for_each(Peers::drain);
+        if let Some(peers) = &self.parts.peers {
+            peers.drain();
+        }
         let fetcher = self.parts.fetcher.clone();
         // The caller of a program waits for its status.
         let is_urgent = shutdown != Shutdown::Process || self.command.has_ended();
@@ -177,7 +182,7 @@ impl<'a> Load<'a> {
         true
     }
 
-    /// Fails readers if the COMMAND was asked to end together with the container or the machine, and no keeper outlives
+    /// Fails readers if the PROGRAM was asked to end together with the container or the machine, and no keeper outlives
     /// that: the program may need longer to end than is left. To be called after a signal, and for each new keeper.
     pub(super) fn fail_readers_before_command_ends(&mut self) {
         if self.command.is_stopped() {
@@ -205,7 +210,9 @@ impl<'a> Load<'a> {
         if let Err(error) = self.parts.model.hide_incomplete() {
             tracing::warn!(event = "incomplete_hide_failed", %error, "cannot hide incomplete files; trying again");
         }
-        self.parts.protection.iter().for_each(|protection| protection.gate().stop());
+        if let Some(protection) = &self.parts.protection {
+            protection.gate().stop();
+        }
     }
 
     /// Ends gate and keeper. Files that became complete since `fail_readers` become visible again. If incomplete files

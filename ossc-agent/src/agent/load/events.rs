@@ -42,7 +42,9 @@ impl Load<'_> {
     }
 
     pub(super) fn on_tick(&mut self) {
-        self.parts.protection.iter().for_each(|protection| protection.gate().interrupt_signalled());
+        if let Some(protection) = &self.parts.protection {
+            protection.gate().interrupt_signalled();
+        }
         self.check_comparison();
         self.record_readers();
         let progress = self.progress();
@@ -60,7 +62,9 @@ impl Load<'_> {
             self.view.set_disk_bottleneck(bottleneck);
         }
         let all_complete = progress.files.complete == progress.files.total;
-        self.parts.protection.iter_mut().for_each(|protection| protection.maintain(all_complete));
+        if let Some(protection) = &mut self.parts.protection {
+            protection.maintain(all_complete);
+        }
         let (touched, all) = self.parts.learner.touched_blocks();
         if self.is_complete() && self.parts.probes.is_finished(touched, all, Instant::now()) {
             self.parts.probes.detach();
@@ -82,7 +86,9 @@ impl Load<'_> {
         self.view.set_refused_files(self.parts.pending.refused());
         let Some(file) = completed else { return };
         self.evictor.on_file_complete(file.id());
-        self.parts.protection.iter().for_each(|protection| protection.release(&file));
+        if let Some(protection) = &self.parts.protection {
+            protection.release(&file);
+        }
         if self.parts.pending.count() == pending {
             // It was evicted, and is complete again.
             return self.place_files(&[file]);

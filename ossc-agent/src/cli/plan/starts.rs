@@ -30,8 +30,9 @@ pub(super) fn perform(task: PlanCommand) -> Result<(), Error> {
             let parsed = StartRecord::parse(&read(&file)?);
             Ok(store.save_start(&parsed.map_err(|source| Error::Import { path: file, source })?)?)
         }
-        PlanCommand::Forget { model, .. } => {
-            select(model.as_ref())?.iter().try_for_each(|id| Ok(store.remove(id)?))
+        PlanCommand::Forget { model, command: named, .. } => {
+            let (ids, of_command) = (select(model.as_ref())?, select(named.as_ref())?);
+            ids.iter().filter(|id| of_command.contains(id)).try_for_each(|id| Ok(store.remove(id)?))
         }
     }
 }

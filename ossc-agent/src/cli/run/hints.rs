@@ -10,7 +10,7 @@ use crate::cli::exit::{self, Exit};
 use crate::cli::message::print_message;
 use crate::error::{is_secret_name, without_secret};
 
-/// Reports a mistake in the arguments. If the first one is no subcommand, it probably is a program.
+/// Reports a mistake in the arguments. If the first one is not a subcommand, it probably is a program.
 pub(in crate::cli) fn suggest_for(error: &clap::Error, arguments: &[OsString]) -> Exit {
     let own = arguments.get(1..).unwrap_or_default();
     let typed = error.get(ContextKind::InvalidArg).or_else(|| error.get(ContextKind::InvalidSubcommand));
@@ -23,7 +23,7 @@ pub(in crate::cli) fn suggest_for(error: &clap::Error, arguments: &[OsString]) -
         return exit::of_clap(error);
     }
     print_message(format_args!(
-        "'{}' is no command of ossc-agent; to start it as a program: ossc-agent run {}",
+        "'{}' is not a command of ossc-agent; to start it as a program: ossc-agent run {}",
         without_secret(typed),
         shell_words(own)
     ));

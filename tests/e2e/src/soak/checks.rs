@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 
 use crate::eventually::eventually;
 
-/// Memory limit that the agent promises, as in `tests/memory.rs`.
+/// Memory limit that the agent promises, as in `tests/service/memory.rs`.
 pub const MAX_RSS_KIB: u64 = 128 << 10;
 
 /// The peak resident memory of a process in KiB, or 0 if it has ended.

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WITH_GATE, expect_way, wait_for_line};
 use super::sudo::run_as_sudoer;
 use super::{READ_BUCKET, VLLM, expect_bucket, expect_model};
-use crate::keeper::{keepers, kill_agent, wait_keeper_exit_of};
+use crate::recovery::keeper::{keepers, kill_agent, wait_keeper_exit_of};
 
 /// Starts root in a container without capabilities.
 const WITHOUT_CAPABILITIES: [&str; 3] = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-all"];

@@ -15,10 +15,10 @@ use oss_server::{Config, Object};
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WEIGHT_BYTES, WITH_AGENT, expect_way, wait_for_line};
 use super::sudo::run_as_sudoer;
 use super::{VLLM, expect_model};
-use crate::keeper::keepers;
+use crate::recovery::keeper::keepers;
 
 #[test]
-fn a_kill_of_all_processes_leaves_no_link_to_an_incomplete_file() -> anyhow::Result<()> {
+fn a_kill_of_all_processes_leaves_no_link_to_an_incomplete_file_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let start = run_as_sudoer(&machine)?.arg(WITH_AGENT).option("--reader-timeout", "3600");
@@ -44,7 +44,7 @@ fn a_kill_of_all_processes_leaves_no_link_to_an_incomplete_file() -> anyhow::Res
 }
 
 #[test]
-fn the_program_gets_and_edits_each_file_when_it_is_complete() -> anyhow::Result<()> {
+fn the_program_gets_and_edits_each_file_when_it_is_complete_slow() -> anyhow::Result<()> {
     for options in [&[WITH_AGENT][..], &["--in-memory"]] {
         let machine = Machine::with_hub(&[])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
@@ -65,10 +65,10 @@ fn the_program_gets_and_edits_each_file_when_it_is_complete() -> anyhow::Result<
 }
 
 #[test]
-fn a_load_that_fails_leaves_the_rest_and_the_status_to_the_program() -> anyhow::Result<()> {
+fn a_load_that_fails_leaves_the_rest_and_the_status_to_the_program_slow() -> anyhow::Result<()> {
     for (has_sudo, is_refused) in [(false, true), (true, true), (false, false)] {
         let machine = Machine::with_hub(&[])?;
-        let rule = if is_refused { crate::hub_cache::refusal(SHARDS[1]) } else { Machine::stall(SHARDS[1]) };
+        let rule = if is_refused { crate::hub::cache::refusal(SHARDS[1]) } else { Machine::stall(SHARDS[1]) };
         let (fault, go) = (machine.site.origin().server().faults().add(rule), machine.home().join("go"));
         let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
         let running = start
@@ -93,9 +93,9 @@ fn a_load_that_fails_leaves_the_rest_and_the_status_to_the_program() -> anyhow::
 }
 
 #[test]
-fn a_failed_load_in_memory_is_unmounted_when_the_program_ends() -> anyhow::Result<()> {
+fn a_failed_load_in_memory_is_unmounted_when_the_program_ends_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    let fault = machine.site.origin().server().faults().add(crate::hub_cache::refusal(SHARDS[1]));
+    let fault = machine.site.origin().server().faults().add(crate::hub::cache::refusal(SHARDS[1]));
     let go = machine.home().join("go");
     let start = run_as_sudoer(&machine)?.arg("--in-memory").option("--reader-timeout", "1");
     let running = start.env("WAIT_FOR", &go).command(VLLM).spawn()?;
@@ -108,7 +108,7 @@ fn a_failed_load_in_memory_is_unmounted_when_the_program_ends() -> anyhow::Resul
 }
 
 #[test]
-fn a_program_outlives_a_load_whose_shutdown_fails() -> anyhow::Result<()> {
+fn a_program_outlives_a_load_whose_shutdown_fails_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (stall, go) = (
         machine.site.origin().server().faults().add(Machine::stall("*.safetensors")),
@@ -130,7 +130,7 @@ fn a_program_outlives_a_load_whose_shutdown_fails() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_client_at_its_locks_gets_the_weights_from_a_peer() -> anyhow::Result<()> {
+fn a_client_at_its_locks_gets_the_weights_from_a_peer_slow() -> anyhow::Result<()> {
     let (machine, cluster) = (Machine::with_hub(&[])?, Cluster::new(2, Config::default(), Vec::new())?);
     let start = |node: u8| {
         let peers = format!("{},{}", cluster.address(0), cluster.address(1));
@@ -152,7 +152,7 @@ fn a_client_at_its_locks_gets_the_weights_from_a_peer() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_program_outlives_a_kill_of_agent_and_keeper() -> anyhow::Result<()> {
+fn a_program_outlives_a_kill_of_agent_and_keeper_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let go = machine.home().join("go");
@@ -173,7 +173,7 @@ fn a_program_outlives_a_kill_of_agent_and_keeper() -> anyhow::Result<()> {
 }
 
 #[test]
-fn run_ends_after_its_agent_was_stopped_and_continued() -> anyhow::Result<()> {
+fn run_ends_after_its_agent_was_stopped_and_continued_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let go = machine.home().join("go");
     let running = run_as_sudoer(&machine)?.arg(WITH_AGENT).env("WAIT_FOR", &go).command(VLLM).spawn()?;
@@ -185,14 +185,14 @@ fn run_ends_after_its_agent_was_stopped_and_continued() -> anyhow::Result<()> {
     };
     kill(agent, Signal::SIGSTOP)?;
     let sudo = field(&agent.to_string(), 3)?;
-    eventually(|| Ok(ensure!(field(&sudo, 2)? == "T", "sudo runs")))?;
+    eventually(|| (field(&sudo, 2)? == "T").then_some(()).context("sudo runs"))?;
     kill(agent, Signal::SIGCONT)?;
     fs::write(go, "")?;
     expect_model(&machine, &running.wait()?)
 }
 
 #[test]
-fn a_model_stays_in_memory_for_an_engine_that_a_script_has_left() -> anyhow::Result<()> {
+fn a_model_stays_in_memory_for_an_engine_that_a_script_has_left_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (go, output) = (machine.home().join("go"), machine.home().join("output"));
     let start = run_as_sudoer(&machine)?.arg("--in-memory").option("--from", "hf://org/name");
@@ -213,7 +213,7 @@ fn a_model_stays_in_memory_for_an_engine_that_a_script_has_left() -> anyhow::Res
 }
 
 #[test]
-fn a_model_that_was_in_memory_leaves_the_branch_as_it_was() -> anyhow::Result<()> {
+fn a_model_that_was_in_memory_leaves_the_branch_as_it_was_slow() -> anyhow::Result<()> {
     for has_earlier in [false, true] {
         let machine = Machine::with_hub(&[])?;
         let earlier = has_earlier.then(|| machine.alone(&VLLM)).transpose()?;

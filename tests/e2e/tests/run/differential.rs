@@ -22,7 +22,7 @@ use super::lifetime::BLOCK_BYTES;
 use super::llama;
 use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_AGENT, WITH_GATE, wait_for_end_of_load};
 use super::sudo::run_as_sudoer;
-use crate::crash_storm::{SEED_VARIABLE, env_number};
+use crate::recovery::crash_storm::{SEED_VARIABLE, env_number};
 
 /// What a start of the program has done.
 #[derive(Debug)]
@@ -195,7 +195,7 @@ fn check_cases(programs: &[Program], clients: &[Client], count: u64) -> anyhow::
 }
 
 #[test]
-fn a_program_does_the_same_as_without_run() -> anyhow::Result<()> {
+fn a_program_does_the_same_as_without_run_slow() -> anyhow::Result<()> {
     use {Client as C, Program as P};
     let programs = [
         P::Plain,
@@ -213,13 +213,13 @@ fn a_program_does_the_same_as_without_run() -> anyhow::Result<()> {
 }
 
 #[test]
-fn llama_cpp_does_the_same_as_without_run() -> anyhow::Result<()> {
+fn llama_cpp_does_the_same_as_without_run_slow() -> anyhow::Result<()> {
     llama::install()?;
     check_cases(&llama::ROWS.each_ref().map(Program::Llama), &[Client::Newest], 30)
 }
 
 #[test]
-fn real_loaders_do_the_same_as_without_run() -> anyhow::Result<()> {
+fn real_loaders_do_the_same_as_without_run_slow() -> anyhow::Result<()> {
     engines::install()?;
     let programs = [Engine::Sglang, Engine::Vllm, Engine::Transformers].map(Program::Real);
     check_cases(&programs, &[Client::Newest, Client::NewestWithXet], 6)

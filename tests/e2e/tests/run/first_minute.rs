@@ -70,7 +70,7 @@ fn sudo_without_tracefs_prints_one_line() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_progress_of_a_slow_link_counts_the_bytes_of_unfinished_blocks() -> anyhow::Result<()> {
+fn the_progress_of_a_slow_link_counts_the_bytes_of_unfinished_blocks_slow() -> anyhow::Result<()> {
     let machine = Machine::with_shards(Config { rate: 2_000_000, ..Config::default() }, &[])?;
     // The first of these blocks takes at least 8 s.
     machine.put_object(SHARDS[1], Object::synthetic(1, 48 * MIB));

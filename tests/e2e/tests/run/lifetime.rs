@@ -110,7 +110,7 @@ pub(super) fn incomplete_bytes(machine: &Machine) -> anyhow::Result<u64> {
 }
 
 #[test]
-fn a_download_of_root_or_with_sudo_ends_with_the_model() -> anyhow::Result<()> {
+fn a_download_of_root_or_with_sudo_ends_with_the_model_slow() -> anyhow::Result<()> {
     for (has_sudo, way) in [(false, "locks"), (false, "gate"), (true, "gate")] {
         let machine = Machine::with_hub(&[])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
@@ -130,11 +130,11 @@ fn a_download_of_root_or_with_sudo_ends_with_the_model() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_gated_download_that_stays_incomplete_is_no_success() -> anyhow::Result<()> {
+fn a_gated_download_that_stays_incomplete_is_no_success_slow() -> anyhow::Result<()> {
     for (has_sudo, is_refused) in [(false, false), (false, true), (true, false), (true, true)] {
         let machine = Machine::with_hub(&[])?;
         machine.install("hf", "#!/bin/sh\n")?;
-        let rule = if is_refused { crate::hub_cache::refusal(SHARDS[1]) } else { Machine::stall(SHARDS[1]) };
+        let rule = if is_refused { crate::hub::cache::refusal(SHARDS[1]) } else { Machine::stall(SHARDS[1]) };
         let _fault = machine.site.origin().server().faults().add(rule);
         let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
         let running = start.arg(WITH_GATE).command(HF_DOWNLOAD).spawn()?;
@@ -148,7 +148,7 @@ fn a_gated_download_that_stays_incomplete_is_no_success() -> anyhow::Result<()> 
 }
 
 #[test]
-fn a_gated_engine_that_ends_on_a_signal_ends_the_load() -> anyhow::Result<()> {
+fn a_gated_engine_that_ends_on_a_signal_ends_the_load_slow() -> anyhow::Result<()> {
     for has_sudo in [false, true] {
         let machine = Machine::with_hub(&[])?;
         machine
@@ -164,7 +164,7 @@ fn a_gated_engine_that_ends_on_a_signal_ends_the_load() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_download_continues_for_an_engine_in_the_background() -> anyhow::Result<()> {
+fn the_download_continues_for_an_engine_in_the_background_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let go = machine.site.scratch_dir().join("go");
@@ -190,7 +190,7 @@ fn the_download_continues_for_an_engine_in_the_background() -> anyhow::Result<()
 }
 
 #[test]
-fn the_load_continues_for_an_engine_that_asks_after_its_script_has_ended() -> anyhow::Result<()> {
+fn the_load_continues_for_an_engine_that_asks_after_its_script_has_ended_slow() -> anyhow::Result<()> {
     for has_gate in [false, true] {
         let machine = Machine::with_hub(&[])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
@@ -221,7 +221,7 @@ fn the_load_continues_for_an_engine_that_asks_after_its_script_has_ended() -> an
 }
 
 #[test]
-fn a_second_run_continues_the_load_when_the_first_one_ends() -> anyhow::Result<()> {
+fn a_second_run_continues_the_load_when_the_first_one_ends_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (mut first, stall) = start_partial_load(&machine, false)?;
     let downloader = *machine.processes("downloader")?.first().context("no download runs")?;
@@ -243,7 +243,7 @@ fn a_second_run_continues_the_load_when_the_first_one_ends() -> anyhow::Result<(
 }
 
 #[test]
-fn a_download_keeps_its_locks_for_the_program_of_a_second_run() -> anyhow::Result<()> {
+fn a_download_keeps_its_locks_for_the_program_of_a_second_run_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (mut first, stall) = start_partial_load(&machine, false)?;
     let go = machine.site.scratch_dir().join("second");
@@ -261,7 +261,7 @@ fn a_download_keeps_its_locks_for_the_program_of_a_second_run() -> anyhow::Resul
 }
 
 #[test]
-fn a_link_that_is_dead_in_the_middle_of_a_file_costs_no_progress() -> anyhow::Result<()> {
+fn a_link_that_is_dead_in_the_middle_of_a_file_costs_no_progress_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (running, stall) = start_partial_load(&machine, false)?;
     // Longer than a download waits for its first block.
@@ -276,7 +276,7 @@ fn a_link_that_is_dead_in_the_middle_of_a_file_costs_no_progress() -> anyhow::Re
 }
 
 #[test]
-fn an_early_end_leaves_the_client_the_space_that_it_needs() -> anyhow::Result<()> {
+fn an_early_end_leaves_the_client_the_space_that_it_needs_slow() -> anyhow::Result<()> {
     for (is_disk_full, has_gate) in [(false, false), (true, false), (true, true)] {
         let machine = Machine::with_hub(&[])?;
         let (running, _stall) = start_partial_load(&machine, has_gate)?;
@@ -299,7 +299,7 @@ fn an_early_end_leaves_the_client_the_space_that_it_needs() -> anyhow::Result<()
 }
 
 #[test]
-fn a_disk_that_fills_during_the_load_ends_the_wait_of_the_program() -> anyhow::Result<()> {
+fn a_disk_that_fills_during_the_load_ends_the_wait_of_the_program_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let running = machine.run().option("--reader-timeout", "3600").command(VLLM).spawn()?;
@@ -313,7 +313,7 @@ fn a_disk_that_fills_during_the_load_ends_the_wait_of_the_program() -> anyhow::R
 }
 
 #[test]
-fn a_load_takes_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
+fn a_load_takes_no_space_for_bytes_that_it_lacks_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
     let running = machine.run().env("WAIT_FOR", "never").command(VLLM).spawn()?;
@@ -326,7 +326,7 @@ fn a_load_takes_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_gated_load_that_ends_early_keeps_no_space_for_bytes_that_it_lacks() -> anyhow::Result<()> {
+fn a_gated_load_that_ends_early_keeps_no_space_for_bytes_that_it_lacks_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let server = machine.site.origin().server();
     machine.put_object(SHARDS[1], Object::synthetic(1, BLOCK_BYTES * 1024));
@@ -345,7 +345,7 @@ fn a_gated_load_that_ends_early_keeps_no_space_for_bytes_that_it_lacks() -> anyh
 }
 
 #[test]
-fn a_second_server_behind_a_gate_keeps_its_files_when_the_first_one_stops() -> anyhow::Result<()> {
+fn a_second_server_behind_a_gate_keeps_its_files_when_the_first_one_stops_slow() -> anyhow::Result<()> {
     for has_sudo in [false, true] {
         let machine = Machine::with_hub(&[])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));

@@ -33,7 +33,7 @@ fn machine() -> anyhow::Result<Machine> {
 }
 
 #[test]
-fn a_run_leaves_as_much_for_an_offline_client_as_the_program_alone() -> anyhow::Result<()> {
+fn a_run_leaves_as_much_for_an_offline_client_as_the_program_alone_slow() -> anyhow::Result<()> {
     let machine = machine()?;
     let interpreter = python::interpreter()?.into_string().ok().context("path of Python")?;
     let read = "find('org/name', allow_patterns=['*.json', '*.safetensors']); offline()";
@@ -50,7 +50,7 @@ fn a_run_leaves_as_much_for_an_offline_client_as_the_program_alone() -> anyhow::
 }
 
 #[test]
-fn a_download_leaves_as_much_as_one_of_the_client_with_the_same_selection() -> anyhow::Result<()> {
+fn a_download_leaves_as_much_as_one_of_the_client_with_the_same_selection_slow() -> anyhow::Result<()> {
     let machine = machine()?;
     fs::copy(Build::UnderTest.binary()?, machine.site.scratch_dir().join("ossc-agent"))?;
     // The client compares a snapshot with the listing that an earlier call has stored.
@@ -81,7 +81,7 @@ fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_
     let reference = machine.cache().join("models--org--name/refs/main");
     let complete = fs::read_to_string(&reference)?;
     machine.site.origin().server().put(SHARDS[1], Object::synthetic(1, WEIGHT_BYTES));
-    let _refused = machine.site.origin().server().faults().add(crate::hub_cache::refusal(SHARDS[1]));
+    let _refused = machine.site.origin().server().faults().add(crate::hub::cache::refusal(SHARDS[1]));
     machine.install("vllm", "#!/bin/sh\nexit 2\n")?;
     machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?.expect_status(2)?;
     ensure!(fs::read_to_string(reference)? == complete, "the branch names a commit without weights");

@@ -22,7 +22,7 @@ use crate::MIB;
 /// The client writes this many bytes at a time (`DOWNLOAD_CHUNK_SIZE`).
 const CHUNK_BYTES: u64 = 10 * MIB;
 
-/// The entries of `blobs` that are no blobs.
+/// The entries of `blobs` that are not blobs.
 fn partial_files(machine: &Machine) -> anyhow::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(machine.model().join("blobs"))?.flatten().map(|entry| entry.path());
     Ok(paths.filter(|path| path.extension().is_some()).collect())
@@ -60,7 +60,7 @@ fn restore_cache(machine: &Machine) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_load_continues_the_partial_file_of_a_client() -> anyhow::Result<()> {
+fn a_load_continues_the_partial_file_of_a_client_slow() -> anyhow::Result<()> {
     // This client would begin again.
     let machine = after_killed_client()?.with_client(Client::Newest);
     let go = machine.site.scratch_dir().join("go");
@@ -83,7 +83,7 @@ fn a_load_continues_the_partial_file_of_a_client() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again() -> anyhow::Result<()> {
+fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again_slow() -> anyhow::Result<()> {
     let machine = after_killed_client()?;
     for has_hole in [false, true] {
         restore_cache(&machine)?;
@@ -107,7 +107,7 @@ fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again() -> anyhow::Resu
 }
 
 #[test]
-fn a_tight_disk_frees_no_block_of_a_file_that_a_reader_has_open() -> anyhow::Result<()> {
+fn a_tight_disk_frees_no_block_of_a_file_that_a_reader_has_open_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (mut running, _stall) = start_partial_load(&machine, true)?;
     let mut script = Command::new("sh");
@@ -126,7 +126,7 @@ fn a_tight_disk_frees_no_block_of_a_file_that_a_reader_has_open() -> anyhow::Res
 }
 
 #[test]
-fn the_client_continues_a_file_that_run_has_begun() -> anyhow::Result<()> {
+fn the_client_continues_a_file_that_run_has_begun_slow() -> anyhow::Result<()> {
     for (has_gate, signal) in [(false, Signal::SIGTERM), (true, Signal::SIGTERM), (true, Signal::SIGKILL)] {
         let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
         let (mut running, stall) = start_partial_load(&machine, has_gate)?;
@@ -148,7 +148,7 @@ fn the_client_continues_a_file_that_run_has_begun() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_file_that_arrives_while_run_ends_does_not_stay_hidden() -> anyhow::Result<()> {
+fn a_file_that_arrives_while_run_ends_does_not_stay_hidden_slow() -> anyhow::Result<()> {
     let name = "m-Q8_0.gguf";
     let machine = Machine::with_weights(&[name])?;
     machine.install("llama-server", "#!/bin/sh\nexec sleep 1000\n")?;
@@ -166,7 +166,7 @@ fn a_file_that_arrives_while_run_ends_does_not_stay_hidden() -> anyhow::Result<(
 }
 
 #[test]
-fn a_waiting_client_continues_the_file_of_a_download_that_is_killed() -> anyhow::Result<()> {
+fn a_waiting_client_continues_the_file_of_a_download_that_is_killed_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
     let (running, stall) = start_partial_load(&machine, false)?;
     fs::write(machine.site.scratch_dir().join("go"), "")?;
@@ -188,12 +188,12 @@ fn a_waiting_client_continues_the_file_of_a_download_that_is_killed() -> anyhow:
 }
 
 #[test]
-fn llama_cpp_and_run_continue_a_download_that_was_interrupted() -> anyhow::Result<()> {
+fn llama_cpp_and_run_continue_a_download_that_was_interrupted_slow() -> anyhow::Result<()> {
     [Signal::SIGINT, Signal::SIGKILL].into_iter().try_for_each(|signal| continue_after(signal, false))
 }
 
 #[test]
-fn a_tight_disk_keeps_as_much_progress_as_leaves_room_for_the_client() -> anyhow::Result<()> {
+fn a_tight_disk_keeps_as_much_progress_as_leaves_room_for_the_client_slow() -> anyhow::Result<()> {
     // Only llama.cpp always continues. The last of the 40 blocks never arrives.
     for (is_llama, free_blocks, kept_blocks) in [(true, 2, 39..=39), (false, 21, 15..=20)] {
         let (name, size) = (if is_llama { "m-Q8_0.gguf" } else { "model.safetensors" }, BLOCK_BYTES * 40);
@@ -232,7 +232,7 @@ fn a_tight_disk_keeps_as_much_progress_as_leaves_room_for_the_client() -> anyhow
 }
 
 #[test]
-fn a_partial_file_that_takes_too_long_for_the_end_of_run_is_written_afterwards() -> anyhow::Result<()> {
+fn a_partial_file_that_takes_too_long_for_the_end_of_run_is_written_afterwards_slow() -> anyhow::Result<()> {
     continue_after(Signal::SIGINT, true)
 }
 

@@ -44,7 +44,7 @@ fn expect_files(
 }
 
 #[test]
-fn sglang_gets_all_weights_during_the_load_and_after_it() -> anyhow::Result<()> {
+fn sglang_gets_all_weights_during_the_load_and_after_it_slow() -> anyhow::Result<()> {
     for is_during_load in [true, false] {
         let machine = Machine::with_hub(&["mtp.safetensors"])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
@@ -66,7 +66,7 @@ fn sglang_gets_all_weights_during_the_load_and_after_it() -> anyhow::Result<()> 
 }
 
 #[test]
-fn a_cache_that_sglang_takes_as_it_is_gets_no_further_weights() -> anyhow::Result<()> {
+fn a_cache_that_sglang_takes_as_it_is_gets_no_further_weights_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&["mtp.safetensors"])?;
     ensure!(machine.alone(&VLLM)?.status.success(), "no shards");
     machine.site.origin().server().log().clear();
@@ -81,7 +81,7 @@ fn a_cache_that_sglang_takes_as_it_is_gets_no_further_weights() -> anyhow::Resul
 }
 
 #[test]
-fn a_program_that_tries_the_cache_first_finds_no_part_of_the_model() -> anyhow::Result<()> {
+fn a_program_that_tries_the_cache_first_finds_no_part_of_the_model_slow() -> anyhow::Result<()> {
     let names = ["model.onnx", "model_fp16.onnx"];
     // `run` searches a script for `local_files_only`, but no program of the PATH.
     for (has_gate, is_script) in [(false, false), (true, false), (true, true)] {
@@ -106,7 +106,7 @@ fn a_program_that_tries_the_cache_first_finds_no_part_of_the_model() -> anyhow::
 }
 
 #[test]
-fn files_that_a_client_has_begun_are_not_called_present() -> anyhow::Result<()> {
+fn files_that_a_client_has_begun_are_not_called_present_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     ensure!(machine.alone(&VLLM)?.status.success(), "the client has failed");
     let blob = fs::canonicalize(snapshot(&machine)?.join(SHARDS[1]))?;
@@ -123,7 +123,7 @@ fn files_that_a_client_has_begun_are_not_called_present() -> anyhow::Result<()> 
 }
 
 #[test]
-fn a_cache_without_flock_gets_no_lock_file() -> anyhow::Result<()> {
+fn a_cache_without_flock_gets_no_lock_file_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let python = python::interpreter()?.into_string().unwrap_or_default();
     let start =
@@ -143,7 +143,7 @@ fn snapshot(machine: &Machine) -> anyhow::Result<PathBuf> {
 }
 
 #[test]
-fn the_cache_has_the_times_and_the_links_that_the_client_gives_it() -> anyhow::Result<()> {
+fn the_cache_has_the_times_and_the_links_that_the_client_gives_it_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let start = machine.run().env("HF_HUB_DISABLE_SYMLINKS", "1");
     run_behind_locks(&machine, start, || Ok(()))?.expect_status(exit::OK)?;
@@ -157,7 +157,7 @@ fn the_cache_has_the_times_and_the_links_that_the_client_gives_it() -> anyhow::R
 }
 
 #[test]
-fn a_cache_without_symbolic_links_has_each_file_once() -> anyhow::Result<()> {
+fn a_cache_without_symbolic_links_has_each_file_once_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (go, model) = (machine.site.scratch_dir().join("go"), machine.site.origin().path());
     let offline = [&["env", "HF_HUB_OFFLINE=1"], &VLLM[..]].concat();
@@ -186,7 +186,7 @@ fn a_cache_without_symbolic_links_has_each_file_once() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_file_of_another_repository_is_loaded_once_unless_it_is_edited() -> anyhow::Result<()> {
+fn a_file_of_another_repository_is_loaded_once_unless_it_is_edited_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     for (seed, name) in (0..).zip(SHARDS) {
         // The hub keeps files of this size outside of git.
@@ -208,7 +208,7 @@ fn a_file_of_another_repository_is_loaded_once_unless_it_is_edited() -> anyhow::
 }
 
 #[test]
-fn the_locks_of_root_belong_to_the_user_of_the_cache() -> anyhow::Result<()> {
+fn the_locks_of_root_belong_to_the_user_of_the_cache_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let start = machine.run_as_root().option("--from", machine.site.origin().path());
     let go = machine.site.scratch_dir().join("go");

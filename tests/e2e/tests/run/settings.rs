@@ -21,7 +21,7 @@ fn with_llama(config: Config) -> anyhow::Result<Machine> {
 }
 
 #[test]
-fn a_script_with_a_cache_of_its_own_gets_no_second_copy() -> anyhow::Result<()> {
+fn a_script_with_a_cache_of_its_own_gets_no_second_copy_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (cache, script) = (machine.home().join("scratch"), machine.site.scratch_dir().join("job.sh"));
     machine.install(

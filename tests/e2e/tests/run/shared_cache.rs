@@ -30,7 +30,7 @@ fn on_other_node(machine: &Machine, start: AgentCommand, locks: &[&Path]) -> any
 }
 
 #[test]
-fn engines_read_right_bytes_while_another_node_loads_the_same_blobs() -> anyhow::Result<()> {
+fn engines_read_right_bytes_while_another_node_loads_the_same_blobs_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     mount_share(&machine.home())?;
     let (first_go, second_go) = ["go1", "go2"].map(|name| machine.site.scratch_dir().join(name)).into();

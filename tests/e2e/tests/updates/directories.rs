@@ -186,7 +186,7 @@ fn a_download_does_not_wait_for_an_agent_that_serves_another_version() -> anyhow
         download.run()?.expect_status(exit::LOCAL)?;
     }
     agent.terminate()?.expect_status(exit::OK)?;
-    crate::keeper::wait_keeper_exit(&site.node)
+    crate::recovery::keeper::wait_keeper_exit(&site.node)
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn run_with_sudo_leaves_the_directory_to_its_user() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_download_has_more_files_than_descriptors() -> anyhow::Result<()> {
+fn a_download_has_more_files_than_descriptors_slow() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     let download =
         site.download().wrapped_by([&["prlimit", "--nofile=520:520"][..], &user::SETPRIV].concat());
@@ -301,7 +301,7 @@ fn a_download_has_more_files_than_descriptors() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_cache_of_a_hub_takes_more_files_than_descriptors() -> anyhow::Result<()> {
+fn the_cache_of_a_hub_takes_more_files_than_descriptors_slow() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::HuggingFace)?;
     site.upload(&(0..530).map(|number| (format!("{number}.txt"), format!("text {number}"))).collect());
     let download = site.node.agent().subcommand("download").arg(site.node.origin().path()).arg("--fsync");

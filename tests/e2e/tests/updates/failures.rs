@@ -15,7 +15,7 @@ use super::directories::{give_to_team, member};
 use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
 use crate::MIB;
 use crate::download::MISSING;
-use crate::keeper::wait_keeper_exit;
+use crate::recovery::keeper::wait_keeper_exit;
 
 /// Refuses the bytes of an object.
 pub(super) fn denial(name: &str) -> Rule {
@@ -167,7 +167,7 @@ fn a_kill_of_root_leaves_no_folder_that_locks_the_user_out() -> anyhow::Result<(
 }
 
 #[test]
-fn a_download_waits_for_the_keeper_of_a_killed_agent() -> anyhow::Result<()> {
+fn a_download_waits_for_the_keeper_of_a_killed_agent_slow() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     site.upload(&checkpoint("v1", 2));
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);

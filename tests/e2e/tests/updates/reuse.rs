@@ -14,7 +14,7 @@ use oss_server::{Algorithm, Config, Dialect, Object};
 
 use super::{CONFIG, Files, SINGLE, Site, expect_in};
 use crate::MIB;
-use crate::keeper::wait_keeper_exit;
+use crate::recovery::keeper::wait_keeper_exit;
 
 /// A configuration, and weights of one size that consist of these letters.
 fn model(config: &str, weights: &[(&str, &str)]) -> Files {

@@ -12,7 +12,7 @@ use oss_server::{Dialect, Fault, Operation, Rule};
 use super::failures::denial;
 use super::{CONFIG, Files, INDEX, Site, checkpoint, expect_in, files_in, shard, with, without};
 use crate::download::MISSING;
-use crate::keeper::wait_keeper_exit_of;
+use crate::recovery::keeper::wait_keeper_exit_of;
 
 /// A directory or a snapshot of ModelScope that has `old`, while its source has `new`.
 struct Update {
@@ -99,7 +99,7 @@ impl Update {
 }
 
 #[test]
-fn a_failed_update_shows_the_old_version_and_keeps_its_progress() -> anyhow::Result<()> {
+fn a_failed_update_shows_the_old_version_and_keeps_its_progress_slow() -> anyhow::Result<()> {
     for (update, is_agent_next) in Update::all().zip([true, false].into_iter().cycle()) {
         let update = update?;
         update.fail(&update.agent(), MISSING)?;
@@ -118,7 +118,7 @@ fn a_failed_update_shows_the_old_version_and_keeps_its_progress() -> anyhow::Res
 }
 
 #[test]
-fn a_source_may_take_an_update_back_and_repeat_it() -> anyhow::Result<()> {
+fn a_source_may_take_an_update_back_and_repeat_it_slow() -> anyhow::Result<()> {
     for update in Update::all() {
         let mut update = update?;
         update.fail(&update.agent(), MISSING)?;
@@ -132,7 +132,7 @@ fn a_source_may_take_an_update_back_and_repeat_it() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_old_version_returns_after_a_program_that_has_failed() -> anyhow::Result<()> {
+fn the_old_version_returns_after_a_program_that_has_failed_slow() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::ModelScope] {
         let update = Update::new(store, 2)?;
         let program =
@@ -145,7 +145,7 @@ fn the_old_version_returns_after_a_program_that_has_failed() -> anyhow::Result<(
 }
 
 #[test]
-fn a_service_that_is_stopped_in_an_update_shows_the_old_version() -> anyhow::Result<()> {
+fn a_service_that_is_stopped_in_an_update_shows_the_old_version_slow() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::ModelScope] {
         let update = Update::new(store, 2)?;
         let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
@@ -159,7 +159,7 @@ fn a_service_that_is_stopped_in_an_update_shows_the_old_version() -> anyhow::Res
 }
 
 #[test]
-fn a_program_that_succeeds_leaves_its_version_and_no_old_files() -> anyhow::Result<()> {
+fn a_program_that_succeeds_leaves_its_version_and_no_old_files_slow() -> anyhow::Result<()> {
     let mut update = Update::new(Dialect::Oss, 2)?;
     let dir = update.folders[0].clone();
     let run = |files| {
@@ -186,7 +186,7 @@ fn a_program_that_succeeds_leaves_its_version_and_no_old_files() -> anyhow::Resu
 }
 
 #[test]
-fn a_program_that_has_read_new_shards_gets_no_old_ones() -> anyhow::Result<()> {
+fn a_program_that_has_read_new_shards_gets_no_old_ones_slow() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::ModelScope] {
         let update = Update::new(store, 3)?;
         let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
@@ -206,7 +206,7 @@ fn a_program_that_has_read_new_shards_gets_no_old_ones() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_old_version_outlasts_a_killed_update_and_a_failed_one() -> anyhow::Result<()> {
+fn the_old_version_outlasts_a_killed_update_and_a_failed_one_slow() -> anyhow::Result<()> {
     for (update, is_agent_next) in Update::all().zip([false, true].into_iter().cycle()) {
         let mut update = update?;
         update.kill(&update.agent())?;
@@ -220,7 +220,7 @@ fn the_old_version_outlasts_a_killed_update_and_a_failed_one() -> anyhow::Result
 }
 
 #[test]
-fn an_offline_start_gets_the_old_version_after_an_interrupted_update() -> anyhow::Result<()> {
+fn an_offline_start_gets_the_old_version_after_an_interrupted_update_slow() -> anyhow::Result<()> {
     for (update, is_agent) in Update::all().zip([true, false].into_iter().cycle()) {
         let update = update?;
         update.kill(&if is_agent { update.agent() } else { update.download.clone() })?;
@@ -235,7 +235,7 @@ fn an_offline_start_gets_the_old_version_after_an_interrupted_update() -> anyhow
 }
 
 #[test]
-fn an_offline_agent_takes_the_branch_of_a_hub_after_an_interrupted_update() -> anyhow::Result<()> {
+fn an_offline_agent_takes_the_branch_of_a_hub_after_an_interrupted_update_slow() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::HuggingFace)?;
     let start = site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", site.node.model_dir());
     let download = start.clone().subcommand("download").arg(site.node.origin().path());
@@ -247,7 +247,7 @@ fn an_offline_agent_takes_the_branch_of_a_hub_after_an_interrupted_update() -> a
 }
 
 #[test]
-fn an_offline_program_starts_on_a_whole_version_only() -> anyhow::Result<()> {
+fn an_offline_program_starts_on_a_whole_version_only_slow() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     let offline = site.run_as_user().arg("--offline");
     site.upload(&checkpoint("v1", 2));
@@ -268,7 +268,7 @@ fn an_offline_program_starts_on_a_whole_version_only() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_file_becomes_a_folder_and_a_folder_a_file() -> anyhow::Result<()> {
+fn a_file_becomes_a_folder_and_a_folder_a_file_slow() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::ModelScope] {
         let (mut update, mut before) = (Update::new(store, 0)?, ("a.txt", "same"));
         let dir = update.folders[0].clone();
@@ -291,7 +291,7 @@ fn a_file_becomes_a_folder_and_a_folder_a_file() -> anyhow::Result<()> {
 }
 
 #[test]
-fn edited_files_return_with_the_old_version() -> anyhow::Result<()> {
+fn edited_files_return_with_the_old_version_slow() -> anyhow::Result<()> {
     let mut update = Update::new(Dialect::Oss, 2)?;
     for name in [CONFIG, INDEX, &shard(1, 2)] {
         let edited = format!("{}\n", update.old[name]);
@@ -310,7 +310,7 @@ fn edited_files_return_with_the_old_version() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_reader_of_a_killed_update_gets_no_old_shards() -> anyhow::Result<()> {
+fn the_reader_of_a_killed_update_gets_no_old_shards_slow() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::ModelScope] {
         let mut update = Update::new(store, 3)?;
         let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
@@ -349,7 +349,7 @@ fn the_reader_of_a_killed_update_gets_no_old_shards() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_old_version_outlasts_a_takeover_that_meets_a_third_one() -> anyhow::Result<()> {
+fn the_old_version_outlasts_a_takeover_that_meets_a_third_one_slow() -> anyhow::Result<()> {
     let mut update = Update::new(Dialect::Oss, 3)?;
     update.kill_only(&update.start)?;
     update.site.upload(&checkpoint("v3", 3));

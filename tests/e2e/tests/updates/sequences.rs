@@ -24,7 +24,7 @@ use super::directories::{give_to_team, member};
 use super::failures::denial;
 use super::{CONFIG, Files, INDEX, SINGLE, Site, files_in, shard, without};
 use crate::download::MISSING;
-use crate::keeper::wait_keeper_exit_of;
+use crate::recovery::keeper::wait_keeper_exit_of;
 
 const STEPS: usize = 6;
 /// Each place, and the first three once more from a share.
@@ -279,7 +279,7 @@ impl Sequence<'_> {
                         && (!was_whole || after == before)
                 }
                 // The client of a hub may succeed where a load cannot.
-                (_, Some(exit::OK)) if log.contains("starting the program alone") => {
+                (_, Some(exit::OK)) if log.contains("starting the program without ossc") => {
                     let has_cause = event != Event::Nothing;
                     has_cause && self.place.cache().is_some() && (!was_whole || after == before)
                 }
@@ -372,7 +372,7 @@ fn run_sequence(seed: u64) -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_engine_finds_a_whole_version_or_an_error() -> anyhow::Result<()> {
+fn an_engine_finds_a_whole_version_or_an_error_slow() -> anyhow::Result<()> {
     let number = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
     let (first, cases) = (number("OSSC_TEST_SEED", 0)?, number("OSSC_TEST_CASES", CASES)?);
     (first..).take(usize::try_from(cases)?).try_for_each(run_sequence)

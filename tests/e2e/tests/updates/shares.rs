@@ -287,7 +287,7 @@ fn the_agent_of_sudo_reads_as_its_caller() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_share_that_hangs_is_named_and_the_load_ends() -> anyhow::Result<()> {
+fn a_share_that_hangs_is_named_and_the_load_ends_slow() -> anyhow::Result<()> {
     let (site, share, _) = share()?;
     // FUSE holds each call until a server has begun.
     let device = File::options().read(true).write(true).open("/dev/fuse")?;

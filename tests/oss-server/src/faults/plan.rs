@@ -48,7 +48,7 @@ pub(crate) struct FaultPlan {
     pub(crate) stalls: Vec<Stall>,
     /// Offsets in the object of bytes to invert.
     pub(crate) flips: Vec<u64>,
-    /// Rate limit of the body in bytes per second. 0 is no limit.
+    /// Rate limit of the body in bytes per second. 0 means no limit.
     pub(crate) rate: u64,
     /// Seconds by which the clock is ahead.
     pub(crate) skew: i64,

@@ -37,7 +37,7 @@ pub(super) struct Arguments {
     options: Vec<(String, String)>,
     /// The same from the file, which the command line replaces.
     of_file: Vec<(String, String)>,
-    /// The words that are no value of an option, and whether each comes before all options.
+    /// The words that are not the value of an option, and whether each comes before all options.
     others: Vec<(String, bool)>,
 }
 

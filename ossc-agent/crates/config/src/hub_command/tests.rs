@@ -63,10 +63,10 @@ fn the_config_file_of_an_engine_has_arguments() {
 #[test]
 fn a_command_without_a_model_has_a_reason() {
     for (line, reason, is_of_hub) in [
-        ("/bin/cat a/b", "cat is no known engine", false),
-        ("python serve.py --model a/b", "python is no known engine", false),
-        ("vllm bench a/b", "vllm is no known engine", false),
-        ("sh -c 'vllm serve a/b'", "sh is no known engine", false),
+        ("/bin/cat a/b", "cat is not a known engine", false),
+        ("python serve.py --model a/b", "python is not a known engine", false),
+        ("vllm bench a/b", "vllm is not a known engine", false),
+        ("sh -c 'vllm serve a/b'", "sh is not a known engine", false),
         ("vllm serve", "vllm names no model", false),
         ("vllm serve --unknown a/b", "vllm names no model", false),
         ("vllm serve --unknown x a/b c/d", "vllm names no model", false),

@@ -15,7 +15,7 @@ const SINGLE_RANGE: u64 = 32 << 20;
 /// A reader that has read more than this from the start of a file, without a gap, reads the whole file: headers are
 /// shorter.
 const MAX_HEADER: u64 = 12 << 20;
-/// Longest read that is no piece of a stream wherever it is: programs that read a whole file take 32 KiB or more at a time.
+/// Longest read that is not a piece of a stream wherever it is: programs that read a whole file take 32 KiB or more at a time.
 const SHORT_READ: u64 = 16 << 10;
 /// Whole files that readers ask for within this time count as asked for at once. The threads of a loader start one after
 /// the other, in any order, and the loader uses the files in the order of their names.

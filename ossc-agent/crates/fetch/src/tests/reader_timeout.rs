@@ -12,7 +12,7 @@ fn start(connections: u32, sizes: &[u64], origin: Arc<Origin>, reader_timeout: D
 }
 
 #[test]
-fn readers_wait_longer_than_the_tries_of_a_request() {
+fn readers_wait_longer_than_the_tries_of_a_request_slow() {
     let outage = 2 * FAST_RETRY.tries as usize;
     for action in [RetryAction::TryAgain, RetryAction::SlowDown] {
         let origin = Origin::new(1 << 20, move |request| Reply {
@@ -43,7 +43,7 @@ fn a_reader_of_failing_bytes_gives_up_while_others_load_and_a_new_one_tries_agai
 }
 
 #[test]
-fn a_reader_waits_for_its_turn_while_bytes_arrive() {
+fn a_reader_waits_for_its_turn_while_bytes_arrive_slow() {
     // One connection, whose requests take a while. The last block comes long after the reader timeout.
     let origin = Origin::new(1 << 20, |_| {
         std::thread::sleep(Duration::from_millis(300));

@@ -1,7 +1,7 @@
 //! Compares a file that another program has filled or changed with its object.
 //!
 //! The model is visible meanwhile. Until the comparison ends, none of the file's blocks is ready, so that readers wait. It
-//! is no incomplete file: it is neither written, nor hidden, nor truncated, because the bytes may be somebody's only copy.
+//! is not an incomplete file: it is neither written, nor hidden, nor truncated, because the bytes may be somebody's only copy.
 //! The agent calls [`File::compare`].
 
 use std::sync::OnceLock;

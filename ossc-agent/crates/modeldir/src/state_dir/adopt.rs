@@ -46,7 +46,7 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     })
 }
 
-/// Whether a user cannot lock a state directory, because an agent of d038c667 has given away the directories but not the files.
+/// Whether a user cannot lock a state directory, because an agent of 0.1.0 has given away the directories but not the files.
 pub(super) fn has_files_of_root(state: &File) -> bool {
     let lock = file::open_beneath(state.as_fd(), Path::new(LOCK_FILE), path_only_flags(), Mode::empty());
     !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)

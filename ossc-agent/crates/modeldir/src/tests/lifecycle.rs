@@ -330,7 +330,7 @@ fn what_is_recorded_during_commits_is_true() {
 }
 
 #[test]
-fn ten_thousand_files_are_resumed() {
+fn ten_thousand_files_are_resumed_slow() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
     let scratch = Scratch::new(Kind::Tmpfs);

@@ -175,12 +175,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn agrees_with_the_model_on_disk(steps in steps()) {
+    fn agrees_with_the_model_on_disk_slow(steps in steps()) {
         run(Kind::Disk, steps)?;
     }
 
     #[test]
-    fn agrees_with_the_model_on_tmpfs(steps in steps()) {
+    fn agrees_with_the_model_on_tmpfs_slow(steps in steps()) {
         run(Kind::Tmpfs, steps)?;
     }
 }

@@ -1,6 +1,6 @@
 //! Credential cache shared by all connections of a client. It keeps the keys of a credential source fresh, whichever
 //! threads the connections run on. One caller renews the keys before they expire, while the others continue with the
-//! old ones. A failed renewal is no error as long as the old keys are valid. Keys that the store rejects are renewed at once,
+//! old ones. A failed renewal is not an error as long as the old keys are valid. Keys that the store rejects are renewed at once,
 //! and only once.
 
 use std::sync::atomic::{AtomicBool, Ordering};

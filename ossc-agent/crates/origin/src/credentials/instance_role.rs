@@ -1,7 +1,7 @@
 //! Temporary keys of the role of a cloud instance, from the metadata service.
 //!
 //! Version 2 of the service needs a session token. If the service returns none, version 1 is used without a token,
-//! unless that is forbidden. The address is link-local: without a response, this is no instance of the cloud, or the
+//! unless that is forbidden. The address is link-local: without a response, this is not an instance of the cloud, or the
 //! service is off. Protocols: help.aliyun.com "instance metadata", credentials-go `providers/ecs_ram_role.go`;
 //! docs.aws.amazon.com "Use the Instance Metadata Service".
 

@@ -242,7 +242,7 @@ pub(crate) mod tests {
             ("e", 0),
         ];
         assert_eq!(chosen(&all), ["a-b", "a/x", "b/x", "c/", "d/", "e"]);
-        // An object with content is no marker, and an empty file stays a file.
+        // An object with content is not a marker, and an empty file stays a file.
         assert_eq!(chosen(&[("x_$folder$", 3), (".keep", 0)]), [".keep", "x_$folder$"]);
     }
 

@@ -26,6 +26,6 @@ pub struct Listing {
     pub objects: Vec<Object>,
     /// Those of them that can be read only after a restore, or with real-time access of archived objects.
     pub archived: Vec<Object>,
-    /// Objects that are no part of the model, because `--include`, `--exclude` or the default exclusions leave them out.
+    /// Objects that are not part of the model, because `--include`, `--exclude` or the default exclusions leave them out.
     pub excluded: Vec<Object>,
 }

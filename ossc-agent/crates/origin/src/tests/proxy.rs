@@ -1,5 +1,5 @@
 //! Tests of the client behind an HTTP proxy. A mock server takes the place of the proxy, so that every byte it receives
-//! is known. The end-to-end tests use a real proxy (`tests/e2e/tests/proxy.rs`).
+//! is known. The end-to-end tests use a real proxy (`tests/e2e/tests/network/proxy.rs`).
 
 use std::net::TcpListener;
 

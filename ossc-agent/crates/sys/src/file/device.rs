@@ -60,7 +60,7 @@ fn disk_sequence(dev: u64) -> Option<String> {
     Some(text.trim().to_owned())
 }
 
-/// The block device that the file's mount names as its source; `None` if the source is no block device.
+/// The block device that the file's mount names as its source; `None` if the source is not a block device.
 fn mounted_disk(file: &File) -> io::Result<Option<u64>> {
     let id = procfs::mount_id_in_table(file.as_fd())?;
     let table = procfs::own_mount_table()?;

@@ -45,7 +45,7 @@ pub enum MarkedObject {
 }
 
 impl FanotifyGroup {
-    /// Parses the fdinfo of a descriptor. `None` if it is no fanotify group.
+    /// Parses the fdinfo of a descriptor. `None` if it is not a fanotify group.
     #[must_use]
     pub fn parse(fdinfo: &str) -> Option<Self> {
         let lines = || fdinfo.lines().filter_map(|line| line.strip_prefix("fanotify "));

@@ -279,7 +279,7 @@ mod tests {
         give_up(true).await;
         assert!(!remote.is_silent(), "one slow request among answered ones");
         give_up(false).await;
-        assert!(connect().await.is_silent(), "a connection is no answer");
+        assert!(connect().await.is_silent(), "a connection is not an answer");
         dialer.outcomes.record(other, Outcome::Unreachable);
         assert_eq!([(); 2].map(|()| dialer.order(&[silent, other], None)), [[other, silent]; 2]);
         answer().await;

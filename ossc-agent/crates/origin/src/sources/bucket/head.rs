@@ -3,7 +3,7 @@
 //! A response without size, ETag or time describes nothing that could be loaded, and is refused.
 
 use crate::error::Error;
-use crate::headers::{MAX_OBJECT_BYTES, parse_etag};
+use crate::headers::parse_etag;
 use crate::http::Response;
 use crate::http_source::HeaderLookup;
 use crate::list::listed::ListedObject;
@@ -19,7 +19,7 @@ const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
 /// all other headers the link's own (help.aliyun.com "HeadObject"), so its checksum proves nothing.
 pub(crate) const SYMLINK: &str = "Symlink";
 
-/// What a server has sent that is no store.
+/// What a server has sent that is not a store.
 pub(super) const WEB_PAGE: &str = "a web page: the endpoint may be that of a web console. Set it to host and port of the store's API \
                                    (MinIO has its console at port 9001, and its API at 9000)";
 
@@ -51,7 +51,7 @@ pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result
     let object = Object {
         key: key.to_owned(),
         name: session.name(key).to_owned(),
-        size: size.filter(|size| *size <= MAX_OBJECT_BYTES).ok_or_else(|| missing("Content-Length"))?,
+        size: size.filter(|size| *size <= Object::MAX_SIZE).ok_or_else(|| missing("Content-Length"))?,
         etag: response.header("etag").and_then(parse_etag).ok_or_else(|| missing("ETag"))?,
         modified: modified.ok_or_else(|| missing("Last-Modified"))?,
         digest: None,

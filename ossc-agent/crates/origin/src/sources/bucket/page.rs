@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::head::{self, WEB_PAGE};
 use crate::error::sanitize_for_log;
-use crate::headers::{MAX_OBJECT_BYTES, parse_etag};
+use crate::headers::parse_etag;
 use crate::list::listed::ListedObject;
 use crate::uri;
 use ossc_base::{Object, Polynomial, SourceId};
@@ -135,7 +135,7 @@ impl Entry {
         let Some(name) = key.strip_prefix(base).map(str::to_owned) else {
             return Err(format!("key {key} is not below the requested prefix"));
         };
-        if self.size > MAX_OBJECT_BYTES {
+        if self.size > Object::MAX_SIZE {
             return Err(format!("{key} has a size of {} bytes, more than a store can have", self.size));
         }
         let etag = parse_etag(&self.etag).ok_or_else(|| format!("{key} has no usable ETag"))?;

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::credentials::keys::Credentials;
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
-use crate::headers::{MAX_OBJECT_BYTES, parse_etag};
+use crate::headers::parse_etag;
 use crate::http::Response;
 use crate::request_observer::RequestObserver;
 use crate::route::{MAX_REDIRECTS, Route};
@@ -164,7 +164,7 @@ pub(crate) fn file(
     digest: Option<Digest>,
     modified: SystemTime,
 ) -> Result<Object, String> {
-    let Some(etag) = id.and_then(parse_etag).filter(|_| size <= MAX_OBJECT_BYTES) else {
+    let Some(etag) = id.and_then(parse_etag).filter(|_| size <= Object::MAX_SIZE) else {
         return Err(format!("{path} has no usable id or size"));
     };
     let (polynomial, source) = (Polynomial::Xz, SourceId::default());

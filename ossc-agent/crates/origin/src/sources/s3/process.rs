@@ -20,7 +20,7 @@ use ossc_base::lock;
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 /// Time after which the log says that a program has not ended. The `aws` command needs about a second to start.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
-/// Writes the output of each command, a NUL, and its status on a line. It runs in the background, so that it is no child that the
+/// Writes the output of each command, a NUL, and its status on a line. It runs in the background, so that it is not a child that the
 /// agent would wait for.
 const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
 

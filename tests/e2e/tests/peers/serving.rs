@@ -1,0 +1,261 @@
+//! Tests of the port on which a node serves its peers. Invalid and unauthorized requests are refused, regardless of
+//! their sender, and peers are still served.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
+use e2e::cluster::Cluster;
+use e2e::events::named;
+use e2e::origin::shards;
+use e2e::scratch::Scratch;
+use oss_server::Config;
+
+use crate::MIB;
+use crate::peers::PEER_STATS_REPORTED;
+
+/// The headers of every request, with the default name of the cluster.
+const NAMES: &str = "host: ossc\r\nx-ossc-cluster: ossc\r\nx-ossc-node: stranger\r\n";
+/// Valid id of an object that does not exist.
+const OBJECT: &str = "00112233445566778899aabbccddeeff";
+/// Number of connections that send only half a request.
+const PARTIAL_REQUESTS: usize = 200;
+
+/// Sends these bytes to the node, and returns the status of its response.
+fn response_status(to: SocketAddr, request: &[u8]) -> anyhow::Result<u16> {
+    let mut stream = TcpStream::connect(to)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(request)?;
+    let mut reply = Vec::new();
+    while !reply.windows(2).any(|end| end == b"\r\n") {
+        let mut byte = [0];
+        // After this line, the node may close the connection without reading the rest of the request.
+        ensure!(stream.read(&mut byte)? == 1, "closed without a response");
+        reply.push(byte[0]);
+    }
+    let line = String::from_utf8(reply)?;
+    let status = line.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).context("no status line")?;
+    status.parse().with_context(|| line.clone())
+}
+
+/// Invalid requests and the expected status. The last two requests are valid.
+fn invalid_requests() -> Vec<(String, u16)> {
+    let get = |path: &str, more: &str| format!("GET {path} HTTP/1.1\r\n{NAMES}{more}\r\n");
+    let block = |object: &str, block: &str, more: &str| {
+        get(&format!("/v1/o/{object}/b/{block}"), &format!("x-ossc-role: owner\r\n{more}"))
+    };
+    let named = |names: &str| format!("GET /v1/have HTTP/1.1\r\nhost: ossc\r\n{names}\r\n");
+    let many: String = (0..40).map(|number| format!("x-more-{number}: 1\r\n")).collect();
+    let long = format!("x-long: {}\r\n", "a".repeat(9 << 10));
+    vec![
+        // Objects and blocks that do not exist.
+        (block(OBJECT, "0", ""), 404),
+        (block(OBJECT, "4294967295", ""), 404),
+        (get(&format!("/v1/o/{OBJECT}/digests"), ""), 404),
+        // Invalid numbers.
+        (block(OBJECT, "4294967296", ""), 400),
+        (block(OBJECT, "99999999999999999999999", ""), 400),
+        (block(OBJECT, "-1", ""), 400),
+        (block(OBJECT, "", ""), 400),
+        (block(OBJECT, "0", "x-ossc-hop: 3\r\n"), 400),
+        (block(OBJECT, "0", "x-ossc-hop: 18446744073709551616\r\n"), 400),
+        // Paths outside of the model.
+        (block("..", "0", ""), 400),
+        (block("%2e%2e%2f%2e%2e", "0", ""), 400),
+        (get("/v1/o/../../../../etc/passwd", ""), 400),
+        (get("/etc/passwd", ""), 400),
+        (get("/v1/have/../o", ""), 400),
+        (get("/v1/have\0", ""), 400),
+        // Violations of the protocol.
+        (block(OBJECT, "0", "").replace("x-ossc-role: owner\r\n", ""), 400),
+        (get("/v1/have", "").replace("GET", "PUT"), 400),
+        (get("/v1/have", "content-length: 5\r\n") + "12345", 400),
+        (get("/v1/have", "transfer-encoding: chunked\r\n"), 400),
+        (get("/v1/gossip", "content-length: 99999999999\r\n").replace("GET", "POST"), 400),
+        (get("/v1/have", &many), 400),
+        (get("/v1/have", &long), 400),
+        ("\u{16}\u{3}\u{1} no HTTP at all\r\n\r\n".to_owned(), 400),
+        // Invalid names of clusters and nodes.
+        (named("x-ossc-node: stranger\r\n"), 400),
+        (named("x-ossc-cluster: ossc\r\n"), 400),
+        (named(&format!("x-ossc-cluster: ossc\r\nx-ossc-node: {}\r\n", "a".repeat(5000))), 400),
+        (named("x-ossc-cluster: ossc\r\nx-ossc-node: ../../n\r\n"), 400),
+        (named("x-ossc-cluster: other\r\nx-ossc-node: stranger\r\n"), 403),
+        (get("/v1/have", ""), 200),
+        (get("/v1/have", "x-more: 1\r\n"), 200),
+    ]
+}
+
+#[test]
+fn invalid_and_partial_requests_do_not_stop_peer_serving() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config::default(), shards(2, 24 * MIB + 5))?;
+    let first = cluster.agent(0).spawn()?;
+    first.wait_for(ALL_COMPLETE)?;
+    let to = cluster.address(0);
+    for (request, status) in invalid_requests() {
+        let shown: String = request.chars().take(200).collect();
+        let got = response_status(to, request.as_bytes()).with_context(|| format!("{shown:?}"))?;
+        ensure!(got == status, "the status for {shown:?} is {got}, not {status}");
+    }
+    let halves: Vec<_> = (0..PARTIAL_REQUESTS)
+        .map(|_| {
+            let mut stream = TcpStream::connect(to)?;
+            stream.write_all(format!("GET /v1/have HTTP/1.1\r\n{NAMES}").as_bytes())?;
+            anyhow::Ok(stream)
+        })
+        .collect::<anyhow::Result<_>>()?;
+    let second = cluster.agent(1).spawn()?;
+    second.wait_for(ALL_COMPLETE)?;
+    drop(halves);
+    for (node, agent) in cluster.nodes().zip([first, second]) {
+        agent.terminate()?.expect_status(exit::OK)?;
+        cluster.verify_files(node)?;
+    }
+    let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());
+    ensure!(sent <= size + size / 10, "the second node read {sent} bytes from OSS, not from its peer");
+    Ok(())
+}
+
+/// Id of the first object that the node has, in the form of the protocol.
+fn first_object_id(of: SocketAddr) -> anyhow::Result<String> {
+    let mut stream = TcpStream::connect(of)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(format!("GET /v1/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
+    let mut reply = Vec::new();
+    loop {
+        let body = reply.windows(4).position(|end| end == b"\r\n\r\n").map_or(usize::MAX, |end| end + 4);
+        // The list starts with the id of the first object.
+        if let Some(name) = reply.get(body..body.saturating_add(16)) {
+            return Ok(name.iter().map(|byte| format!("{byte:02x}")).collect());
+        }
+        let mut piece = [0; 512];
+        let length = stream.read(&mut piece)?;
+        ensure!(length > 0, "closed within the response");
+        reply.extend_from_slice(piece.get(..length).unwrap_or_default());
+    }
+}
+
+#[test]
+fn peer_that_reads_no_block_leaves_upload_slots_to_others_slow() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config::default(), shards(2, 64 * MIB))?;
+    // Blocks are larger than the buffers of a socket, so an upload that the peer does not read keeps its slot.
+    let start = |node| cluster.agent(node).option("--block-size", "16M").option("--peers-discovery", "list");
+    let first = start(0).spawn()?;
+    first.wait_for(ALL_COMPLETE)?;
+    let to = cluster.address(0);
+    let request =
+        format!("GET /v1/o/{}/b/0 HTTP/1.1\r\n{NAMES}x-ossc-role: holder\r\n\r\n", first_object_id(to)?);
+    let mut held = Vec::new();
+    let status = loop {
+        let mut stream = TcpStream::connect(to)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(request.as_bytes())?;
+        let mut line = [0; 12];
+        stream.read_exact(&mut line)?;
+        if !line.ends_with(b"200") {
+            break String::from_utf8_lossy(&line).into_owned();
+        }
+        held.push(stream);
+        ensure!(held.len() < 100, "there is no limit of upload slots");
+    };
+    ensure!(status.ends_with("503") && !held.is_empty(), "{status:?} after {} blocks", held.len());
+    // The first node may have requested some bytes twice. Only the requests of the second one count.
+    let before = cluster.origin().bytes_sent();
+    let second = start(1).spawn()?;
+    second.wait_for(ALL_COMPLETE)?;
+    drop(held);
+    let second = second.terminate()?;
+    second.expect_status(exit::OK)?;
+    first.terminate()?.expect_status(exit::OK)?;
+    cluster.nodes().try_for_each(|node| cluster.verify_files(node))?;
+    let (sent, size) = (cluster.origin().bytes_sent() - before, cluster.origin().size());
+    let reasons = named(&second.log, PEER_STATS_REPORTED).next();
+    ensure!(
+        sent <= size / 10,
+        "the second node read {sent} bytes from the store, not from its peer: {reasons:?}"
+    );
+    Ok(())
+}
+
+/// The recorded bytes of each connection.
+type RecordedRequests = Arc<Mutex<Vec<Vec<u8>>>>;
+
+/// Forwards connections to a node, and records the bytes that are sent to it on each connection.
+fn start_recording_proxy(to: SocketAddr) -> anyhow::Result<(SocketAddr, RecordedRequests)> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let (address, requests) = (listener.local_addr()?, RecordedRequests::default());
+    let kept = Arc::clone(&requests);
+    // The thread ends with the test process.
+    thread::spawn(move || {
+        for (number, stream) in listener.incoming().map_while(Result::ok).enumerate() {
+            let Ok(there) = TcpStream::connect(to) else { return };
+            let (Ok(mut asked), Ok(mut asks)) = (stream.try_clone(), there.try_clone()) else { return };
+            kept.lock().unwrap_or_else(PoisonError::into_inner).push(Vec::new());
+            let kept = Arc::clone(&kept);
+            thread::spawn(move || {
+                let mut piece = [0; 4096];
+                while let Ok(length @ 1..) = asked.read(&mut piece) {
+                    let bytes = piece.get(..length).unwrap_or_default();
+                    if let Some(all) = kept.lock().unwrap_or_else(PoisonError::into_inner).get_mut(number) {
+                        all.extend_from_slice(bytes);
+                    }
+                    if asks.write_all(bytes).is_err() {
+                        return;
+                    }
+                }
+                asks.shutdown(std::net::Shutdown::Write).ok();
+            });
+            let (mut from, mut back) = (there, stream);
+            thread::spawn(move || {
+                std::io::copy(&mut from, &mut back).ok();
+                back.shutdown(std::net::Shutdown::Write).ok();
+            });
+        }
+    });
+    Ok((address, requests))
+}
+
+#[test]
+fn replayed_psk_request_is_refused() -> anyhow::Result<()> {
+    let keys = Scratch::directory()?;
+    let key = keys.path().join("key");
+    std::fs::write(&key, "a key of more than sixteen bytes")?;
+    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
+    let cluster = Cluster::new(2, Config::default(), shards(1, 24 * MIB + 5))?;
+    let start = |node| {
+        cluster.agent_with_peers(node).option("--peers-psk-file", &key).option("--peers-discovery", "list")
+    };
+    let first = start(0).spawn()?;
+    first.wait_for(ALL_COMPLETE)?;
+    let (proxy, requests) = start_recording_proxy(cluster.address(0))?;
+    let second = start(1).env("OSSC_PEERS", proxy.to_string()).spawn()?;
+    second.wait_for(ALL_COMPLETE)?;
+    let requests = requests.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let heads = requests.iter().filter_map(|sent| {
+        let end = sent.windows(4).position(|end| end == b"\r\n\r\n")? + 4;
+        sent.get(..end).filter(|head| head.starts_with(b"GET "))
+    });
+    let heads: Vec<_> = heads.collect();
+    ensure!(!heads.is_empty(), "no request was recorded");
+    for head in heads {
+        let got = response_status(cluster.address(0), head)?;
+        ensure!(got == 403, "the status for a replayed request is {got}: {}", String::from_utf8_lossy(head));
+        // The same signature for another request.
+        let text = String::from_utf8(head.to_vec())?;
+        let line = text.lines().next().context("no line")?;
+        let other = text.replacen(line, &format!("GET /v1/o/{OBJECT}/digests HTTP/1.1"), 1);
+        let got = response_status(cluster.address(0), other.as_bytes())?;
+        ensure!(got == 403, "the status for a changed request is {got}");
+    }
+    for agent in [second, first] {
+        agent.terminate()?.expect_status(exit::OK)?;
+    }
+    cluster.nodes().try_for_each(|node| cluster.verify_files(node))?;
+    let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());
+    ensure!(sent <= size + size / 10, "the second node read {sent} bytes from OSS, not through the proxy");
+    Ok(())
+}
