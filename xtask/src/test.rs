@@ -8,6 +8,7 @@
 //! that release builds do not have, for example one that turns the gate off to prove that a test can fail. These tests
 //! run a debug agent. The paths of both agents, and of the Python with the official SDKs, are in `OSSC_*` variables.
 
+mod changed;
 mod slowest;
 
 use std::num::NonZero;
@@ -32,6 +33,12 @@ pub(crate) struct Args {
     /// Also run the tests that are marked as long, other S3 servers as `stores` does, and other kernels as `vm` does
     #[arg(long, group = "scope")]
     all: bool,
+    /// Also run the longer checks that the changes since this commit need [default: HEAD]
+    #[arg(long, group = "scope", value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
+    changed: Option<String>,
+    /// Only print these checks
+    #[arg(long, requires = "changed")]
+    list: bool,
     /// Run only the end-to-end tests whose names contain one of these, with a debug agent
     #[arg(group = "scope")]
     names: Vec<String>,
@@ -46,6 +53,9 @@ const CI_KERNEL: KernelChoice = KernelChoice::V6_12;
 const THREADS: usize = 3;
 
 pub(crate) fn test(args: &Args) -> Result<()> {
+    if let Some(commit) = &args.changed {
+        return changed::test(commit, args.list);
+    }
     cmd::require_root("test")?;
     let is_named = !args.names.is_empty();
     let (count, profile, agent) = match args {

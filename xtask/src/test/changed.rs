@@ -1,0 +1,118 @@
+//! `cargo xtask test --changed`: selects the checks that the changed files need.
+//!
+//! Each check is a command that a developer can also type. Continuous integration runs only the first one.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use crate::{cmd, setup};
+
+/// The check of each change.
+const ALWAYS: &str = "xtask test";
+
+/// A check, and the beginnings of the paths that need it. `:` stands for the folder of the agent's crates.
+const RULES: &[(&str, &[&str])] = &[
+    ("xtask test crash_storm soak", &[":modeldir", ":fetch", ":keeper"]),
+    ("nextest run -p ossc-modeldir --profile all interleaving", &[":modeldir/src/ready_map"]),
+    ("nextest run -p ossc-fetch --profile all simulation", &[":flow", ":fetch"]),
+    ("nextest run -p ossc-peer --profile all simulated_cluster", &[":peer", ":flow"]),
+    ("xtask test hub::eight_nodes hub::readers_of_every_kind s3::origin_faults", &[":origin"]),
+    ("xtask test llama_cpp_answers_from_a_model_on_overlayfs", &[":gate"]),
+    ("xtask test agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
+    ("OSSC_TEST_CASES=60 xtask test a_program_does_the_same", RUN),
+    ("xtask test llama_cpp_does_the_same real_loaders", RUN),
+    ("OSSC_TEST_CASES=200 xtask test updates::sequences", &[":modeldir", ":load"]),
+    ("xtask stores", &[":origin/src/sources/s3", ":origin/src/sources/bucket"]),
+    ("xtask vm local 6.12 6.1", &[":gate", ":bpf", ":sys", "ossc-ebpf", "ossc-common"]),
+    ("xtask vm 6.12 --test recovery::keeper readers::", &[":gate", ":keeper", "ossc-ebpf/src/lock"]),
+    ("xtask vm 6.12 --test nfs", DIRECTORY),
+    ("xtask bench --share", DIRECTORY),
+    ("xtask bench --starts transformers", &[":warm/src/start"]),
+    (
+        "xtask kubernetes",
+        &[
+            ":csi",
+            ":keeper",
+            "ossc-agent/src/driver",
+            "packaging/helm",
+            "docs/guides/kubernetes.md",
+            "tests/kubernetes",
+        ],
+    ),
+    ("xtask dist --try", &["packaging", "xtask/src/dist"]),
+];
+const RUN: &[&str] = &["ossc-agent/src/run", "ossc-agent/src/cli/run", ":hub-cache", ":config/src/hub"];
+const DIRECTORY: &[&str] = &[":origin/src/sources/directory"];
+
+/// Runs or prints the checks for the changes since `commit`, also the uncommitted ones.
+pub(super) fn test(commit: &str, only_lists: bool) -> Result<()> {
+    let git = |words: &[&str]| cmd::output(Command::new("git").args(words).current_dir(cmd::root()));
+    let base = git(&["merge-base", "HEAD", commit])?;
+    let changed = git(&["diff", "--name-only", "--no-renames", "-z", base.trim()])?
+        + &git(&["ls-files", "--others", "--exclude-standard", "-z"])?;
+    let checks = select(&changed.split('\0').collect::<Vec<_>>());
+    for check in &checks {
+        println!("{}", check.replace("xtask ", "cargo xtask ").replace("nextest ", "cargo nextest "));
+    }
+    if only_lists {
+        return Ok(());
+    }
+    cmd::require_root("test --changed")?;
+    // A failure of the ordinary tests would repeat in the others, which take much longer.
+    run(ALWAYS)?;
+    let has_failed = |check: &&&str| run(check).inspect_err(|error| eprintln!("xtask: {error:#}")).is_err();
+    let failed: Vec<_> = checks.iter().skip(1).filter(has_failed).collect();
+    ensure!(failed.is_empty(), "these checks have failed: {failed:#?}");
+    Ok(())
+}
+
+fn expand(start: &str) -> String {
+    start.replace(':', "ossc-agent/crates/")
+}
+
+fn select(paths: &[&str]) -> Vec<&'static str> {
+    let is_changed = |start: &&str| paths.iter().any(|path| path.starts_with(&expand(start)));
+    let needed = RULES.iter().filter(|(_, starts)| starts.iter().any(is_changed));
+    [ALWAYS].into_iter().chain(needed.map(|(check, _)| *check)).collect()
+}
+
+fn run(check: &str) -> Result<()> {
+    let (variables, words): (Vec<_>, Vec<_>) = check.split(' ').partition(|word| word.contains('='));
+    let mut command = match words.first() {
+        Some(&"nextest") => cmd::like_cargo(setup::nextest()?, &words),
+        _ => cmd::cargo(&words),
+    };
+    cmd::run(command.envs(variables.iter().filter_map(|variable| variable.split_once('='))))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn a_change_gets_the_ordinary_tests_and_those_of_its_part() {
+        assert_eq!(select(&["README.md", ""]), [ALWAYS]);
+        assert_eq!(
+            select(&["packaging/helm/ossc/values.yaml"]),
+            [ALWAYS, "xtask kubernetes", "xtask dist --try"]
+        );
+        assert_eq!(
+            select(&["ossc-agent/crates/warm/src/start.rs"]),
+            [ALWAYS, "xtask bench --starts transformers"]
+        );
+    }
+
+    #[test]
+    fn each_rule_names_existing_paths_and_a_valid_command() {
+        for (check, starts) in RULES {
+            for path in starts.iter().map(|start| cmd::root().join(expand(start))) {
+                assert!(path.exists() || path.with_extension("rs").exists(), "{}", path.display());
+            }
+            let words: Vec<_> = check.split(' ').filter(|word| !word.contains('=')).collect();
+            assert!(words[0] == "nextest" || crate::Command::try_parse_from(&words).is_ok(), "{check}");
+        }
+    }
+}
