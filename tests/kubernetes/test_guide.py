@@ -54,7 +54,7 @@ class Page(ClusterTest):
         self.assertEqual(second.pod()["spec"]["nodeName"], node)
         second.delete()
 
-        guide.run("Load models ahead, with claims")
+        guide.run("Preload models (PVCs)")
         third = reader.start(reader.claim(self.private), node="")
         third.expect(self.private)
         third.delete()
