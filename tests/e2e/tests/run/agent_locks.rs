@@ -115,6 +115,8 @@ fn a_program_outlives_a_load_whose_shutdown_fails_slow() -> anyhow::Result<()> {
         machine.home().join("go"),
     );
     let start = machine.run_as_root().arg(WITH_AGENT).option("--reader-timeout", "3");
+    // Its keeper stays for this time, because it cannot hide the files either.
+    let start = start.option("--takeover-deadline", "1");
     let running = start.env("WAIT_FOR", &go).command(VLLM).spawn()?;
     wait_for_line(&running, "started")?;
     // Not even root can move a file into an immutable folder.

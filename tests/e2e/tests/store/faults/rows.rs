@@ -329,8 +329,8 @@ fn listing_faults() -> Vec<Row> {
             ),
             (
                 "listing: a size that no object can have",
-                document(&listing_page("a.bin", "48800000000001")),
-                &["a.bin has a size of 48800000000001 bytes"],
+                document(&listing_page("a.bin", "53687091200001")),
+                &["a.bin has a size of 53687091200001 bytes"],
             ),
             ("listing: no token for more pages", document(ENDLESS_LISTING), &["more pages"]),
             ("listing: not XML", document("hello"), &["not a listing"]),
