@@ -110,7 +110,7 @@ fn warming_leaves_the_page_cache_of_other_programs_alone() -> anyhow::Result<()>
     let other = site.scratch_dir().join("other-program.bin");
     std::fs::write(&other, vec![7; 48 << 20])?;
     // The kernel may evict pages of its own accord at any step, and the model then seems to fit.
-    eventually(|| {
+    let warm = eventually(|| {
         files.iter().chain([&other]).try_for_each(|file| drop_cache(file))?;
         let copy = inside().arg("cat").arg(&other).output()?;
         let cached = cached_bytes(&other)?;
@@ -118,12 +118,13 @@ fn warming_leaves_the_page_cache_of_other_programs_alone() -> anyhow::Result<()>
         // Outside the cgroup, which would otherwise have to make room for the program.
         drop(std::fs::read(Build::UnderTest.binary()?)?);
         let warm = inside().arg(Build::UnderTest.binary()?).arg("warm").arg(site.model_dir()).output()?;
-        ensure!(warm.status.success(), "{warm:?}");
-        ensure!(String::from_utf8_lossy(&warm.stderr).contains("--reclaim"), "{warm:?}");
-        ensure!(cached_bytes(&files[0])? > 32 * MIB, "little was read: {warm:?}");
-        ensure!(cached_bytes(&other)? > 24 * MIB, "{} bytes are left", cached_bytes(&other)?);
-        Ok(())
+        let has_stopped = String::from_utf8_lossy(&warm.stderr).contains("--reclaim");
+        ensure!(has_stopped || !warm.status.success(), "{warm:?}");
+        Ok(warm)
     })?;
+    ensure!(warm.status.success(), "{warm:?}");
+    ensure!(cached_bytes(&files[0])? > 32 * MIB, "little was read: {warm:?}");
+    ensure!(cached_bytes(&other)? > 24 * MIB, "{} bytes are left", cached_bytes(&other)?);
 
     // The kernel may first evict the pages of the model, which were read only once.
     eventually(|| {
