@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, umask};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +38,7 @@ use ossc_sys::{systemd, unix_socket};
 
 /// Longest request. Arguments and environment have at most 6 MiB together (execve(2)), and JSON takes 4 bytes for each.
 const MAX_REQUEST_BYTES: u64 = 32 << 20;
-/// Interval of looks at a load whose agent has ended before the program.
+/// Interval of looks at sudo, and at a load whose agent has ended before the program.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The settings of the launcher.
@@ -173,6 +174,13 @@ impl ElevatedAgent {
         let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
             .ok_or(io::ErrorKind::InvalidInput)?;
         drop(joined);
+        // The runtime drops this task when the agent has ended.
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue_if_stopped(sudo);
+            }
+        });
         let abandoned = async {
             while !(is_killed.load(Ordering::Relaxed) && shown.are_lost()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -192,10 +200,6 @@ impl ElevatedAgent {
         if let Some(pipe) = &mut pipe {
             pipe.write_all(&[shell_status(status)]).unwrap_or_default();
         }
-        if !agent.is_finished() {
-            // sudo stops with its command, but does not continue with it. Any process of the session may send this (kill(2)).
-            kill(sudo, Signal::SIGCONT).ok();
-        }
         let is_unneeded = is_stopped && !has_joined_program(&config.files.model_dir);
         let mut last = None;
         let of_agent = tokio::select! {
@@ -209,6 +213,15 @@ impl ElevatedAgent {
         let own = last.filter(|last| last.is_shutdown()).map(|last| ExitStatus::from_raw(last.0 as i32));
         let of_agent = of_agent.ok().and_then(Result::ok).filter(|_| is_agent_decisive);
         Ok(of_agent.map_or(status, |ended| own.filter(|_| !ended.success()).unwrap_or(ended)))
+    }
+}
+
+/// The command sudo stops with its child, and would then notice neither that it continues nor that it ends.
+fn continue_if_stopped(sudo: Pid) {
+    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    if let Ok(WaitStatus::Stopped(..)) = waitid(Id::Pid(sudo), flags) {
+        // Any process of the session may send this signal (kill(2)).
+        kill(sudo, Signal::SIGCONT).ok();
     }
 }
 

@@ -4,10 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use e2e::agent::{ALL_COMPLETE, AgentCommand, FILES_VISIBLE, exit};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WITH_GATE, expect_way, wait_for_line};
 use super::sudo::run_as_sudoer;
@@ -88,21 +87,14 @@ fn the_program_of_sudo_ends_with_an_error_if_agent_and_keeper_are_killed() -> an
     processes.extend(keepers(&machine.site.model_dir())?);
     // A stopped agent cannot start a new keeper, and a stopped keeper hides no file.
     processes.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
+    // sudo stops with its command, which takes a moment.
+    std::thread::sleep(Duration::from_millis(100));
     // The keeper may be in the list twice.
     processes.iter().for_each(|pid| kill(*pid, Signal::SIGKILL).unwrap_or_default());
     let ended = running.wait()?;
     ended.expect_status(exit::LOCAL)?;
     ensure!(ended.log_text().contains("before it was complete"), "{}", ended.log_text());
     Ok(())
-}
-
-/// Kills the agent of `run --sudo`, but not its keeper.
-fn kill_elevated_agent(machine: &Machine) -> anyhow::Result<()> {
-    let is_agent = |pid: &Pid| {
-        fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|words| words.contains("\0--sudo\0"))
-    };
-    let agent = machine.processes("elevated")?.into_iter().find(is_agent).context("no agent runs")?;
-    Ok(kill(agent, Signal::SIGKILL)?)
 }
 
 #[test]
@@ -118,7 +110,7 @@ fn run_and_all_readers_fail_at_once_if_only_the_agent_of_sudo_is_killed() -> any
         .command(["sh", "-c", r#"set -- "$MODEL_DIR"/*.bin; echo started; cat "$1""#])
         .spawn()?;
     wait_for_line(&reader, "started")?;
-    kill_elevated_agent(&machine)?;
+    kill(machine.elevated_agent()?, Signal::SIGKILL)?;
     // Half of the usual takeover deadline.
     ensure!(!reader.process().wait(Duration::from_secs(60))?.success(), "the reader has got holes");
     let ended = running.wait()?;
@@ -138,7 +130,7 @@ fn a_killed_agent_of_sudo_leaves_no_hidden_bytes() -> anyhow::Result<()> {
         .command(VLLM)
         .spawn()?;
     wait_for_line(&running, "started")?;
-    kill_elevated_agent(&machine)?;
+    kill(machine.elevated_agent()?, Signal::SIGKILL)?;
     wait_keeper_exit_of(&machine.model().join("ossc"))?;
     stall.remove();
     fs::write(machine.home().join(go), "")?;
@@ -156,7 +148,7 @@ fn a_program_with_its_whole_model_outlives_the_agent_of_sudo() -> anyhow::Result
     let running =
         run_as_sudoer(&machine)?.env("WAIT_FOR", &go).command(["sh", "-c", WAIT_IN_SHELL]).spawn()?;
     running.wait_for(ALL_COMPLETE)?;
-    kill_elevated_agent(&machine)?;
+    kill(machine.elevated_agent()?, Signal::SIGKILL)?;
     machine.wait_until_load_is_gone()?;
     fs::write(go, "")?;
     running.wait()?.expect_status(exit::OK)

@@ -14,8 +14,11 @@ use e2e::origin::{ModelFile, from_store, shards};
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use e2e::{python, user};
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oss_server::{Config, Dialect, Entry, Fault, Object, Operation, Rule, synthetic};
+
+use crate::recovery::keeper::keepers;
 
 /// Size of a file of weights: several blocks.
 pub(super) const WEIGHT_BYTES: u64 = 300_000;
@@ -222,6 +225,26 @@ impl Machine {
         let pids =
             fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         Ok(pids.filter(is_marked).map(Pid::from_raw).collect())
+    }
+
+    /// The agent of `run --sudo`. Its keeper has the same role.
+    pub(super) fn elevated_agent(&self) -> anyhow::Result<Pid> {
+        let is_agent = |pid: &Pid| {
+            fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|words| words.contains("\0--sudo\0"))
+        };
+        self.processes("elevated")?.into_iter().find(is_agent).context("no agent runs")
+    }
+
+    /// Kills `run` and its processes, so that none of them sees the end of another.
+    pub(super) fn kill_all(&self, running: &mut Agent) -> anyhow::Result<()> {
+        let mut processes = self.processes("")?;
+        processes.extend(keepers(&self.model().join("ossc"))?);
+        // A process may be in the list twice, or have ended by itself.
+        let send = |signal| processes.iter().for_each(|pid| kill(*pid, signal).unwrap_or_default());
+        send(Signal::SIGSTOP);
+        running.process().signal(Signal::SIGKILL)?;
+        send(Signal::SIGKILL);
+        Ok(())
     }
 
     /// Waits until only the program and the process that reads its files ahead are left.

@@ -11,7 +11,7 @@ use e2e::eventually::eventually;
 use e2e::scratch::{run, unshare_mount_namespace};
 use e2e::user;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 use oss_server::ACCESS_KEY_SECRET;
 
 use super::machine::{Machine, WAY_CHOSEN, expect_way, wait_for_line};
@@ -99,8 +99,9 @@ fn a_signal_ends_an_agent_that_waits_for_a_reader_elsewhere() -> anyhow::Result<
     let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
     let running = run_as_sudoer(&machine)?.command(["true"]).spawn()?;
     running.wait_for("first_reader_awaited")?;
+    let agent = machine.elevated_agent()?;
     running.interrupt()?.expect_status(exit::OK)?;
-    ensure!(machine.processes("")?.is_empty(), "the launcher has ended before the agent");
+    ensure!(kill(agent, None).is_err(), "the launcher has ended before the agent");
     ensure!(
         !machine.site.targets().iter().any(|target| target.path().exists()),
         "incomplete files are visible"
