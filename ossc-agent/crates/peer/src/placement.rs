@@ -5,6 +5,11 @@
 //! A node's score for a block is `-weight / ln(u)`, `u` being a hash of both in (0, 1]: the highest of exponentially
 //! distributed values, so that a node of twice the weight wins twice as many blocks (Schindelhauer and Schomaker,
 //! "Weighted distributed hash tables", SPAA 2005).
+//!
+//! Of a small model, one node would own far more blocks than the others, and all would wait for it. There, a node that has its
+//! share passes further blocks on (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with bounded loads", SODA 2018).
+
+use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -14,6 +19,11 @@ use ossc_base::BlockIndex;
 
 /// Number of ranks for each block: the owner and two backups.
 const RANKS: usize = 3;
+
+/// Most blocks for each node with bounded loads. With more, chance gives none of 50 nodes a sixth more than its share.
+const MAX_BOUNDED_SHARE: usize = 256;
+/// Most scores that bounded loads compute at once, which takes some 20 ms.
+const MAX_BOUNDED_SCORES: usize = 500_000;
 
 /// Nodes that are to read a block from the origin, the owner first; fewer if there are fewer.
 pub(super) type Ranks = [Option<NodeIndex>; RANKS];
@@ -58,6 +68,40 @@ pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockInde
     best.map(|slot| slot.map(|(.., node)| node))
 }
 
+/// The ranks of all blocks of a model in their order, such that no node owns more than its share. `None` for a large model.
+pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)]) -> Option<Vec<Vec<Ranks>>> {
+    let blocks = files.iter().map(|(_, blocks)| *blocks as usize).fold(0, usize::saturating_add);
+    if blocks > MAX_BOUNDED_SHARE * candidates.len() || blocks * candidates.len() > MAX_BOUNDED_SCORES {
+        return None;
+    }
+    // In the order of the keys, the sum is rounded alike on every node.
+    let mut open = candidates.to_vec();
+    open.sort_by_key(|candidate| candidate.key);
+    let weights: f64 = open.iter().map(|candidate| candidate.weight).sum();
+    let mut room: BTreeMap<NodeIndex, f64> =
+        open.iter().map(|candidate| (candidate.node, blocks as f64 * candidate.weight / weights)).collect();
+    let mut place = |object, block| {
+        let mut best = ranks(candidates, object, block);
+        let has_room = |node: &NodeIndex| room.get(node).is_some_and(|room| *room > 0.0);
+        let owner = best.into_iter().flatten().find(has_room).or_else(|| ranks(&open, object, block)[0]);
+        // The nodes before it become its backups.
+        let at = best.iter().position(|node| *node == owner).unwrap_or(RANKS - 1);
+        if let (Some((node, room)), Some(moved)) =
+            (owner.and_then(|node| Some((node, room.get_mut(&node)?))), best.get_mut(..=at))
+        {
+            moved.rotate_right(1);
+            best[0] = owner;
+            *room -= 1.0;
+            open.retain(|candidate| candidate.node != node || *room > 0.0);
+        }
+        best
+    };
+    let of_file = |&(object, blocks): &(ObjectId, u32)| {
+        (0..blocks).map(|block| place(object, BlockIndex(block))).collect()
+    };
+    Some(files.iter().map(of_file).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -81,6 +125,27 @@ mod tests {
             assert!(count.abs_diff(expected) <= expected * 15 / 100, "node {node}: {count}");
         }
         assert_eq!(ranks(&[], object, BlockIndex(0)), [None; RANKS]);
+    }
+
+    #[test]
+    fn no_node_owns_more_than_its_share_of_a_small_model() {
+        let mut nodes = nodes(&[1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 0.0]);
+        let files = [1, 2, 3, 4].map(|id| (ObjectId::from_bytes([id; 16]), 38));
+        let bounded = bounded_ranks(&nodes, &files).unwrap();
+        let owned = |node| bounded.iter().flatten().filter(|ranks| ranks[0] == Some(NodeIndex(node))).count();
+        assert_eq!((0..8).map(owned).collect::<Vec<_>>(), [19, 19, 19, 19, 19, 19, 38, 0]);
+        let plain = files
+            .iter()
+            .flat_map(|(object, blocks)| (0..*blocks).map(|block| ranks(&nodes, *object, BlockIndex(block))));
+        let mut moved = 0;
+        for (bounded, plain) in bounded.iter().flatten().zip(plain) {
+            assert!(bounded.contains(&plain[0]) && bounded[1..].iter().all(|backup| *backup != bounded[0]));
+            moved += usize::from(*bounded != plain);
+        }
+        assert!((1..30).contains(&moved), "{moved} blocks have moved");
+        nodes.reverse();
+        assert_eq!(bounded_ranks(&nodes, &files), Some(bounded));
+        assert_eq!(bounded_ranks(&nodes, &[(files[0].0, 4000)]), None);
     }
 
     proptest! {

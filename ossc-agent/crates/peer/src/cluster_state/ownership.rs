@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::{BlockId, JOIN_DELAY, Node, NodeIndex, PeerTable, SharedFiles};
 use crate::placement::{self, Candidate, Ranks};
+use ossc_base::FileId;
 
 /// Interval between checks whether elapsed time alone has changed the owners of blocks.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,6 +23,8 @@ pub(crate) struct Ownership {
     changed: Instant,
     /// Ranks of each block of each file; None until they are needed.
     ranks: Vec<Vec<Option<Ranks>>>,
+    /// Whether none of them is computed.
+    is_blank: bool,
 }
 
 impl Ownership {
@@ -33,6 +36,7 @@ impl Ownership {
             checked: None,
             changed: now,
             ranks: files.block_counts().map(|blocks| vec![None; blocks as usize]).collect(),
+            is_blank: true,
         }
     }
 
@@ -57,7 +61,7 @@ impl Ownership {
         let owners: Vec<_> =
             owners.map(|(index, node)| Candidate::new(&node.name, node.weight, index)).collect();
         if owners != self.owners {
-            (self.owners, self.changed) = (owners, now);
+            (self.owners, self.changed, self.is_blank) = (owners, now, true);
             self.ranks.iter_mut().for_each(|blocks| blocks.fill(None));
         }
         true
@@ -92,6 +96,16 @@ impl Ownership {
 
     /// Nodes that are to read a block from the origin, the owner first.
     pub(crate) fn ranks(&mut self, files: &SharedFiles, (file, block): BlockId) -> Ranks {
+        if std::mem::take(&mut self.is_blank) {
+            let objects = (0..).map_while(|file| files.object(FileId(file)));
+            let bounded = placement::bounded_ranks(
+                &self.owners,
+                &objects.zip(files.block_counts()).collect::<Vec<_>>(),
+            );
+            for (known, bounded) in self.ranks.iter_mut().zip(bounded.into_iter().flatten()) {
+                *known = bounded.into_iter().map(Some).collect();
+            }
+        }
         let ranks = self.ranks.get_mut(file.index()).and_then(|blocks| blocks.get_mut(block.0 as usize));
         let (Some(ranks), Some(object)) = (ranks, files.object(file)) else { return Ranks::default() };
         *ranks.get_or_insert_with(|| placement::ranks(&self.owners, object, block))
