@@ -300,6 +300,7 @@ impl ConnectionController {
         match self.congestion.record(sample, busy, self.limit, now) {
             None => {}
             Some(Advice::Wait) => self.window = None,
+            Some(Advice::Use(limit)) if limit > self.limit && self.congestion.is_ending(self.remaining) => {}
             Some(Advice::Use(limit)) if limit > self.limit && !self.may_grow(now) => {
                 self.congestion.on_limited()
             }

@@ -24,6 +24,10 @@ const ROUND: (u32, Duration) = (2, Duration::from_millis(150));
 const MEDIAN_ROUNDS: usize = 5;
 /// Rounds in which a queue that comes and goes is waited for, as it does after the losses of slow start.
 const START_ROUNDS: u32 = 10;
+/// Rounds of heavy loss that neither a slow start nor a pause of the senders explains.
+const OVERLOAD_ROUNDS: usize = 3;
+/// Round trips in which a new connection on a full link gets its first blocks.
+const SLOW_START_RTTS: u32 = 20;
 /// How long the result of a check holds, in rounds.
 const HOLD_ROUNDS: u32 = 40;
 /// Share of the limit that must have a request for a round to tell the throughput of that limit.
@@ -138,6 +142,12 @@ impl CongestionDetector {
         self.history.last().is_some_and(|last| last.queued < EMPTY_QUEUE || is_harmless(last))
     }
 
+    /// Whether a link that was full carries the `remaining` bytes before a new connection is up to speed. The load would wait for that one.
+    pub(super) fn is_ending(&self, remaining: u64) -> bool {
+        let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
+        self.was_full && (remaining as f64) < self.capacity * slow_start.as_secs_f64()
+    }
+
     pub(super) fn is_lossy(&self) -> bool {
         self.is_lossy
     }
@@ -203,10 +213,13 @@ impl CongestionDetector {
         let has_loss = signals.out_of_order >= LOSS;
         // One such round also ends the slow start on a lossy path.
         let standing = if self.has_heavy_loss(2) { STANDING_QUEUE.1 } else { STANDING_QUEUE.0 };
-        let is_long = signals.queue >= signals.rtt.max(LONG_QUEUE.as_secs_f64());
+        // A pause of BBR has looked like the queue of others.
+        if self.has_heavy_loss(OVERLOAD_ROUNDS) && signals.rate >= self.capacity * TARGET_UTILIZATION {
+            self.ignores_queue_until = 0;
+        }
         self.is_full = signals.queued >= standing
             && self.rounds >= self.ignores_queue_until
-            && (has_loss || is_long || self.was_full);
+            && (has_loss || has_long_queue(signals) || self.was_full);
         self.was_full |= self.is_full;
         if self.is_full {
             self.longest_queue = self.longest_queue.max(self.queue());
@@ -291,13 +304,13 @@ impl CongestionDetector {
     /// left room, it keeps as many as fill the link at their speed.
     fn shed(&mut self, last: Signals, limit: u32) -> Option<Advice> {
         let has_loss = last.out_of_order >= LOSS;
-        if self.same_limit.1 == 0 && !has_loss {
+        if self.same_limit.1 == 0 && !has_loss && !has_long_queue(last) {
             // Added connections may still bring more, if the queue is only the pauses of a sender.
             return Some(Advice::Wait);
         }
         self.is_on_trial = false;
         // On a lossy path, the slow start of added connections is enough for one round of heavy loss.
-        let is_overloaded = self.is_overloaded(if self.is_lossy { 3 } else { 1 });
+        let is_overloaded = self.is_overloaded(if self.is_lossy { OVERLOAD_ROUNDS } else { 1 });
         let link = self.capacity.max(last.rate);
         let floor = self
             .baseline
@@ -310,6 +323,10 @@ impl CongestionDetector {
         let needed = count(last.connections * kept).max(floor);
         (floor < limit || has_loss).then_some(Advice::Shed(needed.min(limit)))
     }
+}
+
+fn has_long_queue(round: Signals) -> bool {
+    round.queue >= round.rtt.max(LONG_QUEUE.as_secs_f64())
 }
 
 #[cfg(test)]
@@ -333,5 +350,39 @@ mod tests {
             advice.extend(detector.advise(signals, 32).filter(|advice| *advice != Advice::Wait));
         }
         assert_eq!(advice, [Advice::Use(96)]);
+    }
+
+    /// The advice after each round: its MB/s, milliseconds in the queue, and share of bytes out of order.
+    fn advice(
+        detector: &mut CongestionDetector,
+        rtt: f64,
+        busy: u32,
+        rounds: &[(f64, f64, f64)],
+    ) -> Vec<Option<Advice>> {
+        let advise = |&(rate, queue, out_of_order): &(f64, f64, f64)| {
+            let (rate, queue, connections) = (rate * 1e6, queue / 1e3, busy.into());
+            let signals = Signals { rate, rtt, queue, queued: 1.0, out_of_order, connections };
+            detector.add_round(signals, 32);
+            detector.advise(signals, 32)
+        };
+        rounds.iter().map(advise).collect()
+    }
+
+    #[test]
+    fn a_long_queue_sheds_connections_before_loss_although_few_are_busy() {
+        let advice = advice(&mut CongestionDetector::default(), 0.04, 12, &[(1.2, 130.0, 0.0)]);
+        assert_eq!(advice, [Some(Advice::Shed(3))]);
+    }
+
+    #[test]
+    fn overload_at_the_best_throughput_is_not_the_queue_of_others() {
+        let mut detector =
+            CongestionDetector { capacity: 125e6, ignores_queue_until: HOLD_ROUNDS, ..Default::default() };
+        advice(&mut detector, 0.1, 32, &[(125.0, 18.0, 0.3)]);
+        let advice = advice(&mut detector, 0.1, 32, &[(125.0, 18.0, 0.9); OVERLOAD_ROUNDS]);
+        assert_eq!(
+            advice.iter().position(|advice| *advice == Some(Advice::Shed(16))),
+            Some(OVERLOAD_ROUNDS - 1)
+        );
     }
 }
