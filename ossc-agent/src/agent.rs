@@ -26,6 +26,7 @@ mod load_parts;
 pub mod manifest;
 mod model_dirs;
 mod observe;
+mod other_clients;
 mod protection;
 mod reexec;
 mod remaining_programs;
@@ -135,8 +136,8 @@ pub fn run(
             target: RUN_TARGET,
             event = "model_kept_in_memory",
             model_dir = %destination.model_dir().display(),
-            "the model stays in memory for programs that the command has left behind; `umount` the model directory when \
-             they have ended"
+            "the model stays in memory for other programs that use it; `umount` the model directory when they have \
+             ended"
         ),
         _ => {}
     }

@@ -19,7 +19,7 @@ pub(crate) use self::downloader::{download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
 pub(crate) use self::watchdog::{Watchdog, watch_load};
 use ossc_config::{Config, OnChange, Process, Targets};
-use ossc_load::download::{CLIENT_IDLE_TIMEOUT, CLIENT_START_TIMEOUT, DownloadOptions};
+use ossc_load::download::DownloadOptions;
 use ossc_load::other_users::is_loaded_by_other_user;
 
 /// What a process of `run` does.
@@ -138,10 +138,7 @@ pub(crate) fn choose(facts: Facts) -> Strategy {
 
 /// A download that the program can do itself gives up soon.
 pub(crate) fn download_options(config: &Config) -> DownloadOptions {
-    let gives_up_soon = Reader::of(config) != Reader::Files && config.reader_timeout_of_flag.is_none();
-    let (idle_timeout, start_timeout) =
-        gives_up_soon.then_some((CLIENT_IDLE_TIMEOUT, CLIENT_START_TIMEOUT)).unzip();
-    DownloadOptions { idle_timeout, start_timeout, ..DownloadOptions::default() }
+    DownloadOptions { has_client: Reader::of(config) != Reader::Files, ..DownloadOptions::default() }
 }
 
 /// Starts this program with the same arguments in another role, detached from this process. Process 1 passes no `input`.

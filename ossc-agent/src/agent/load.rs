@@ -30,6 +30,8 @@ use super::warmup::Warmup;
 use super::{Error, Outcome};
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
+use ossc_hub_cache::PartialFileWriter;
+use ossc_load::IdleTimeouts;
 use ossc_load::download::IDLE_TIMEOUT;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
@@ -91,6 +93,7 @@ struct Load<'a> {
     /// The disk copy of a model in memory.
     copy: Option<DiskCopy>,
     checkpointer: Checkpointer,
+    partial_files: PartialFileWriter,
     disk: DiskBottleneckDetector,
     view: Arc<StatusCollector>,
     reporter: ProgressReporter,
@@ -206,6 +209,7 @@ impl<'a> Load<'a> {
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
+            partial_files: PartialFileWriter::default(),
             complete_at: None,
             known_readers: BTreeSet::new(),
             missing_shards: None,
@@ -247,7 +251,7 @@ impl<'a> Load<'a> {
             return Some(Exit::LeftToClient(error));
         }
         if self.command.has_promised_model() && !self.is_complete() {
-            self.parts.pending.give_up_if_idle(&self.parts.fetcher, IDLE_TIMEOUT);
+            self.parts.pending.give_up_if_idle(&self.parts.fetcher, IdleTimeouts::all(IDLE_TIMEOUT));
             return self.parts.pending.completion_error().map(|error| Exit::Failed(error.into()));
         }
         let is_awaited = self.command.has_ended() && self.is_awaited();

@@ -20,8 +20,7 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_load::download::CLIENT_IDLE_TIMEOUT;
-use ossc_load::{Destination, FetchOptions, Layout, Listing, Load, PeerUse};
+use ossc_load::{Destination, FetchOptions, IdleTimeouts, Layout, Listing, Load, PeerUse};
 use ossc_modeldir::{Condition, Inode, ModelFiles};
 use ossc_sys::signals::Signals;
 use ossc_telemetry::spans::TraceExporter;
@@ -78,8 +77,8 @@ pub(super) async fn prepare(
     let layout = layout?;
     // The store may not be reachable then.
     let is_from_copy = is_recorded && needs_copy(config, destination, &layout.model)?;
-    let is_short = config.waits_at_locks() && config.reader_timeout_of_flag.is_none();
-    let reader_timeout = is_short.then_some(CLIENT_IDLE_TIMEOUT).or(config.fetch.reader_timeout);
+    let of_client = config.waits_at_locks().then(|| IdleTimeouts::for_client(config).within_file);
+    let reader_timeout = of_client.or(config.fetch.reader_timeout);
     let fetch = FetchOptions {
         settings: ossc_fetch::Config { is_paused: is_from_copy, reader_timeout, ..config.fetch.clone() },
         peers: if is_from_copy { PeerUse::Off } else { PeerUse::Required },

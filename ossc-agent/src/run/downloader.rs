@@ -129,6 +129,10 @@ impl DownloadObserver for Downloader<'_> {
         Ok(())
     }
 
+    fn sees_demands(&self) -> bool {
+        self.locks.sees_demands()
+    }
+
     fn completed(&mut self, object: &Object) {
         self.locks.release(object);
     }

@@ -11,6 +11,7 @@ use tokio::sync::{Semaphore, mpsc};
 use super::buffers::Buffers;
 use super::checksums::Checksums;
 use super::connections::Connections;
+use super::error::LastFailure;
 use super::hashers::Hashers;
 use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
@@ -53,6 +54,8 @@ pub(super) struct FetchContext {
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
+    /// A file was deferred, so its requests may have to end.
+    pub(super) has_deferred: AtomicBool,
     /// See [`Progress::bytes_arrived`](crate::Progress::bytes_arrived).
     pub(super) bytes_arrived: AtomicU64,
     pub(super) checksums: Checksums,
@@ -64,7 +67,7 @@ pub(super) struct FetchContext {
     completion_waiters: Lock<Vec<(FileId, FetchCallback)>>,
     pub(super) retry_policy: RetryPolicy,
     /// Why the latest request failed that is sent again.
-    pub(super) last_failure: Lock<String>,
+    pub(super) last_failure: Lock<LastFailure>,
     /// The errno of the first write that has failed.
     pub(super) write_error: OnceLock<Errno>,
     pub(super) refusals: Lock<Refusals>,
@@ -134,6 +137,7 @@ impl FetchContext {
             peer_slots: if peers.is_some() { config.peer_slots() } else { 0 },
             max_origin_reads: by_rate,
             block_buffers: Semaphore::new(peer_source::BLOCK_BUFFERS),
+            has_deferred: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
             bytes_arrived: AtomicU64::new(0),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
@@ -146,7 +150,7 @@ impl FetchContext {
             completion_waiters: Lock::new(Vec::new()),
             retry_policy: retry,
             write_error: OnceLock::new(),
-            last_failure: Lock::new("nothing arrives".to_owned()),
+            last_failure: Lock::new(LastFailure::default()),
             refusals: Lock::new(Refusals::new(config.refusal_timeout)),
             peers,
             ready_file_permit: Semaphore::new(1),

@@ -2,7 +2,9 @@
 //! message in the log. There is one value per cause, shared by all readers that it affects.
 
 use std::error::Error;
+use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use nix::errno::Errno;
 
@@ -84,5 +86,29 @@ impl FetchError {
     #[must_use]
     pub fn error_chain(&self) -> String {
         error_chain(self)
+    }
+}
+
+/// Why the latest request failed.
+#[derive(Debug, Clone)]
+pub struct LastFailure {
+    /// The error with its causes.
+    pub cause: String,
+    /// When it failed, if the host refused the connection.
+    pub refused_at: Option<Instant>,
+}
+
+impl LastFailure {
+    pub(super) fn of(error: &(dyn Error + 'static)) -> Self {
+        let is_refused = std::iter::successors(Some(error), |error| Error::source(*error))
+            .filter_map(|cause| cause.downcast_ref::<io::Error>())
+            .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+        Self { cause: error_chain(error), refused_at: is_refused.then(Instant::now) }
+    }
+}
+
+impl Default for LastFailure {
+    fn default() -> Self {
+        Self { cause: "nothing arrives".to_owned(), refused_at: None }
     }
 }

@@ -44,7 +44,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
-pub use error::FetchError;
+pub use error::{FetchError, LastFailure};
 pub use introspect::{BlockState, ConnectionStats, NicStats};
 pub use progress::{FetchStats, FileCounts, FileState, PriorityStats, Progress};
 
@@ -314,6 +314,12 @@ impl Fetcher {
         self.shared.model.file(file).map_or(0, |file| file.layout().size() - file.ready().bytes())
     }
 
+    /// Fetches this file only when it is requested, like an evicted one. Its requests in flight end, and lose their unfinished blocks.
+    pub fn defer(&self, file: FileId) {
+        self.shared.has_deferred.store(true, Ordering::Relaxed);
+        self.shared.queue.defer(file);
+    }
+
     /// Starts to fetch all other blocks, file by file. Called by the agent when the default order is planned.
     pub fn start_background(&self) {
         self.shared.queue.start_background();
@@ -339,9 +345,9 @@ impl Fetcher {
 
     /// A number that grows while bytes arrive or are hashed, and why the latest request failed.
     #[must_use]
-    pub fn activity(&self) -> (u64, String) {
+    pub fn activity(&self) -> (u64, LastFailure) {
         let steps = self.shared.total_progress() + self.shared.hashers.hashed_blocks();
-        (steps, self.shared.last_failure.with(|cause| cause.clone()))
+        (steps, self.shared.last_failure.with(|last| last.clone()))
     }
 
     /// The error of the first write that has failed. The fetcher tries such blocks again and again.

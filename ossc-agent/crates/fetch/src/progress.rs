@@ -13,7 +13,7 @@ pub enum FileState {
     Complete,
     /// The file is being evicted. None of its blocks is fetched.
     Evicting,
-    /// The file was complete, and is not fetched again until it is requested.
+    /// The file was evicted or deferred, and is not fetched until it is requested.
     Evicted,
     /// The file cannot be completed, for this reason.
     Failed(FetchError),

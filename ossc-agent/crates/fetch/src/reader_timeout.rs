@@ -35,7 +35,7 @@ pub(super) async fn watch(shared: Arc<FetchContext>, reader_timeout: Duration) {
             let failure = FetchError::new(Cause::Timeout {
                 key: file.object().key.clone(),
                 seconds: reader_timeout.as_secs(),
-                source: shared.last_failure.with(|cause| cause.clone()).into(),
+                source: shared.last_failure.with(|last| last.cause.clone()).into(),
             });
             tracing::error!(
                 event = "block_failed",
@@ -54,7 +54,7 @@ fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
     if is_failing {
         tracing::warn!(
             event = "requests_failing",
-            cause = shared.last_failure.with(|cause| cause.clone()),
+            cause = shared.last_failure.with(|last| last.cause.clone()),
             readers,
             ?reader_timeout,
             "requests have failed for {} s and are sent again; readers wait up to the reader timeout",

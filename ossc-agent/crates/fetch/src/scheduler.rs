@@ -342,9 +342,13 @@ impl BlockScheduler {
 
     /// Allows an evicted file to be fetched again, because it was requested.
     pub(super) fn reactivate(&mut self, file: FileId) {
-        if self.files.get(file.index()).is_some_and(|file| matches!(file.state(), FileState::Evicted)) {
+        if self.is_evicted(file) {
             self.set_state(file, FileState::Loading);
         }
+    }
+
+    pub(super) fn is_evicted(&self, file: FileId) -> bool {
+        self.files.get(file.index()).is_some_and(|file| matches!(file.state(), FileState::Evicted))
     }
 
     /// State of each file, without those that are `Complete`, which `ModelFiles` knows.

@@ -20,13 +20,14 @@ use super::buffers::{CHUNK_SIZE, Chunks, MIN_CHUNK_SIZE};
 use super::connection::{Body, Connection, RequestError, RetryAction};
 use super::connections::RequestMeter;
 use super::context::FetchContext;
+use super::error::LastFailure;
 use super::file_sink::FileSink;
 use super::nic_balancer::RxSnapshot;
 use super::queue::AfterBlock;
 use super::request_size::{ENDGAME, SLOW_NIC};
 use super::stall_detector::{Timeout, WaitKind};
 use super::write_slots::WritePermit;
-use ossc_base::{BlockIndex, ByteRange, Extent, Layout, error_chain};
+use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
 use ossc_modeldir::File;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::ALIGNMENT;
@@ -445,7 +446,7 @@ impl<'a> Transfer<'a> {
 
     /// Records that a request has failed and is sent again.
     pub(super) fn on_retryable_failure(&mut self, cause: &(dyn Error + 'static)) {
-        self.shared.last_failure.with(|last| *last = error_chain(cause));
+        self.shared.last_failure.with(|last| *last = LastFailure::of(cause));
         self.set_failing(true);
     }
 

@@ -137,6 +137,11 @@ impl BlobLocks {
         names.filter_map(demand).collect()
     }
 
+    /// Whether [`Self::new_demands`] works.
+    pub fn sees_demands(&self) -> bool {
+        self.demands.is_some()
+    }
+
     /// Whether a client waits at a lock, as far as [`Self::new_demands`] has seen.
     pub fn is_awaited(&self) -> bool {
         self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT)

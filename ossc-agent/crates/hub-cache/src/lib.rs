@@ -41,8 +41,8 @@ use self::index::Index;
 use self::links::{link_without_symlink, remove_broken_links, remove_links};
 use self::locks::LockFolder;
 pub use self::partial_files::{
-    finalize_late_files, has_timed_out_copy, leave_incomplete_files, leave_killed_load, remove_partial_files,
-    resume_partial_files,
+    PartialFileWriter, discard_hidden_files, finalize_late_files, has_timed_out_copy, leave_incomplete_files,
+    leave_killed_load, remove_partial_files, resume_partial_files,
 };
 pub use self::paths::blob_of;
 use self::paths::loaded_commit;
@@ -55,6 +55,12 @@ use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
+
+/// The folders in which a client opens a file when it looks the model up: those of the branches, of the lists of files, and of the locks.
+#[must_use]
+pub fn lookup_folders(cache: &HubCache) -> [PathBuf; 3] {
+    [cache.folder.join(REFS), cache.folder.join("trees"), LockFolder::path_in(cache)]
+}
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
 /// writers use the descriptor.

@@ -2,7 +2,10 @@
 //!
 //! Before 1.18, huggingface_hub appends to `blobs/ID.incomplete` (`_download_to_tmp_and_move` in its `file_download.py`), and llama.cpp to
 //! `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes its blocks out of order, so it cannot use such a file itself. It
-//! copies the file at its start, removes it when the blob is complete, and extends it if it ends early.
+//! copies the file at its start, removes it when the blob is complete, and extends it if it ends early. A slow load also extends it
+//! meanwhile (`writer`).
+
+mod writer;
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -13,18 +16,19 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 
+pub use self::writer::PartialFileWriter;
 use super::folder::{Folder, path_of};
 use super::paths;
 use crate::error::Error;
 use ossc_base::{BlockIndex, ByteRange, ByteSize, Object};
 use ossc_config::{Config, Hub, HubCache, Process};
-use ossc_modeldir::{FileRecord, ModelFiles, StartOptions};
+use ossc_modeldir::{FileRecord, ModelFiles, Staging, StartOptions};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FreeSpace;
 
 const OF_HUGGINGFACE_HUB: &str = "incomplete";
 const OF_LLAMA_CPP: &str = "downloadInProgress";
-/// Of a partial file while it is written here, or until the watchdog repeats a copy that has timed out. huggingface_hub since 1.18 leaves
+/// Of a partial file while it is written here, or until the watchdog continues a copy that has timed out. huggingface_hub since 1.18 leaves
 /// such names when it is killed.
 const TEMPORARY: &str = "ossc.incomplete";
 /// How long the copies may delay the end of a `run` that its user waits for.
@@ -149,14 +153,18 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     let sources: Vec<_> = incomplete.iter().filter_map(|file| Some((*file, file.open().ok()?))).collect();
     if is_tight {
         // No record may name the blocks that are about to be moved.
-        discard(cache, model, |_| true)?;
+        discard(cache, &model.staging(), |_| true)?;
     }
     let mut given = Vec::new();
     // A reader that still has a file open must not find holes in its ready blocks.
     let is_read = |source: &File| ossc_sys::lease::is_open_elsewhere(source.as_fd()).unwrap_or(false);
     for (file, source) in sources.iter().filter(|(_, source)| !(is_tight && is_read(source))) {
         let limit = if is_tight { Limit::Bytes(room) } else { Limit::Deadline(deadline) };
-        match write_partial(cache, file, source, has_locks, limit) {
+        let written = write_partial(cache, file, source, has_locks, limit);
+        if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
+            mark_timed_out_copy(cache, file.object()).ok();
+        }
+        match written {
             Ok(length) => {
                 room = room.saturating_sub(length);
                 // The client never removes the hidden file, which would be a second copy of these bytes.
@@ -175,12 +183,20 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
     if incomplete.is_empty() || is_tight || given.is_empty() && !is_next {
         return Ok(());
     }
-    discard(cache, model, |object| is_next || given.contains(&&object.name))
+    discard(cache, &model.staging(), |object| is_next || given.contains(&&object.name))
+}
+
+/// Removes the incomplete files of an earlier load, which may take the space that the client needs.
+///
+/// # Errors
+/// If another load has the model directory, or a file cannot be removed.
+pub fn discard_hidden_files(cache: &HubCache) -> Result<(), Error> {
+    let staging = Staging::lock(&cache.model_dir(), super::open_model_dir(cache)?, Duration::ZERO)?;
+    discard(cache, &staging, |_| true)
 }
 
 /// Removes the incomplete files of these objects.
-fn discard(cache: &HubCache, model: &ModelFiles, is_needless: impl Fn(&Object) -> bool) -> Result<(), Error> {
-    let staging = model.staging();
+fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) -> bool) -> Result<(), Error> {
     let records = staging.records()?;
     let needless = records.iter().filter(|it| !it.is_complete() && is_needless(it.object()));
     // Their ready files tell which files of the snapshot are stale after the next commit.
@@ -252,6 +268,13 @@ fn punch_hole(file: &File, range: ByteRange) {
     fallocate(file, flags, range.start().cast_signed(), range.len().cast_signed()).ok();
 }
 
+/// Leaves the sign for [`has_timed_out_copy`].
+fn mark_timed_out_copy(cache: &HubCache, object: &Object) -> io::Result<()> {
+    let name = name_of(cache, object, TEMPORARY).ok_or(io::ErrorKind::InvalidInput)?;
+    let (blobs, at) = Folder::enter(cache)?.parent_of(&name)?;
+    fs::rename(blobs.new_file()?.1, at)
+}
+
 /// Whether [`leave_incomplete_files`] had no time for the whole beginning of a file.
 #[must_use]
 pub fn has_timed_out_copy(cache: &HubCache) -> bool {
@@ -302,7 +325,7 @@ enum Limit {
     Bytes(u64),
 }
 
-/// Makes the ready blocks at the beginning of a file its partial file, unless that is longer or in use. Returns its length.
+/// Extends the partial file of a file to the ready blocks at its beginning, unless it is in use. Returns its length.
 fn write_partial(
     cache: &HubCache,
     file: &ossc_modeldir::File,
@@ -330,43 +353,49 @@ fn write_partial(
     }
     let Some((name, temporary)) = names.filter(|_| blocks > 0) else { return Ok(0) };
     let (folder, layout) = (Folder::enter(cache)?, file.layout());
-    let earlier = || {
-        open(&folder, &name).map_or(Ok(0), |partial| {
-            if is_idle(&partial, has_lock) {
-                valid_length(&partial, layout.size())
-            } else {
-                Err(io::Error::other("a client writes it"))
-            }
-        })
-    };
-    let length = earlier()?;
-    if length >= layout.range_of(BlockIndex(blocks)).start() {
-        return Ok(length);
+    let (earlier, end) = (open(&folder, &name), layout.range_of(BlockIndex(blocks)).start());
+    if earlier.as_ref().is_some_and(|partial| !is_idle(partial, has_lock)) {
+        return Err(io::Error::other("a client writes it"));
     }
-    let (blobs, at) = folder.parent_of(&temporary)?;
-    let (mut copy, path) = blobs.new_file()?;
-    fs::rename(path, &at)?;
-    let mut write = || {
-        let (mut bytes, mut length) = (Vec::new(), 0);
-        for block in (0..blocks).take_while(|_| deadline.is_none_or(|deadline| Instant::now() < deadline)) {
-            let range = layout.range_of(BlockIndex(block));
-            bytes.resize(usize::try_from(range.len()).map_err(io::Error::other)?, 0);
-            source.read_exact_at(&mut bytes, range.start())?;
+    let before = earlier.as_ref().map_or(Ok(0), |partial| valid_length(partial, layout.size()))?;
+    if before >= end {
+        return folder.remove(&temporary).map(|()| before);
+    }
+    let ((blobs, hidden), (_blobs, visible)) = (folder.parent_of(&temporary)?, folder.parent_of(&name)?);
+    // Without the lock, a client may begin to append at any moment.
+    let at = if has_lock { &visible } else { &hidden };
+    // That of another user may be read-only.
+    let reopen = |partial: File| File::options().append(true).open(path_of(&partial)).ok();
+    let (mut copy, mut length) = if let Some(partial) = earlier.filter(|_| before > 0).and_then(reopen) {
+        fs::rename(&visible, at)?;
+        (partial, before)
+    } else {
+        let (new, path) = blobs.new_file()?;
+        fs::rename(path, at)?;
+        (new, 0)
+    };
+    let mut append = || {
+        let mut bytes = Vec::new();
+        for block in (0..blocks).map(|block| layout.range_of(BlockIndex(block))) {
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            bytes.resize(usize::try_from(block.end().saturating_sub(length)).map_err(io::Error::other)?, 0);
+            source.read_exact_at(&mut bytes, length)?;
             if let Limit::Bytes(_) = limit {
-                punch_hole(source, range);
+                punch_hole(source, block);
             }
             copy.write_all(&bytes)?;
-            length = range.end();
-        }
-        if length > earlier()? {
-            fs::rename(&at, folder.parent_of(&name)?.1)?;
+            length = length.max(block.end());
         }
         Ok(length)
     };
-    let written = write();
-    if written.as_ref().is_ok_and(|length| *length < layout.range_of(BlockIndex(blocks)).start()) {
-        fs::rename(blobs.new_file()?.1, &at)?;
-        return Err(io::ErrorKind::TimedOut.into());
+    let appended = append();
+    drop(copy);
+    let is_better =
+        |other: &File| !is_idle(other, false) || valid_length(other, layout.size()).unwrap_or(0) > length;
+    if !has_lock && !open(&folder, &name).as_ref().is_some_and(is_better) {
+        fs::rename(&hidden, &visible)?;
     }
-    folder.remove(&temporary).and(written)
+    folder.remove(&temporary).and(appended)
 }

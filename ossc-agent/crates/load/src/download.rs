@@ -11,14 +11,15 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::on_demand::Demands;
 use super::publisher::Publisher;
 use super::shards::{self, ShardCheck};
-use super::{Destination, FetchOptions, Listing, Load, PeerUse, listing, other_users, target};
+use super::{Destination, FetchOptions, IdleTimeouts, Listing, Load, PeerUse, listing, other_users, target};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::{Config, Process};
 use ossc_fetch::FileCounts;
-use ossc_hub_cache::HubFiles;
+use ossc_hub_cache::{HubFiles, PartialFileWriter};
 use ossc_modeldir::{Completeness, Condition, File, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
 use ossc_status::LoadProgress;
@@ -31,11 +32,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_RESTARTS: u32 = 8;
 /// How long a download without a reader timeout waits while no byte arrives.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The same while a hub's client waits, and no file is partly there. That client may have a way to the hub that this process lacks.
-pub const CLIENT_START_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same in the middle of a file, which the client would begin again. That is twice as long as the client itself waits there:
-/// 5 retries of 10 s (`http_get` in its `file_download.py`).
-pub const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Where the files go, and when the download ends.
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,10 +39,8 @@ pub struct DownloadOptions {
     /// Do not use the model directory of the config, but a folder with the name of the model in the current one. A
     /// single object goes into the current folder.
     pub names_folder: bool,
-    /// End with an error when no byte has arrived for this time, unless the settings have a shorter one.
-    pub idle_timeout: Option<Duration>,
-    /// The same while no file is partly there, so that giving up loses nothing.
-    pub start_timeout: Option<Duration>,
+    /// The PROGRAM has a client that can fetch the rest, so the download gives up soon.
+    pub has_client: bool,
 }
 
 /// A download that did not fail.
@@ -70,6 +64,10 @@ pub trait DownloadObserver {
     fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error>;
     /// Before that, in the cache of a hub's clients: the commit that is loaded.
     fn listed_commit(&mut self, _commit: &str) {}
+    /// Whether [`Self::next_demand`] names each file that a program waits for.
+    fn sees_demands(&self) -> bool {
+        false
+    }
     /// The file is complete, and clients find it.
     fn completed(&mut self, object: &Object);
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
@@ -126,6 +124,12 @@ pub async fn download(
         };
         destination.finish(None);
         let Some(error) = error else { return Ok(Download::default()) };
+        if let Some(cache) = destination.cache().filter(|_| options.has_client)
+            && matches!(error, Error::ModelDir(ossc_modeldir::Error::NoSpace { .. }))
+        {
+            // The client reports it if the space is still too small.
+            ossc_hub_cache::discard_hidden_files(cache).ok();
+        }
         // `run` has its own ways to use another load.
         let wait = async {
             config.process == Process::Download
@@ -241,14 +245,15 @@ async fn start(
         ..StartOptions::default()
     };
     let layout = super::lay_out(config, destination, listing, start, started).await?;
-    let reader_timeout = config.fetch.reader_timeout.into_iter().chain(options.idle_timeout).min();
+    let of_client = options.has_client.then(|| IdleTimeouts::for_client(config));
+    let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(config.fetch.reader_timeout);
     let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
     let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };
     let load = layout.start(config, client, fetch, Ok::<_, Error>)?;
     // Files that a cache had are otherwise compared again after each boot.
-    let (sync, idle_timeout) = (config.sync_at_exit || lacks_nothing, reader_timeout.unwrap_or(IDLE_TIMEOUT));
-    let start_timeout = options.start_timeout.map_or(idle_timeout, |timeout| timeout.min(idle_timeout));
-    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, idle_timeout, start_timeout })))
+    let sync = config.sync_at_exit || lacks_nothing;
+    let timeouts = of_client.unwrap_or(IdleTimeouts::all(reader_timeout.unwrap_or(IDLE_TIMEOUT)));
+    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, timeouts, demands: None })))
 }
 
 /// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
@@ -314,8 +319,8 @@ struct RunningDownload {
     whole: LoadProgress,
     /// End when the disk has stored all files.
     sync: bool,
-    idle_timeout: Duration,
-    start_timeout: Duration,
+    timeouts: IdleTimeouts,
+    demands: Option<Demands>,
 }
 
 impl RunningDownload {
@@ -328,12 +333,14 @@ impl RunningDownload {
         config: &Config,
     ) -> Result<Download, Error> {
         on_progress(Some(&self.progress()));
+        self.demands = observer.sees_demands().then(|| Demands::of(config, &self.load)).flatten();
         self.fetch_next(demanded);
-        let result =
-            self.fetch(observer, on_progress).await.map_err(|error| match self.load.model.is_overtaken() {
+        let result = self.fetch(observer, on_progress, config).await.map_err(|error| {
+            match self.load.model.is_overtaken() {
                 true => Error::Overtaken { model_dir: self.load.destination.model_dir().to_owned() },
                 false => error,
-            });
+            }
+        });
         on_progress(None);
         if let Some(peers) = &self.load.peers {
             peers.drain();
@@ -380,6 +387,7 @@ impl RunningDownload {
         &mut self,
         observer: &mut impl DownloadObserver,
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
+        config: &Config,
     ) -> Result<bool, Error> {
         let mut publisher = Publisher::new(&self.load);
         for file in self.load.pending.others() {
@@ -388,6 +396,7 @@ impl RunningDownload {
         self.load.fetcher.start_background();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut partial_files = PartialFileWriter::default();
         while self.load.pending.count() > 0 {
             if let Some(error) = self.load.pending.completion_error() {
                 return Err(error);
@@ -404,8 +413,12 @@ impl RunningDownload {
                     }
                 }
                 _ = tick.tick() => {
-                    self.load.pending.check(&self.load.fetcher, self.start_timeout, self.idle_timeout)?;
-                    on_progress(Some(&self.progress()));
+                    self.load.pending.check(&self.load.fetcher, self.timeouts)?;
+                    partial_files.tick(config, &self.load.model);
+                    if self.demands.as_mut().is_some_and(|demands| !demands.tick(&self.load)) {
+                        return Ok(false);
+                    }
+                    on_progress(Some(&self.progress()).filter(|progress| !progress.files.is_load_complete()));
                 }
             }
         }
@@ -418,7 +431,7 @@ impl RunningDownload {
     }
 
     /// Fetches these files before all others, in this order.
-    fn fetch_next(&self, names: &[String]) {
+    fn fetch_next(&mut self, names: &[String]) {
         let identical = |name: &String| {
             let duplicate = self.load.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
             self.load.model.files().iter().find(|file| file.object().etag == duplicate.etag)
@@ -428,6 +441,9 @@ impl RunningDownload {
             names.iter().rev().filter_map(|name| self.load.model.find(name).or_else(|| identical(name)))
         {
             self.load.fetcher.plan_first(file.id());
+            if let Some(demands) = &mut self.demands {
+                demands.add(file);
+            }
         }
     }
 

@@ -8,14 +8,54 @@ use std::time::{Duration, Instant};
 
 use crate::error::Error;
 use ossc_base::{ByteSize, FileId};
+use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
 use ossc_modeldir::{File, ModelFiles};
-use ossc_status::{LoadProgress, RefusedFile};
+use ossc_status::RefusedFile;
 
 /// Most files that an error message names.
 const MAX_NAMED: usize = 10;
 /// Most files in the status. Programs that wait for the load compare their number with that of the missing files.
 const MAX_IN_STATUS: usize = 1000;
+
+/// How long a load waits while no byte arrives.
+#[derive(Debug, Clone, Copy)]
+pub struct IdleTimeouts {
+    /// While the host refuses connections.
+    refused: Duration,
+    /// While no file is partly there, so that giving up loses nothing.
+    at_start: Duration,
+    /// In the middle of a file.
+    pub within_file: Duration,
+}
+
+impl IdleTimeouts {
+    /// For a hub's client, which may have a way to the hub that this process lacks. In the middle of a file it makes 5 retries
+    /// with pauses of 1 s, and each waits 10 s for a silent link (`http_get` in its `file_download.py`). It would begin that file
+    /// again, so the load waits twice as long for such a link.
+    const FOR_CLIENT: Self = Self {
+        refused: Duration::from_secs(5),
+        at_start: Duration::from_secs(20),
+        within_file: Duration::from_secs(120),
+    };
+
+    /// The same time in each case.
+    #[must_use]
+    pub const fn all(timeout: Duration) -> Self {
+        Self { refused: timeout, at_start: timeout, within_file: timeout }
+    }
+
+    /// For the client of this PROGRAM. Only the flag of the reader timeout raises them.
+    #[must_use]
+    pub fn for_client(config: &Config) -> Self {
+        if let Some(timeout) = config.reader_timeout_of_flag {
+            return Self::all(timeout);
+        }
+        let limit = |timeout: Duration| config.fetch.reader_timeout.map_or(timeout, |own| own.min(timeout));
+        let Self { refused, at_start, within_file } = Self::FOR_CLIENT;
+        Self { refused: limit(refused), at_start: limit(at_start), within_file: limit(within_file) }
+    }
+}
 
 /// The files of a load that have not been complete yet.
 #[derive(Debug)]
@@ -71,37 +111,40 @@ impl PendingFiles {
         None
     }
 
-    /// Gives up all files if the fetcher has not advanced for `timeout`. To be called several times a second.
-    pub fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeout: Duration) {
+    /// Gives up all files if the fetcher has not advanced for too long. To be called several times a second.
+    pub fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) {
         let (steps, failure) = fetcher.activity();
-        if steps != self.last_activity.0 {
+        // Deferred files are not being fetched.
+        if steps != self.last_activity.0 || fetcher.file_counts().is_load_complete() {
             self.last_activity = (steps, Instant::now());
-        } else if self.last_activity.1.elapsed() >= timeout {
-            let why =
-                format!("no byte has arrived for {} s (--reader-timeout): {failure}", timeout.as_secs());
+            return;
+        }
+        let complete = self.model.files().iter().filter(|file| file.is_complete());
+        let timeout = if failure.refused_at.is_some_and(|time| time > self.last_activity.1) {
+            timeouts.refused
+        } else if fetcher.progress().bytes_ready > complete.map(|file| file.object().size).sum() {
+            timeouts.within_file
+        } else {
+            timeouts.at_start
+        };
+        if self.last_activity.1.elapsed() >= timeout {
+            let (seconds, cause) = (timeout.as_secs(), failure.cause);
+            let why = format!("no byte has arrived for {seconds} s (--reader-timeout): {cause}");
             for file in &self.incomplete {
                 self.refused.entry(*file).or_insert_with(|| why.clone());
             }
         }
     }
 
-    /// The same with one timeout while no file is partly there, so that giving up loses nothing, and another one afterwards.
+    /// The same, and returns why the load cannot continue.
     ///
     /// # Errors
     /// If a write has failed, or all files are given up.
-    pub fn check(
-        &mut self,
-        fetcher: &Fetcher,
-        at_start: Duration,
-        within_file: Duration,
-    ) -> Result<(), Error> {
+    pub fn check(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) -> Result<(), Error> {
         if let Some(source) = fetcher.write_error() {
             return Err(ossc_modeldir::Error::io("write into", self.model.model_dir())(source).into());
         }
-        let complete = self.model.files().iter().filter(|file| file.is_complete());
-        let has_partial_file =
-            LoadProgress::of(fetcher, 0).ready > complete.map(|file| file.object().size).sum();
-        self.give_up_if_idle(fetcher, if has_partial_file { within_file } else { at_start });
+        self.give_up_if_idle(fetcher, timeouts);
         self.completion_error().map_or(Ok(()), Err)
     }
 

@@ -3,7 +3,7 @@
 use super::Load;
 use crate::error::Error;
 use ossc_base::error_chain;
-use ossc_load::download::{CLIENT_IDLE_TIMEOUT, CLIENT_START_TIMEOUT};
+use ossc_load::IdleTimeouts;
 use ossc_modeldir::File;
 
 impl Load<'_> {
@@ -26,10 +26,7 @@ impl Load<'_> {
         {
             parts.fetcher.plan_first(file.id());
         }
-        let (at_start, within_file) = match self.config.reader_timeout_of_flag {
-            Some(timeout) => (timeout, timeout),
-            None => (CLIENT_START_TIMEOUT, CLIENT_IDLE_TIMEOUT),
-        };
-        parts.pending.check(&parts.fetcher, at_start, within_file).err().map(Error::from)
+        self.partial_files.tick(self.config, &parts.model);
+        parts.pending.check(&parts.fetcher, IdleTimeouts::for_client(self.config)).err().map(Error::from)
     }
 }

@@ -3,11 +3,13 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
+use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
 use e2e::cluster::Cluster;
 use e2e::eventually::eventually;
+use e2e::python;
 use e2e::scratch::run;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Object};
@@ -24,11 +26,7 @@ fn a_kill_of_all_processes_leaves_no_link_to_an_incomplete_file_slow() -> anyhow
     let start = run_as_sudoer(&machine)?.arg(WITH_AGENT).option("--reader-timeout", "3600");
     let mut running = start.command(VLLM).spawn()?;
     wait_for_line(&running, SHARDS[0])?;
-    let mut processes = machine.processes("")?;
-    processes.extend(keepers(&machine.model().join("ossc"))?);
-    processes.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
-    running.process().signal(Signal::SIGKILL)?;
-    processes.iter().for_each(|pid| kill(*pid, Signal::SIGKILL).unwrap_or_default());
+    machine.kill_all(&mut running)?;
     running.wait()?;
     let reserved = fs::metadata(machine.model().join("ossc").join(SHARDS[1]))?.blocks();
     ensure!(reserved * 512 < WEIGHT_BYTES, "missing bytes take space");
@@ -166,8 +164,7 @@ fn a_program_outlives_a_kill_of_agent_and_keeper_slow() -> anyhow::Result<()> {
     eventually(|| Ok(fs::metadata(go.with_extension("ready"))?))?;
     let mut processes = machine.processes("elevated")?;
     processes.extend(keepers(&machine.model().join("ossc"))?);
-    // A stopped agent would stop sudo.
-    processes.iter().skip(1).try_for_each(|keeper| kill(*keeper, Signal::SIGSTOP))?;
+    processes.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
     processes.iter().for_each(|pid| kill(*pid, Signal::SIGKILL).unwrap_or_default());
     stall.remove();
     fs::write(go, "")?;
@@ -180,14 +177,10 @@ fn run_ends_after_its_agent_was_stopped_and_continued_slow() -> anyhow::Result<(
     let go = machine.home().join("go");
     let running = run_as_sudoer(&machine)?.arg(WITH_AGENT).env("WAIT_FOR", &go).command(VLLM).spawn()?;
     wait_for_line(&running, "started")?;
-    let agent = *machine.processes("elevated")?.first().context("no agent")?;
-    let field = |pid: &str, at| -> anyhow::Result<String> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        Ok(stat.split(' ').nth(at).context("a short stat")?.to_owned())
-    };
+    let agent = machine.elevated_agent()?;
     kill(agent, Signal::SIGSTOP)?;
-    let sudo = field(&agent.to_string(), 3)?;
-    eventually(|| (field(&sudo, 2)? == "T").then_some(()).context("sudo runs"))?;
+    // sudo stops with its command, which takes a moment.
+    std::thread::sleep(Duration::from_millis(100));
     kill(agent, Signal::SIGCONT)?;
     fs::write(go, "")?;
     expect_model(&machine, &running.wait()?)
@@ -227,6 +220,43 @@ fn a_model_that_was_in_memory_leaves_the_branch_as_it_was_slow() -> anyhow::Resu
             offline.status.success().then_some(&offline.stdout) == earlier.as_ref().map(|it| &it.stdout),
             "{offline:?}"
         );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_model_stays_in_memory_for_a_client_that_was_started_without_run_slow() -> anyhow::Result<()> {
+    const CLIENT: &str = "
+import os, pathlib, time, huggingface_hub
+folder = pathlib.Path(huggingface_hub.snapshot_download('org/name'))
+open('returned', 'w').close()
+while not os.path.exists('ended'):
+    time.sleep(0.01)
+print(sum(len(file.read_bytes()) for file in folder.glob('*.safetensors')))
+";
+    for is_stopped in [false, true] {
+        let machine = Machine::with_hub(&[])?;
+        let (go, python) = (machine.home().join("go"), python::interpreter()?);
+        let mut running =
+            run_as_sudoer(&machine)?.arg("--in-memory").env("WAIT_FOR", &go).command(VLLM).spawn()?;
+        running.wait_for(ALL_COMPLETE)?;
+        let client = std::thread::scope(|scope| {
+            let client = scope.spawn(|| machine.alone(&[&python.to_string_lossy(), "-c", CLIENT]));
+            let end = || {
+                eventually(|| Ok(fs::metadata(machine.home().join("returned"))?))?;
+                if is_stopped {
+                    running.process().signal(Signal::SIGTERM)?
+                } else {
+                    fs::write(go, "")?
+                }
+                running.wait()
+            };
+            let ended = end();
+            fs::write(machine.home().join("ended"), "")?;
+            ended?.expect_event("model_kept_in_memory", &[])?;
+            client.join().map_err(|_| anyhow::anyhow!("the client's thread has panicked"))?
+        })?;
+        ensure!(client.stdout == format!("{}\n", 2 * WEIGHT_BYTES).as_bytes(), "{client:?}");
     }
     Ok(())
 }

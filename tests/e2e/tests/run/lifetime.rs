@@ -333,7 +333,8 @@ fn a_gated_load_that_ends_early_keeps_no_space_for_bytes_that_it_lacks_slow() ->
     let _stall = server.faults().add(Machine::stall(SHARDS[1]).at(0));
     let _slow = server.faults().add(Rule::new(Fault::Drip { rate: BLOCK_BYTES }).key(SHARDS[1]));
     let start = machine.run_as_root().arg(WITH_GATE).option("--block-size", BLOCK_BYTES.to_string());
-    let running = start.option("--connections", "2").env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    // The first block and the hedged requests for its header take some of these.
+    let running = start.option("--connections", "8").env("WAIT_FOR", "never").command(VLLM).spawn()?;
     let is_sent = |entry: &Entry| entry.key == SHARDS[1] && entry.sent >= BLOCK_BYTES;
     wait_for_line(&running, "started")?;
     eventually(|| server.log().select(is_sent).pop().context("no block was sent"))?;
@@ -373,4 +374,18 @@ fn a_second_server_behind_a_gate_keeps_its_files_when_the_first_one_stops_slow()
         expect_model(&machine, &second)?;
     }
     Ok(())
+}
+
+#[test]
+fn a_hub_that_refuses_connections_is_left_to_the_client_soon_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (running, stall) = start_partial_load(&machine, false)?;
+    machine.site.origin().server().set_refusing(true)?;
+    stall.into_iter().rev().for_each(RuleHandle::remove);
+    let end =
+        running.log().wait_for("the end of the load", TIMEOUT, |line| line.str_field("way") == "alone")?;
+    ensure!(end.line().contains("no byte has arrived for 5 s"), "{}", end.line());
+    machine.site.origin().server().set_refusing(false)?;
+    fs::write(machine.site.scratch_dir().join("go"), "")?;
+    expect_model(&machine, &running.wait()?)
 }

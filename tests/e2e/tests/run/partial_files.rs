@@ -15,7 +15,10 @@ use nix::sys::signal::{Signal, kill};
 use oss_server::{Entry, Fault, Object, Operation, Rule, synthetic};
 
 use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, start_partial_load, wait_for_partial_load};
-use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load, wait_for_line};
+use super::machine::{
+    Client, Machine, SHARDS, WEIGHT_BYTES, WITH_AGENT, WITH_GATE, wait_for_end_of_load, wait_for_line,
+};
+use super::sudo::run_as_sudoer;
 use super::{VLLM, expect_model};
 use crate::MIB;
 
@@ -188,6 +191,37 @@ fn a_waiting_client_continues_the_file_of_a_download_that_is_killed_slow() -> an
 }
 
 #[test]
+fn the_client_continues_a_file_after_a_kill_of_all_processes_slow() -> anyhow::Result<()> {
+    for options in [&[][..], &[WITH_AGENT]] {
+        let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
+        let stall = stall_last_byte(&machine, SHARDS[1]);
+        let start = options.iter().fold(run_as_sudoer(&machine)?, |start, option| start.arg(option));
+        let start = start.option("--block-size", BLOCK_BYTES.to_string()).option("--reader-timeout", "3600");
+        let mut running = start.env("WAIT_FOR", "never").command(VLLM).spawn()?;
+        let whole_blocks = WEIGHT_BYTES - WEIGHT_BYTES % BLOCK_BYTES;
+        eventually(|| {
+            let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
+            let is_shown = !partial.to_string_lossy().contains(".ossc.");
+            ensure!(is_shown && fs::metadata(partial)?.len() == whole_blocks, "blocks are missing");
+            Ok(())
+        })?;
+        machine.kill_all(&mut running)?;
+        running.wait()?;
+        stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+        machine.site.origin().server().log().clear();
+        let continued = machine.alone(&VLLM)?;
+        let first = first_sent_byte(&machine);
+        ensure!(first == Some(whole_blocks), "from {first:?}: {continued:?}");
+        fs::remove_dir_all(machine.cache())?;
+        ensure!(
+            continued.status.success() && continued.stdout == machine.alone(&VLLM)?.stdout,
+            "{continued:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn llama_cpp_and_run_continue_a_download_that_was_interrupted_slow() -> anyhow::Result<()> {
     [Signal::SIGINT, Signal::SIGKILL].into_iter().try_for_each(|signal| continue_after(signal, false))
 }
@@ -200,6 +234,8 @@ fn a_tight_disk_keeps_as_much_progress_as_leaves_room_for_the_client_slow() -> a
         let machine = Machine::with_weights(&[name])?;
         machine.put_object(name, Object::synthetic(1, size));
         machine.install("llama-server", "#!/bin/sh\n")?;
+        // Too little for a partial file during the load.
+        fill_disk(&machine, size * 5 / 2)?;
         let stall = |after| {
             Rule::new(Fault::Stall { after, time: None }).operation(Operation::Get).key(name).at(size - 1)
         };

@@ -81,6 +81,15 @@ impl Queue {
         self.signal.notify_one();
     }
 
+    /// Fetches a file that lacks blocks only when it is requested.
+    pub(crate) fn defer(&self, file: FileId) {
+        self.state.with(|state| state.scheduler.set_state(file, FileState::Evicted));
+    }
+
+    pub(crate) fn is_deferred(&self, file: FileId) -> bool {
+        self.state.with(|state| state.scheduler.is_evicted(file))
+    }
+
     /// Called before `ModelFiles` evicts a complete file. Requests for the file wait until [`Self::end_eviction`].
     pub(crate) fn begin_eviction(&self, file: FileId) {
         self.state.with(|state| state.scheduler.set_state(file, FileState::Evicting));

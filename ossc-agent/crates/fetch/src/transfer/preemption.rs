@@ -3,8 +3,9 @@
 //! A request is preempted if the controller has shed its connection from a congested link, or if other connections are idle at
 //! the end of a load that does not fill the link (work stealing). The written slices are kept. The bytes in flight are lost with
 //! the connection, so only requests that would last many more round trips are preempted. A shed connection that
-//! cannot connect gives up its request on any path.
+//! cannot connect gives up its request on any path, and so does one whose file is deferred.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{OriginRequest, Transfer, TransferError};
@@ -42,8 +43,15 @@ impl Transfer<'_> {
 
     /// Fails if the rest of the request was returned to the queue.
     pub(super) fn check_preemption(&self, request: &OriginRequest<'_>) -> Result<(), TransferError> {
-        let Some(part_bytes) = self.parts_if_preempted(request) else { return Ok(()) };
         let (shared, file, block) = (self.shared, self.file, self.block());
+        if self.connection.is_some()
+            && shared.has_deferred.load(Ordering::Relaxed)
+            && shared.queue.is_deferred(file.id())
+        {
+            shared.queue.give_back(&self.remaining);
+            return Err(TransferError::Preempted);
+        }
+        let Some(part_bytes) = self.parts_if_preempted(request) else { return Ok(()) };
         if self.position == self.layout.range_of(block).start() {
             shared.queue.give_back(&self.remaining);
         } else {

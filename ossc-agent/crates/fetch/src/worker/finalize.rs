@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use super::Worker;
 use crate::connection::{Connection, RetryAction};
 use crate::context::{FetchContext, ShutdownPhase};
-use crate::error::{BoxError, Cause, FetchError};
+use crate::error::{BoxError, Cause, FetchError, LastFailure};
 use crate::retry::Retry;
 use crate::{Event, nic_balancer};
 use ossc_base::{Algorithm, Certainty, Digest, FileId, error_chain};
@@ -36,7 +36,7 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source.object_digest(object).await.map(|digest| checksums.answer(file, digest.as_ref()))
             };
             let Err(error) = answered else { continue };
-            self.shared.last_failure.with(|last| *last = error_chain(&*error.cause));
+            self.shared.last_failure.with(|last| *last = LastFailure::of(&*error.cause));
             let wait = match error.action {
                 RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
                 RetryAction::SlowDown => retry.after_throttled(fastrand::f64()),

@@ -1,0 +1,91 @@
+//! Fetches only the files that a program asks for, if it may want few.
+//!
+//! A known engine reads all files that were chosen for it. Another program may read one shard. The others would take its link, and the
+//! space for its results.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::Load;
+use ossc_base::{ByteSize, FileId};
+use ossc_config::{Config, Weights};
+use ossc_modeldir::File;
+use ossc_sys::file::FreeSpace;
+
+/// How long a download waits for the next demand when only deferred files are left. The client fetches later ones itself.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Time in which the threads of a client have asked the hub about their files, and wait at the locks.
+const DEMAND_TIME: Duration = Duration::from_secs(1);
+/// Smallest file that counts as weights. Tokenizers have up to 17 MB.
+const MIN_WEIGHT_BYTES: u64 = 20 << 20;
+
+/// The demands of an unknown program.
+pub(super) struct Demands {
+    /// When it has asked for each file.
+    files: BTreeMap<FileId, Instant>,
+    is_deferred: bool,
+    /// When a file was last being fetched.
+    last_busy: Instant,
+}
+
+impl Demands {
+    /// `None` for a known engine. Defers all files if the model would take more than half of the free space.
+    pub(super) fn of(config: &Config, load: &Load) -> Option<Self> {
+        config.weights.as_ref().filter(|weights| **weights == Weights::Unknown)?;
+        let mut demands = Self { files: BTreeMap::new(), is_deferred: false, last_busy: Instant::now() };
+        let missing =
+            demands.unwanted(load).map(|file| file.object().size.saturating_sub(file.ready().bytes()));
+        let missing = missing.fold(0, u64::saturating_add);
+        if FreeSpace::bytes_in(load.model.model_dir()).is_some_and(|free| missing > free / 2) {
+            demands
+                .defer(load, &format!("{} would take more than half of the free space", ByteSize(missing)));
+        }
+        Some(demands)
+    }
+
+    pub(super) fn add(&mut self, file: &File) {
+        self.files.entry(file.id()).or_insert_with(Instant::now);
+    }
+
+    /// Defers the other files if the program has skipped weights. Returns false if the download should end. To be called several
+    /// times a second.
+    pub(super) fn tick(&mut self, load: &Load) -> bool {
+        if !self.is_deferred && self.has_skipped_weights(load) {
+            self.defer(load, "the program has skipped weights");
+        }
+        if !load.fetcher.file_counts().is_load_complete() {
+            self.last_busy = Instant::now();
+        }
+        self.last_busy.elapsed() < TIMEOUT
+    }
+
+    /// Whether the program waits for weights, and has not asked for some that are fetched before them. One that has may just read one
+    /// file after the other.
+    fn has_skipped_weights(&self, load: &Load) -> bool {
+        let is_weight = |file: &File| file.lacks_bytes() && file.object().size >= MIN_WEIGHT_BYTES;
+        let Some(skipped) = self.unwanted(load).find(|file| is_weight(file)) else { return false };
+        self.files.range(skipped.id()..).any(|(id, asked)| {
+            asked.elapsed() >= DEMAND_TIME && load.model.file(*id).is_some_and(|file| is_weight(file))
+        })
+    }
+
+    /// The incomplete files that the program has not asked for.
+    fn unwanted<'a>(&'a self, load: &'a Load) -> impl Iterator<Item = &'a File> {
+        load.model
+            .files()
+            .iter()
+            .map(AsRef::as_ref)
+            .filter(|file| file.lacks_bytes() && !self.files.contains_key(&file.id()))
+    }
+
+    fn defer(&mut self, load: &Load, reason: &str) {
+        self.is_deferred = true;
+        for file in self.unwanted(load) {
+            load.fetcher.defer(file.id());
+        }
+        tracing::info!(
+            event = "files_deferred",
+            "{reason}; fetching only the files that the program asks for"
+        );
+    }
+}

@@ -1,0 +1,92 @@
+//! Tests of `run` with programs that want few files, and on tight disks.
+
+use std::fs;
+
+use anyhow::ensure;
+use e2e::agent::exit;
+use e2e::eventually::eventually;
+use oss_server::{Entry, Fault, Object, Operation, Rule};
+
+use super::lifetime::{fill_disk, incomplete_bytes};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL};
+use super::{VLLM, expect_model};
+use crate::MIB;
+
+fn with_shards_of(bytes: u64) -> anyhow::Result<Machine> {
+    let machine = Machine::with_hub(&[])?;
+    for (seed, name) in (1..).zip(SHARDS) {
+        machine.put_object(name, Object::synthetic(seed, bytes));
+    }
+    Ok(machine)
+}
+
+#[test]
+fn a_program_that_wants_one_shard_keeps_the_space_of_a_tight_disk_slow() -> anyhow::Result<()> {
+    let machine = with_shards_of(4 * MIB)?;
+    fill_disk(&machine, 12 * MIB)?;
+    let script =
+        format!("{WAIT_IN_SHELL}; hf download org/name {} && head -c 6M /dev/zero >~/result", SHARDS[1]);
+    let go = machine.home().join("go");
+    let start = machine.run().option("--from", "hf://org/name").env("WAIT_FOR", &go);
+    let running = start.command(["sh", "-c", &script]).spawn()?;
+    running.wait_for("files_deferred")?;
+    fs::write(go, "")?;
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    let sent = [[true], [false]].map(|to_agent| machine.sent_weights(&to_agent));
+    ensure!(sent == [&SHARDS[1..], &[]], "sent to ossc and to the client: {sent:?}");
+    Ok(())
+}
+
+#[test]
+fn a_program_that_skips_a_shard_does_not_wait_for_its_blocks_slow() -> anyhow::Result<()> {
+    let machine = with_shards_of(20 * MIB)?;
+    let server = machine.site.origin().server();
+    // All connections have blocks of the first shard, each of which takes minutes.
+    let _slow =
+        server.faults().add(Rule::new(Fault::Drip { rate: 60_000 }).operation(Operation::Get).key(SHARDS[0]));
+    let start = machine.run().option("--from", "hf://org/name").option("--block-size", "16M");
+    let start = start.option("--threads", "1").option("--connections", "2");
+    let script = format!("{WAIT_IN_SHELL}; hf download org/name {}", SHARDS[1]);
+    let go = machine.home().join("go");
+    let running = start.env("WAIT_FOR", &go).command(["sh", "-c", &script]).spawn()?;
+    let is_skipped = |entry: &Entry| entry.key == SHARDS[0] && entry.operation == Operation::Get;
+    eventually(|| {
+        ensure!(server.log().count(is_skipped) >= 2, "a connection is idle");
+        Ok(())
+    })?;
+    fs::write(go, "")?;
+    let ended = running.wait()?;
+    ended.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    let sent: u64 = server.log().select(is_skipped).iter().map(|entry| entry.sent).sum();
+    ensure!(
+        sent < 6 * MIB && machine.sent_weights(&[false]).is_empty(),
+        "{sent} bytes\n{}",
+        ended.log_text()
+    );
+    Ok(())
+}
+
+#[test]
+fn a_run_without_space_frees_the_hidden_files_of_a_killed_one_slow() -> anyhow::Result<()> {
+    let machine = with_shards_of(8 * MIB)?;
+    let server = machine.site.origin().server();
+    // Without its first block, no byte of the file can be a partial file of the client.
+    let stall = server.faults().add(Machine::stall(SHARDS[1]).at(0));
+    let start = machine.run().option("--block-size", "1M").option("--reader-timeout", "3600").command(VLLM);
+    let mut running = start.clone().env("WAIT_FOR", "never").spawn()?;
+    machine.wait_for_blobs(3)?;
+    eventually(|| {
+        ensure!(incomplete_bytes(&machine)? >= 4 * MIB, "blocks are missing");
+        Ok(())
+    })?;
+    machine.kill_all(&mut running)?;
+    running.wait()?;
+    stall.remove();
+    fill_disk(&machine, MIB / 2)?;
+    let ended = start.run()?;
+    ensure!(fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count() == 0, "{}", ended.log_text());
+    fs::remove_file(machine.home().join("filler"))?;
+    expect_model(&machine, &start.run()?)
+}
