@@ -20,10 +20,11 @@ use ossc_base::BlockIndex;
 /// Number of ranks for each block: the owner and two backups.
 const RANKS: usize = 3;
 
-/// Most blocks for each node with bounded loads. With more, chance gives none of 50 nodes a sixth more than its share.
+/// Most blocks for each node with bounded loads. With more, chance seldom gives a node an eighth more than its share.
 const MAX_BOUNDED_SHARE: usize = 256;
-/// Most scores that bounded loads compute at once, which takes some 20 ms.
-const MAX_BOUNDED_SCORES: usize = 500_000;
+/// Most nodes with bounded loads. A node that comes or goes also moves blocks of others, which are read twice until all nodes know of it.
+/// That takes longer in a larger cluster.
+const MAX_BOUNDED_NODES: usize = 16;
 
 /// Nodes that are to read a block from the origin, the owner first; fewer if there are fewer.
 pub(super) type Ranks = [Option<NodeIndex>; RANKS];
@@ -68,10 +69,10 @@ pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockInde
     best.map(|slot| slot.map(|(.., node)| node))
 }
 
-/// The ranks of all blocks of a model in their order, such that no node owns more than its share. `None` for a large model.
+/// The ranks of all blocks of a model in their order, such that no node owns more than its share. `None` for a large model or cluster.
 pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)]) -> Option<Vec<Vec<Ranks>>> {
     let blocks = files.iter().map(|(_, blocks)| *blocks as usize).fold(0, usize::saturating_add);
-    if blocks > MAX_BOUNDED_SHARE * candidates.len() || blocks * candidates.len() > MAX_BOUNDED_SCORES {
+    if blocks > MAX_BOUNDED_SHARE * candidates.len() || candidates.len() > MAX_BOUNDED_NODES {
         return None;
     }
     // In the order of the keys, the sum is rounded alike on every node.
