@@ -109,7 +109,8 @@ fn warming_leaves_the_page_cache_of_other_programs_alone() -> anyhow::Result<()>
     let files: Vec<_> = site.targets().iter().map(|target| target.path().to_owned()).collect();
     let other = site.scratch_dir().join("other-program.bin");
     std::fs::write(&other, vec![7; 48 << 20])?;
-    // The kernel may evict pages of its own accord at any step, and the model then seems to fit.
+    // The kernel may evict pages of its own accord at any step: those of the model, which then seems to fit, and those of the other
+    // program. A warming that evicts them does so in each attempt.
     let warm = eventually(|| {
         files.iter().chain([&other]).try_for_each(|file| drop_cache(file))?;
         let copy = inside().arg("cat").arg(&other).output()?;
@@ -120,11 +121,11 @@ fn warming_leaves_the_page_cache_of_other_programs_alone() -> anyhow::Result<()>
         let warm = inside().arg(Build::UnderTest.binary()?).arg("warm").arg(site.model_dir()).output()?;
         let has_stopped = String::from_utf8_lossy(&warm.stderr).contains("--reclaim");
         ensure!(has_stopped || !warm.status.success(), "{warm:?}");
+        ensure!(cached_bytes(&other)? > 24 * MIB, "{} bytes are left", cached_bytes(&other)?);
         Ok(warm)
     })?;
     ensure!(warm.status.success(), "{warm:?}");
     ensure!(cached_bytes(&files[0])? > 32 * MIB, "little was read: {warm:?}");
-    ensure!(cached_bytes(&other)? > 24 * MIB, "{} bytes are left", cached_bytes(&other)?);
 
     // The kernel may first evict the pages of the model, which were read only once.
     eventually(|| {
