@@ -91,7 +91,7 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm"])]
     reads: bool,
     /// Instead, download over emulated paths with delay, a queue and loss; a COLUMN is then a path, such as gigabit, slow or
-    /// loss-1-short
+    /// loss-1-short; with all paths and tools, writes docs/bench/tcp.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
     tcp: bool,
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
@@ -187,7 +187,9 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &machine, &load);
         (None, report)
     } else if args.tcp {
-        (None, tcp::report(args, &machine, scratch.path()))
+        let is_whole =
+            args.columns.is_empty() && args.tool.is_empty() && args.agent.is_empty() && !args.quick;
+        (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))
     } else {
         (None, comparison::report(args, &load, scratch.path()))
     };
