@@ -81,16 +81,14 @@ fn no_program_starts_on_the_holes_of_an_abandoned_load() -> anyhow::Result<()> {
 fn the_program_of_sudo_ends_with_an_error_if_agent_and_keeper_are_killed() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     let _stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
-    let running = run_as_sudoer(&machine)?.command(["sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
+    let mut running =
+        run_as_sudoer(&machine)?.command(["sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
     wait_for_line(&running, "started")?;
-    let mut processes = machine.processes("elevated")?;
-    processes.extend(keepers(&machine.site.model_dir())?);
-    // A stopped agent cannot start a new keeper, and a stopped keeper hides no file.
-    processes.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
-    // sudo stops with its command, which takes a moment.
-    std::thread::sleep(Duration::from_millis(100));
-    // The keeper may be in the list twice.
-    processes.iter().for_each(|pid| kill(*pid, Signal::SIGKILL).unwrap_or_default());
+    // A stopped agent cannot start a new keeper.
+    machine.with_stopped_sudo(&mut running, |agent| {
+        let mut processes = keepers(&machine.site.model_dir())?.into_iter().chain([agent]);
+        Ok(processes.try_for_each(|pid| kill(pid, Signal::SIGKILL))?)
+    })?;
     let ended = running.wait()?;
     ended.expect_status(exit::LOCAL)?;
     ensure!(ended.log_text().contains("before it was complete"), "{}", ended.log_text());

@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
@@ -175,13 +174,9 @@ fn a_program_outlives_a_kill_of_agent_and_keeper_slow() -> anyhow::Result<()> {
 fn run_ends_after_its_agent_was_stopped_and_continued_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let go = machine.home().join("go");
-    let running = run_as_sudoer(&machine)?.arg(WITH_AGENT).env("WAIT_FOR", &go).command(VLLM).spawn()?;
+    let mut running = run_as_sudoer(&machine)?.arg(WITH_AGENT).env("WAIT_FOR", &go).command(VLLM).spawn()?;
     wait_for_line(&running, "started")?;
-    let agent = machine.elevated_agent()?;
-    kill(agent, Signal::SIGSTOP)?;
-    // sudo stops with its command, which takes a moment.
-    std::thread::sleep(Duration::from_millis(100));
-    kill(agent, Signal::SIGCONT)?;
+    machine.with_stopped_sudo(&mut running, |agent| Ok(kill(agent, Signal::SIGCONT)?))?;
     fs::write(go, "")?;
     expect_model(&machine, &running.wait()?)
 }

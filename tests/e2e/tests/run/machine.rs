@@ -235,6 +235,27 @@ impl Machine {
         self.processes("elevated")?.into_iter().find(is_agent).context("no agent runs")
     }
 
+    /// Stops the agent of `run --sudo`, and does `action` once sudo has stopped with it. Meanwhile `run` cannot continue sudo.
+    pub(super) fn with_stopped_sudo(
+        &self,
+        running: &mut Agent,
+        action: impl FnOnce(Pid) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let field = |pid: &str, at| -> anyhow::Result<String> {
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+            Ok(stat.split(' ').nth(at).context("a short stat")?.to_owned())
+        };
+        let wait_stopped =
+            |pid: &str| eventually(|| (field(pid, 2)? == "T").then_some(()).context("it runs"));
+        let agent = self.elevated_agent()?;
+        running.process().signal(Signal::SIGSTOP)?;
+        wait_stopped(&running.process().pid()?.to_string())?;
+        kill(agent, Signal::SIGSTOP)?;
+        wait_stopped(&field(&agent.to_string(), 3)?)?;
+        action(agent)?;
+        running.process().signal(Signal::SIGCONT)
+    }
+
     /// Kills `run` and its processes, so that none of them sees the end of another.
     pub(super) fn kill_all(&self, running: &mut Agent) -> anyhow::Result<()> {
         let mut processes = self.processes("")?;
