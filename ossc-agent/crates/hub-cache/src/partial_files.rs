@@ -118,6 +118,13 @@ pub fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
     }
 }
 
+/// Removes the partial files of the files whose blocks were invalidated. They may have the wrong bytes, and clients check none.
+fn remove_suspect_files(cache: &HubCache, model: &ModelFiles, has_lock: bool) {
+    for file in model.files().iter().filter(|file| file.generation() > 0) {
+        remove_partial_files(cache, file.object(), has_lock);
+    }
+}
+
 /// Leaves the incomplete files of a `run` that has ended to the hub's client: it gets their beginnings as its partial files.
 ///
 /// A file stays for the next load if most of its blocks are further ones, unless the client `is_next`, or the disk is tight. There, the
@@ -136,6 +143,7 @@ pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool
         return Ok(());
     }
     let has_locks = matches!(config.process, Process::RunDownloader(_));
+    remove_suspect_files(cache, model, has_locks);
     let deadline = deadline_of(config, is_next);
     if cache.hub == Hub::HuggingFace && !model.is_overtaken() {
         place_late_files(cache, model)?;

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Limit, write_partial};
+use super::{Limit, remove_suspect_files, write_partial};
 use ossc_config::{Config, Process};
 use ossc_modeldir::ModelFiles;
 use ossc_sys::file::FreeSpace;
@@ -54,10 +54,11 @@ impl PartialFileWriter {
             let size = incomplete().map(|file| file.object().size).fold(0, u64::saturating_add);
             FreeSpace::bytes_in(model.model_dir()).is_some_and(|free| free / SPACE_RATIO >= size)
         };
+        let has_lock = matches!(config.process, Process::RunDownloader(_));
+        remove_suspect_files(cache, model, has_lock);
         if self.0.as_ref().is_some_and(is_slow) && has_room() {
-            let has_lock = matches!(config.process, Process::RunDownloader(_));
             let limit = Limit::Deadline(Some(began + COPY_TIMEOUT));
-            for file in incomplete().filter(|file| file.ready().bytes() > 0) {
+            for file in incomplete().filter(|file| file.ready().bytes() > 0 && file.generation() == 0) {
                 // The next copy, or the end of the load, tries again.
                 file.open().and_then(|source| write_partial(cache, file, &source, has_lock, limit)).ok();
             }
