@@ -33,6 +33,9 @@ const POLL: Duration = Duration::from_millis(50);
 /// The clock counts instructions, one in a nanosecond. While all programs wait, it moves on to the end of the shortest wait
 /// at once.
 const INSTRUCTION_CLOCK: [&str; 2] = ["-icount", "shift=0,sleep=off"];
+/// The same, but waits take real time. A machine with the host's file system needs this clock: the other one would skip to
+/// the end of a time limit while a program waits for a slow host.
+const SLEEPING_INSTRUCTION_CLOCK: [&str; 2] = ["-icount", "shift=0,sleep=on"];
 
 /// What differs between the machines of two architectures.
 struct Platform {
@@ -114,7 +117,7 @@ impl Machine<'_> {
         qemu.args(platform.options);
         if self.counts_instructions {
             // Linux 5.10 does not find a second processor then.
-            qemu.args(INSTRUCTION_CLOCK);
+            qemu.args(if shared_root.is_some() { SLEEPING_INSTRUCTION_CLOCK } else { INSTRUCTION_CLOCK });
         } else {
             qemu.args(platform.inexact);
         }
