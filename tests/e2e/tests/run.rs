@@ -11,6 +11,7 @@ mod lifetime;
 mod llama;
 mod machine;
 mod offline;
+mod outages;
 mod partial_files;
 mod programs;
 mod readahead;

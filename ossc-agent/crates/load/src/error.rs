@@ -35,7 +35,7 @@ pub enum Error {
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
     /// Only root or the other user can continue the load.
     #[error(
-        "another user's load into {} has ended before it was complete; that user or `ossc-agent run --sudo` continues it",
+        "a load into {0} with sudo or by another user was killed before it was complete; `ossc-agent run --sudo` continues it, and `sudo ossc-agent hide {0}` unlocks its files",
         model_dir.display()
     )]
     AbandonedLoad { model_dir: PathBuf },

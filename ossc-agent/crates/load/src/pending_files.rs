@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::error::Error;
 use ossc_base::{ByteSize, FileId};
 use ossc_config::Config;
-use ossc_fetch::{Event, Fetcher};
+use ossc_fetch::{Event, Fetcher, Progress};
 use ossc_modeldir::{File, ModelFiles};
 use ossc_status::RefusedFile;
 
@@ -21,8 +21,10 @@ const MAX_IN_STATUS: usize = 1000;
 /// How long a load waits while no byte arrives.
 #[derive(Debug, Clone, Copy)]
 pub struct IdleTimeouts {
-    /// While the host refuses connections.
+    /// While the host refuses connections, and no file is partly there.
     refused: Duration,
+    /// While it refuses them in the middle of a file.
+    refused_within_file: Duration,
     /// While no file is partly there, so that giving up loses nothing.
     at_start: Duration,
     /// In the middle of a file.
@@ -32,9 +34,10 @@ pub struct IdleTimeouts {
 impl IdleTimeouts {
     /// For a hub's client, which may have a way to the hub that this process lacks. In the middle of a file it makes 5 retries
     /// with pauses of 1 s, and each waits 10 s for a silent link (`http_get` in its `file_download.py`). It would begin that file
-    /// again, so the load waits twice as long for such a link.
+    /// again, so the load waits twice as long for such a link, and for a server that restarts.
     const FOR_CLIENT: Self = Self {
         refused: Duration::from_secs(5),
+        refused_within_file: Duration::from_secs(30),
         at_start: Duration::from_secs(20),
         within_file: Duration::from_secs(120),
     };
@@ -42,7 +45,7 @@ impl IdleTimeouts {
     /// The same time in each case.
     #[must_use]
     pub const fn all(timeout: Duration) -> Self {
-        Self { refused: timeout, at_start: timeout, within_file: timeout }
+        Self { refused: timeout, refused_within_file: timeout, at_start: timeout, within_file: timeout }
     }
 
     /// For the client of this PROGRAM. Only the flag of the reader timeout raises them.
@@ -52,8 +55,13 @@ impl IdleTimeouts {
             return Self::all(timeout);
         }
         let limit = |timeout: Duration| config.fetch.reader_timeout.map_or(timeout, |own| own.min(timeout));
-        let Self { refused, at_start, within_file } = Self::FOR_CLIENT;
-        Self { refused: limit(refused), at_start: limit(at_start), within_file: limit(within_file) }
+        let Self { refused, refused_within_file, at_start, within_file } = Self::FOR_CLIENT;
+        Self {
+            refused: limit(refused),
+            refused_within_file: limit(refused_within_file),
+            at_start: limit(at_start),
+            within_file: limit(within_file),
+        }
     }
 }
 
@@ -119,13 +127,12 @@ impl PendingFiles {
             self.last_activity = (steps, Instant::now());
             return;
         }
-        let complete = self.model.files().iter().filter(|file| file.is_complete());
-        let timeout = if failure.refused_at.is_some_and(|time| time > self.last_activity.1) {
-            timeouts.refused
-        } else if fetcher.progress().bytes_ready > complete.map(|file| file.object().size).sum() {
-            timeouts.within_file
-        } else {
-            timeouts.at_start
+        let is_refused = failure.refused_at.is_some_and(|time| time > self.last_activity.1);
+        let timeout = match (is_refused, self.is_within_file(fetcher)) {
+            (true, false) => timeouts.refused,
+            (true, true) => timeouts.refused_within_file,
+            (false, false) => timeouts.at_start,
+            (false, true) => timeouts.within_file,
         };
         if self.last_activity.1.elapsed() >= timeout {
             let (seconds, cause) = (timeout.as_secs(), failure.cause);
@@ -136,7 +143,15 @@ impl PendingFiles {
         }
     }
 
-    /// The same, and returns why the load cannot continue.
+    /// Whether bytes of an incomplete file have arrived. On a slow link they may all belong to blocks in flight.
+    fn is_within_file(&self, fetcher: &Fetcher) -> bool {
+        let Progress { bytes_ready, bytes_arrived, counts, .. } = fetcher.progress();
+        let complete = self.model.files().iter().filter(|file| file.is_complete());
+        bytes_ready > complete.map(|file| file.object().size).sum()
+            || bytes_arrived > counts.bytes_fetched.saturating_sub(counts.bytes_from_peers)
+    }
+
+    /// [`Self::give_up_if_idle`], and returns why the load cannot continue.
     ///
     /// # Errors
     /// If a write has failed, or all files are given up.

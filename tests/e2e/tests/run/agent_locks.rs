@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use anyhow::ensure;
-use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
+use anyhow::{Context, ensure};
+use e2e::agent::{ALL_COMPLETE, Build, TIMEOUT, exit};
 use e2e::cluster::Cluster;
 use e2e::eventually::eventually;
 use e2e::python;
@@ -222,21 +222,22 @@ fn a_model_that_was_in_memory_leaves_the_branch_as_it_was_slow() -> anyhow::Resu
 #[test]
 fn a_model_stays_in_memory_for_a_client_that_was_started_without_run_slow() -> anyhow::Result<()> {
     const CLIENT: &str = "
-import os, pathlib, time, huggingface_hub
-folder = pathlib.Path(huggingface_hub.snapshot_download('org/name'))
+import os, pathlib, sys, time, huggingface_hub
+folder = pathlib.Path(huggingface_hub.snapshot_download('org/name', revision=sys.argv[1]))
 open('returned', 'w').close()
 while not os.path.exists('ended'):
     time.sleep(0.01)
 print(sum(len(file.read_bytes()) for file in folder.glob('*.safetensors')))
 ";
-    for is_stopped in [false, true] {
+    for (is_stopped, is_pinned) in [(false, false), (true, false), (false, true)] {
         let machine = Machine::with_hub(&[])?;
         let (go, python) = (machine.home().join("go"), python::interpreter()?);
         let mut running =
             run_as_sudoer(&machine)?.arg("--in-memory").env("WAIT_FOR", &go).command(VLLM).spawn()?;
         running.wait_for(ALL_COMPLETE)?;
+        let revision = if is_pinned { commit(&machine)? } else { "main".to_owned() };
         let client = std::thread::scope(|scope| {
-            let client = scope.spawn(|| machine.alone(&[&python.to_string_lossy(), "-c", CLIENT]));
+            let client = scope.spawn(|| machine.alone(&[&python.to_string_lossy(), "-c", CLIENT, &revision]));
             let end = || {
                 eventually(|| Ok(fs::metadata(machine.home().join("returned"))?))?;
                 if is_stopped {
@@ -253,5 +254,33 @@ print(sum(len(file.read_bytes()) for file in folder.glob('*.safetensors')))
         })?;
         ensure!(client.stdout == format!("{}\n", 2 * WEIGHT_BYTES).as_bytes(), "{client:?}");
     }
+    Ok(())
+}
+
+/// The commit of the only snapshot.
+fn commit(machine: &Machine) -> anyhow::Result<String> {
+    eventually(|| {
+        let snapshot = fs::read_dir(machine.model().join("snapshots"))?.next().context("no snapshot")??;
+        Ok(snapshot.file_name().to_string_lossy().into_owned())
+    })
+}
+
+#[test]
+fn the_user_removes_the_files_of_a_killed_agent_after_the_advised_command_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let mut running =
+        run_as_sudoer(&machine)?.arg(WITH_AGENT).env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    machine.wait_for_blobs(3)?;
+    machine.kill_all(&mut running)?;
+    running.wait()?;
+    stall.remove();
+    let (ended, model_dir) = (machine.run().command(VLLM).run()?, machine.model().join("ossc"));
+    ended.expect_status(exit::OK)?;
+    let advice = format!("sudo ossc-agent hide {}", model_dir.display());
+    ensure!(ended.log_text().contains(&advice), "{}", ended.log_text());
+    run(Command::new(Build::UnderTest.binary()?).arg("hide").arg(model_dir))?;
+    let removed = machine.alone(&["hf", "cache", "rm", "--yes", "model/org/name"])?;
+    ensure!(removed.status.success() && !machine.model().exists(), "{removed:?}");
     Ok(())
 }

@@ -375,17 +375,3 @@ fn a_second_server_behind_a_gate_keeps_its_files_when_the_first_one_stops_slow()
     }
     Ok(())
 }
-
-#[test]
-fn a_hub_that_refuses_connections_is_left_to_the_client_soon_slow() -> anyhow::Result<()> {
-    let machine = Machine::with_hub(&[])?;
-    let (running, stall) = start_partial_load(&machine, false)?;
-    machine.site.origin().server().set_refusing(true)?;
-    stall.into_iter().rev().for_each(RuleHandle::remove);
-    let end =
-        running.log().wait_for("the end of the load", TIMEOUT, |line| line.str_field("way") == "alone")?;
-    ensure!(end.line().contains("no byte has arrived for 5 s"), "{}", end.line());
-    machine.site.origin().server().set_refusing(false)?;
-    fs::write(machine.site.scratch_dir().join("go"), "")?;
-    expect_model(&machine, &running.wait()?)
-}

@@ -110,6 +110,24 @@ fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again_slow() -> anyhow:
 }
 
 #[test]
+fn a_partial_file_with_a_wrong_byte_is_not_left_to_the_client_slow() -> anyhow::Result<()> {
+    let machine = after_killed_client()?;
+    let partial = partial_files(&machine)?.pop().context("no file")?;
+    fs::File::options().write(true).open(&partial)?.write_all_at(b"wrong", 5)?;
+    // The load asks for the first byte only after the checksum has failed.
+    let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]).at(5));
+    let running = machine.run().env("WAIT_FOR", "never").command(VLLM).spawn()?;
+    eventually(|| {
+        ensure!(!partial.exists(), "the partial file is there");
+        Ok(())
+    })?;
+    running.terminate()?;
+    machine.wait_until_idle()?;
+    ensure!(!partial.exists(), "the partial file is back");
+    Ok(())
+}
+
+#[test]
 fn a_tight_disk_frees_no_block_of_a_file_that_a_reader_has_open_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (mut running, _stall) = start_partial_load(&machine, true)?;

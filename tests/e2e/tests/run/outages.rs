@@ -1,0 +1,76 @@
+//! Tests of `run` with a hub that refuses connections during the load.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::ensure;
+use e2e::agent::{Agent, TIMEOUT};
+use e2e::events::Event;
+use e2e::eventually::eventually;
+use oss_server::{Config, Entry, Fault, Object, Operation, Rule};
+
+use super::lifetime::incomplete_bytes;
+use super::machine::{Machine, SHARDS, wait_for_end_of_load};
+use super::{VLLM, expect_model};
+use crate::MIB;
+
+fn is_of_last_shard(entry: &Entry) -> bool {
+    entry.key == SHARDS[1] && entry.operation == Operation::Get
+}
+
+fn is_end(line: &Event) -> bool {
+    line.str_field("way") == "alone"
+}
+
+/// Starts a load whose hub refuses connections after these bytes of the last shard, which are less than a block.
+fn start_outage(bytes: Option<u64>) -> anyhow::Result<(Machine, Agent)> {
+    // No other test takes the port of this address meanwhile.
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    let listen = (Ipv4Addr::new(127, 2, high, low), 0).into();
+    let machine = Machine::with_shards(Config { listen, ..Config::default() }, &[])?;
+    machine.put_object(SHARDS[1], Object::synthetic(1, 3 * MIB));
+    let server = machine.site.origin().server();
+    let stall = Rule::new(Fault::Stall { after: bytes, time: None }).operation(Operation::Get).key(SHARDS[1]);
+    let stall = server.faults().add(stall);
+    let start = machine.run().option("--block-size", "16M").env("WAIT_FOR", machine.home().join("go"));
+    let running = start.command(VLLM).spawn()?;
+    machine.wait_for_blobs(3)?;
+    eventually(|| {
+        let has_begun = server.log().count(is_of_last_shard) > 0;
+        ensure!(
+            has_begun && incomplete_bytes(&machine)? >= bytes.unwrap_or(0) / 2,
+            "the shard has not begun"
+        );
+        Ok(())
+    })?;
+    server.set_refusing(true)?;
+    stall.remove();
+    Ok((machine, running))
+}
+
+#[test]
+fn a_hub_that_refuses_connections_is_left_to_the_client_soon_slow() -> anyhow::Result<()> {
+    let (machine, running) = start_outage(None)?;
+    let end = running.log().wait_for("the end of the load", TIMEOUT, is_end)?;
+    ensure!(end.line().contains("no byte has arrived for 5 s"), "{}", end.line());
+    machine.site.origin().server().set_refusing(false)?;
+    fs::write(machine.home().join("go"), "")?;
+    expect_model(&machine, &running.wait()?)
+}
+
+#[test]
+fn a_hub_that_restarts_costs_no_byte_of_the_blocks_in_flight_slow() -> anyhow::Result<()> {
+    let (machine, running) = start_outage(Some(2 * MIB))?;
+    let given_up = running.log().wait_for("the end of the load", Duration::from_secs(7), is_end);
+    ensure!(given_up.is_err(), "{given_up:?}");
+    let server = machine.site.origin().server();
+    server.log().clear();
+    server.set_refusing(false)?;
+    wait_for_end_of_load(&running)?;
+    fs::write(machine.home().join("go"), "")?;
+    let ended = running.wait()?;
+    let sent: u64 = server.log().select(is_of_last_shard).iter().map(|entry| entry.sent).sum();
+    ensure!(sent <= 2 * MIB, "{sent} bytes\n{}", ended.log_text());
+    expect_model(&machine, &ended)
+}
