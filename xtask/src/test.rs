@@ -95,7 +95,7 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
         // An emulated machine uses only one processor.
         steps.run("unit tests, lint and emulated kernel", || {
             setup::alongside(
-                || vm::run_lock_checks(CI_KERNEL, &release_agent()),
+                || vm::run_lock_tests(CI_KERNEL, &release_agent()),
                 || runner.unit().and(lint::lint()),
             )
         })
@@ -105,7 +105,7 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)?;
     if args.all {
         steps.run("S3 servers", || stores::stores(&stores::Options::default()))?;
-        steps.run("kernels", || vm::run(&KernelChoice::INTEGRATION, &release_agent()).map(drop))?;
+        steps.run("kernels", || vm::run(&KernelChoice::INTEGRATION, &release_agent()))?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Runs `ossc-agent doctor` on a test node, and on problems that it must detect.
 //!
-//! The tests of the doctor use it, and so does `ossc-kernel-check`, which runs it on other kernels.
+//! The tests of the doctor use it, also on other kernels.
 
 use std::process::{Command, ExitStatus};
 

@@ -1,8 +1,8 @@
 //! Runs a load with many concurrent readers. Readers of every kind start at random moments while the agent fills the
 //! files, and each reports how it ended.
 //!
-//! The `readers` and `ways_in` tests use it, and so does `ossc-kernel-check`, with a small model and few readers
-//! because it runs on emulated machines. A seed determines which reader starts when. `content` computes the expected
+//! The `readers` and `ways_in` tests use it, and so do those in `kernel`, with a small model and few readers
+//! because they run on emulated machines. A seed determines which reader starts when. `content` computes the expected
 //! bytes.
 
 use std::path::PathBuf;

@@ -8,6 +8,7 @@ mod cli;
 mod download;
 mod helm;
 mod hub;
+mod kernel;
 mod model_dir;
 mod monitoring;
 mod network;

@@ -7,8 +7,7 @@ use std::fs;
 
 use anyhow::{Context, Result};
 
-use super::report::{Line, Seen};
-use super::{KernelChoice, expect};
+use super::KernelChoice;
 use crate::cmd;
 
 /// Path of the document in the source tree.
@@ -20,13 +19,16 @@ const HEAD: &str = "| kernel | file system | version | readers wait in | readers
      page faults | probes missing |\n|---|---|---|---|---|---|---|---|\n";
 /// Number of columns after kernel and file system.
 const COLUMNS: usize = 6;
+const FILE_SYSTEMS: [&str; 2] = ["ext4", "tmpfs"];
+/// Begins a line of the tests that has a row without its kernel.
+const ROW: &str = "row: ";
 
-/// Updates the table in the document.
-pub(crate) fn write(results: &[(KernelChoice, Vec<Line>)]) -> Result<()> {
+/// Updates the table from the output of the tests on each of [`KernelChoice::ALL`].
+pub(crate) fn write(outputs: &[String]) -> Result<()> {
     let path = cmd::root().join(PATH);
     let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let (before, _, after) = split(&text).with_context(|| format!("{PATH} has no {BEGIN}...{END}"))?;
-    let text = format!("{before}{BEGIN}{}{END}{after}", table(results));
+    let text = format!("{before}{BEGIN}{}{END}{after}", table(outputs));
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
     println!("vm: wrote {PATH}");
     Ok(())
@@ -35,12 +37,11 @@ pub(crate) fn write(results: &[(KernelChoice, Vec<Line>)]) -> Result<()> {
 /// Checks that the document has the right rows. An error describes the problem.
 pub(crate) fn check_form(text: &str) -> Result<(), String> {
     let (_, found, _) = split(text).ok_or("the comments around the results are missing")?;
-    let wanted = table(&KernelChoice::ALL.map(|choice| (choice, Vec::new())));
     let Some(rows) = found.strip_prefix(HEAD) else {
         return Err(format!("the results should begin with {HEAD}"));
     };
     let names = |line: &str| line.split('|').take(3).map(|cell| cell.trim().to_owned()).collect::<Vec<_>>();
-    let wanted: Vec<_> = wanted.lines().skip(2).map(names).collect();
+    let wanted: Vec<_> = example().lines().skip(2).map(names).collect();
     if rows.lines().map(names).collect::<Vec<_>>() != wanted {
         return Err(format!("the rows should be {wanted:?}"));
     }
@@ -57,70 +58,20 @@ fn split(text: &str) -> Option<(&str, &str, &str)> {
     Some((before, between, after))
 }
 
-fn table(results: &[(KernelChoice, Vec<Line>)]) -> String {
+fn table(outputs: &[String]) -> String {
     let mut text = HEAD.to_owned();
-    for (choice, lines) in results {
-        for file_system in expect::FILE_SYSTEMS {
-            let cells = Row::of(lines, file_system).cells().join(" | ");
-            text.push_str(&format!("| {} | {file_system} | {cells} |\n", choice.name()));
+    for (choice, output) in KernelChoice::ALL.iter().zip(outputs) {
+        for cells in output.lines().filter_map(|line| line.strip_prefix(ROW)) {
+            text.push_str(&format!("| {} | {cells} |\n", choice.name()));
         }
     }
     text
 }
 
-/// Results on one kernel and file system.
-#[derive(Debug, Default)]
-struct Row {
-    version: String,
-    gate: String,
-    readers: String,
-    reads: String,
-    faults: String,
-    missing: String,
-}
-
-impl Row {
-    fn of(lines: &[Line], on: &str) -> Self {
-        let version = expect::version(lines).unwrap_or_default().to_owned();
-        let mut row = Self { version, ..Self::default() };
-        for line in lines {
-            match line {
-                Line::Readers(readers) if readers.file_system == on => {
-                    row.gate.clone_from(&readers.gate);
-                    row.readers = format!("{} kinds, {} wrong", readers.kinds.len(), readers.not_right.len());
-                    if !readers.refused.is_empty() {
-                        row.readers.push_str(&format!("; refused: {}", readers.refused.join(", ")));
-                    }
-                }
-                Line::Trace(trace) if trace.file_system == on => match trace.pattern.as_str() {
-                    expect::FAULTS => row.faults = seen(trace.seen),
-                    expect::READS => row.reads = seen(trace.seen),
-                    _ => {}
-                },
-                Line::Probes(probes) if probes.file_system == on => {
-                    let none = probes.missing.is_empty();
-                    row.missing = if none { "none".to_owned() } else { probes.missing.join(", ") };
-                }
-                _ => {}
-            }
-        }
-        row
-    }
-
-    fn cells(self) -> [String; COLUMNS] {
-        [self.version, self.gate, self.readers, self.reads, self.faults, self.missing]
-    }
-}
-
-fn seen(seen: Seen) -> String {
-    match seen {
-        Seen::Exact => "to the byte",
-        Seen::Pages => "to the page",
-        Seen::Windows => "to the fault-around window",
-        Seen::Nothing => "no",
-        Seen::Wrong => "wrong",
-    }
-    .to_owned()
+/// A table with all rows, and `x` for each result.
+fn example() -> String {
+    let output = FILE_SYSTEMS.map(|name| format!("{ROW}{name}{}\n", " | x".repeat(COLUMNS))).concat();
+    table(&KernelChoice::ALL.map(|_| output.clone()))
 }
 
 #[cfg(test)]
@@ -129,9 +80,7 @@ mod tests {
 
     #[test]
     fn the_form_is_that_of_the_kernels_that_are_checked() {
-        let rows = table(&KernelChoice::ALL.map(|choice| (choice, Vec::new())))
-            .replace(" |  |", " | x |")
-            .replace(" |  |", " | x |");
+        let rows = example();
         let text = format!("# Kernels\n{BEGIN}{rows}{END}More.\n");
         assert_eq!(check_form(&text), Ok(()));
         let row = rows.lines().last().unwrap();

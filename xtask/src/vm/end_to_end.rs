@@ -1,20 +1,33 @@
-//! `cargo xtask vm --test NAME`: runs end-to-end tests in emulated machines.
+//! Runs end-to-end tests on other kernels.
 //!
-//! Their kernels accept the lock of incomplete files, which the running kernel may refuse. A machine has the programs of this
-//! one, and a disk file system in `/tmp`.
+//! These accept the lock of incomplete files, which the running kernel may refuse. The tests in `kernel::` get a small machine of any
+//! architecture. The others need the programs of this machine, and a disk file system in `/tmp`.
 
-use std::fs;
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
+use std::{env, fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
 use super::kernel::Kernel;
 use super::machine::{self, Machine};
+use super::programs::Programs;
 use super::{KernelChoice, output_folder, quoted, unit_tests};
 use crate::arch::HOST;
 use crate::{build, cmd, setup, toolchain};
 
-/// What the tests need besides the modules of every machine.
+/// The folder of the tests of what differs between kernels.
+pub(super) const KERNEL_TESTS: &str = "kernel::";
+/// The test that must be the last one of its machine.
+const LOCKDOWN: &str = "kernel::doctor::a_load_works_under_lockdown";
+/// Beginnings of the lines of the tests that are printed after a success, too.
+const PRINTED: [&str; 2] = ["test result: ", "overhead: "];
+/// Last lines of the console that are printed if a machine stops early. A kernel panic has about fifty lines.
+const CONSOLE_LINES: usize = 80;
+/// What the other tests need besides the modules of every machine.
 const MODULES: [&str; 6] = ["btrfs", "xfs", "fuse", "bridge", "sch_netem", "nfsv4"];
 /// Memory in MiB, which also holds the disk.
 const MEMORY: u32 = 6144;
@@ -40,74 +53,10 @@ const NEED_A_REAL_PROCESSOR: [&str; 4] = [
     "service::memory::agent_memory_stays_below_its_limit",
     "hub::eight_nodes_read_the_model_once",
 ];
-
-/// Runs the tests whose names contain one of `names` with this agent. Fails if a test fails, or if there is none.
-pub(super) fn run(kernels: &[KernelChoice], names: &[String], agent: &Path, boot: &str) -> Result<()> {
-    if names.iter().any(|name| name.contains("nfs") || name.contains("updates")) {
-        setup::shares::nfs()?;
-    }
-    build::debug(&["ossc-agent"])?;
-    let mut command = cmd::cargo(&["test", "--no-run", "--test=main"]);
-    let programs = unit_tests::build_programs(command.args(build::WORKSPACE_PACKAGES))?;
-    let program = programs.into_iter().find(|path| path.parent().is_some_and(|dir| dir.ends_with("deps")));
-    let program = program.context("cargo has not built the end-to-end tests")?;
-    let agent = agent.canonicalize().with_context(|| format!("no agent at {}", agent.display()))?;
-    let (folder, mut failures) = (output_folder()?, Vec::new());
-    for choice in kernels {
-        let name = choice.name();
-        let source = choice.source().context("`cargo xtask test NAME` runs tests on the running kernel")?;
-        ensure!(source.arch == HOST, "the end-to-end tests need programs that the machine {name} lacks");
-        let output = folder.join(format!("{name}-end-to-end.log"));
-        println!("vm: {name}: running end-to-end tests, with output to {}", output.display());
-        let has_pre_content = matches!(choice, KernelChoice::V7_2);
-        let left_out =
-            NEED_PRE_CONTENT_EVENTS.iter().filter(|_| !has_pre_content).chain(&NEED_A_REAL_PROCESSOR);
-        let left_out = left_out.filter(|test| names.iter().any(|name| test.contains(name.as_str())));
-        let left_out = left_out.inspect(|test| println!("  left out on this machine: {test}"));
-        let selection: Vec<_> =
-            names.iter().cloned().chain(left_out.map(|test| format!("--skip={test}"))).collect();
-        let machine = Machine {
-            arch: HOST,
-            root: Path::new("/"),
-            kernel: &Kernel::get(source)?,
-            modules: &MODULES,
-            script: &script(&program, &selection, &agent)?,
-            counts_instructions: false,
-            memory: MEMORY,
-            boot: &choice.boot(boot),
-            console: folder.join(format!("{name}.log")),
-        };
-        machine.run(&output)?;
-        let text = fs::read(&output).with_context(|| format!("cannot read {}", output.display()))?;
-        let text = String::from_utf8_lossy(&text);
-        ensure!(!text.contains("running 0 tests"), "no end-to-end test has one of the names {names:?}");
-        text.lines().filter(|line| line.starts_with("test result: ")).for_each(|line| println!("  {line}"));
-        let found = unit_tests::failed(&text, std::slice::from_ref(&program));
-        failures.extend(found.iter().map(|failure| format!("{failure} on {name}")));
-    }
-    ensure!(failures.is_empty(), "end-to-end tests failed:\n  {}", failures.join("\n  "));
-    Ok(())
-}
-
-fn script(program: &Path, names: &[String], agent: &Path) -> Result<String> {
-    let variables: [(&str, PathBuf); 5] = [
-        ("OSSC_AGENT", agent.to_owned()),
-        ("OSSC_AGENT_DEBUG", cmd::root().join("target/debug/ossc-agent")),
-        ("OSSC_TEST_PYTHON", toolchain::venv_python()?),
-        ("OSSC_TEST_MODEL", toolchain::test_model()),
-        ("TMPDIR", "/tmp".into()),
-    ];
-    let variables = variables.map(|(name, path)| format!("{name}={}", quoted(&path))).join(" ");
-    let names: Vec<_> = names.iter().map(|name| quoted(Path::new(name))).collect();
-    let (program, names, package) =
-        (quoted(program), names.join(" "), quoted(&cmd::root().join("tests/e2e")));
-    let (output, ended) = (machine::result_port(HOST), unit_tests::ENDED);
-    Ok(format!(
-        "exec >{output} 2>&1
-set -e
-ulimit -n 65536
+/// Prepares a machine for the other tests.
+const DISK_SCRIPT: &str = "ulimit -n 65536
 ln -s /proc/self/fd /dev/fd
-for stream in stdin:0 stdout:1 stderr:2; do ln -s fd/${{stream#*:}} /dev/${{stream%:*}}; done
+for stream in stdin:0 stdout:1 stderr:2; do ln -s fd/${stream#*:} /dev/${stream%:*}; done
 mkdir -p /dev/pts
 mount -t devpts devpts /dev/pts
 mount -o remount,size=80%,mode=755 /run
@@ -115,9 +64,161 @@ truncate -s 16G /run/disk
 mkfs.ext4 -q /run/disk
 mount -o loop,discard /run/disk /tmp
 chmod 1777 /tmp
-cd {package}
+export TMPDIR=/tmp";
+
+/// Which tests run, and how.
+#[derive(Debug, Default)]
+pub(super) struct Selection<'a> {
+    /// Parts of their names.
+    pub(super) names: &'a [&'a str],
+    /// More parameters for the command line of the kernels.
+    pub(super) boot: &'a str,
+    /// See [`Machine::counts_instructions`].
+    pub(super) counts_instructions: bool,
+}
+
+/// Runs the tests with this agent, and returns their output on each kernel. Fails if a test fails, or if there is none.
+pub(super) fn run(kernels: &[KernelChoice], selection: &Selection<'_>, agent: &Path) -> Result<Vec<String>> {
+    if kernels.iter().any(|kernel| *kernel != KernelChoice::Local) {
+        setup::machines()?;
+    }
+    if !selection.is_small() {
+        ensure!(kernels.iter().all(|it| it.arch() == HOST), "other architectures run only `{KERNEL_TESTS}`");
+        if selection.names.iter().any(|name| name.contains("nfs") || name.contains("updates")) {
+            setup::shares::nfs()?;
+        }
+        build::debug(&["ossc-agent"])?;
+    }
+    // Kernels are downloaded first, so that a missing one is reported before anything is compiled.
+    let images = kernels.iter().map(|it| it.source().map(Kernel::get).transpose());
+    let machines: Vec<_> = kernels.iter().copied().zip(images.collect::<Result<Vec<_>>>()?).collect();
+    let mut programs = HashMap::new();
+    for arch in kernels.iter().map(|choice| choice.arch()) {
+        if !programs.contains_key(arch.name) {
+            programs.insert(arch.name, Programs::of(arch, agent)?);
+        }
+    }
+    let run_one = |(choice, image): &(KernelChoice, Option<Kernel>)| {
+        let programs = programs.get(choice.arch().name).context("no programs")?;
+        selection.run_on(*choice, image.as_ref(), programs)
+    };
+    // An emulated machine uses one processor. The tests on the running kernel run alone.
+    let processors = thread::available_parallelism().map_or(1, NonZero::get);
+    let emulated = machines.chunk_by(|one, next| one.1.is_some() && next.1.is_some());
+    let (mut outputs, mut failures) = (Vec::new(), Vec::new());
+    for group in emulated.flat_map(|group| group.chunks(if selection.is_small() { processors } else { 1 })) {
+        let ended: Vec<_> = thread::scope(|scope| {
+            let running: Vec<_> = group.iter().map(|machine| scope.spawn(move || run_one(machine))).collect();
+            running.into_iter().map(|it| it.join().unwrap_or_else(|_| Err(anyhow!("panicked")))).collect()
+        });
+        for ((choice, _), outcome) in group.iter().zip(ended) {
+            match outcome {
+                Ok(output) => outputs.push(output),
+                Err(error) => failures.push(format!("{}: {error:#}", choice.name())),
+            }
+        }
+    }
+    ensure!(failures.is_empty(), "end-to-end tests failed on\n{}", failures.join("\n"));
+    Ok(outputs)
+}
+
+impl Selection<'_> {
+    fn is_small(&self) -> bool {
+        self.names.iter().all(|name| name.starts_with(KERNEL_TESTS))
+    }
+
+    fn has(&self, test: &str) -> bool {
+        self.names.iter().any(|name| test.contains(name))
+    }
+
+    /// Returns the output of the tests. `image` is `None` for the running kernel.
+    fn run_on(&self, choice: KernelChoice, image: Option<&Kernel>, programs: &Programs) -> Result<String> {
+        let (name, started, folder) = (choice.name(), Instant::now(), output_folder()?);
+        let (output, console) =
+            (folder.join(format!("{name}-end-to-end.log")), folder.join(format!("{name}.log")));
+        let release = image.map_or("the running kernel".to_owned(), |it| format!("Linux {}", it.release()));
+        println!("vm: {name}: testing {release}, with output to {}", output.display());
+        let ran = match image {
+            None => {
+                let script = self.script(choice, programs, &quoted(&output));
+                cmd::run_quietly(cmd::die_with_parent("sh").args(["-c", &script]))
+            }
+            Some(kernel) => Machine {
+                arch: choice.arch(),
+                root: &programs.root,
+                kernel,
+                modules: if self.is_small() { &["btrfs"] } else { &MODULES },
+                script: &self.script(choice, programs, machine::result_port(choice.arch())),
+                counts_instructions: self.counts_instructions,
+                memory: if self.is_small() { machine::MEMORY } else { MEMORY },
+                boot: &choice.boot(self.boot),
+                console: console.clone(),
+            }
+            .run(&output),
+        };
+        let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).replace('\r', "");
+        let text = read(&output);
+        println!("vm: {name}: {:.0} s", started.elapsed().as_secs_f64());
+        for line in text.lines().filter(|line| PRINTED.iter().any(|start| line.starts_with(start))) {
+            println!("  {line}");
+        }
+        if !text.contains(unit_tests::ENDED) {
+            let console = read(&console);
+            let lines: Vec<_> = console.lines().collect();
+            println!("{}", lines[lines.len().saturating_sub(CONSOLE_LINES)..].join("\n"));
+        }
+        ran?;
+        ensure!(unit_tests::failed(&text, std::slice::from_ref(&programs.tests)).is_empty(), "\n{text}");
+        let has_tests = text.lines().any(|line| line.starts_with("running ") && line != "running 0 tests");
+        ensure!(has_tests, "no end-to-end test has one of the names {:?}", self.names);
+        Ok(text)
+    }
+
+    /// Shell script that runs the tests, and writes to `output`.
+    fn script(&self, choice: KernelChoice, programs: &Programs, output: &str) -> String {
+        let is_emulated = choice != KernelChoice::Local;
+        let left_out = NEED_PRE_CONTENT_EVENTS.iter().filter(|_| choice != KernelChoice::V7_2);
+        let left_out = left_out.chain(&NEED_A_REAL_PROCESSOR).filter(|test| is_emulated && self.has(test));
+        let left_out = left_out.inspect(|test| println!("  left out on this machine: {test}"));
+        let names = self.names.iter().map(|name| quoted(name.as_ref()));
+        let words: Vec<_> =
+            names.chain(left_out.chain([&LOCKDOWN]).map(|test| format!("--skip={test}"))).collect();
+        let (program, threads) = (quoted(&programs.tests), if self.is_small() { 1 } else { THREADS });
+        let ignored = if is_emulated { "--include-ignored" } else { "" };
+        let run = format!("{program} --color=never --nocapture --test-threads={threads} {ignored}");
+        let last = if is_emulated && self.has(LOCKDOWN) {
+            format!("OSSC_TEST_LOCKDOWN=1 {run} {LOCKDOWN}")
+        } else {
+            ":".to_owned()
+        };
+        let disk = if is_emulated && !self.is_small() { DISK_SCRIPT } else { "" };
+        let (variables, words, package) =
+            (variables(programs), words.join(" "), quoted(&cmd::root().join("tests/e2e")));
+        let ended = unit_tests::ENDED;
+        format!(
+            "exec >{output} 2>&1 </dev/null
+set -e
+{disk}
 set +e
-{variables} {program} --color=never --nocapture --include-ignored --test-threads={THREADS} {names} </dev/null
-echo {ended}{program}: $?"
-    ))
+cd {package} 2>/dev/null
+export {variables}
+{run} {words}
+status=$?
+{last} || status=$?
+echo {ended}{program}: $status"
+        )
+    }
+}
+
+/// The variables of the tests, for a shell. Those of this process that begin with `OSSC_TEST_` are passed on.
+fn variables(programs: &Programs) -> String {
+    let paths: [(&str, PathBuf); 4] = [
+        ("OSSC_AGENT", programs.agent.clone()),
+        ("OSSC_AGENT_DEBUG", cmd::root().join("target/debug/ossc-agent")),
+        ("OSSC_TEST_PYTHON", programs.python.clone()),
+        ("OSSC_TEST_MODEL", toolchain::test_model()),
+    ];
+    let passed = env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OSSC_TEST_"));
+    let all = passed.chain(paths.map(|(name, path)| (OsString::from(name), path.into())));
+    all.map(|(name, value)| format!("{}={} ", name.display(), quoted(value.as_ref()))).collect()
 }

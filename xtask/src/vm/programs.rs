@@ -10,6 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use super::archive::Archive;
+use super::unit_tests::build_programs;
 use crate::arch::{Arch, HOST};
 use crate::{build, cmd, setup, toolchain};
 
@@ -46,33 +47,33 @@ pub(super) struct Programs {
     /// Folder with the root file system.
     pub(super) root: PathBuf,
     pub(super) agent: PathBuf,
-    /// `ossc-kernel-check`, with `ossc-reader` beside it.
-    pub(super) check: PathBuf,
+    /// The end-to-end tests.
+    pub(super) tests: PathBuf,
     pub(super) python: PathBuf,
 }
 
 impl Programs {
-    /// The programs of this machine.
-    pub(super) fn own(agent: &Path) -> Result<Self> {
-        build::debug(&["ossc-kernel-check", "ossc-reader"])?;
-        let agent = agent.canonicalize().with_context(|| format!("no agent at {}", agent.display()))?;
-        let check = cmd::root().join("target/debug/ossc-kernel-check");
-        Ok(Self { root: "/".into(), agent, check, python: toolchain::venv_python()? })
-    }
-
-    /// Compiles the programs for another architecture, and downloads the others if they are missing. The agent is that of the
-    /// packages, because an emulated processor takes minutes longer for an unoptimised one.
-    pub(super) fn other(arch: Arch) -> Result<Self> {
+    /// Compiles the programs, and downloads the others if they are missing. Another architecture gets the agent of the packages,
+    /// because an emulated processor takes minutes longer for an unoptimised one.
+    pub(super) fn of(arch: Arch, agent: &Path) -> Result<Self> {
         let root = prepare(arch)?;
-        let agent = build::portable(&cmd::root(), arch)?;
-        let mut command = cmd::cargo(&["build", "--bin=ossc-kernel-check", "--bin=ossc-reader"]);
+        let mut command = cmd::cargo(&["test", "--no-run", "--test=main"]);
         link_statically(arch, &mut command);
-        cmd::run(command.args(build::WORKSPACE_PACKAGES))?;
-        let folder = build::portable_folder(&cmd::root(), arch).join("debug");
-        let built = [agent, folder.join("ossc-kernel-check"), folder.join("ossc-reader")];
-        let installed = install(&root, &built)?;
-        let [agent, check, _] = &installed[..] else { bail!("not three programs") };
-        Ok(Self { agent: agent.clone(), check: check.clone(), python: "/usr/bin/python3".into(), root })
+        let built = build_programs(command.args(build::WORKSPACE_PACKAGES))?;
+        let tests = built.iter().find(|path| path.parent().is_some_and(|dir| dir.ends_with("deps")));
+        let tests = tests.context("cargo has not built the end-to-end tests")?.clone();
+        if arch == HOST {
+            let agent = agent.canonicalize().with_context(|| format!("no agent at {}", agent.display()))?;
+            return Ok(Self { root, agent, tests, python: toolchain::venv_python()? });
+        }
+        // The tests know this program by its path.
+        let reader = build::portable_folder(&cmd::root(), arch).join("debug/ossc-reader");
+        let copy = root.join(reader.strip_prefix("/")?);
+        fs::create_dir_all(copy.with_file_name(""))?;
+        fs::copy(&reader, copy).with_context(|| format!("cannot copy {}", reader.display()))?;
+        let installed = install(&root, &[build::portable(&cmd::root(), arch)?, tests])?;
+        let [agent, tests] = &installed[..] else { bail!("not two programs") };
+        Ok(Self { agent: agent.clone(), tests: tests.clone(), python: "/usr/bin/python3".into(), root })
     }
 }
 

@@ -1,10 +1,10 @@
-//! Checks that no reader sees a zero when agent and keeper are killed together. The lock in the kernel fails the readers.
+//! Tests that no reader sees a zero when agent and keeper are killed together. The lock in the kernel fails the readers.
 //! Some wait at that moment, some have the file open, some come later, some through an overlay.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
@@ -12,36 +12,50 @@ use std::time::Instant;
 use anyhow::{Context, bail, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, FILES_VISIBLE, GATE_CHOSEN, READER_HELD, TIMEOUT, exit};
 use e2e::content::Target;
+use e2e::events::named;
 use e2e::origin::ModelFile;
-use e2e::reader::{KINDS, Outcome, PROCESS_KINDS, Reader, ReaderCommand};
+use e2e::reader::{KINDS, Outcome, PROCESS_KINDS};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::test_node::TestNode;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use oss_server::{Config, Fault, Operation, Rule};
 use serde_json::Value;
 
-use crate::report::Lock;
+use super::{count_from, on_each_file_system};
+use crate::reader_command;
+use crate::recovery::keeper::keepers;
 
 /// Size of each of the two files.
 const SHARD: u64 = 4 << 20;
-/// How often agent and keeper are killed on each file system, if all checks run.
-pub(crate) const KILLS: usize = 4;
+/// How often agent and keeper are killed on each file system, unless `OSSC_TEST_KILLS` is set.
+const KILLS: usize = 4;
 /// Each kill has another kind of waiting reader. Of 21, the first four are read(2), mmap(2), sendfile(2) and cp(1).
 const KIND_STEP: usize = 5;
 /// Reads whose time is measured, and how many are measured together.
 const READS: u64 = 10_000;
 const READS_TIMED: u64 = 100;
 /// Event of an agent that has attached its lock.
-pub(crate) const LOCK_ATTACHED: &str = "kernel_lock_attached";
-/// Event of an agent that cannot have one.
-pub(crate) const LOCK_MISSING: &str = "kernel_lock_missing";
+pub(super) const LOCK_ATTACHED: &str = "kernel_lock_attached";
 /// Directory of the locks.
 const LOCKS: &str = "/sys/fs/bpf";
 
-/// Kills agent and keeper this many times, then completes the load.
-pub(crate) fn check(reader: &Path, file_system: FileSystem, kills: usize) -> anyhow::Result<Lock> {
+#[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn readers_get_errors_when_agent_and_keeper_are_killed() -> anyhow::Result<()> {
+    on_each_file_system(|file_system| kill_and_complete(file_system, count_from("OSSC_TEST_KILLS", KILLS)?))
+}
+
+/// Fails if an agent whose files are visible has no lock.
+pub(super) fn expect_lock(agent: &Agent) -> anyhow::Result<()> {
+    match named(&agent.log().snapshot(), "kernel_lock_missing").next() {
+        Some(missing) => bail!("no lock: {}", missing.str_field("error")),
+        None => Ok(()),
+    }
+}
+
+/// Kills agent and keeper this many times, then completes the load. Prints the overhead of the lock.
+fn kill_and_complete(file_system: FileSystem, kills: usize) -> anyhow::Result<()> {
     let files = ["a.safetensors", "b.safetensors"].map(|name| ModelFile::synthetic(name, SHARD));
     let site = TestNode::new(file_system, Config::default(), files.to_vec())?;
     let overlay = Overlay::over(&site.model_dir())?;
@@ -50,51 +64,33 @@ pub(crate) fn check(reader: &Path, file_system: FileSystem, kills: usize) -> any
     let stall = site.origin().server().faults().add(stall);
     let other = File::open(overlay.plain_file()).context("open another file")?;
     let mut read_ns = [read_time(&other)?, 0, 0];
-    let (mut wrong, mut errors, mut attach_ms) = (Vec::new(), 0, 0);
     let kinds: Vec<_> = KINDS.into_iter().chain(PROCESS_KINDS).collect();
     for round in 0..kills {
-        eprintln!("kernel lock on {}: kill {} of {kills}", file_system.name(), round + 1);
         let agent = site.agent().option("--log-level", "debug").spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
-        let missing = agent.log().snapshot().into_iter().find(|event| event.name() == LOCK_MISSING);
-        if let Some(missing) = missing {
-            let (file_system, missing) =
-                (file_system.name().to_owned(), missing.str_field("error").to_owned());
-            return Ok(Lock { file_system, missing, attach_ms, read_ns, errors, wrong });
-        }
-        let attached = agent.wait_for(LOCK_ATTACHED)?;
+        expect_lock(&agent)?;
+        agent.wait_for(LOCK_ATTACHED)?;
         if round == 0 {
             read_ns[1] = read_time(&other)?;
-            attach_ms = attached.field("ms").and_then(Value::as_u64).unwrap_or(0);
         }
-        let outcomes =
-            kill_while_reading(&site, agent, reader, kinds[round * KIND_STEP % kinds.len()], &overlay)?;
+        kill_while_reading(&site, agent, kinds[round * KIND_STEP % kinds.len()], &overlay)
+            .with_context(|| format!("kill {} of {kills}", round + 1))?;
         if round == 0 {
             read_ns[2] = read_time(&other)?;
         }
-        for (who, outcome) in outcomes {
-            match outcome {
-                Ok(()) => wrong.push(format!("kill {}: {who}: read a file that is not there", round + 1)),
-                Err(Refused::Error) => errors += 1,
-                Err(Refused::Zeros(report)) => wrong.push(format!("kill {}: {who}: {report}", round + 1)),
-            }
-        }
     }
+    println!(
+        "\noverhead: {}: ns of a read without a lock, with it, and after a kill: {read_ns:?}",
+        file_system.name()
+    );
     stall.remove();
     let agent = site.agent().spawn()?;
     agent.wait_for(ALL_COMPLETE)?;
     site.verify_files()?;
     agent.terminate()?.expect_status(exit::OK)?;
-    let left = locks()?;
+    let left = locks_of(&lock_prefix(&site.model_dir())?)?;
     ensure!(left.is_empty(), "locks are left after a complete load: {left:?}");
-    Ok(Lock {
-        file_system: file_system.name().to_owned(),
-        missing: String::new(),
-        attach_ms,
-        read_ns,
-        errors,
-        wrong,
-    })
+    Ok(())
 }
 
 /// The shortest time of a read, in nanoseconds: others were interrupted.
@@ -110,26 +106,17 @@ fn read_time(file: &File) -> anyhow::Result<u64> {
     Ok(shortest)
 }
 
-/// What a reader of a missing byte got.
-enum Refused {
-    Error,
-    Zeros(String),
-}
-
-type Results = Vec<(String, Result<(), Refused>)>;
-
-/// Starts readers, kills agent and keeper, and returns what all readers got.
+/// Starts readers, kills agent and keeper, and expects that each reader gets an error.
 fn kill_while_reading(
     site: &TestNode,
     mut agent: Agent,
-    reader: &Path,
     kind: &str,
     overlay: &Overlay,
-) -> anyhow::Result<Results> {
+) -> anyhow::Result<()> {
     let targets = site.targets();
     let [first, second] = &targets[..] else { bail!("two files") };
     let start = |kind: &str, target: &Target| {
-        ReaderCommand::new(reader, kind).ops(1).range(0, 8192).scratch(&site.scratch_dir()).spawn([target])
+        reader_command(kind, &site.scratch_dir()).ops(1).range(0, 8192).spawn([target])
     };
     let is_open_held = agent.wait_for(GATE_CHOSEN)?.str_field("mode") == "open";
     let open =
@@ -137,7 +124,8 @@ fn kill_while_reading(
     // Before Linux 6.5, an overlay asks nobody, and only the lock refuses this reader.
     let overlaid = &site.origin().targets(&overlay.path)[0];
     // It does not wait in open(2) on any kernel.
-    let mut server = ReaderCommand::new(reader, "pread").title("VLLM::APIServer").ops(1).spawn([second])?;
+    let mut server =
+        reader_command("pread", &site.scratch_dir()).title("VLLM::APIServer").ops(1).spawn([second])?;
     let server_pid = u64::try_from(server.process().pid()?.as_raw())?;
     let waiting = [start("pread", overlaid)?, start(kind, first)?, start("mmap-shared", second)?, server];
     for target in [first, second] {
@@ -151,25 +139,20 @@ fn kill_while_reading(
     })?;
     kill_with_keeper(&mut agent, &site.model_dir())?;
 
-    let mut results = Vec::new();
     for reader in waiting {
-        results.push((format!("waiting {}", reader.name()), outcome(reader)?));
+        let (name, outcome) = (reader.name().to_owned(), reader.wait(TIMEOUT)?);
+        ensure!(matches!(outcome, Outcome::Errno(_) | Outcome::Failed(_)), "waiting {name}: {outcome:?}");
     }
-    if let Some(open) = &open {
-        results.push(("reader with an open file".to_owned(), read(open)));
+    if let Some(open) = open {
+        expect_eio(Ok(open)).context("a reader with an open file")?;
     }
-    for path in [first.path(), overlaid.path()] {
-        let result = match File::open(path) {
-            Ok(file) => read(&file),
-            Err(error) => refused(&error),
-        };
-        results.push((format!("later reader of {}", path.display()), result));
-    }
-    Ok(results)
+    [first.path(), overlaid.path()]
+        .into_iter()
+        .try_for_each(|path| expect_eio(File::open(path)).with_context(|| format!("read {}", path.display())))
 }
 
 /// Kills an agent and its keeper, and waits until both have closed their descriptors.
-pub(crate) fn kill_with_keeper(agent: &mut Agent, model_dir: &Path) -> anyhow::Result<()> {
+pub(super) fn kill_with_keeper(agent: &mut Agent, model_dir: &Path) -> anyhow::Result<()> {
     let [keeper] = keepers(model_dir)?[..] else { bail!("not one keeper") };
     let keeper_exit = e2e::sys::pidfd_open(keeper)?;
     // A stopped agent cannot start a new keeper.
@@ -183,48 +166,22 @@ pub(crate) fn kill_with_keeper(agent: &mut Agent, model_dir: &Path) -> anyhow::R
     Ok(())
 }
 
-fn outcome(reader: Reader) -> anyhow::Result<Result<(), Refused>> {
-    Ok(match reader.wait(TIMEOUT)? {
-        Outcome::Correct => Ok(()),
-        Outcome::WrongByte(report) => Err(Refused::Zeros(report)),
-        Outcome::Errno(_) | Outcome::Failed(_) => Err(Refused::Error),
-    })
+fn expect_eio(opened: io::Result<File>) -> anyhow::Result<()> {
+    let read = opened.and_then(|file| file.read_at(&mut [0; 64], 4096));
+    ensure!(read.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EIO)), "{read:?}");
+    Ok(())
 }
 
-fn read(file: &File) -> Result<(), Refused> {
-    match file.read_at(&mut [0; 64], 4096) {
-        Ok(_) => Err(Refused::Zeros("read bytes".to_owned())),
-        Err(error) => refused(&error),
-    }
+/// The beginning of the names of the locks of a model directory.
+pub(super) fn lock_prefix(model_dir: &Path) -> io::Result<String> {
+    std::fs::metadata(model_dir).map(|about| format!("ossc-{:x}-{:x}-", about.dev(), about.ino()))
 }
 
-fn refused(error: &io::Error) -> Result<(), Refused> {
-    match error.raw_os_error() {
-        Some(libc::EIO) => Err(Refused::Error),
-        _ => Err(Refused::Zeros(format!("unexpected error: {error}"))),
-    }
-}
-
-/// The locks of all model directories.
-pub(crate) fn locks() -> anyhow::Result<Vec<PathBuf>> {
-    let entries = std::fs::read_dir(LOCKS).with_context(|| format!("list {LOCKS}"))?;
-    Ok(entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?)
-}
-
-/// The keepers of a model directory, by their command lines.
-fn keepers(model_dir: &Path) -> anyhow::Result<Vec<Pid>> {
-    let directory = model_dir.to_str().context("a path in UTF-8")?;
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir("/proc")? {
-        let entry = entry?;
-        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        let words: Vec<_> = line.split(|byte| *byte == 0).collect();
-        if words.get(1) == Some(&b"keeper".as_slice()) && words.contains(&directory.as_bytes()) {
-            found.push(Pid::from_raw(pid));
-        }
-    }
-    Ok(found)
+pub(super) fn locks_of(prefix: &str) -> anyhow::Result<Vec<PathBuf>> {
+    let entries =
+        std::fs::read_dir(LOCKS).and_then(Iterator::collect::<io::Result<Vec<_>>>).context(LOCKS)?;
+    let own = entries.into_iter().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    Ok(own.map(|entry| entry.path()).collect())
 }
 
 /// A read-only overlay over the model directory.

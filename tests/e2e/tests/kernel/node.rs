@@ -1,4 +1,4 @@
-//! Checks the kernel locks of a whole node. They refuse no foreign file, do not stay behind, serve many models, and are not
+//! Tests the kernel locks of a whole node. They refuse no foreign file, do not stay behind, serve many models, and are not
 //! skipped by a kernel that preempts.
 
 use std::collections::HashSet;
@@ -13,7 +13,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, FILES_VISIBLE, exit};
 use e2e::doctor::DoctorReport;
-use e2e::events::named;
 use e2e::eventually::eventually;
 use e2e::origin::ModelFile;
 use e2e::scratch::{FileSystem, Scratch, run};
@@ -23,11 +22,12 @@ use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 use oss_server::{Config, Fault, Operation, Rule};
 
-use crate::lock::{LOCK_ATTACHED, LOCK_MISSING, kill_with_keeper, locks};
-use crate::report::NODE_CHECKS;
+use super::count_from;
+use super::features::Kernel;
+use super::lock::{LOCK_ATTACHED, expect_lock, kill_with_keeper, lock_prefix, locks_of};
 
-/// Models of a node if all checks run.
-pub(crate) const MODELS: usize = 3;
+/// Models of a node, unless `OSSC_TEST_MODELS` is set.
+const MODELS: usize = 3;
 /// The only file of the model.
 const FILE: &str = "weights.bin";
 /// Threads that keep a processor busy in the programs of the lock: the most for which docs/reference/kernels.md promises that
@@ -36,32 +36,10 @@ const BUSY_THREADS: usize = 3;
 /// Opens of a locked file among these threads.
 const OPENS: usize = 300;
 
-/// Settings of the checks.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Options<'a> {
-    pub(crate) models: usize,
-    /// The agent of a release.
-    pub(crate) released: Option<&'a Path>,
-}
-
-/// The error of a check whose agent has no lock.
-#[derive(Debug)]
-pub(crate) struct NoLock(pub(crate) String);
-
-impl std::fmt::Display for NoLock {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "no lock: {}", self.0)
-    }
-}
-
-type Check = fn(Options<'_>) -> anyhow::Result<()>;
-
-/// The checks, in the order of [`NODE_CHECKS`].
-pub(crate) const CHECKS: [Check; NODE_CHECKS.len()] =
-    [other_subvolumes, removed_directories, many_models, busy_programs, without_securityfs];
-
 /// Subvolumes repeat inode numbers, and a snapshot also repeats their generations.
-fn other_subvolumes(_: Options<'_>) -> anyhow::Result<()> {
+#[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn a_lock_leaves_other_subvolumes_alone() -> anyhow::Result<()> {
     let site = stalled_node(FileSystem::Btrfs)?;
     let [own, other, snapshot] = ["own", "other", "snapshot"].map(|name| site.disk().path().join(name));
     let subvolume =
@@ -71,7 +49,13 @@ fn other_subvolumes(_: Options<'_>) -> anyhow::Result<()> {
     let mut foreign: Vec<_> = (0..40).map(|number| other.join(number.to_string())).collect();
     foreign.iter().try_for_each(|path| fs::write(path, "foreign"))?;
     let model = Model::new(own.join("model"))?;
-    model.abandon(&site.agent())?;
+    let abandoned = model.abandon(&site.agent());
+    if !Kernel::running()?.describes_modules() {
+        let error = abandoned.err().context("btrfs has a lock")?;
+        ensure!(error.to_string().contains("does not describe btrfs"), "{error:#}");
+        return Ok(());
+    }
+    abandoned?;
     subvolume("snapshot", &[&own, &snapshot])?;
     foreign.push(snapshot.join("model").join(FILE));
     for path in &foreign {
@@ -85,14 +69,17 @@ fn other_subvolumes(_: Options<'_>) -> anyhow::Result<()> {
     model.expect_no_lock()
 }
 
-/// An agent, `hide` and `doctor` remove the lock of a removed directory, and no lock that still protects a file.
-fn removed_directories(options: Options<'_>) -> anyhow::Result<()> {
+/// An agent, `hide` and `doctor` remove the lock of a removed directory, and no lock that still protects a file. That
+/// includes the locks of the agent of a release, if `OSSC_TEST_RELEASED_AGENT` names one.
+#[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn locks_of_removed_directories_are_removed() -> anyhow::Result<()> {
     let site = stalled_node(FileSystem::Ext4)?;
     remove_directories(&site, &site.agent())?;
-    let Some(released) = options.released else { return Ok(()) };
+    let Some(released) = std::env::var_os("OSSC_TEST_RELEASED_AGENT") else { return Ok(()) };
     let site = stalled_node(FileSystem::Ext4)?;
     let script = Path::new(r#"shift; exec "$0" "$@""#);
-    let released = site.agent().wrapped_by([Path::new("sh"), Path::new("-c"), script, released]);
+    let released = site.agent().wrapped_by([Path::new("sh"), Path::new("-c"), script, released.as_ref()]);
     remove_directories(&site, &released).context("locks of the release")?;
 
     let model = Model::new(site.disk().path().join("taken over"))?;
@@ -137,16 +124,17 @@ fn remove_directories(site: &TestNode, killed: &AgentCommand) -> anyhow::Result<
 }
 
 /// All models have a lock, for the price of one, and the end of one agent leaves the files of the others alone.
-fn many_models(options: Options<'_>) -> anyhow::Result<()> {
+#[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn many_models_share_the_programs_of_their_locks() -> anyhow::Result<()> {
     let site = stalled_node(FileSystem::Ext4)?;
     let living = Model::new(site.disk().path().join("living"))?;
     let agent = living.start(&site.agent())?;
-    let killed =
-        (1..options.models.max(2)).map(|number| Model::new(site.disk().path().join(number.to_string())));
+    let killed = (1..count_from("OSSC_TEST_MODELS", MODELS)?.max(2))
+        .map(|number| Model::new(site.disk().path().join(number.to_string())));
     let killed = killed.collect::<anyhow::Result<Vec<_>>>()?;
     for (number, model) in killed.iter().enumerate() {
-        // Not a `NoLock`: this kernel has accepted the first one.
-        model.abandon(&site.agent()).map_err(|error| anyhow::anyhow!("model {}: {error:#}", number + 2))?;
+        model.abandon(&site.agent()).with_context(|| format!("model {}", number + 2))?;
     }
     let programs = living.programs()?;
     for model in &killed {
@@ -169,7 +157,9 @@ fn many_models(options: Options<'_>) -> anyhow::Result<()> {
 }
 
 /// A thread that wakes up preempts the others, some of them within the programs of the lock.
-fn busy_programs(_: Options<'_>) -> anyhow::Result<()> {
+#[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn no_open_passes_a_lock_among_busy_programs() -> anyhow::Result<()> {
     let site = stalled_node(FileSystem::Tmpfs)?;
     let (model, plain) = (Model::new(site.disk().path().join("busy"))?, site.scratch_dir().join("plain"));
     fs::write(&plain, "plain")?;
@@ -203,7 +193,9 @@ fn busy_programs(_: Options<'_>) -> anyhow::Result<()> {
 }
 
 /// An agent in a container cannot read which security modules are active, and uses that of BPF all the same.
-fn without_securityfs(_: Options<'_>) -> anyhow::Result<()> {
+#[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn the_lock_needs_no_securityfs() -> anyhow::Result<()> {
     let site = stalled_node(FileSystem::Tmpfs)?;
     let model = Model::new(site.disk().path().join("contained"))?;
     let script = r#"umount --quiet /sys/kernel/security; exec "$0" "$@""#;
@@ -250,8 +242,7 @@ struct Model {
 impl Model {
     fn new(dir: PathBuf) -> anyhow::Result<Self> {
         fs::create_dir(&dir)?;
-        let about = fs::metadata(&dir)?;
-        Ok(Self { dir, prefix: format!("ossc-{:x}-{:x}-", about.dev(), about.ino()) })
+        Ok(Self { prefix: lock_prefix(&dir)?, dir })
     }
 
     fn file(&self) -> PathBuf {
@@ -262,10 +253,10 @@ impl Model {
     fn start(&self, command: &AgentCommand) -> anyhow::Result<Agent> {
         let agent = command.clone().env("MODEL_DIR", &self.dir).arg("--no-observe").spawn()?;
         agent.wait_for(FILES_VISIBLE)?;
-        let log = agent.log().snapshot();
-        let Some(missing) = named(&log, LOCK_MISSING).next() else { return Ok(agent) };
-        agent.interrupt()?;
-        Err(anyhow::Error::msg(NoLock(missing.str_field("error").to_owned())))
+        match expect_lock(&agent) {
+            Ok(()) => Ok(agent),
+            Err(error) => agent.interrupt().and(Err(error)),
+        }
     }
 
     /// Leaves a lock without agent and keeper.
@@ -284,10 +275,7 @@ impl Model {
     }
 
     fn locks(&self) -> anyhow::Result<Vec<PathBuf>> {
-        let is_own = |lock: &PathBuf| {
-            lock.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&self.prefix))
-        };
-        Ok(locks()?.into_iter().filter(is_own).collect())
+        locks_of(&self.prefix)
     }
 
     fn expect_no_lock(&self) -> anyhow::Result<()> {

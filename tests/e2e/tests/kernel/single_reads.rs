@@ -1,4 +1,4 @@
-//! Checks whether vLLM's engine starts beside the load. Its server process reads the headers of all files first, and the
+//! Tests whether vLLM's engine starts beside the load. Its server process reads the headers of all files first, and the
 //! processes that it starts then map the weights.
 //!
 //! Where the gate holds opens, those of the server pass if the kernel has the lock. Then single reads are held, and mappings
@@ -15,21 +15,20 @@ use e2e::events::{Event, EventLog, named, text};
 use e2e::origin::ModelFile;
 use e2e::process::Process;
 use e2e::python;
-use e2e::reader::{KINDS, Outcome, ReaderCommand, SLOW_KINDS};
+use e2e::reader::{KINDS, Outcome, SLOW_KINDS};
 use e2e::safetensors::write_safetensors;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Fault, Operation, Rule};
 
-use crate::report::SingleReads;
+use super::lock::expect_lock;
+use crate::reader_command;
 
 /// Tensors of each of the two files, 1 MiB each.
 const TENSORS: usize = 12;
 /// Bytes that arrive last.
 const MISSING: std::ops::Range<u64> = 6 << 20..7 << 20;
-/// Event of an agent without the lock.
-const LOCK_MISSING: &str = "kernel_lock_missing";
 /// Event of a server that has mapped a file.
 const MAPPING_REFUSED: &str = "mapping_refused";
 
@@ -94,33 +93,38 @@ impl Vllm {
     }
 }
 
-/// Reads a model as vLLM does while its bytes are missing.
-pub(crate) fn check(reader: &Path, file_system: FileSystem) -> anyhow::Result<SingleReads> {
+#[test]
+fn vllm_reads_headers_while_bytes_are_missing_on_ext4_slow() -> anyhow::Result<()> {
+    read_as_vllm(FileSystem::Ext4)
+}
+
+#[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn vllm_reads_headers_while_bytes_are_missing_on_tmpfs() -> anyhow::Result<()> {
+    read_as_vllm(FileSystem::Tmpfs)
+}
+
+fn read_as_vllm(file_system: FileSystem) -> anyhow::Result<()> {
     let folder = Scratch::directory()?;
     let site = TestNode::new(file_system, Config::default(), write_files(folder.path())?)?;
     let stall = Fault::Stall { after: Some(MISSING.start), time: None };
     let stall = Rule::new(stall).operation(Operation::Get).at(MISSING.start);
     let stall = site.origin().server().faults().add(stall);
     let mut agent = start_agent(&site)?;
-    let mut result =
-        SingleReads { file_system: file_system.name().to_owned(), missing: String::new(), wrong: Vec::new() };
     let log = agent.log().snapshot();
     let holds_opens = named(&log, GATE_CHOSEN).any(|event| event.str_field("mode") == "open");
-    if let Some(missing) = named(&log, LOCK_MISSING).next().filter(|_| holds_opens) {
-        missing.str_field("error").clone_into(&mut result.missing);
-        return Ok(result);
+    if holds_opens {
+        expect_lock(&agent)?;
     }
-    let stall = || stall.remove();
-    let read = read_while_missing(reader, &site, folder.path(), &mut agent, holds_opens, stall);
-    result.wrong = read.with_context(|| format!("the agent's log:\n{}", text(&agent.log().snapshot())))?;
+    let read = read_while_missing(&site, folder.path(), &mut agent, holds_opens, || stall.remove());
+    let wrong = read.with_context(|| format!("the agent's log:\n{}", text(&agent.log().snapshot())))?;
+    ensure!(wrong.is_empty(), "{wrong:#?}");
     site.verify_files()?;
-    agent.terminate()?.expect_status(exit::OK)?;
-    Ok(result)
+    agent.terminate()?.expect_status(exit::OK)
 }
 
 /// Starts readers of all kinds, lets the missing bytes arrive with `complete`, and returns what was wrong.
 fn read_while_missing(
-    reader: &Path,
     site: &TestNode,
     folder: &Path,
     agent: &mut Agent,
@@ -140,8 +144,8 @@ fn read_while_missing(
     }
     let mut readers = Vec::new();
     for kind in KINDS.into_iter().filter(|kind| !SLOW_KINDS.contains(kind)) {
-        let reading = ReaderCommand::new(reader, kind).title(&format!("VLLM::APIServer_{kind}"));
-        let reading = reading.ops(1).range(MISSING.start + 100, 5000).scratch(&site.scratch_dir());
+        let reading = reader_command(kind, &site.scratch_dir()).title(&format!("VLLM::APIServer_{kind}"));
+        let reading = reading.ops(1).range(MISSING.start + 100, 5000);
         readers.push((kind, reading.spawn(&site.targets()[..1])?));
     }
     let mut mapping = None;

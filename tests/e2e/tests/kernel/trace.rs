@@ -13,25 +13,44 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail, ensure};
 use e2e::agent::Build;
 use e2e::scratch::{FileSystem, Scratch};
-use nix::unistd::{SysconfVar, sysconf};
 use serde_json::Value;
 
-use crate::report::{Seen, Trace};
+use super::features::Kernel;
 
 /// Size of the file that is read.
-pub(crate) const FILE_BYTES: u64 = 32 << 20;
+const FILE_BYTES: u64 = 32 << 20;
 /// The file is written in pieces of this size.
 const CHUNK: usize = 64 << 10;
 /// Linux 7 does not call an eBPF program if another task was interrupted in the same one. An emulated processor is slow, so
 /// this happens to some reads in most traces there.
 const MAX_TRACES: usize = 20;
 /// Size of the range around an accessed byte in which a fault maps pages (`fault_around_bytes`, mm/memory.c).
-const FAULT_AROUND: u64 = 64 << 10;
+pub(super) const FAULT_AROUND: u64 = 64 << 10;
+
+/// How exactly a trace shows the accesses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Seen {
+    Exact,
+    Pages,
+    /// The pages that the kernel maps around a fault.
+    Windows,
+    Nothing,
+}
+
+impl Seen {
+    pub(super) fn text(self) -> &'static str {
+        match self {
+            Self::Exact => "to the byte",
+            Self::Pages => "to the page",
+            Self::Windows => "to the fault-around window",
+            Self::Nothing => "no",
+        }
+    }
+}
 
 /// Access pattern of a reader.
-pub(crate) struct AccessPattern {
-    /// Name in the report.
-    pub(crate) name: &'static str,
+struct AccessPattern {
+    name: &'static str,
     /// Kind of the accesses in the trace.
     kind: &'static str,
     /// Python script. The path of the file is in the variable `a`.
@@ -40,8 +59,7 @@ pub(crate) struct AccessPattern {
     accessed: fn() -> Vec<Range<u64>>,
 }
 
-/// The patterns.
-pub(crate) const PATTERNS: [AccessPattern; 3] = [
+const PATTERNS: [AccessPattern; 3] = [
     AccessPattern {
         name: "sequential read",
         kind: "read",
@@ -76,27 +94,27 @@ sum(m[(i * 3 % 8 << 22) + 20000] for i in range(8))
     },
 ];
 
-/// Runs the reader on a new file, until a trace has lost no records. Also returns the names of the probes that the trace
-/// reported as missing.
-pub(crate) fn check(
-    disk: &Scratch,
-    file_system: FileSystem,
-    pattern: &AccessPattern,
-) -> anyhow::Result<(Trace, Vec<String>)> {
-    for _ in 0..MAX_TRACES {
-        if let Some(checked) = check_once(disk, file_system, pattern)? {
-            return Ok(checked);
-        }
+/// Traces each pattern. Returns the names of the probes that the traces report as missing.
+pub(super) fn check(kernel: &Kernel, file_system: FileSystem) -> anyhow::Result<Vec<String>> {
+    let (disk, mut missing) = (Scratch::mounted(file_system, FILE_BYTES * 3)?, Vec::new());
+    // The first pattern reads the whole file, so the accuracy does not matter.
+    let accuracies = [Seen::Exact, kernel.reads(file_system), kernel.faults(file_system)];
+    for (pattern, expected) in PATTERNS.iter().zip(accuracies) {
+        let Some(records) = (0..MAX_TRACES).find_map(|_| trace(&disk, pattern).transpose()).transpose()?
+        else {
+            bail!("each of {MAX_TRACES} traces has lost records")
+        };
+        let ranges =
+            records.iter().filter(|record| record["kind"] == pattern.kind).filter_map(accessed_range);
+        let seen = classify(pattern.kind, (pattern.accessed)(), ranges.collect(), kernel.page_size);
+        ensure!(seen == Ok(expected), "{}: {seen:?}, expected {expected:?}", pattern.name);
+        missing.extend(records.last().into_iter().flat_map(missing_probes));
     }
-    bail!("each of {MAX_TRACES} traces has lost records")
+    Ok(missing)
 }
 
-/// As [`check`]. `None` if the trace has lost records.
-fn check_once(
-    disk: &Scratch,
-    file_system: FileSystem,
-    pattern: &AccessPattern,
-) -> anyhow::Result<Option<(Trace, Vec<String>)>> {
+/// The records of a reader of a new file, with the summary last. `None` if the trace has lost some.
+fn trace(disk: &Scratch, pattern: &AccessPattern) -> anyhow::Result<Option<Vec<Value>>> {
     let path = disk.path().join("model.gguf");
     write(&path).context("write the file to read")?;
     let script = format!("import mmap, os, sys, threading\na = sys.argv[1]\n{}", pattern.script);
@@ -117,20 +135,8 @@ fn check_once(
         .map(serde_json::from_slice)
         .collect::<Result<Vec<Value>, _>>()
         .context("the lines of the trace")?;
-    let summary = records.last().context("the trace is empty")?;
-    if summary["dropped"] != 0 {
-        return Ok(None);
-    }
-    let seen: Vec<_> =
-        records.iter().filter(|record| record["kind"] == pattern.kind).filter_map(accessed_range).collect();
-    let page =
-        sysconf(SysconfVar::PAGE_SIZE)?.and_then(|size| u64::try_from(size).ok()).context("no page size")?;
-    let (seen, detail) = match classify(pattern.kind, (pattern.accessed)(), seen, page) {
-        Ok(seen) => (seen, String::new()),
-        Err(detail) => (Seen::Wrong, detail),
-    };
-    let (file_system, pattern) = (file_system.name().to_owned(), pattern.name.to_owned());
-    Ok(Some((Trace { file_system, pattern, seen, detail }, missing_probes(summary))))
+    let is_whole = records.last().context("the trace is empty")?["dropped"] == 0;
+    Ok(is_whole.then_some(records))
 }
 
 /// Writes the file in small pieces, as the agent does. After one large write, the file would have folios of 2 MiB,
