@@ -88,8 +88,9 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
 
 /// Returns the number of bytes that the file lacked.
 fn copy_blocks(partial: &File, file: &ossc_modeldir::File) -> io::Result<u64> {
+    // A client that is killed before its rename leaves the whole file.
     let (layout, length, mut bytes) =
-        (file.layout(), valid_length(partial, file.layout().size())?, Vec::new());
+        (file.layout(), valid_length(partial, file.layout().size().saturating_add(1))?, Vec::new());
     let before = file.ready().bytes();
     let blocks =
         (0..layout.block_count()).map(|block| (BlockIndex(block), layout.range_of(BlockIndex(block))));

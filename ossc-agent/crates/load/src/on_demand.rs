@@ -4,11 +4,14 @@
 //! space for its results.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::Load;
 use ossc_base::{ByteSize, FileId};
 use ossc_config::{Config, Weights};
+use ossc_hub_cache::HubFiles;
 use ossc_modeldir::File;
 use ossc_sys::file::FreeSpace;
 
@@ -29,7 +32,8 @@ pub(super) struct Demands {
 }
 
 impl Demands {
-    /// `None` for a known engine. Defers all files if the model would take more than half of the free space.
+    /// `None` for a known engine. Defers all files if the model would take more than half of the free space, or if
+    /// earlier starts have done without some of its weights.
     pub(super) fn of(config: &Config, load: &Load) -> Option<Self> {
         config.weights.as_ref().filter(|weights| **weights == Weights::Unknown)?;
         let mut demands = Self { files: BTreeMap::new(), is_deferred: false, last_busy: Instant::now() };
@@ -39,6 +43,8 @@ impl Demands {
         if FreeSpace::bytes_in(load.model.model_dir()).is_some_and(|free| missing > free / 2) {
             demands
                 .defer(load, &format!("{} would take more than half of the free space", ByteSize(missing)));
+        } else if demands.was_used_in_part(load) {
+            demands.defer(load, "earlier starts have used only a part of the model");
         }
         Some(demands)
     }
@@ -50,8 +56,11 @@ impl Demands {
     /// Defers the other files if the program has skipped weights. Returns false if the download should end. To be called several
     /// times a second.
     pub(super) fn tick(&mut self, load: &Load) -> bool {
-        if !self.is_deferred && self.has_skipped_weights(load) {
-            self.defer(load, "the program has skipped weights");
+        if !self.is_deferred {
+            self.add_linked(load);
+            if self.has_skipped_weights(load) {
+                self.defer(load, "the program has skipped weights");
+            }
         }
         if !load.fetcher.file_counts().is_load_complete() {
             self.last_busy = Instant::now();
@@ -59,11 +68,34 @@ impl Demands {
         self.last_busy.elapsed() < TIMEOUT
     }
 
-    /// Whether the program waits for weights, and has not asked for some that are fetched before them. One that has may just read one
+    /// Whether the cache has snapshots with files, and each lacks some of the weights that are missing.
+    fn was_used_in_part(&self, load: &Load) -> bool {
+        let snapshot = load.hub.as_ref().map(HubFiles::snapshot_dir).unwrap_or_default();
+        let snapshots =
+            snapshot.parent().and_then(|all| fs::read_dir(all).ok()).into_iter().flatten().flatten();
+        let has_files = |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
+        let used: Vec<_> = snapshots.map(|entry| entry.path()).filter(|path| has_files(path)).collect();
+        let lacks_weights = |snapshot: &Path| {
+            self.unwanted(load).any(|file| is_weight(file) && !snapshot.join(&file.object().name).exists())
+        };
+        !used.is_empty() && used.iter().all(|snapshot| lacks_weights(snapshot))
+    }
+
+    /// Records the complete weights that the client has linked into its snapshot. It waits at no lock for these.
+    fn add_linked(&mut self, load: &Load) {
+        let Some(snapshot) = load.hub.as_ref().map(HubFiles::snapshot_dir) else { return };
+        for file in load.model.files().iter().filter(|file| file.is_complete() && is_weight(file)) {
+            if !self.files.contains_key(&file.id()) && snapshot.join(&file.object().name).exists() {
+                self.add(file);
+            }
+        }
+    }
+
+    /// Whether the program has asked for weights, and not for some that are fetched before them. One that has may just read one
     /// file after the other.
     fn has_skipped_weights(&self, load: &Load) -> bool {
-        let is_weight = |file: &File| file.lacks_bytes() && file.object().size >= MIN_WEIGHT_BYTES;
-        let Some(skipped) = self.unwanted(load).find(|file| is_weight(file)) else { return false };
+        let is_skipped = |file: &File| is_weight(file) && !self.files.contains_key(&file.id());
+        let Some(skipped) = load.model.files().iter().find(|file| is_skipped(file)) else { return false };
         self.files.range(skipped.id()..).any(|(id, asked)| {
             asked.elapsed() >= DEMAND_TIME && load.model.file(*id).is_some_and(|file| is_weight(file))
         })
@@ -88,4 +120,8 @@ impl Demands {
             "{reason}; fetching only the files that the program asks for"
         );
     }
+}
+
+fn is_weight(file: &File) -> bool {
+    file.object().size >= MIN_WEIGHT_BYTES
 }

@@ -69,6 +69,47 @@ fn a_program_that_skips_a_shard_does_not_wait_for_its_blocks_slow() -> anyhow::R
 }
 
 #[test]
+fn a_later_start_of_a_program_that_has_used_one_shard_fetches_no_other_slow() -> anyhow::Result<()> {
+    let machine = with_shards_of(20 * MIB)?;
+    ensure!(machine.alone(&["hf", "download", "org/name", SHARDS[1]])?.status.success(), "no shard");
+    let (log, go) = (machine.site.origin().server().log(), machine.home().join("go"));
+    for is_update in [false, true] {
+        if is_update {
+            machine.put("config.json", "{}");
+        }
+        log.clear();
+        let start = machine.run().option("--from", "hf://org/name").env("WAIT_FOR", &go);
+        let running = start.command(["sh", "-c", &format!("hf download org/name {}", SHARDS[1])]).spawn()?;
+        running.wait_for("files_deferred")?;
+        fs::write(&go, "")?;
+        running.wait()?.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+        fs::remove_file(&go)?;
+        let sent = machine.sent_weights(&[true, false]);
+        ensure!(sent.is_empty(), "update {is_update}: {sent:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_program_that_skips_a_complete_shard_ends_the_load_of_the_others_slow() -> anyhow::Result<()> {
+    let (machine, last) = (with_shards_of(20 * MIB)?, "tail.safetensors");
+    machine.put_object(last, Object::synthetic(3, 20 * MIB));
+    let index = format!(r#"{{"weight_map": {{"a": "{}", "b": "{}", "c": "{last}"}}}}"#, SHARDS[0], SHARDS[1]);
+    machine.put("model.safetensors.index.json", &index);
+    let _stall = machine.site.origin().server().faults().add(Machine::stall(last));
+    let (go, script) =
+        (machine.home().join("go"), format!("hf download org/name {}; exec sleep 600", SHARDS[1]));
+    let start = machine.run().option("--from", "hf://org/name").env("WAIT_FOR", &go);
+    let running = start.command(["sh", "-c", &script]).spawn()?;
+    machine.wait_for_blobs(4)?;
+    fs::write(go, "")?;
+    running.wait_for("files_deferred")?;
+    running.terminate()?;
+    machine.wait_until_idle()
+}
+
+#[test]
 fn a_run_without_space_frees_the_hidden_files_of_a_killed_one_slow() -> anyhow::Result<()> {
     let machine = with_shards_of(8 * MIB)?;
     let server = machine.site.origin().server();

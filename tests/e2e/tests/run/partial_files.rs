@@ -86,6 +86,23 @@ fn a_load_continues_the_partial_file_of_a_client_slow() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_partial_file_with_all_bytes_is_not_fetched_again_slow() -> anyhow::Result<()> {
+    let machine = after_killed_client()?;
+    let mut bytes = vec![0; usize::try_from(CHUNK_BYTES + MIB)?];
+    synthetic::fill(1, 0, &mut bytes);
+    restore_cache(&machine)?;
+    fs::write(partial_files(&machine)?.first().context("no file")?, bytes)?;
+    let ended = machine.run().subcommand("download").arg(machine.site.origin().path()).run()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(
+        first_sent_byte(&machine).is_none() && partial_files(&machine)?.is_empty(),
+        "{}",
+        ended.log_text()
+    );
+    Ok(())
+}
+
+#[test]
 fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again_slow() -> anyhow::Result<()> {
     let machine = after_killed_client()?;
     for has_hole in [false, true] {
