@@ -1,7 +1,8 @@
 """Runs the tests of this folder in a cluster. `cargo xtask kubernetes` builds the programs for it.
 
 OSSC_AGENT, OSSC_SERVER   the agent under test, and the test server
-OSSC_PREVIOUS_AGENT       the agent of d038c667, for the tests of upgrades
+OSSC_PREVIOUS_AGENT       the agent of an earlier release, for the tests of upgrades
+OSSC_PREVIOUS_RELEASE     its version, and OSSC_PREVIOUS_COMMIT its commit
 OSSC_CLUSTER              the folder of the cluster (default: ~/.cache/ossc/cluster)
 OSSC_TEST_SEED            the seed of the events in test_disruptions.py
 """
@@ -24,7 +25,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("names", nargs="*", help="run only tests whose names contain one of these")
     parser.add_argument("--keep", action="store_true", help="leave the cluster running, for the next run")
     parser.add_argument("--stop", action="store_true", help="only remove a cluster that was kept")
-    parser.add_argument("--previous", action="store_true", help="test chart and agent of d038c667, to see tests fail")
+    parser.add_argument("--previous", action="store_true", help="test the earlier release, to see tests fail")
     return parser.parse_args()
 
 

@@ -11,8 +11,8 @@ use anyhow::{Context, Result};
 use crate::server::Server;
 use crate::{build, cmd, setup, toolchain};
 
-/// The release whose installations the tests upgrade, unless `OSSC_PREVIOUS_RELEASE` names another.
-const PREVIOUS: &str = "d038c667";
+/// The releases whose installations the tests can upgrade, and their commits. `OSSC_PREVIOUS_RELEASE` names one; the default is the first.
+const RELEASES: [(&str, &str); 2] = [("0.1.0", "d038c667"), ("0.2.0", "5091a1dd")];
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
@@ -41,6 +41,8 @@ pub(crate) fn kubernetes(args: &Args) -> Result<()> {
             tests.arg(option);
         }
     }
+    let (version, commit) = previous_release()?;
+    tests.env("OSSC_PREVIOUS_RELEASE", version).env("OSSC_PREVIOUS_COMMIT", commit);
     if !args.stop {
         let release = cmd::root().join("target/release");
         Server::build()?;
@@ -50,16 +52,23 @@ pub(crate) fn kubernetes(args: &Args) -> Result<()> {
             tests.env("OSSC_AGENT", release.join("ossc-agent"));
         }
         if env::var_os("OSSC_PREVIOUS_AGENT").is_none() {
-            tests.env("OSSC_PREVIOUS_AGENT", previous_agent()?);
+            tests.env("OSSC_PREVIOUS_AGENT", previous_agent(commit)?);
         }
     }
     cmd::run(&mut tests)
 }
 
-/// Builds the agent of that release from the history of the repository, unless the cache folder has it.
-fn previous_agent() -> Result<PathBuf> {
-    let release = env::var("OSSC_PREVIOUS_RELEASE").unwrap_or_else(|_| PREVIOUS.to_owned());
-    let agent = toolchain::tools_dir().join(format!("ossc-agent-{release}"));
+fn previous_release() -> Result<(&'static str, &'static str)> {
+    let Ok(wanted) = env::var("OSSC_PREVIOUS_RELEASE") else { return Ok(RELEASES[0]) };
+    let found = RELEASES.into_iter().find(|(version, _)| *version == wanted);
+    found.with_context(|| {
+        format!("OSSC_PREVIOUS_RELEASE is {wanted}; use one of {:?}", RELEASES.map(|it| it.0))
+    })
+}
+
+/// Builds the agent of a release from the history of the repository, unless the cache folder has it.
+fn previous_agent(commit: &str) -> Result<PathBuf> {
+    let agent = toolchain::tools_dir().join(format!("ossc-agent-{commit}"));
     if agent.is_file() {
         return Ok(agent);
     }
@@ -68,7 +77,7 @@ fn previous_agent() -> Result<PathBuf> {
         tempfile::tempdir_in(toolchain::tools_dir()).context("cannot create a folder for sources")?;
     let archive = sources.path().join("sources.tar");
     let mut git = Command::new("git");
-    git.args(["archive", "--output"]).arg(&archive).arg(&release).current_dir(cmd::root());
+    git.args(["archive", "--output"]).arg(&archive).arg(commit).current_dir(cmd::root());
     cmd::run_quietly(&mut git).context("the tests need the whole history: run `git fetch --unshallow`")?;
     cmd::run_quietly(Command::new("tar").arg("-xf").arg(&archive).current_dir(sources.path()))?;
     let mut cargo = cmd::cargo(&["build", "--locked", "--package=ossc-agent", "--target-dir=target"]);

@@ -93,7 +93,7 @@ def agent(names: list[str], program: Path) -> None:
 
 
 def tools(name: str) -> None:
-    """An image with a shell and curl, which the chart of d038c667 needs."""
+    """An image with a shell and curl, which the chart of 0.1.0 needs."""
     curl = Path("/usr/bin/curl")
 
     def fill(root: Path) -> None:

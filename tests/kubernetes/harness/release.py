@@ -16,7 +16,7 @@ NAMESPACE = "ossc"
 REPOSITORY = "registry.test/ossc"
 # Two names of the agent's image. A change from one to the other is an upgrade.
 TAGS = ("first", "second")
-PREVIOUS = os.environ.get("OSSC_PREVIOUS_RELEASE", "d038c667")
+PREVIOUS = os.environ.get("OSSC_PREVIOUS_RELEASE", "")
 DRIVERS, KEEPERS = "app.kubernetes.io/name=ossc,!ossc/keeper", "ossc/keeper=ossc"
 # Exists while the cluster has a release that further tests can use, and names its chart and agent.
 SHARED = STATE / "shared-release"
@@ -39,7 +39,8 @@ def tree(previous: bool = False) -> Path:
     if folder.exists():
         return folder
     if previous:
-        run("git", "archive", f"--prefix={PREVIOUS}/", f"--output={folder}.tar", PREVIOUS, "packaging", cwd=ROOT)
+        commit = os.environ["OSSC_PREVIOUS_COMMIT"]
+        run("git", "archive", f"--prefix={PREVIOUS}/", f"--output={folder}.tar", commit, "packaging", cwd=ROOT)
         run("tar", "-xf", f"{folder}.tar", cwd=STATE)
     else:
         shutil.copytree(ROOT / "packaging", folder / "packaging")
@@ -126,8 +127,8 @@ class Release:
 
     @property
     def lacks_driver(self) -> bool:
-        """Whether the chart is that of d038c667, which has an agent for each model."""
-        return self.previous and PREVIOUS == "d038c667"
+        """Whether the chart is that of 0.1.0, which has an agent for each model."""
+        return self.previous and PREVIOUS == "0.1.0"
 
     def load_images(self) -> None:
         images.agent([f"{REPOSITORY}:{tag}" for tag in TAGS], agent(self.previous))
