@@ -33,21 +33,21 @@ mod remaining_programs;
 mod rotation;
 mod service;
 mod shared_order;
+mod start_mode;
 mod startup;
 mod status_server;
 mod target_filter;
 mod verify;
 pub(crate) mod volume;
 mod warmup;
-mod way;
 
 pub use crate::error::{Error, ManifestError};
 pub use joined_programs::{has_joined_program, join_load};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use ossc_hub_cache::leave_abandoned_cache;
 pub use service::ListenFds;
+pub use start_mode::{READY_LINE, RUN_TARGET, StartMode};
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
-pub use way::{READY_LINE, RUN_TARGET, Way};
 
 use std::fs::File;
 use std::path::Path;

@@ -143,6 +143,11 @@ pub fn run() -> Exit {
         Ok(cli) => cli,
         Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments),
     };
+    let has_keys =
+        matches!(cli.task, Some(CliCommand::Download(_) | CliCommand::Doctor(_) | CliCommand::Verify(_)));
+    if has_keys && let Err(source) = privileges::set_nondumpable() {
+        return exit::of_system("keep memory out of core files", source, false);
+    }
     match cli.task {
         Some(CliCommand::Run(run)) => return run.run(),
         Some(CliCommand::Elevate) => return run::elevate(),

@@ -17,7 +17,7 @@ use super::joined_programs::has_joined_program;
 use super::other_clients::OtherClients;
 use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
-use super::way::{READY_LINE, RUN_TARGET, Way};
+use super::start_mode::{READY_LINE, RUN_TARGET, StartMode};
 use super::{Error, Outcome};
 use ossc_config::{Config, Process};
 use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
@@ -87,11 +87,11 @@ impl<'a> LoadCommand<'a> {
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
         let url = self.config.url();
         if self.waits_at_locks {
-            Way::Locks.announce(format_args!(
+            StartMode::Locks.announce(format_args!(
                 "loading {url} while the program starts; it waits for each file that it needs"
             ));
         } else if self.config.process.is_run() && self.inherited.is_none() {
-            Way::Gate.announce(format_args!(
+            StartMode::Gate.announce(format_args!(
                 "the files of {url} are visible; reads of missing bytes wait in the kernel"
             ));
         }

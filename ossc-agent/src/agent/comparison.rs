@@ -84,7 +84,7 @@ impl Comparison {
             let (id, name) = (file.id(), &file.object().name);
             match file.compare() {
                 Ok(true) => {
-                    fetcher.end_eviction(id);
+                    fetcher.resume_file(id);
                     // The receiver is gone when the load ends.
                     events.send(Event::Complete(id)).ok();
                 }

@@ -169,7 +169,7 @@ impl Evictor {
                     if let Some(protection) = protection.filter(|_| task.file.is_complete()) {
                         protection.release(&task.file);
                     }
-                    fetcher.end_eviction(task.file.id());
+                    fetcher.resume_file(task.file.id());
                 }
                 self.report(task, outcome.map_err(Error::from));
                 kept
@@ -199,9 +199,9 @@ impl Evictor {
             }
             let is_data_removed = task.is_data_removed();
             if is_data_removed {
-                fetcher.begin_eviction(file.id());
+                fetcher.suspend_file(file.id());
                 if let Err(error) = protect(&file) {
-                    fetcher.end_eviction(file.id());
+                    fetcher.resume_file(file.id());
                     self.report(task, Err(error));
                     continue;
                 }

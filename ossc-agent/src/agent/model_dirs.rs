@@ -48,7 +48,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         Err(error) => return Err(error.into()),
     }
     if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir) {
-        ossc_hub_cache::leave(&cache, None);
+        ossc_hub_cache::release_cache(&cache, None);
     }
     // Programs that still have a hidden file open get errors as long as the lock is there.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))

@@ -81,10 +81,14 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
     let of_sink = Arc::clone(&observed);
     let sink = move |event| match (event, of_sink.get()) {
         (ProbeEvent::Access(access), Some(Observed { learner, .. })) => {
-            learner.upgrade().iter().for_each(|learner| learner.on_probe_access(access));
+            if let Some(learner) = &learner.upgrade() {
+                learner.on_probe_access(access);
+            }
         }
         (ProbeEvent::Holes(search), Some(Observed { model, .. })) => {
-            model.upgrade().iter().for_each(|model| hole_searches.log_once(model, search));
+            if let Some(model) = &model.upgrade() {
+                hole_searches.log_once(model, search);
+            }
         }
         // Stalls are not enabled here, because the gate measures waiting times itself.
         (ProbeEvent::Stall(_), _) | (_, None) => {}

@@ -7,6 +7,7 @@ use std::process::{ExitCode, Termination};
 use super::message::print_error;
 use crate::agent::{Error, Outcome, Status};
 use ossc_base::error_chain;
+use ossc_origin::TlsError;
 use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
 
 /// The exit statuses in the output of `--help`.
@@ -130,7 +131,8 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
     match error {
         Error::Origin(Origin::Transport { .. } | Origin::Stalled { .. }) | Error::ListingTimeout { .. } => 6,
         Error::Origin(Origin::Service(error)) if error.is_from_proxy() => 6,
-        Error::Origin(Origin::Setting { .. } | Origin::CaFile { .. } | Origin::NoRoots) | Error::Peer(_) => 2,
+        Error::Origin(Origin::Setting { .. } | Origin::Tls(TlsError::CaFile { .. } | TlsError::NoRoots))
+        | Error::Peer(_) => 2,
         Error::Origin(_) => 3,
         Error::ModelDir(_)
         | Error::AbandonedLoad { .. }

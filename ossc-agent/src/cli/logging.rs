@@ -200,9 +200,13 @@ fn with_common_target(mut line: String) -> String {
     const CRATE: &str = r#""target":"ossc_"#;
     let name = line.rfind(CRATE).map(|start| start + CRATE.len());
     if let Some(name) = name.filter(|name| !line[*name..].starts_with("agent::")) {
-        // The released name of this part.
-        if line[name..].starts_with("modeldir") {
-            line.replace_range(name..name + "modeldir".len(), "store");
+        // The released names of these parts.
+        for (part, released) in
+            [("modeldir", "store"), ("http::exchange", "origin::http"), ("http", "origin")]
+        {
+            if line[name..].starts_with(part) {
+                line.replace_range(name..name + part.len(), released);
+            }
         }
         line.insert_str(name, "agent::");
     }
@@ -261,6 +265,7 @@ mod tests {
             ("ossc_gate::held_readers", "ossc_agent::gate::held_readers"),
             ("ossc_modeldir::open", "ossc_agent::store::open"),
             ("ossc_bpf", "ossc_agent::bpf"),
+            ("ossc_http::dial", "ossc_agent::origin::dial"),
             ("ossc_agent::agent::load", "ossc_agent::agent::load"),
             ("ossc_agent::load::download", "ossc_agent::agent::download"),
             ("ossc_agent::hub_cache::files", "ossc_agent::agent::hub_files"),

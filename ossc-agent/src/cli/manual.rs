@@ -45,7 +45,7 @@ fn completions(command: &mut clap::Command, shell: Shell) -> io::Result<String> 
     Ok(match shell {
         // A hyphen in the name of the program has two forms.
         Shell::Bash => script.replace("ossc__subcmd__agent", "ossc__agent"),
-        // The COMMAND after `--` is taken for the first word, and the subcommand for the second.
+        // The PROGRAM after `--` is taken for the first word, and the subcommand for the second.
         Shell::Zsh => {
             let lines =
                 script.lines().filter(|line| !line.starts_with("'::command -- Program to start when"));

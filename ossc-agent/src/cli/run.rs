@@ -18,7 +18,7 @@ use super::agent_options::agent_options;
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
-use crate::agent::{self, Error, Outcome, RUN_TARGET, Way};
+use crate::agent::{self, Error, Outcome, RUN_TARGET, StartMode};
 use crate::run::{self, Facts, Privileges, Strategy, Watchdog, readahead, sudo};
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{AccessFlags, Config, Environment, Flags, Process};
@@ -192,9 +192,9 @@ impl Launch {
                 if let Err(error) = ossc_load::Destination::of(config).check_offline(config) {
                     return self.report(&error.into());
                 }
-                Way::Present.announce("offline; starting the program on the files that are there");
+                StartMode::Present.announce("offline; starting the program on the files that are there");
             }
-            Strategy::Join => Way::announce_other_load(&config.url()),
+            Strategy::Join => StartMode::announce_other_load(&config.url()),
             Strategy::Locks => {
                 if let Err(source) = run::start_downloader() {
                     return self.fail(&ossc_sys::Error::context("start the download")(source).into());
@@ -269,10 +269,10 @@ impl Launch {
             }
             Ok(_) => {}
             Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) => {
-                Way::announce_other_load(&self.config.url())
+                StartMode::announce_other_load(&self.config.url())
             }
             Err(error) => {
-                Way::Alone.announce(format_args!(
+                StartMode::Alone.announce(format_args!(
                     "the program downloads the model itself: {}",
                     error_chain(&error)
                 ));
@@ -292,7 +292,7 @@ impl Launch {
     }
 
     fn alone(&self, reason: impl Display) -> Exit {
-        Way::Alone.announce(format_args!("starting the program without ossc: {reason}"));
+        StartMode::Alone.announce(format_args!("starting the program without ossc: {reason}"));
         execute(&self.config.command, self.log.is_none())
     }
 }
@@ -315,6 +315,8 @@ fn report(error: &Error, log_on_stderr: bool) -> Exit {
 
 /// Ends this process as the program has ended. A shell ends its script only if SIGINT has killed the process that it waits for.
 fn end_like(status: ExitStatus) -> Exit {
-    status.signal().into_iter().for_each(ossc_sys::process::end_by_signal);
+    if let Some(signal) = status.signal() {
+        ossc_sys::process::end_by_signal(signal);
+    }
     Exit::from(Outcome::CommandExited(status))
 }

@@ -10,7 +10,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::Watchdog;
 use crate::agent::download::with_progress;
 use crate::agent::download::{StopSignals, block_on};
-use crate::agent::{Way, has_joined_program};
+use crate::agent::{StartMode, has_joined_program};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object};
@@ -60,7 +60,7 @@ pub(crate) fn download_behind_locks(
     let is_taken = || !locks.try_reserve();
     let is_announced = is_taken();
     if is_announced {
-        Way::announce_other_load(&config.url());
+        StartMode::announce_other_load(&config.url());
     }
     while is_taken() {
         if !has_clients(program) {
@@ -117,12 +117,12 @@ impl DownloadObserver for Downloader<'_> {
         let (url, bytes) =
             (config.url(), objects.iter().map(|object| object.size).fold(0, u64::saturating_add));
         if objects.is_empty() && is_left_to_client {
-            Way::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
+            StartMode::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
         } else if objects.is_empty() {
-            Way::Present.announce(format_args!("nothing to download of {url}"));
+            StartMode::Present.announce(format_args!("nothing to download of {url}"));
         } else {
             let size = ByteSize(bytes);
-            Way::Locks.announce(format_args!(
+            StartMode::Locks.announce(format_args!(
                 "downloading {size} of {url} while the program starts; it waits for each file that it needs"
             ));
         }

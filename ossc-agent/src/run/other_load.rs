@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::agent::download::with_progress;
 use crate::agent::download::{StopSignals, block_on};
-use crate::agent::{Outcome, Way};
+use crate::agent::{Outcome, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::{ByteSize, Object};
 use ossc_config::Config;
@@ -55,14 +55,14 @@ async fn provide(config: &Config, options: DownloadOptions, listed: &mut Listed<
             if !config.is_load_optional() {
                 warn_if_outdated(config, list(config).await);
             }
-            Way::announce_other_load(&url);
+            StartMode::announce_other_load(&url);
             return Ok(());
         }
         match with_progress(config, options, listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
                 warn_if_outdated(config, std::mem::take(&mut listed.objects));
-                Way::announce_other_load(&url);
+                StartMode::announce_other_load(&url);
                 return Ok(());
             }
             // The program reports the shards that it needs, as it does behind a gate.
@@ -153,12 +153,12 @@ impl DownloadObserver for Listed<'_> {
             return Ok(());
         }
         if objects.is_empty() || self.is_visible(model_dir) {
-            Way::Present.announce(format_args!(
+            StartMode::Present.announce(format_args!(
                 "the files of {url} are there; the program starts when they are compared"
             ));
         } else {
             let size = ByteSize(objects.iter().map(|object| object.size).fold(0, u64::saturating_add));
-            Way::DownloadFirst
+            StartMode::DownloadFirst
                 .announce(format_args!("downloading {url} ({size}) before the program starts; {advice}"));
         }
         Ok(())

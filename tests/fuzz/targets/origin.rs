@@ -4,16 +4,17 @@
 
 use std::time::SystemTime;
 
-use super::authority::Authority;
 use super::clock::ServerClock;
 use super::credentials;
 use super::endpoint::AddressingStyle;
 use super::error::{ErrorResponse, ServiceError};
+use super::response;
 use super::sources::bucket::page::{self, Paging};
 use super::sources::oss::codes::PROVIDER;
 use super::sources::{huggingface, modelscope, oss, s3};
-use super::{response, uri};
 use ossc_base::{ByteRange, ETag, Object};
+use ossc_http::authority::Authority;
+use ossc_http::uri;
 
 type Target = fn(&[u8]);
 

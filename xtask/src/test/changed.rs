@@ -17,7 +17,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("nextest run -p ossc-modeldir --profile all interleaving", &[":modeldir/src/ready_map"]),
     ("nextest run -p ossc-fetch --profile all simulation", &[":flow", ":fetch"]),
     ("nextest run -p ossc-peer --profile all simulated_cluster", &[":peer", ":flow"]),
-    ("xtask test hub::eight_nodes hub::readers_of_every_kind s3::origin_faults", &[":origin"]),
+    ("xtask test hub::eight_nodes hub::readers_of_every_kind s3::origin_faults", &[":origin", ":http"]),
     ("xtask test llama_cpp_answers_from_a_model_on_overlayfs", &[":gate"]),
     ("xtask test agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
     ("OSSC_TEST_CASES=60 xtask test a_program_does_the_same", RUN),

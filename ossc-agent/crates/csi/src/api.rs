@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use ossc_base::error_chain;
-use ossc_origin::ApiClient;
+use ossc_http::ApiClient;
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Forms of a response. The first two have no `spec` and `status`, which are most of a node's bytes.

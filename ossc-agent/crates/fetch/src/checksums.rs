@@ -64,7 +64,9 @@ impl Checksums {
 
     /// Records the answer to [`Self::doubt`].
     pub(super) fn answer_exactly(&self, file: &File, digest: Option<&Digest>) {
-        digest.into_iter().for_each(|digest| file.set_exact_digest(digest));
+        if let Some(digest) = digest {
+            file.set_exact_digest(digest);
+        }
         self.advance(file, EXACT);
     }
 
@@ -91,7 +93,9 @@ impl Checksums {
 
     /// Records the answer of the origin.
     pub(super) fn answer(&self, file: &File, digest: Option<&Digest>) {
-        digest.into_iter().for_each(|digest| file.set_object_digest(digest));
+        if let Some(digest) = digest {
+            file.set_object_digest(digest);
+        }
         self.advance(file, ANSWERED);
     }
 

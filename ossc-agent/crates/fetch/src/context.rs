@@ -109,11 +109,7 @@ impl FetchContext {
         });
         let queue = Queue::new(scheduler, full, peers.clone()).with_block_sources(block_sources.collect());
         // Their readers wait for the comparison, and nothing is fetched.
-        model
-            .files()
-            .iter()
-            .filter(|file| file.is_unproven())
-            .for_each(|file| queue.begin_eviction(file.id()));
+        model.files().iter().filter(|file| file.is_unproven()).for_each(|file| queue.suspend_file(file.id()));
         let write_slots = WriteSlots::new(model.files().len(), config.threads.get());
         let limit = process::raise_nofile_limit().unwrap_or(0);
         let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);

@@ -90,7 +90,9 @@ impl Hashers {
 impl Drop for Hashers {
     fn drop(&mut self) {
         self.stop();
-        self.pool.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(pool) = self.pool.take() {
+            Runtime::shutdown_background(pool);
+        }
     }
 }
 

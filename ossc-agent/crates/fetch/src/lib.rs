@@ -77,7 +77,7 @@ const MAX_PEER_SLOTS: u32 = 16;
 /// `s3_client.c`), a quarter more that use the link while others wait for a response, and the spare ones.
 const MAX_CONNECTIONS: u32 = 1280;
 
-/// Default number of tries per request, about 25 s with the backoff between them.
+/// Default number of tries per request, up to 25 s with the backoff between them.
 const TRIES: u32 = 8;
 /// Default time that a reader waits without any success: longer than engines and Kubernetes wait by default, 10 to 30
 /// minutes, so that those decide whether a start has failed.
@@ -376,18 +376,18 @@ impl Fetcher {
         states.map(|(state, file)| if file.is_complete() { FileState::Complete } else { state }).collect()
     }
 
-    /// Called by the agent before `ModelFiles` evicts this complete file. Until [`Self::end_eviction`], nothing of the
+    /// Called by the agent before `ModelFiles` evicts this complete file. Until [`Self::resume_file`], nothing of the
     /// file is fetched, and its readers wait.
-    pub fn begin_eviction(&self, file: FileId) {
-        self.shared.queue.begin_eviction(file);
+    pub fn suspend_file(&self, file: FileId) {
+        self.shared.queue.suspend_file(file);
     }
 
     /// Called by the agent after the eviction succeeded or failed, or after a file was compared ([`File::compare`]). An
     /// evicted file is not fetched again until a reader, a peer or an operator requests it.
     ///
     /// [`File::compare`]: ossc_modeldir::File::compare
-    pub fn end_eviction(&self, file: FileId) {
-        self.shared.queue.end_eviction(file, |block| self.is_ready(file, block));
+    pub fn resume_file(&self, file: FileId) {
+        self.shared.queue.resume_file(file, |block| self.is_ready(file, block));
     }
 
     /// Numbers of complete and evicted files.

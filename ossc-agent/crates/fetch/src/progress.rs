@@ -11,8 +11,8 @@ pub enum FileState {
     Loading,
     /// Every block is ready, and the file is verified.
     Complete,
-    /// The file is being evicted. None of its blocks is fetched.
-    Evicting,
+    /// The file is being evicted or compared. None of its blocks is fetched, and its readers wait.
+    Suspended,
     /// The file was evicted or deferred, and is not fetched until it is requested.
     Evicted,
     /// The file cannot be completed, for this reason.

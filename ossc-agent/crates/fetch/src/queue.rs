@@ -305,7 +305,7 @@ impl Queue {
                 return Ok(Work::Part(part));
             }
             let next = match mode {
-                Some((peers, PeerMode::Sharing)) => state.scheduler.next_shared(now, peers),
+                Some((peers, PeerMode::Sharing)) => state.scheduler.next_shared(Some(now), peers),
                 Some((_, PeerMode::Discovering)) => state.scheduler.next_demand(request_bytes, now),
                 Some((_, PeerMode::NoPeers)) | None => state.scheduler.next(request_bytes, slot, now),
             };
@@ -339,9 +339,7 @@ impl Queue {
     /// Hands out the next missing block that the copy on a disk has.
     pub(super) fn next_from_copy(&self, copy: &dyn BlockPicker) -> Option<Extent> {
         self.state.with(|state| {
-            // After the end of any backoff: a file backs off for failures of the origin, not of the copy.
-            let after_backoff = Instant::now() + Duration::from_secs(86_400);
-            let next = (!state.closing).then(|| state.scheduler.next_shared(after_backoff, copy)).flatten();
+            let next = (!state.closing).then(|| state.scheduler.next_shared(None, copy)).flatten();
             next.map(|(extent, _)| extent)
         })
     }
@@ -385,7 +383,9 @@ impl Queue {
             } else if pending.is_some() {
                 state.counts.bytes_copied += bytes;
                 let known = state.block_sources.get_mut(file.index());
-                known.into_iter().for_each(|known| known.set_from_copy(block));
+                if let Some(known) = known {
+                    known.set_from_copy(block);
+                }
             }
             let is_cancelled = state.closing || state.scheduler.failure(file).is_some();
             let flow = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };

@@ -215,9 +215,10 @@ impl BlockScheduler {
 
     /// Hands out one block while blocks are shared with peers, or come from the copy on a disk: the first demanded
     /// block that `picker` claims, else the one that it chooses among the planned and background blocks.
+    /// Files that are backing off at `now` are left out. `None` ignores backoffs, which are for failures of the origin.
     pub(super) fn next_shared(
         &mut self,
-        now: Instant,
+        now: Option<Instant>,
         picker: &dyn BlockPicker,
     ) -> Option<(Extent, Priority)> {
         self.renew_streams();
@@ -226,8 +227,9 @@ impl BlockScheduler {
         }
         let claimed = {
             let demanded = [&self.ranges, &self.whole_files].into_iter().flatten();
-            let demanded =
-                demanded.filter(|request| !self.is_backing_off(request.file, now, Priority::Demand));
+            let demanded = demanded.filter(|request| {
+                now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Demand))
+            });
             let mut blocks = demanded.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
             picker.claim(&mut blocks)
         };
@@ -241,7 +243,11 @@ impl BlockScheduler {
         Some((Extent { file, blocks }, priority))
     }
 
-    fn choose_planned(&mut self, now: Instant, picker: &dyn BlockPicker) -> Option<(FileId, BlockIndex)> {
+    fn choose_planned(
+        &mut self,
+        now: Option<Instant>,
+        picker: &dyn BlockPicker,
+    ) -> Option<(FileId, BlockIndex)> {
         for queue in [&mut self.readahead, &mut self.planned] {
             queue.retain(|request| missing_of(&self.files, request).next().is_some());
         }
@@ -259,9 +265,9 @@ impl BlockScheduler {
         let planned = [&self.whole_files, &self.readahead, &self.planned].into_iter().flatten();
         let planned =
             planned.map(|request| RangeRequest { file: request.file, blocks: request.blocks.clone() });
-        let requests = planned
-            .chain(background)
-            .filter(|request| !self.is_backing_off(request.file, now, Priority::Planned));
+        let requests = planned.chain(background).filter(|request| {
+            now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Planned))
+        });
         let mut blocks = requests.flat_map(|request| missing_of(&self.files, &request));
         picker.choose(&mut blocks)
     }

@@ -48,7 +48,7 @@ pub use self::paths::blob_of;
 use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
-pub use self::placement::{leave, place_file, take_back, unstage};
+pub use self::placement::{place_file, release_cache, take_back, unstage};
 pub use self::previous_snapshot::{has_previous_snapshot, roll_back_snapshot};
 pub use self::reference::{confirm_update, restore_reference};
 use ossc_base::Object;
@@ -287,7 +287,7 @@ pub fn leave_abandoned_cache(path: &Path, name: &Path) {
     if inode(path) == inode(&cache.model_dir())
         && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
     {
-        leave(&cache, None);
+        release_cache(&cache, None);
     }
 }
 

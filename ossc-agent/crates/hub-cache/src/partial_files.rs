@@ -252,7 +252,7 @@ fn place_late_files(cache: &HubCache, model: &ModelFiles) -> Result<(), Error> {
         super::unstage(cache, file)?;
     }
     if !late.is_empty() {
-        super::leave(cache, Some(model));
+        super::release_cache(cache, Some(model));
     }
     Ok(())
 }
@@ -315,12 +315,12 @@ pub fn leave_killed_load(config: &Config, is_next: bool) -> Result<(), Error> {
     };
     match ModelFiles::open_with(&config.files, objects(incomplete), start) {
         Ok(model) => {
-            super::leave(cache, Some(&model));
+            super::release_cache(cache, Some(&model));
             finalize_late_files(config, &model, is_next)?;
             leave_incomplete_files(config, &model, is_next)
         }
         Err(error) => {
-            super::leave(cache, None);
+            super::release_cache(cache, None);
             Err(error.into())
         }
     }

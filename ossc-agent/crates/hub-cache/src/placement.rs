@@ -56,7 +56,7 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, 
 }
 
 /// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it, and
-/// until [`leave`] if the load opens the file by that name.
+/// until [`release_cache`] if the load opens the file by that name.
 pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
     if !file.keeps_descriptor() {
         return Ok(());
@@ -272,7 +272,7 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
 
 /// Leaves the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
 /// user can remove the rest. Without the `model` of a load, does nothing while an agent has the model directory.
-pub fn leave(cache: &HubCache, model: Option<&ModelFiles>) {
+pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
     let leave = || -> Result<(), Error> {
         let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
         let model_dir = Path::new(HubCache::MODEL_DIR);

@@ -83,7 +83,7 @@ fn links_to_hidden_files_are_removed() {
     let (_scratch, cache) = loaded(&["a", "b"]);
     show(&cache, COMMIT, &[object("a", 'a'), object("b", 'b')]).unwrap();
     fs::remove_file(cache.model_dir().join("b")).unwrap();
-    leave(&cache, None);
+    release_cache(&cache, None);
     let names = |folder: &str| fs::read_dir(cache.folder.join(folder)).unwrap().count();
     assert_eq!((names(BLOBS), names(&format!("{SNAPSHOTS}/{COMMIT}"))), (1, 1));
 }

@@ -208,7 +208,7 @@ impl Destination {
     /// directory.
     pub fn finish(&self, model: Option<&ModelFiles>) {
         if let Some(cache) = self.target() {
-            ossc_hub_cache::leave(cache, model);
+            ossc_hub_cache::release_cache(cache, model);
         } else if let Some(Err(error)) = model.map(ModelFiles::give_to_owner) {
             tracing::warn!(
                 event = "model_dir_not_given",

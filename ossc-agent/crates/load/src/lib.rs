@@ -100,8 +100,12 @@ pub async fn lay_out(
     let cache = destination.cache().filter(|_| config.peers.is_none()).cloned();
     let cached_copy = config.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
-        cached_copy.iter().for_each(|cache| ossc_hub_cache::copy_cached_files(cache, model));
-        cache.iter().for_each(|cache| ossc_hub_cache::resume_partial_files(cache, model))
+        if let Some(cache) = &cached_copy {
+            ossc_hub_cache::copy_cached_files(cache, model);
+        }
+        if let Some(cache) = &cache {
+            ossc_hub_cache::resume_partial_files(cache, model);
+        }
     };
     let model = on_thread(move || ModelFiles::open_with(&files, objects, start).inspect(resume)).await??;
     log_report(model.report(), started);

@@ -168,7 +168,9 @@ impl File {
             directories,
             cache_epoch,
         };
-        file.object.digest.iter().for_each(|digest| file.set_object_digest(digest));
+        if let Some(digest) = &file.object.digest {
+            file.set_object_digest(digest);
+        }
         file
     }
 

@@ -28,7 +28,9 @@ const DIRECTORY: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::
 
 /// Creates the link of a model directory. A failure is logged.
 pub fn create(model_dir: &Path) {
-    open(model_dir, DIRECTORY, Mode::empty()).into_iter().for_each(|open| create_for(&open.into()));
+    if let Ok(open) = open(model_dir, DIRECTORY, Mode::empty()) {
+        create_for(&open.into());
+    }
 }
 
 /// The same for an open directory.
@@ -51,12 +53,16 @@ pub(crate) fn create_for(model_dir: &File) {
 
 /// Removes the link of a model directory that does not show the whole model.
 pub fn remove(model_dir: &Path) {
-    open(model_dir, DIRECTORY, Mode::empty()).into_iter().for_each(|open| remove_for(&open.into()));
+    if let Ok(open) = open(model_dir, DIRECTORY, Mode::empty()) {
+        remove_for(&open.into());
+    }
 }
 
 /// The same for an open directory.
 pub(crate) fn remove_for(model_dir: &File) {
-    path_of(model_dir).iter().for_each(|name| remove_named(name));
+    if let Ok(name) = &path_of(model_dir) {
+        remove_named(name);
+    }
 }
 
 /// The same for the directory that has this path, without symbolic links, in the mount namespace of its agent.

@@ -338,7 +338,9 @@ fn read_records(
     }
     for mark in marks {
         let record = records.by_hash.get_mut(mark.trim_end_matches(WRONG_SUFFIX));
-        record.into_iter().for_each(|record| record.is_wrong |= wrong_mark::applies(ready, &mark, record));
+        if let Some(record) = record {
+            record.is_wrong |= wrong_mark::applies(ready, &mark, record);
+        }
     }
     own_files.add_recorded(records.by_hash.values().chain(records.earlier.values()));
     Ok(records)

@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-use super::chunked::ChunkedDecoder;
-use super::dial::Stream;
 use super::error::Error;
-use super::piece_buffer::PieceBuffer;
-use super::request_observer::ObservedRequest;
 use super::response::ResponseHead;
-use super::sink::Sink;
 use super::sources::directory::FileReader;
 use ossc_base::{Digest, TcpSample};
+use ossc_http::Sink;
+use ossc_http::chunked::ChunkedDecoder;
+use ossc_http::dial::Stream;
+use ossc_http::piece_buffer::PieceBuffer;
+use ossc_http::request_observer::ObservedRequest;
 
 /// Longest wait for the end of the chunks.
 const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);

@@ -12,10 +12,10 @@ use super::error::{Error, sanitize_for_log};
 use super::list::choose::summarize_names;
 use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
-use super::request_observer::{Observers, RequestObserver};
 use super::retry::RetryState;
 use super::source::Source;
 use ossc_base::{ByteRange, Nic, Object, SourceId};
+use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
 
 /// A store whose listing takes longer gets its connections ahead, because the controller will take it for distant.

@@ -13,21 +13,21 @@ use super::clock::ServerClock;
 use super::credentials::cache::CredentialCache;
 use super::credentials::instance_role::InstanceRole;
 use super::credentials::source::CredentialSource;
-use super::dial::Dialer;
 use super::endpoint::{AddressingStyle, Endpoint};
 use super::error::Error;
 use super::location::{Location, Parsed};
 use super::provider::Provider;
-use super::proxy::Proxy;
-use super::proxy_variables::ProxyVariables;
-use super::request_observer::RequestObserver;
-use super::secret::Secret;
 use super::session::{Session, Signer};
 use super::settings::{SettingError, Settings, Variables};
 use super::source::Source;
 use super::sources::DirectoryAccess;
-use super::tls;
 use ossc_base::Nic;
+use ossc_http::dial::Dialer;
+use ossc_http::proxy::Proxy;
+use ossc_http::proxy_variables::ProxyVariables;
+use ossc_http::request_observer::RequestObserver;
+use ossc_http::secret::Secret;
+use ossc_http::tls;
 
 /// Default of [`Config::request_timeout`] (py SDK v2 `defaults.py`: read timeout 20 s).
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

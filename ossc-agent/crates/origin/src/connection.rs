@@ -17,21 +17,21 @@ use tokio::io::AsyncReadExt as _;
 use zeroize::Zeroizing;
 
 use self::signed_head::{Form, SignedHead};
-use super::authority::Authority;
 use super::body::{Body, Response};
-use super::chunked::ChunkedDecoder;
 use super::credentials::keys::Credentials;
-use super::dial::{PendingDials, Stream};
 use super::error::Error;
 use super::http_source::HttpSource;
 use super::located::{Sources, source_of};
-use super::request_observer::{Operation, RequestInfo};
 use super::response::{self, MAX_HEAD, ResponseHead};
 use super::route::{MAX_REDIRECTS, Route};
 use super::session::{AuthRecovery, Session};
 use super::source::Source;
-use super::timeout::with_timeout;
 use ossc_base::{ByteRange, Digest, Nic, Object, Priority, SourceId};
+use ossc_http::authority::Authority;
+use ossc_http::chunked::ChunkedDecoder;
+use ossc_http::dial::{PendingDials, Stream};
+use ossc_http::request_observer::{Operation, RequestInfo};
+use ossc_http::with_timeout;
 
 /// Largest file that huggingface_hub requests without Xet (`MAX_HTTP_DOWNLOAD_SIZE`). The storage answers 400 from about 400 GB on
 /// (github.com/huggingface/huggingface_hub/issues/4330).

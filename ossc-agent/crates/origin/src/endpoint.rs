@@ -4,11 +4,11 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::address::is_host_name;
-use super::authority::Authority;
 use super::provider::Provider;
-use super::proxy::Proxy;
-use super::uri;
+use ossc_http::address::is_host_name;
+use ossc_http::authority::Authority;
+use ossc_http::proxy::Proxy;
+use ossc_http::uri;
 
 /// Where a URL contains the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

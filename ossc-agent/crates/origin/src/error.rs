@@ -7,15 +7,14 @@ mod credentials;
 mod service;
 
 use std::io;
-use std::path::PathBuf;
 
 use nix::errno::Errno;
 
 pub use self::credentials::CredentialsError;
 pub use self::service::ServiceError;
 pub(super) use self::service::{ErrorResponse, sanitize_for_log};
-use super::proxy;
 use ossc_base::ETag;
+use ossc_http::proxy;
 
 /// Failure of a request or of the client's set-up.
 #[derive(Debug, thiserror::Error)]
@@ -24,18 +23,9 @@ pub enum Error {
     /// A setting that cannot be used.
     #[error("{setting} '{value}' cannot be used: {reason}")]
     Setting { setting: &'static str, value: String, reason: &'static str },
-    /// The CA file cannot be read.
-    #[error("cannot read certificates from the CA file {}", path.display())]
-    CaFile { path: PathBuf, source: io::Error },
-    /// TLS is needed, and there is no trusted root certificate.
-    #[error(
-        "no trusted root certificates on this machine: install the ca-certificates package, set --ca-file, \
-         or use an http:// endpoint"
-    )]
-    NoRoots,
     /// TLS cannot be set up.
-    #[error("cannot set up TLS")]
-    Tls(#[source] rustls::Error),
+    #[error(transparent)]
+    Tls(#[from] ossc_http::tls::TlsError),
     /// A request cannot be signed.
     #[error("cannot sign the request: {reason}")]
     Signing { reason: &'static str },
@@ -83,6 +73,12 @@ pub enum Error {
     NoObject { target: String },
 }
 
+impl ossc_http::request_observer::RequestError for Error {
+    fn code(&self) -> Option<&str> {
+        self.service().map(|service| service.code.as_str())
+    }
+}
+
 impl Error {
     pub(super) fn setting(setting: &'static str, value: &str, reason: &'static str) -> Self {
         Self::Setting { setting, value: value.to_owned(), reason }
@@ -124,9 +120,7 @@ impl Error {
                 true
             }
             Self::Setting { .. }
-            | Self::CaFile { .. }
             | Self::File { .. }
-            | Self::NoRoots
             | Self::Tls(_)
             | Self::Signing { .. }
             | Self::Unpacked { .. }

@@ -4,16 +4,6 @@ use std::time::SystemTime;
 
 use ossc_base::ETag;
 
-/// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS and Google Cloud Storage.
-pub(crate) const REQUEST_ID_HEADERS: [&str; 7] = [
-    "x-oss-request-id",
-    "x-amz-request-id",
-    "x-amzn-requestid",
-    "x-cos-request-id",
-    "x-tos-request-id",
-    "x-obs-request-id",
-    "x-guploader-uploadid",
-];
 /// Headers with a finer code of an error: `EC` of OSS, the only code of Hugging Face.
 pub(crate) const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
 /// Headers with the seconds until a limit ends: `55`, and `"resolvers";r=0;t=55` of Hugging Face.

@@ -8,12 +8,12 @@ use std::future::ready;
 use std::sync::Arc;
 
 use super::error::Error;
-use super::future::BoxFuture;
 use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
 use super::route::Route;
 use super::session::{Headers, Session};
 use ossc_base::{Digest, Object};
+use ossc_http::future::BoxFuture;
 
 /// Finds the value of a response header by its name in lower case.
 pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;

@@ -7,10 +7,10 @@ use tokio::sync::OnceCell;
 use super::config::Config;
 use super::error::Error;
 use super::list::patterns::ObjectFilter;
-use super::request_observer::RequestObserver;
 use super::session::Session;
 use super::source::Source;
 use ossc_base::Object;
+use ossc_http::request_observer::RequestObserver;
 
 /// One source of a model. All clones and connections of a client share it.
 #[derive(Debug)]

@@ -10,9 +10,9 @@ use hyper::Method;
 use super::client::Client;
 use super::clock;
 use super::error::Error;
-use super::http::{self, Limits};
 use super::http_source::HttpSource;
-use super::request_observer::{Operation, RequestInfo};
+use ossc_http::exchange::{self, Limits};
+use ossc_http::request_observer::{Operation, RequestInfo};
 
 /// Limit for name lookup, connection, TLS and response.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ impl Client {
     pub async fn probe_endpoint(&self) -> Result<EndpointProbe, Error> {
         let authority = self.source()?.session().endpoint.authority();
         let host = authority.host_header();
-        let request = http::Request {
+        let request = exchange::Request {
             method: Method::HEAD,
             authority,
             target: "/",
@@ -70,7 +70,7 @@ impl Client {
         };
         let started_at = Instant::now();
         let limits = Limits { timeout: TIMEOUT, max_body_bytes: MAX_RESPONSE_BYTES };
-        let response = http::exchange(&self.source()?.session().dialer, request, limits)
+        let response = exchange::send(&self.source()?.session().dialer, request, limits)
             .await
             .map_err(|error| Error::transport(&host, "HEAD /", error))?;
         let date = response.header("date").and_then(|date| httpdate::parse_http_date(date).ok());

@@ -7,11 +7,12 @@
 use std::sync::OnceLock;
 
 use super::error::{Error, ErrorResponse};
-use super::headers::{self, EC_HEADERS, REGION_HEADER, REQUEST_ID_HEADERS, RETRY_HEADERS};
+use super::headers::{self, EC_HEADERS, REGION_HEADER, RETRY_HEADERS};
 use super::provider::Provider;
-use super::proxy::Proxy;
-use super::secret::Secret;
 use ossc_base::{ByteRange, ETag, Object};
+use ossc_http::exchange::REQUEST_ID_HEADERS;
+use ossc_http::proxy::Proxy;
+use ossc_http::secret::Secret;
 
 /// Longest response head, bytes. OSS's are under 1 KiB, plus at most 8 KiB of user metadata (help.aliyun.com "object
 /// metadata").

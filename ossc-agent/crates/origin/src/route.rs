@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::authority::Authority;
-use crate::secret::Secret;
-use crate::uri;
 use ossc_base::ETag;
+use ossc_http::authority::Authority;
+use ossc_http::secret::Secret;
+use ossc_http::uri;
 
 /// Most redirects of one request, such as those of a renamed repository.
 pub(crate) const MAX_REDIRECTS: u32 = 5;

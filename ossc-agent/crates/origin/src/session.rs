@@ -14,17 +14,17 @@ use zeroize::Zeroizing;
 use super::clock::ServerClock;
 use super::credentials::cache::CredentialCache;
 use super::credentials::keys::Credentials;
-use super::dial::Dialer;
 use super::endpoint::Endpoint;
 use super::error::{Error, ErrorResponse, ServiceError, sanitize_for_log};
 use super::headers::{EC_HEADERS, REGION_HEADER, RETRY_HEADERS, is_same_second};
-use super::http::{self, Limits, Response};
-use super::proxy::Proxy;
-use super::request_observer::{Operation, RequestInfo};
 use super::retry::RetryState;
 use super::sign::{self, Header};
-use super::uri;
 use ossc_base::{Digest, Object, error_chain, lock, millis};
+use ossc_http::dial::Dialer;
+use ossc_http::exchange::{self, Limits, Response};
+use ossc_http::proxy::Proxy;
+use ossc_http::request_observer::{Operation, RequestInfo};
+use ossc_http::uri;
 
 /// Largest response body, bytes: 1000 keys of 1024 bytes, percent-encoded, with their metadata, are under 5 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -233,7 +233,7 @@ impl Session {
         };
         let prefix = query.iter().find(|(name, _)| *name == "prefix").map_or(key, |(_, prefix)| prefix);
         let kind = if key.is_empty() { Operation::List } else { Operation::Head };
-        let request = http::Request {
+        let request = exchange::Request {
             method: method.clone(),
             authority: self.endpoint.authority(),
             target: &target,
@@ -244,7 +244,7 @@ impl Session {
         let url = self.object_url(prefix);
         // Stores answer in milliseconds, and a page of 1000 keys is a megabyte at most.
         let limits = Limits { timeout: self.request_timeout * 3 / 2, max_body_bytes: MAX_RESPONSE_BYTES };
-        let mut response = http::exchange(&self.dialer, request, limits)
+        let mut response = exchange::send(&self.dialer, request, limits)
             .await
             .map_err(|error| Error::transport(&url, operation, error))?;
         let is_redirect = hub_target.is_some() && (300..400).contains(&response.status);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use super::credentials::keys::Credentials;
 use super::credentials::source::CredentialSource;
-use super::proxy::Proxy;
-use super::proxy_variables::ProxyVariables;
-use super::secret::Secret;
 use ossc_base::text::{parse_bool, unquote};
+use ossc_http::proxy::Proxy;
+use ossc_http::proxy_variables::ProxyVariables;
+use ossc_http::secret::Secret;
 
 /// Name of the credential that a systemd unit passes (`LoadCredential=`, systemd.exec(5)).
 const SYSTEMD_CREDENTIAL: &str = "ossc";
@@ -181,5 +181,40 @@ impl Variables for Vec<(&str, &str)> {
 
     fn path(&self, _: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
         Ok(given.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ossc_http::authority::Authority;
+
+    #[test]
+    fn variables_choose_the_proxy_of_a_server() {
+        let both = [("HTTPS_PROXY", "http://tls:1"), ("HTTP_PROXY", "plain:2")];
+        let except = ("no_proxy", "Example.com, .inner:9000,10.0.0.0/8");
+        for (more, server, proxy, warnings) in [
+            (None, "https://s3.amazonaws.com", Some("tls"), 0),
+            (None, "http://minio", Some("plain"), 0),
+            (None, "http://127.0.0.1:9000", None, 0),
+            (None, "http://169.254.169.254", None, 0),
+            (Some(("https_proxy", "lower:3")), "https://a", Some("lower"), 0),
+            (Some(("https_proxy", "")), "https://a", None, 0),
+            (Some(("https_proxy", "socks5://user:HUSH@a:1")), "https://a", None, 1),
+            (Some(("NO_PROXY", "*")), "https://a", None, 0),
+            (Some(except), "https://a.example.com", None, 0),
+            (Some(except), "https://anexample.com", Some("tls"), 0),
+            (Some(except), "http://a.inner:9000", None, 0),
+            (Some(except), "http://a.inner", Some("plain"), 0),
+            (Some(except), "http://10.1.2.3", None, 0),
+            (Some(except), "http://11.1.2.3", Some("plain"), 0),
+        ] {
+            let env: Vec<_> = both.into_iter().chain(more).collect();
+            let mut settings = Settings::new(&env);
+            let found = settings.proxy_variables().apply(Authority::parse(server).unwrap());
+            assert_eq!(found.proxy.as_ref().map(|proxy| proxy.host.as_str()), proxy, "{more:?} {server}");
+            assert_eq!(settings.warnings.len(), warnings);
+            assert!(!settings.warnings.concat().contains("HUSH"));
+        }
     }
 }

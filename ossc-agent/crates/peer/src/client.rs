@@ -16,7 +16,7 @@ use super::protocol::{self, ResponseHead};
 use super::request::{HOLD_TIMEOUT, RequestOutcome, Role};
 use super::{BlockProvenance, Name, PeerContext, Peers, lock};
 use ossc_base::{BlockIndex, FileId};
-use ossc_origin::{PeerRequest, Sink};
+use ossc_http::{PeerRequest, Sink};
 
 /// Interval between checks whether to ask a second peer. A peer that has the block answers within some milliseconds.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,5 +1,5 @@
 //! Connection pool for requests to other agents. It keeps connections to each peer alive, and sends one request at a
-//! time on each of them. Bodies are received as those of the origin are (`ossc_origin::PieceBuffer`). Timeouts are
+//! time on each of them. Bodies are received as those of the origin are (`ossc_http::PieceBuffer`). Timeouts are
 //! short: a node on the same network answers at once, or another node is asked.
 
 use std::collections::HashMap;
@@ -19,8 +19,8 @@ use super::protocol::{self, MAX_BODY, ResponseHead};
 use super::refusal::Refusal;
 use super::stream::HEAD_ROOM;
 use ossc_base::Nic;
-use ossc_origin::with_timeout;
-use ossc_origin::{PieceBuffer, Sink, Stream};
+use ossc_http::with_timeout;
+use ossc_http::{PieceBuffer, Sink, Stream};
 use ossc_sys::socket::HappyEyeballs;
 
 #[cfg(test)]

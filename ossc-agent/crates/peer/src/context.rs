@@ -21,8 +21,8 @@ use super::scheduler::PeerScheduler;
 use super::upload_slots::UploadSlots;
 use super::{BlockProvider, OrderExchange, lock, membership, protocol, smart_ban};
 use ossc_base::{BlockIndex, FileId};
+use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
-use ossc_origin::AuditLog;
 
 pub(super) struct PeerContext {
     pub(super) me: Name,

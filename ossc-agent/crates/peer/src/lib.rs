@@ -68,8 +68,8 @@ use self::refusal::RefusalLog;
 use self::scheduler::PeerScheduler;
 use self::upload_slots::UploadSlots;
 use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
+use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
-use ossc_origin::AuditLog;
 use ossc_sys::privileges;
 
 /// Most threads of the runtime: at 100 Gbit/s, sendfile keeps one or two busy.

@@ -21,8 +21,8 @@ use super::request_policy::Decision;
 use super::stream::{HEAD_ROOM, Stream, receive_body};
 use super::upload_slots::UploadPermit;
 use ossc_base::{BlockIndex, ByteRange, FileId};
+use ossc_http::with_timeout;
 use ossc_modeldir::File;
-use ossc_origin::with_timeout;
 use ossc_sys::file::AlignedBuffer;
 
 /// Time without a request after which a connection is closed; peers keep theirs in use while they load.

@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, BytesMut};
 use tokio::io::AsyncReadExt as _;
 
 /// An open connection.
-pub(super) use ossc_origin::MaybeTlsStream as Stream;
+pub(super) use ossc_http::MaybeTlsStream as Stream;
 
 /// Room for a head; the start of a body may come with it.
 pub(super) const HEAD_ROOM: usize = 4 << 10;

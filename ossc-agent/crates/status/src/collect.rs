@@ -384,7 +384,7 @@ impl StatusCollector {
                     FileState::Complete => LoadState::Complete,
                     FileState::Evicted => LoadState::Evicted,
                     FileState::Failed(_) => LoadState::Lost,
-                    FileState::Loading | FileState::Evicting => LoadState::Loading,
+                    FileState::Loading | FileState::Suspended => LoadState::Loading,
                 },
                 size: layout.size(),
                 ready: ready_bytes(layout, &blocks),

@@ -40,7 +40,9 @@ fn copy(value: &mut Value, path: &str, from: &str, to: &str) {
             }
         }
         Value::Object(fields) => {
-            fields.get_mut(name).into_iter().for_each(|field| copy(field, rest, from, to))
+            if let Some(field) = fields.get_mut(name) {
+                copy(field, rest, from, to);
+            }
         }
         _ => {}
     }

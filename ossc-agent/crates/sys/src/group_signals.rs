@@ -53,8 +53,10 @@ impl GroupSignals {
     fn take_pending(&mut self) -> u64 {
         let masks = self.member.as_ref().and_then(|member| procfs::signal_masks(member.id()).ok());
         let pending = masks.map_or(0, |masks| masks.pending);
-        if pending != 0 {
-            std::mem::replace(&mut self.member, start_member()).into_iter().for_each(end);
+        if pending != 0
+            && let Some(member) = std::mem::replace(&mut self.member, start_member())
+        {
+            end(member);
         }
         pending
     }
@@ -62,7 +64,9 @@ impl GroupSignals {
 
 impl Drop for GroupSignals {
     fn drop(&mut self) {
-        self.member.take().into_iter().for_each(end);
+        if let Some(member) = self.member.take() {
+            end(member);
+        }
     }
 }
 

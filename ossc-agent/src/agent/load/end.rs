@@ -9,7 +9,7 @@ use crate::agent::command::LoadCommand;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::remaining_programs::Remaining;
-use crate::agent::{Error, Way};
+use crate::agent::{Error, StartMode};
 use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_keeper::Shutdown;
@@ -121,7 +121,8 @@ impl<'a> Load<'a> {
             );
         }
         let (command, signals) = self.into_command();
-        Way::Alone.announce(format_args!("the program downloads the model itself: {}", error_chain(cause)));
+        StartMode::Alone
+            .announce(format_args!("the program downloads the model itself: {}", error_chain(cause)));
         let (outcome, remaining) = command.wait_for_end(signals).await;
         LoadEnd::Finished { outcome, is_model_unneeded: remaining == Remaining::Nothing }
     }

@@ -6,11 +6,12 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use e2e::agent::{AgentCommand, FILES_VISIBLE, exit};
+use e2e::eventually::eventually;
 use e2e::forward_proxy::{ForwardProxy, PASSWORD};
 use e2e::origin::{from_store, shards};
-use e2e::scratch::FileSystem;
+use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
-use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, MetadataConfig, Operation};
+use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Fault, MetadataConfig, Operation, Rule};
 
 use crate::MIB;
 use crate::recovery::keeper::{keepers, wait_keeper_exit};
@@ -123,6 +124,32 @@ fn keys_of_s3_do_not_leak() -> anyhow::Result<()> {
     from_store(Dialect::S3, || load(&CREDENTIAL_SOURCES[0], &proxy))
 }
 
+#[test]
+fn commands_with_keys_write_no_core_file() -> anyhow::Result<()> {
+    for command in ["download", "verify", "doctor"] {
+        let site = TestNode::on_disk(Scratch::directory()?, Config::default(), shards(1, MIB))?;
+        fs::create_dir_all(site.model_dir())?;
+        let server = site.origin().server();
+        let _stall = server.faults().add(Rule::new(Fault::Stall { after: None, time: None }));
+        let start = site.agent().wrapped_by(["prlimit", "--core=1000000"]).subcommand(command);
+        let mut running =
+            if command == "download" { start.arg(site.origin().path()) } else { start }.spawn()?;
+        eventually(|| {
+            ensure!(server.log().count(|_| true) > 0, "{command} has sent no request");
+            Ok(())
+        })?;
+        expect_no_core_file(&fs::read_to_string(format!("/proc/{}/limits", running.process().pid()?))?)
+            .context(command)?;
+    }
+    Ok(())
+}
+
+fn expect_no_core_file(limits: &str) -> anyhow::Result<()> {
+    let core = limits.lines().find(|line| line.starts_with("Max core file size")).context("core limit")?;
+    ensure!(core.split_whitespace().nth(4) == Some("0"), "{core}");
+    Ok(())
+}
+
 fn load(kind: &CredentialSource, proxy: &ForwardProxy) -> anyhow::Result<()> {
     let config = Config { rate: RATE, metadata: Some(MetadataConfig::default()), ..Config::default() };
     let site = TestNode::new(FileSystem::Ext4, config, shards(2, 4 * MIB))?;
@@ -143,9 +170,7 @@ fn load(kind: &CredentialSource, proxy: &ForwardProxy) -> anyhow::Result<()> {
             expect_no_secret(&path, &fs::read(&path)?)?;
         }
         let limits = fs::read_to_string(format!("/proc/{pid}/limits"))?;
-        let core =
-            limits.lines().find(|line| line.starts_with("Max core file size")).context("core limit")?;
-        ensure!(core.split_whitespace().nth(4) == Some("0"), "{core}");
+        expect_no_core_file(&limits)?;
     }
     let ended = agent.wait()?;
     ended.expect_status(exit::OK)?;

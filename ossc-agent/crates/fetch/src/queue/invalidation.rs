@@ -90,13 +90,13 @@ impl Queue {
         self.state.with(|state| state.scheduler.is_evicted(file))
     }
 
-    /// Called before `ModelFiles` evicts a complete file. Requests for the file wait until [`Self::end_eviction`].
-    pub(crate) fn begin_eviction(&self, file: FileId) {
-        self.state.with(|state| state.scheduler.set_state(file, FileState::Evicting));
+    /// Called before `ModelFiles` evicts or compares a file. Requests for the file wait until [`Self::resume_file`].
+    pub(crate) fn suspend_file(&self, file: FileId) {
+        self.state.with(|state| state.scheduler.set_state(file, FileState::Suspended));
     }
 
-    /// Called when `ModelFiles` has evicted the file, or has failed to. `is_ready` asks `ModelFiles` about a block.
-    pub(crate) fn end_eviction(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
+    /// Ends [`Self::suspend_file`]. `is_ready` asks `ModelFiles` about a block.
+    pub(crate) fn resume_file(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
         let done = self.state.with(|state| {
             state.scheduler.set_state(file, FileState::Loading);
             if state.scheduler.add_missing(file, is_ready).is_empty() {

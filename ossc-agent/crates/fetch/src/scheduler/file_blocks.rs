@@ -135,11 +135,11 @@ impl FileBlocks {
         self.states.get(block.0 as usize) == Some(&State::InFlight)
     }
 
-    /// How many of these blocks are missing or in flight. An eviction may take all of them.
+    /// How many of these blocks are missing or in flight. A suspended file may lose all of them.
     pub(super) fn pending(&self, blocks: Range<u32>) -> u32 {
         let states = self.states.get(blocks.start as usize..blocks.end as usize).unwrap_or_default();
-        let is_evicting = matches!(self.state, FileState::Evicting);
-        count(states.iter().filter(|state| is_evicting || **state != State::Idle).count())
+        let is_suspended = matches!(self.state, FileState::Suspended);
+        count(states.iter().filter(|state| is_suspended || **state != State::Idle).count())
     }
 
     /// No block before this one can be handed out.

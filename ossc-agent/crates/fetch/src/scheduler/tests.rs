@@ -342,7 +342,7 @@ fn evicted_file_is_refetched_when_requested() {
     assert_eq!(take_all(&mut scheduler, UNLIMITED), ["background 0:0..2"]);
     let arrivals = [0, 1].map(|block| scheduler.block_ready(FileId(0), BlockIndex(block)));
     assert_eq!((arrivals, scheduler.pending(FileId(0), 0..2)), ([Some(1), Some(0)], 0));
-    scheduler.set_state(FileId(0), FileState::Evicting);
+    scheduler.set_state(FileId(0), FileState::Suspended);
     assert_eq!(scheduler.pending(FileId(0), 0..2), 2, "a reader waits until the eviction ends");
     scheduler.reactivate(FileId(0));
     scheduler.add_missing(FileId(0), |_| false);

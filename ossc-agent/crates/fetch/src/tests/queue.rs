@@ -117,14 +117,14 @@ fn a_reader_waits_for_the_end_of_an_eviction_and_for_lost_blocks() {
         scheduler.add_file(Layout::new(size, BlockSize::MIN_AUTOMATIC).unwrap(), |_| true);
         let queue = Queue::new(scheduler, VecDeque::new(), None);
         if is_evicting {
-            queue.begin_eviction(FileId(0));
+            queue.suspend_file(FileId(0));
         }
         let (sender, receiver) = mpsc::channel();
         let done = Box::new(move |result: Result<(), FetchError>| sender.send(result.is_ok()).unwrap());
         queue.request(FileId(0), ByteRange::new(0, size), Priority::Demand, |_| false, done);
         assert!(receiver.try_recv().is_err());
         if is_evicting {
-            queue.end_eviction(FileId(0), |_| !is_lost);
+            queue.resume_file(FileId(0), |_| !is_lost);
         }
         if is_lost {
             let work = runtime.block_on(queue.next(size, || 0, true));

@@ -69,7 +69,9 @@ impl<'a> Reading<'a> {
             let record = state_dir::read_compared(&directories.model, file.name).filter(is_current);
             let mut block_crcs = vec![None; file.layout.block_count() as usize];
             for (block, crc64) in record.iter().flat_map(ReadyRecord::ready_blocks) {
-                block_crcs.get_mut(block.0 as usize).into_iter().for_each(|known| *known = Some(crc64));
+                if let Some(known) = block_crcs.get_mut(block.0 as usize) {
+                    *known = Some(crc64);
+                }
             }
             let missing = block_crcs.iter().filter(|crc64| crc64.is_none()).count();
             let recorded_at = Instant::now();
@@ -131,7 +133,9 @@ impl<'a> Reading<'a> {
             .iter()
             .map(|((file, _), block)| (file.file, file.layout.range_of(*block), file.polynomial));
         let on_read = |piece: usize, crc64| {
-            blocks.get(piece).into_iter().for_each(|(file, block)| self.add(file, *block, crc64));
+            if let Some((file, block)) = blocks.get(piece) {
+                self.add(file, *block, crc64);
+            }
         };
         let (outcomes, digest) = verifier::compute(&pieces.collect::<Vec<_>>(), expected, on_read);
         for (((_, progress), _), outcome) in blocks.iter().zip(outcomes) {
@@ -144,7 +148,9 @@ impl<'a> Reading<'a> {
 
     fn add(&self, (file, progress): &ReadFile<'_>, block: BlockIndex, crc64: u64) {
         let mut progress = lock(progress);
-        progress.block_crcs.get_mut(block.0 as usize).into_iter().for_each(|known| *known = Some(crc64));
+        if let Some(known) = progress.block_crcs.get_mut(block.0 as usize) {
+            *known = Some(crc64);
+        }
         progress.missing -= 1;
         let (size, is_due) = (file.stat.size, progress.recorded_at.elapsed() >= RECORD_INTERVAL);
         let is_slow = self.started.elapsed() >= RECORD_INTERVAL;

@@ -34,7 +34,9 @@ impl PendingComparison {
 impl File {
     /// Says that the file has all its bytes, but perhaps not those of the object.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
-        expected.loaded.iter().for_each(|record| _ = self.restore_digests(record));
+        if let Some(record) = &expected.loaded {
+            _ = self.restore_digests(record);
+        }
         self.comparison.expected.get_or_init(|| expected);
         // Whatever its ready file says stays as it is.
         self.record.set_dirty(false);

@@ -126,17 +126,27 @@ impl File {
     /// Takes over what another file of the same object is compared with.
     pub fn copy_digests(&self, other: &Self) {
         let (from, to) = (&other.verification, &self.verification);
-        from.crc64.get().into_iter().for_each(|crc64| _ = to.crc64.set(*crc64));
-        from.digest.get().into_iter().for_each(|digest| self.set_object_digest(digest));
-        from.exact_digest.get().into_iter().for_each(|digest| self.set_exact_digest(digest));
-        from.verified_crc64.get().into_iter().for_each(|crc64| _ = to.verified_crc64.set(*crc64));
+        if let Some(crc64) = from.crc64.get() {
+            _ = to.crc64.set(*crc64);
+        }
+        if let Some(digest) = from.digest.get() {
+            self.set_object_digest(digest);
+        }
+        if let Some(digest) = from.exact_digest.get() {
+            self.set_exact_digest(digest);
+        }
+        if let Some(crc64) = from.verified_crc64.get() {
+            _ = to.verified_crc64.set(*crc64);
+        }
         to.ignores_md5.fetch_or(from.ignores_md5(), Ordering::Relaxed);
     }
 
     /// Takes over what a ready file says about the bytes of this object. Returns whether they are verified.
     pub(super) fn restore_digests(&self, record: &ReadyRecord) -> bool {
         let digest = record.object.digest.as_ref();
-        digest.filter(|_| self.object.digest.is_none()).into_iter().for_each(|it| self.set_object_digest(it));
+        if let Some(it) = digest.filter(|_| self.object.digest.is_none()) {
+            self.set_object_digest(it);
+        }
         self.verification.ignores_md5.fetch_or(record.ignores_md5, Ordering::Relaxed);
         let is_verified = record.is_verified() || record.has_digest_of(&self.object) == Some(true);
         if is_verified {

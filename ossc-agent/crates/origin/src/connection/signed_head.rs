@@ -9,11 +9,11 @@ use zeroize::Zeroizing;
 use crate::credentials::keys::Credentials;
 use crate::error::Error;
 use crate::headers::parse_etag;
-use crate::proxy::Proxy;
 use crate::route::Route;
 use crate::session::{Headers, Session};
-use crate::user_agent::AGENT;
 use ossc_base::{ByteRange, ETag, Object};
+use ossc_http::proxy::Proxy;
+use ossc_http::user_agent::AGENT;
 
 /// How long a signature is reused. OSS and S3 accept one for 15 minutes (`RequestTimeTooSkewed`).
 const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 use super::keys::Credentials;
 use super::source::CredentialSource;
 use crate::clock::ServerClock;
-use crate::dial::Dialer;
 use crate::error::CredentialsError;
 use ossc_base::ignore_poison;
+use ossc_http::dial::Dialer;
 
 /// Keys are renewed at the latest with this lifetime left (credentials-go: 180 s).
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(180);

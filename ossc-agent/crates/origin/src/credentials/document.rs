@@ -8,7 +8,7 @@ use serde::Deserialize;
 use std::time::SystemTime;
 
 use super::keys::Credentials;
-use crate::secret::Secret;
+use ossc_http::secret::Secret;
 
 /// `{"AccessKeyId", "AccessKeySecret", "SecurityToken", "Expiration"}`, or with AWS's names for the secret and the token.
 #[derive(Debug, Deserialize)]

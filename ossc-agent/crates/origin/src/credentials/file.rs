@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 
 use super::keys::Credentials;
 use crate::error::{CredentialsError, sanitize_for_log};
-use crate::secret::Secret;
 use ossc_base::Json;
 use ossc_base::text::{self, normalize_key, unquote};
+use ossc_http::secret::Secret;
 use ossc_sys::small_file;
 
 /// Largest credentials file, bytes; it has under a few KiB.

@@ -13,12 +13,12 @@ use zeroize::Zeroizing;
 
 use super::document::CredentialsDocument;
 use super::keys::Credentials;
-use crate::authority::Authority;
-use crate::dial::Dialer;
 use crate::error::{CredentialsError, sanitize_for_log};
-use crate::http::{self, Limits, Response};
-use crate::request_observer::{Operation, RequestInfo};
-use crate::uri;
+use ossc_http::authority::Authority;
+use ossc_http::dial::Dialer;
+use ossc_http::exchange::{self, Limits, Response};
+use ossc_http::request_observer::{Operation, RequestInfo};
+use ossc_http::uri;
 
 /// The metadata service of a cloud.
 #[derive(Debug, PartialEq, Eq)]
@@ -138,8 +138,9 @@ impl InstanceRole {
         headers: &[(&str, &str)],
     ) -> Result<Response, CredentialsError> {
         let info = RequestInfo::control(Operation::Credentials, target, 1);
-        let request = http::Request { method, authority: service, target, headers, body: Bytes::new(), info };
-        let response = http::exchange(dialer, request, LIMITS).await.map_err(|error| {
+        let request =
+            exchange::Request { method, authority: service, target, headers, body: Bytes::new(), info };
+        let response = exchange::send(dialer, request, LIMITS).await.map_err(|error| {
             let reason = format!("metadata service {} does not answer: {error}", self.base_url);
             CredentialsError::transient(self.name(), reason)
         })?;

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::secret::Secret;
+use ossc_http::secret::Secret;
 
 /// An access key, permanent or temporary, or a bearer token.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,16 +15,16 @@ use zeroize::Zeroizing;
 
 use super::document::CredentialsDocument;
 use super::keys::Credentials;
-use crate::authority::Authority;
 use crate::aws_domains::aws_domain;
 use crate::clock::ServerClock;
-use crate::dial::Dialer;
 use crate::error::{CredentialsError, sanitize_for_log};
-use crate::http::{self, Limits};
-use crate::request_observer::{Operation, RequestInfo};
 use crate::sign::Header;
-use crate::uri;
 use ossc_base::text;
+use ossc_http::authority::Authority;
+use ossc_http::dial::Dialer;
+use ossc_http::exchange::{self, Limits};
+use ossc_http::request_observer::{Operation, RequestInfo};
+use ossc_http::uri;
 use ossc_sys::small_file;
 
 /// Global address of STS; each region and VPC has its own, `sts[-vpc].<region>.aliyuncs.com`.
@@ -188,7 +188,7 @@ impl Sts<'_> {
             let request = build(&authority, path, clock.now()).map_err(permanent)?;
             let headers: Vec<(&str, &str)> =
                 request.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-            let request = http::Request {
+            let request = exchange::Request {
                 method: request.method,
                 authority: &authority,
                 target: &request.target,
@@ -196,7 +196,7 @@ impl Sts<'_> {
                 body: request.body,
                 info: RequestInfo::control(Operation::Credentials, self.action, attempt),
             };
-            let response = http::exchange(dialer, request, LIMITS)
+            let response = exchange::send(dialer, request, LIMITS)
                 .await
                 .map_err(|error| transient(format!("STS at {} does not answer: {error}", self.url)))?;
             let date =

@@ -9,10 +9,10 @@ use super::instance_role::InstanceRole;
 use super::keys::Credentials;
 use super::oidc::Oidc;
 use crate::clock::ServerClock;
-use crate::dial::Dialer;
 use crate::error::CredentialsError;
-use crate::future::BoxFuture;
-use crate::secret::Secret;
+use ossc_http::dial::Dialer;
+use ossc_http::future::BoxFuture;
+use ossc_http::secret::Secret;
 
 /// Keys to sign with; None = requests are anonymous.
 pub(crate) type Fetched = Result<Option<Credentials>, CredentialsError>;

@@ -9,11 +9,11 @@ use std::time::{Duration, SystemTime};
 use super::cache::CredentialCache;
 use super::{file, instance_role};
 use crate::clock::ServerClock;
-use crate::dial::Dialer;
 use crate::sources::s3::container::ContainerRole;
 use crate::sources::s3::profile::AwsProfile;
 use crate::tests::server::{MockResponse, MockServer, ReceivedRequest};
 use crate::{CredentialSource, Credentials, CredentialsError, InstanceRole, Oidc, Secret};
+use ossc_http::dial::Dialer;
 
 fn ok(body: &str) -> MockResponse {
     status(200, body)

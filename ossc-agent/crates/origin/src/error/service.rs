@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use serde::Deserialize;
 
 use crate::provider::{Provider, Reaction};
-use crate::proxy::{self, Proxy};
+use ossc_http::proxy::{self, Proxy};
 
 /// Longest excerpt of an unreadable error body in the message, bytes.
 const EXCERPT_BYTES: usize = 256;

@@ -10,8 +10,8 @@ use std::time::SystemTime;
 
 use super::*;
 use crate::Credentials;
-use crate::secret::Secret;
 use ossc_base::text::hex;
+use ossc_http::secret::Secret;
 
 const KEY_ID: &str = "AKIDTESTEXAMPLE0001";
 const SECRET: &str = "SKTESTEXAMPLESECRET0001";

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use super::{Header, Request, header_lines, mac};
 use crate::credentials::keys::Credentials;
 use crate::error::Error;
-use crate::secret::Secret;
+use ossc_http::secret::Secret;
 
 /// Signed query parameters, of those that the agent sends (`oss2` `_subresource_key_set`, which has neither `prefix`
 /// nor `max-keys`, `list-type` and `encoding-type`).

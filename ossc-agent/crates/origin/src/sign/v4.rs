@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 use super::{Header, Request, header_lines, mac};
 use crate::credentials::keys::Credentials;
 use crate::error::Error;
-use crate::secret::Secret;
-use crate::uri;
 use ossc_base::text::hex;
+use ossc_http::secret::Secret;
+use ossc_http::uri;
 
 /// Value of the header with the hash of the body for stores, which need no hash.
 pub(super) const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";

@@ -27,10 +27,10 @@ use crate::list::choose::Selection;
 use crate::list::patterns::ObjectFilter;
 use crate::location::{Location, Parsed, decode};
 use crate::provider::Provider;
-use crate::request_observer::{Operation, RequestInfo, RequestObserver};
 use crate::settings::{SettingError, Settings};
 use crate::source::Source;
 use ossc_base::{Object, Polynomial, lock};
+use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
 
 /// Most reads at a time. Lustre gives 32 streams 8.5 GiB/s (huggingface/transformers#48227).
 pub const MAX_PARALLEL_READS: u32 = 64;

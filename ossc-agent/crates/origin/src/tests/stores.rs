@@ -5,9 +5,9 @@ use std::sync::Arc;
 use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Dialect as Store, Fault, Rule, Server};
 
 use super::*;
-use crate::request_observer::RequestObserver;
 use crate::sources::s3::endpoint::resolve;
 use ossc_base::{ByteRange, Polynomial};
+use ossc_http::request_observer::RequestObserver;
 
 /// Keys that a store could encode wrongly, in order.
 const KEYS: [&str; 6] = ["m/100%.bin", "m/a b+c.gguf", "m/a%20b", "m/a&amp;b", "m/sub/'x'", "m/模型.gguf"];

@@ -4,7 +4,7 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use bytes::BytesMut;
 use nix::sys::socket::{MsgFlags, recv};
-use ossc_origin::MaybeTlsStream;
+use ossc_http::MaybeTlsStream;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 

@@ -4,11 +4,11 @@
 
 use crate::error::Error;
 use crate::headers::parse_etag;
-use crate::http::Response;
 use crate::http_source::HeaderLookup;
 use crate::list::listed::ListedObject;
 use crate::session::Session;
 use ossc_base::{Digest, Object, Polynomial, SourceId};
+use ossc_http::exchange::Response;
 
 /// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
 /// copied objects. The second one is that of COS (tencentcloud.com "CRC64 Check").

@@ -14,8 +14,8 @@ use super::head::{self, WEB_PAGE};
 use crate::error::sanitize_for_log;
 use crate::headers::parse_etag;
 use crate::list::listed::ListedObject;
-use crate::uri;
 use ossc_base::{Object, Polynomial, SourceId};
+use ossc_http::uri;
 
 /// How a store lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

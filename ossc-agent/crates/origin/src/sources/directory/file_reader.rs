@@ -14,11 +14,11 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use super::Directory;
 use super::thread_pool::JobHandle;
 use crate::body::Body;
-use crate::buffer_pool::PooledBuffer;
 use crate::error::Error;
-use crate::piece_buffer::PieceBuffer;
-use crate::request_observer::RequestInfo;
 use ossc_base::{ByteRange, Object};
+use ossc_http::buffer_pool::PooledBuffer;
+use ossc_http::piece_buffer::PieceBuffer;
+use ossc_http::request_observer::RequestInfo;
 use ossc_sys::file::{ALIGNMENT, current_metadata};
 
 /// A buffer, its bytes of the range, and the metadata of the file after they were read.

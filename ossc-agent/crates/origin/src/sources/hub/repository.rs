@@ -7,20 +7,20 @@ use hyper::Method;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
-use crate::address::is_host_name;
-use crate::authority::Authority;
 use crate::config::Config;
 use crate::credentials::keys::Credentials;
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
 use crate::headers::parse_etag;
-use crate::http::Response;
-use crate::request_observer::RequestObserver;
 use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::{AuthRecovery, ControlRequest, Session, Signer};
 use crate::sign::{Header, Request};
-use crate::uri;
 use ossc_base::{Digest, Object, Polynomial, SourceId};
+use ossc_http::address::is_host_name;
+use ossc_http::authority::Authority;
+use ossc_http::exchange::Response;
+use ossc_http::request_observer::RequestObserver;
+use ossc_http::uri;
 
 /// How a hub wants its requests.
 #[derive(Debug, Clone, Copy, Default)]

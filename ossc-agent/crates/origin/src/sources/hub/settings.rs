@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::config::Config;
 use crate::credentials::source::CredentialSource;
-use crate::secret::Secret;
 use crate::settings::{SettingError, Settings, Variables};
+use ossc_http::secret::Secret;
 
 /// Sets the `endpoint` unless a setting names one, and the token: that of the first of `variables` that is set, else that in
 /// `token_file`. Models that everybody may read need none.

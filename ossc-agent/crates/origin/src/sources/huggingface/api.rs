@@ -12,13 +12,13 @@ use tokio::sync::OnceCell;
 use crate::config::Config;
 use crate::credentials::source::CredentialSource;
 use crate::error::{Error, ErrorResponse, ServiceError};
-use crate::http::Response;
 use crate::http_source::HttpSource;
-use crate::request_observer::RequestObserver;
 use crate::sources::hub::repository::{HubHeaders, Repository, file, parse_json};
 use crate::sources::hub::routing::{Api, Hub};
-use crate::uri;
 use ossc_base::{Algorithm, Digest, Object};
+use ossc_http::exchange::Response;
+use ossc_http::request_observer::RequestObserver;
+use ossc_http::uri;
 
 /// Most pages of a listing; one has 1000 files.
 const MAX_PAGES: usize = 200;

@@ -12,11 +12,11 @@ use crate::config::Config;
 use crate::credentials::instance_role::InstanceRole;
 use crate::error::Error;
 use crate::http_source::HttpSource;
-use crate::request_observer::RequestObserver;
 use crate::sources::hub::repository::{HubHeaders, Repository, file, parse_json};
 use crate::sources::hub::routing::{Api, Hub};
-use crate::uri;
 use ossc_base::{Algorithm, Digest, Object, lock};
+use ossc_http::request_observer::RequestObserver;
+use ossc_http::uri;
 
 /// The hub leaves out what is beyond so many files and folders, without a word (`REPO_FILES_TRUNCATION_LIMIT` of its client).
 const MAX_ENTRIES: usize = 3000;

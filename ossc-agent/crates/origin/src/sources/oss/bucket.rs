@@ -10,25 +10,25 @@ use serde::Deserialize;
 
 use super::domain::region_id;
 use super::endpoint::{advice_on_setting, resolve};
-use crate::authority::Authority;
 use crate::config::Config;
 use crate::credentials::keys::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ServiceError};
-use crate::future::BoxFuture;
 use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
-use crate::request_observer::RequestObserver;
 use crate::session::{AuthRecovery, ControlRequest, Headers, Session, Signer};
 use crate::sign::{Header, Request, v1, v4};
 use crate::sources::bucket::head::{self, crc64_xz};
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
-use crate::timeout::with_timeout;
-use crate::uri;
 use ossc_base::{Digest, Object, error_chain};
+use ossc_http::authority::Authority;
+use ossc_http::future::BoxFuture;
+use ossc_http::request_observer::RequestObserver;
+use ossc_http::uri;
+use ossc_http::with_timeout;
 
 #[derive(Debug, Clone, Copy)]
 struct OssSigner {

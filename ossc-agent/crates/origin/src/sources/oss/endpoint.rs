@@ -7,12 +7,12 @@ use std::net::IpAddr;
 
 use super::codes::PROVIDER;
 use super::domain::{self, AliyunEndpoint};
-use crate::address::is_host_name;
-use crate::authority::Authority;
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
 use crate::sources::bucket::url::check_name;
-use crate::uri;
+use ossc_http::address::is_host_name;
+use ossc_http::authority::Authority;
+use ossc_http::uri;
 
 /// `EC` of a signature for another region (help.aliyun.com has a page for each).
 const WRONG_REGION_EC: &str = "0002-00000226";

@@ -11,17 +11,17 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::stores::DEFAULT_REGION;
-use crate::authority::Authority;
 use crate::aws_domains::AWS_DOMAINS;
 use crate::clock::ServerClock;
 use crate::credentials::keys::Credentials;
 use crate::credentials::oidc::{DURATION_SECONDS, Sts, StsRequest};
-use crate::dial::Dialer;
 use crate::error::CredentialsError;
 use crate::sign::{self, v4};
 use crate::sources::oss::domain::region_id;
-use crate::uri;
 use ossc_base::text::hex;
+use ossc_http::authority::Authority;
+use ossc_http::dial::Dialer;
+use ossc_http::uri;
 
 const ACTION: &str = "AssumeRole";
 const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");

@@ -12,25 +12,25 @@ use super::checksums::{Offered, md5_of_rclone, offered};
 use super::endpoint::resolve;
 use super::parts::{self, Ask, PartRequests};
 use super::stores::DEFAULT_REGION;
-use crate::address::is_host_name;
 use crate::config::Config;
 use crate::credentials::keys::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ServiceError};
-use crate::future::BoxFuture;
 use crate::headers::REGION_HEADER;
-use crate::http::{self, Limits};
 use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
-use crate::request_observer::{Operation, RequestInfo, RequestObserver};
 use crate::session::{Headers, Session, Signer};
 use crate::sign::{Header, Request, v4};
 use crate::sources::bucket::head::{self, crc64_xz};
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
 use ossc_base::{Digest, Object, Polynomial};
+use ossc_http::address::is_host_name;
+use ossc_http::exchange::{self, Limits};
+use ossc_http::future::BoxFuture;
+use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
 
 /// Asks for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).
 const CHECKSUM_MODE: Headers = &[("x-amz-checksum-mode", "ENABLED")];
@@ -201,7 +201,7 @@ fn has_status<T>(result: &Result<T, Error>, statuses: &[u16]) -> bool {
 
 /// Asks for the region with an unsigned HEAD, whose refusal names it, too. False if the store could not be reached.
 async fn discover_region(session: &Session) -> bool {
-    let request = http::Request {
+    let request = exchange::Request {
         method: Method::HEAD,
         authority: session.endpoint.authority(),
         target: &session.endpoint.path(""),
@@ -211,7 +211,7 @@ async fn discover_region(session: &Session) -> bool {
     };
     let limits = Limits { timeout: session.request_timeout, max_body_bytes: MAX_RESPONSE_BYTES };
     // The listing fails for the same reason and reports it.
-    let Ok(response) = http::exchange(&session.dialer, request, limits).await else { return false };
+    let Ok(response) = exchange::send(&session.dialer, request, limits).await else { return false };
     let region = response.header(REGION_HEADER).filter(|region| is_host_name(region));
     tracing::debug!(event = "region_discovered", region, "the store returned the bucket's region");
     // A server that fails says nothing about the region.

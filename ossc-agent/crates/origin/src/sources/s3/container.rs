@@ -8,18 +8,18 @@ use std::path::PathBuf;
 
 use zeroize::Zeroizing;
 
-use crate::authority::Authority;
 use crate::clock::ServerClock;
 use crate::credentials::instance_role;
 use crate::credentials::keys::Credentials;
 use crate::credentials::source::{CredentialProvider, Fetched};
-use crate::dial::Dialer;
 use crate::error::CredentialsError;
-use crate::future::BoxFuture;
-use crate::http;
-use crate::secret::Secret;
-use crate::uri;
 use ossc_base::text;
+use ossc_http::authority::Authority;
+use ossc_http::dial::Dialer;
+use ossc_http::exchange;
+use ossc_http::future::BoxFuture;
+use ossc_http::secret::Secret;
+use ossc_http::uri;
 use ossc_sys::small_file;
 
 /// Address of the agent on ECS, for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
@@ -77,7 +77,7 @@ impl ContainerRole {
         let headers: Vec<(&str, &str)> =
             token.iter().map(|token| ("authorization", token.as_str())).collect();
         let response =
-            http::get_credentials(dialer, &agent, if path.is_empty() { "/" } else { path }, &headers)
+            exchange::get_credentials(dialer, &agent, if path.is_empty() { "/" } else { path }, &headers)
                 .await
                 .map_err(|error| transient(format!("{server} does not answer: {error}")))?;
         match response.status {

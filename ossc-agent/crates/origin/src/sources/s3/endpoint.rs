@@ -5,14 +5,14 @@
 use std::net::IpAddr;
 
 use super::stores::{DEFAULT_REGION, Store};
-use crate::address::is_host_name;
-use crate::authority::Authority;
 use crate::aws_domains::{aws_domain, strip_aws_domain};
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
 use crate::sources::bucket::url::check_name;
 use crate::sources::oss::domain::region_id;
-use crate::uri;
+use ossc_http::address::is_host_name;
+use ossc_http::authority::Authority;
+use ossc_http::uri;
 
 /// Names of AWS's ordinary endpoints before the region (docs.aws.amazon.com "Amazon S3 endpoints and quotas").
 const AWS_SERVICES: [&str; 4] = ["s3", "s3.dualstack", "s3-fips", "s3-fips.dualstack"];

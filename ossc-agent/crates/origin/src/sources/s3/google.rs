@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::authority::Authority;
 use crate::clock::ServerClock;
 use crate::credentials::keys::Credentials;
 use crate::credentials::source::{CredentialProvider, Fetched};
-use crate::dial::Dialer;
 use crate::error::CredentialsError;
-use crate::future::BoxFuture;
-use crate::http;
-use crate::secret::Secret;
+use ossc_http::authority::Authority;
+use ossc_http::dial::Dialer;
+use ossc_http::exchange;
+use ossc_http::future::BoxFuture;
+use ossc_http::secret::Secret;
 
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
 
@@ -46,7 +46,8 @@ impl CredentialProvider for ServiceAccount {
             let server =
                 Authority::parse(&format!("http://{}", self.0)).map_err(|reason| fail(reason.to_owned()))?;
             let response =
-                http::get_credentials(dialer, &server, TOKEN_PATH, &[("metadata-flavor", "Google")]).await;
+                exchange::get_credentials(dialer, &server, TOKEN_PATH, &[("metadata-flavor", "Google")])
+                    .await;
             let response = response.map_err(|error| fail(error.to_string()))?;
             match (response.status, serde_json::from_slice(&response.body)) {
                 (200, Ok(Token { access_token, expires_in })) => Ok(Some(Credentials::bearer(

@@ -19,11 +19,11 @@ use crate::clock::ServerClock;
 use crate::credentials::keys::Credentials;
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
-use crate::dial::Dialer;
 use crate::error::CredentialsError;
-use crate::future::BoxFuture;
-use crate::secret::Secret;
 use ossc_base::text;
+use ossc_http::dial::Dialer;
+use ossc_http::future::BoxFuture;
+use ossc_http::secret::Secret;
 use ossc_sys::{small_file, user_path};
 
 /// Largest file, bytes: generated files have some 200 bytes for each of thousands of roles.

@@ -18,9 +18,9 @@ use crate::credentials::oidc::Oidc;
 use crate::credentials::source::CredentialSource;
 use crate::endpoint::AddressingStyle;
 use crate::location::Location;
-use crate::secret::Secret;
 use crate::settings::{SettingError, Settings, Variables, is_machine_of};
 use ossc_base::text::{self, parse_bool};
+use ossc_http::secret::Secret;
 use ossc_sys::{small_file, user_path};
 
 /// Variables of a key pair.

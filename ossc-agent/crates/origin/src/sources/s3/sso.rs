@@ -10,13 +10,13 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use sha1::{Digest as _, Sha1};
 
-use crate::authority::Authority;
 use crate::credentials::file::read_text;
 use crate::credentials::keys::Credentials;
-use crate::dial::Dialer;
-use crate::secret::Secret;
-use crate::{http, uri};
 use ossc_base::text::hex;
+use ossc_http::authority::Authority;
+use ossc_http::dial::Dialer;
+use ossc_http::secret::Secret;
+use ossc_http::{exchange, uri};
 
 /// A role that a login gives access to.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl SsoRole {
         let query = uri::query(&[("account_id", &self.account_id), ("role_name", &self.role_name)]);
         let (target, headers) =
             (format!("/federation/credentials?{query}"), [("x-amz-sso_bearer_token", token.expose())]);
-        let response = http::get_credentials(dialer, &portal, &target, &headers).await;
+        let response = exchange::get_credentials(dialer, &portal, &target, &headers).await;
         let response = response.map_err(|error| format!("{} does not answer: {error}", self.portal_url))?;
         let Ok(Reply { role_credentials: keys }) = serde_json::from_slice(&response.body) else {
             return Err(format!(

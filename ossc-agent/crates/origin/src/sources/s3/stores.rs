@@ -3,8 +3,8 @@
 use crate::aws_domains::AWS_DOMAINS;
 use crate::provider::{Provider, Reaction, Row};
 use crate::sources::oss::domain::region_id;
-use crate::{address, uri};
 use ossc_base::Polynomial;
+use ossc_http::{address, uri};
 
 /// Endpoint of Google Cloud Storage for clients of S3.
 pub(super) const GOOGLE_ENDPOINT: &str = "https://storage.googleapis.com";

@@ -12,8 +12,11 @@ fn profile(name: &str, credentials: &str, config: &str) -> (tempfile::TempDir, A
 
 fn id(profile: &AwsProfile) -> Result<String, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let dialer =
-        Dialer::new(None, Vec::new(), crate::request_observer::RequestObserver::new(Default::default(), &[]));
+    let dialer = Dialer::new(
+        None,
+        Vec::new(),
+        ossc_http::request_observer::RequestObserver::new(Default::default(), &[]),
+    );
     let keys = runtime.block_on(profile.fetch(&dialer, &ServerClock::default()));
     Ok(keys.map_err(|error| error.to_string())?.unwrap().access_key_id)
 }

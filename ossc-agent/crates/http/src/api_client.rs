@@ -10,8 +10,7 @@ use hyper::Method;
 
 use super::authority::Authority;
 use super::dial::Dialer;
-use super::error::Error;
-use super::http::{self, Limits, Request};
+use super::exchange::{self, Limits, Request};
 use super::request_observer::{Observers, Operation, RequestInfo, RequestObserver};
 use super::{tls, uri};
 
@@ -27,11 +26,16 @@ pub struct ApiClient {
 
 impl ApiClient {
     /// The client of the server at `HOST:PORT`, whose certificate is signed by an authority in `ca_file`. Sends nothing.
-    pub fn new(address: &str, ca_file: &Path) -> Result<Self, Error> {
-        let server = Authority::parse(address).map_err(|reason| Error::setting("server", address, reason))?;
+    pub fn new(address: &str, ca_file: &Path) -> io::Result<Self> {
+        let server = Authority::parse(address)
+            .map_err(|reason| io::Error::other(format!("server '{address}' cannot be used: {reason}")))?;
         let observer = RequestObserver::new(Observers::default(), &[]);
         Ok(Self {
-            dialer: Dialer::new(Some(tls::client_config(Some(ca_file))?), Vec::new(), observer),
+            dialer: Dialer::new(
+                Some(tls::client_config(Some(ca_file)).map_err(io::Error::other)?),
+                Vec::new(),
+                observer,
+            ),
             server,
         })
     }
@@ -46,12 +50,12 @@ impl ApiClient {
     ) -> io::Result<(u16, Vec<u8>)> {
         let info = RequestInfo::control(Operation::Probe, target, 1);
         let request = Request { method, authority: &self.server, target, headers, body: body.into(), info };
-        let response = http::exchange(&self.dialer, request, LIMITS).await?;
+        let response = exchange::send(&self.dialer, request, LIMITS).await?;
         Ok((response.status, response.body.to_vec()))
     }
 }
 
-/// The server of an endpoint in the form of [`Client::servers`](crate::Client::servers); None if the text is not an address.
+/// The server of an endpoint in the form of `Client::servers` of `origin`; None if the text is not an address.
 #[must_use]
 pub fn origin_of(endpoint: &str) -> Option<String> {
     Authority::parse(uri::split_address(endpoint.trim()).0).ok().map(|server| server.origin())

@@ -24,9 +24,11 @@ use super::user_agent::AGENT;
 
 /// An HTTP proxy. Displayed without user and password.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Proxy {
-    pub(super) host: String,
-    pub(super) port: u16,
+pub struct Proxy {
+    /// Name or address.
+    pub host: String,
+    /// Its TCP port.
+    pub port: u16,
     /// Value of `Proxy-Authorization`.
     authorization: Option<Secret>,
 }
@@ -43,7 +45,7 @@ struct TunnelRefused {
 impl Proxy {
     /// Parses `[http://][user:password@]host:port[/]`. Reserved characters in user and password are percent-encoded.
     /// The error never quotes the text, which may contain a password.
-    pub(super) fn parse(text: &Secret) -> Result<Self, &'static str> {
+    pub fn parse(text: &Secret) -> Result<Self, &'static str> {
         let text = text.expose().trim();
         let rest = match text.split_once("://") {
             None => text,
@@ -61,12 +63,12 @@ impl Proxy {
     }
 
     /// Value of the `Proxy-Authorization` header; None without a user.
-    pub(super) fn authorization(&self) -> Option<&str> {
+    pub fn authorization(&self) -> Option<&str> {
         self.authorization.as_ref().map(Secret::expose)
     }
 
     /// Opens a tunnel to OSS, at `to` (`host:port`), through a connection to the proxy.
-    pub(super) async fn connect_tunnel(&self, stream: TcpStream, to: &str) -> io::Result<TcpStream> {
+    pub(crate) async fn connect_tunnel(&self, stream: TcpStream, to: &str) -> io::Result<TcpStream> {
         let mut request =
             Request::builder().method(Method::CONNECT).uri(to).header(HOST, to).header(USER_AGENT, AGENT);
         if let Some(value) = self.authorization() {
@@ -116,7 +118,7 @@ impl fmt::Debug for Proxy {
 }
 
 /// What to do about an error status from the proxy, with the separator in front.
-pub(super) fn advice(status: u16) -> &'static str {
+pub fn advice(status: u16) -> &'static str {
     match status {
         407 => "; check user and password in the origin proxy's address",
         403 => "; the proxy forbids this host or port: allow it in the proxy's rules",
@@ -128,7 +130,7 @@ pub(super) fn advice(status: u16) -> &'static str {
 }
 
 /// Whether the proxy refused a tunnel with a status that a retry cannot change.
-pub(super) fn is_permanent(error: &io::Error) -> bool {
+pub fn is_permanent(error: &io::Error) -> bool {
     let refused = error.get_ref().and_then(|inner| inner.downcast_ref::<TunnelRefused>());
     refused.is_some_and(|refused| refused.status < 500 && !matches!(refused.status, 408 | 429))
 }

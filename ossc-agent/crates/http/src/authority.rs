@@ -8,26 +8,26 @@ use super::proxy::Proxy;
 
 /// Address of a server, and how to reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Authority {
+pub struct Authority {
     /// Use TLS.
-    pub(super) tls: bool,
+    pub tls: bool,
     /// Host name or IP address, without brackets.
-    pub(super) host: String,
+    pub host: String,
     /// TCP port.
-    pub(super) port: u16,
+    pub port: u16,
     /// HTTP proxy to connect through.
-    pub(super) proxy: Option<Arc<Proxy>>,
+    pub proxy: Option<Arc<Proxy>>,
 }
 
 impl Authority {
     /// Parses `[scheme://]host[:port][/]`.
-    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
         let (tls, host, port) = address::parse(text)?;
         Ok(Self { tls, host, port, proxy: None })
     }
 
     /// The `Host` header, with the port only if it is not the scheme's default.
-    pub(super) fn host_header(&self) -> String {
+    pub fn host_header(&self) -> String {
         if self.port == address::default_port(self.tls) {
             self.bracketed().into_owned()
         } else {
@@ -36,12 +36,12 @@ impl Authority {
     }
 
     /// `SCHEME://HOST[:PORT]` in lower case (RFC 6454, 6.2).
-    pub(super) fn origin(&self) -> String {
+    pub fn origin(&self) -> String {
         format!("http{}://{}", if self.tls { "s" } else { "" }, self.host_header().to_ascii_lowercase())
     }
 
     /// `host:port`, as in a CONNECT request.
-    pub(super) fn host_and_port(&self) -> String {
+    pub(crate) fn host_and_port(&self) -> String {
         format!("{}:{}", self.bracketed(), self.port)
     }
 
@@ -50,7 +50,7 @@ impl Authority {
     }
 
     /// Host and port to connect to: those of the proxy, if one is set.
-    pub(super) fn next_hop(&self) -> (&str, u16) {
+    pub fn next_hop(&self) -> (&str, u16) {
         match &self.proxy {
             Some(proxy) => (&proxy.host, proxy.port),
             None => (&self.host, self.port),
@@ -58,12 +58,12 @@ impl Authority {
     }
 
     /// The proxy, if it forwards plain HTTP requests; None if it only tunnels TLS.
-    pub(super) fn forward_proxy(&self) -> Option<&Proxy> {
+    pub fn forward_proxy(&self) -> Option<&Proxy> {
         self.proxy.as_deref().filter(|_| !self.tls)
     }
 
     /// The target in the request line for this path and query: the whole URL if a proxy forwards the request.
-    pub(super) fn request_target<'a>(&self, path: &'a str) -> Cow<'a, str> {
+    pub fn request_target<'a>(&self, path: &'a str) -> Cow<'a, str> {
         match self.forward_proxy() {
             Some(_) => format!("http://{}{path}", self.host_header()).into(),
             None => path.into(),

@@ -25,7 +25,6 @@ use zeroize::Zeroizing;
 use super::authority::Authority;
 use super::dial::{Dialer, Stream};
 use super::future::BoxFuture;
-use super::headers::REQUEST_ID_HEADERS;
 use super::proxy::Proxy;
 use super::request_observer::{ObservedRequest, Operation, RequestInfo};
 use super::timeout::with_timeout;
@@ -33,59 +32,75 @@ use super::user_agent::AGENT;
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::Remote;
 
+/// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS and Google Cloud Storage.
+pub const REQUEST_ID_HEADERS: [&str; 7] = [
+    "x-oss-request-id",
+    "x-amz-request-id",
+    "x-amzn-requestid",
+    "x-cos-request-id",
+    "x-tos-request-id",
+    "x-obs-request-id",
+    "x-guploader-uploadid",
+];
 /// Wait for a response before the first hedge. It doubles for each further one.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// A request to send.
-pub(super) struct Request<'a> {
-    pub(super) method: Method,
-    pub(super) authority: &'a Authority,
+pub struct Request<'a> {
+    /// GET, HEAD or another.
+    pub method: Method,
+    /// The server.
+    pub authority: &'a Authority,
     /// Request target: path and query, encoded.
-    pub(super) target: &'a str,
+    pub target: &'a str,
     /// Headers beyond `Host`, `User-Agent` and `Accept-Encoding`.
-    pub(super) headers: &'a [(&'a str, &'a str)],
-    pub(super) body: Bytes,
+    pub headers: &'a [(&'a str, &'a str)],
+    /// Empty for most requests.
+    pub body: Bytes,
     /// For the audit log, the metrics and the trace.
-    pub(super) info: RequestInfo<'a>,
+    pub info: RequestInfo<'a>,
 }
 
 /// Limits of one exchange.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub struct Limits {
     /// From the dial to the last byte of the response.
-    pub(super) timeout: Duration,
+    pub timeout: Duration,
     /// Size of the response body.
-    pub(super) max_body_bytes: usize,
+    pub max_body_bytes: usize,
 }
 
 /// A response with its whole body, which may contain keys and is wiped on drop.
-pub(super) struct Response {
-    pub(super) status: u16,
-    pub(super) headers: HeaderMap,
-    pub(super) body: Zeroizing<Vec<u8>>,
+pub struct Response {
+    /// The status code.
+    pub status: u16,
+    /// All of them.
+    pub headers: HeaderMap,
+    /// Wiped when dropped, because it may have keys.
+    pub body: Zeroizing<Vec<u8>>,
     /// The finished request; the caller may still add an error that the response contains.
-    pub(super) observed: ObservedRequest,
+    pub observed: ObservedRequest,
 }
 
 impl Response {
     /// A header as text; None when absent or not ASCII.
-    pub(super) fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
     /// The first of these headers that the response has.
-    pub(super) fn any_header(&self, names: &[&str]) -> Option<&str> {
+    pub fn any_header(&self, names: &[&str]) -> Option<&str> {
         names.iter().find_map(|name| self.header(name))
     }
 
     /// The id that the store gave the request.
-    pub(super) fn request_id(&self) -> Option<&str> {
+    pub fn request_id(&self) -> Option<&str> {
         self.any_header(&REQUEST_ID_HEADERS)
     }
 }
 
 /// Sends `request` on an idle connection, or else on a new one, and reads the whole response.
-pub(super) async fn exchange(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::Result<Response> {
+pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::Result<Response> {
     let mut observed = dialer.observer.start(request.info);
     let exchange = Exchange {
         dialer,
@@ -191,13 +206,15 @@ impl Exchange<'_> {
         observed.on_connected(stream.local_address(), self.source);
         let (request, address) = (build_request(self.request)?, stream.remote.as_ref().map(Remote::address));
         let (head, body, kept) = round_trip(stream, request, self.max_body_bytes, &self.has_head).await?;
-        kept.into_iter().for_each(|stream| self.dialer.pool.put(self.request.authority, self.source, stream));
+        if let Some(stream) = kept {
+            self.dialer.pool.put(self.request.authority, self.source, stream);
+        }
         Ok(Received { head, body, address })
     }
 }
 
 /// A GET to a service that issues credentials. The query is not logged.
-pub(super) async fn get_credentials(
+pub async fn get_credentials(
     dialer: &Dialer,
     authority: &Authority,
     target: &str,
@@ -205,7 +222,7 @@ pub(super) async fn get_credentials(
 ) -> io::Result<Response> {
     let info = RequestInfo::control(Operation::Credentials, target.split('?').next().unwrap_or(target), 1);
     let request = Request { method: Method::GET, authority, target, headers, body: Bytes::new(), info };
-    exchange(dialer, request, Limits { timeout: Duration::from_secs(5), max_body_bytes: 64 << 10 }).await
+    send(dialer, request, Limits { timeout: Duration::from_secs(5), max_body_bytes: 64 << 10 }).await
 }
 
 fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> {

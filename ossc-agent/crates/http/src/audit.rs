@@ -24,50 +24,50 @@ const BATCH_RECORDS: usize = 128;
 
 /// One request and its outcome. Never contains a header or a query of a request.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(super) struct AuditRecord {
+pub(crate) struct AuditRecord {
     /// Start of the request: RFC 3339, UTC, milliseconds.
-    pub(super) time: String,
+    pub time: String,
     /// get, head, list, credentials, probe or peer.
-    pub(super) operation: &'static str,
+    pub operation: &'static str,
     /// Name of the node that was asked instead of OSS.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) peer: Option<String>,
+    pub peer: Option<String>,
     /// Key of the object, prefix of a listing, path or action of a request for credentials.
-    pub(super) key: String,
+    pub key: String,
     /// As in the `Range` header.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) range: Option<String>,
+    pub range: Option<String>,
     /// NIC of the connection, as configured.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) nic: Option<String>,
+    pub nic: Option<String>,
     /// Local address and port of the connection.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) local: Option<String>,
+    pub local: Option<String>,
     /// HTTP status, if there was a response.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) status: Option<u16>,
+    pub status: Option<u16>,
     /// `x-oss-request-id`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) request_id: Option<String>,
+    pub request_id: Option<String>,
     /// Received bytes of the response body.
-    pub(super) bytes: u64,
+    pub bytes: u64,
     /// Time from the start to the last byte or the error.
-    pub(super) duration_ms: f64,
+    pub(crate) duration_ms: f64,
     /// Priority of the range.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) lane: Option<&'static str>,
+    pub(crate) lane: Option<&'static str>,
     /// From 1.
-    pub(super) attempt: u32,
+    pub attempt: u32,
     /// `Code` of OSS's error.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) code: Option<String>,
+    pub code: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) error: Option<String>,
+    pub error: Option<String>,
 }
 
 impl AuditRecord {
     /// Record of a request that starts now.
-    pub(super) fn new(operation: &'static str, key: &str, range: Option<ByteRange>, attempt: u32) -> Self {
+    pub(crate) fn new(operation: &'static str, key: &str, range: Option<ByteRange>, attempt: u32) -> Self {
         Self {
             time: Timestamp::try_from(SystemTime::now())
                 .map_or_else(|_| String::new(), |now| format!("{now:.3}")),
@@ -89,13 +89,13 @@ impl AuditRecord {
     }
 
     /// Records the response head.
-    pub(super) fn on_response(&mut self, status: u16) {
+    pub(crate) fn on_response(&mut self, status: u16) {
         self.status = Some(status);
         self.error = (status >= 400).then(|| format!("status {status}"));
     }
 
     /// Ends the record. `duration`: time until the whole response or an error; None if the request was dropped before.
-    pub(super) fn finish(&mut self, duration: Option<Duration>, started_at: Instant) {
+    pub(crate) fn finish(&mut self, duration: Option<Duration>, started_at: Instant) {
         if duration.is_none() {
             self.error = Some("given up before its end".to_owned());
         }
@@ -151,7 +151,7 @@ impl AuditLog {
     }
 
     /// Queues a line to be written. Never waits for the disk.
-    pub(super) fn enqueue(&self, line: AuditRecord) {
+    pub(crate) fn enqueue(&self, line: AuditRecord) {
         let mut state = self.0.lock();
         if state.lines.len() >= self.0.capacity {
             state.dropped += 1;

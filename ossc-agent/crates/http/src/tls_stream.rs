@@ -127,21 +127,22 @@ impl TlsStream {
     }
 
     /// Moves the stream to the runtime of this thread.
-    pub(super) fn reattach(self) -> io::Result<Self> {
+    pub(crate) fn reattach(self) -> io::Result<Self> {
         Ok(Self { socket: TcpStream::from_std(self.socket.into_std()?)?, records: self.records })
     }
 
-    pub(super) fn socket(&self) -> &TcpStream {
+    /// The TCP connection below TLS.
+    pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
 
     /// Number of bytes that have arrived and are no longer in the socket.
-    pub(super) fn buffered(&self) -> usize {
+    pub fn buffered(&self) -> usize {
         self.records.plaintext.len() + self.records.pending.len()
     }
 
     /// Receives the bytes at hand without waiting: `WouldBlock` if there are none, 0 at the end.
-    pub(super) fn try_receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn try_receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
         let mut room = ReadBuf::new(room);
         self.records.receive(&self.socket, &mut room)?;
         Ok(room.filled().len())

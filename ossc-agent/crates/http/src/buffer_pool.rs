@@ -9,9 +9,9 @@ use std::ops::{Deref, DerefMut};
 use ossc_sys::file::AlignedBuffer;
 
 /// Size of a large buffer, bytes: the largest piece that a caller can get.
-pub(super) const LARGE_BYTES: usize = 2 << 20;
+pub(crate) const LARGE_BYTES: usize = 2 << 20;
 /// Size of a small buffer, bytes. The sizes are kept apart, because a buffer keeps the memory of its largest piece.
-pub(super) const SMALL_BYTES: usize = 256 << 10;
+pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Idle buffers that a thread keeps, small and large ones; any more are freed.
 const MAX_IDLE_BUFFERS: [usize; 2] = [8, 2];
 
@@ -20,11 +20,11 @@ thread_local! {
 }
 
 /// One buffer; returns to its thread's pool when dropped.
-pub(super) struct PooledBuffer(AlignedBuffer);
+pub struct PooledBuffer(AlignedBuffer);
 
 impl PooledBuffer {
     /// The buffer of this size, [`SMALL_BYTES`] or [`LARGE_BYTES`], that was returned last, or a new one.
-    pub(super) fn acquire(bytes: usize) -> Self {
+    pub fn acquire(bytes: usize) -> Self {
         let hot = IDLE.with_borrow_mut(|idle| idle[usize::from(bytes > SMALL_BYTES)].pop());
         Self(hot.unwrap_or_else(|| AlignedBuffer::new(bytes)))
     }

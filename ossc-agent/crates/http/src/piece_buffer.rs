@@ -28,11 +28,12 @@ pub struct PieceBuffer {
 
 impl PieceBuffer {
     /// Announces that no piece will be larger, so that a small buffer may do.
-    pub(super) fn limit_pieces(&mut self, bytes: usize) {
+    pub fn limit_pieces(&mut self, bytes: usize) {
         self.is_small = bytes <= SMALL_BYTES;
     }
 
-    pub(super) fn capacity(&self) -> usize {
+    /// Bytes that fit into the buffer.
+    pub fn capacity(&self) -> usize {
         let next = if self.is_small { SMALL_BYTES } else { LARGE_BYTES };
         self.buffer.as_ref().map_or(next, |buffer| buffer.len())
     }
@@ -78,7 +79,7 @@ impl PieceBuffer {
     }
 
     /// The same for a body that arrives in chunks.
-    pub(super) async fn receive_chunked(
+    pub async fn receive_chunked(
         &mut self,
         stream: &mut Stream,
         chunks: &mut ChunkedDecoder,
@@ -90,7 +91,7 @@ impl PieceBuffer {
     }
 
     /// Takes a buffer that was filled elsewhere, in place of one whose bytes were all lent.
-    pub(super) fn replace(&mut self, buffer: PooledBuffer, received: std::ops::Range<usize>) {
+    pub fn replace(&mut self, buffer: PooledBuffer, received: std::ops::Range<usize>) {
         (self.buffer, self.start, self.end) = (Some(buffer), received.start, received.end);
     }
 

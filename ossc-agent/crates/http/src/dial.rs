@@ -39,25 +39,27 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes connections; shared by all threads of a client.
 #[derive(Debug)]
-pub(super) struct Dialer {
+pub struct Dialer {
     tls: Option<Arc<rustls::ClientConfig>>,
     resolver: Resolver,
-    pub(super) addresses: HappyEyeballs,
+    /// Chooses among the addresses of a server.
+    pub addresses: HappyEyeballs,
     /// Connections that were opened ahead, or whose control request has ended.
-    pub(super) pool: ConnectionPool,
-    pub(super) pending: PendingDials,
+    pub(crate) pool: ConnectionPool,
+    /// The dials without an answer.
+    pub pending: PendingDials,
     /// [`Dialer::next_source`] returns these in turn.
     sources: Vec<Nic>,
     next_source: AtomicUsize,
     /// For all servers but those for which a setting names a proxy.
-    pub(super) proxies: ProxyVariables,
+    pub proxies: ProxyVariables,
     /// Records each request. It is here because every sender of requests has a dialer.
-    pub(super) observer: Arc<RequestObserver>,
+    pub observer: Arc<RequestObserver>,
 }
 
 impl Dialer {
     /// `tls` is needed only for https addresses.
-    pub(super) fn new(
+    pub fn new(
         tls: Option<Arc<rustls::ClientConfig>>,
         sources: Vec<Nic>,
         observer: Arc<RequestObserver>,
@@ -76,13 +78,13 @@ impl Dialer {
     }
 
     /// The next of the configured sources, for a request that is not bound to one.
-    pub(super) fn next_source(&self) -> Option<&Nic> {
+    pub(crate) fn next_source(&self) -> Option<&Nic> {
         let turn = self.next_source.fetch_add(1, Ordering::Relaxed);
         self.sources.get(turn % self.sources.len().max(1))
     }
 
     /// Opens a connection for a later request. A failure is left to that request, which meets it too and reports it.
-    pub(super) async fn connect_ahead(&self, to: &Authority) {
+    pub async fn connect_ahead(&self, to: &Authority) {
         let source = self.next_source();
         if let Ok(stream) = self.connect_anew(to, None, source).await {
             self.pool.put(to, source, stream);
@@ -90,7 +92,7 @@ impl Dialer {
     }
 
     /// An idle connection from the pool, or else [`Self::connect_anew`].
-    pub(super) async fn connect(
+    pub async fn connect(
         &self,
         to: &Authority,
         hub: Option<&Authority>,
@@ -105,7 +107,7 @@ impl Dialer {
 
     /// Connects, bound to `source` if given. An address whose proxy tunnel or TLS handshake fails gives way to the others.
     /// `hub` is the one that named the server, if any. Only a hub on this machine may name a server on this machine.
-    pub(super) async fn connect_anew(
+    pub async fn connect_anew(
         &self,
         to: &Authority,
         hub: Option<&Authority>,
@@ -115,7 +117,7 @@ impl Dialer {
     }
 
     /// The same to an address that is not in `tried`. Adds each address that takes the TCP connection.
-    pub(super) async fn connect_untried(
+    pub(crate) async fn connect_untried(
         &self,
         to: &Authority,
         hub: Option<&Authority>,

@@ -11,7 +11,7 @@ const METADATA_V6: [u16; 2] = [0xfd00, 0x0ec2];
 const NO_ADDRESS: &str = "expected [http://|https://]host[:port] without a path";
 
 /// Parses `[scheme://]host[:port][/]`: whether it means TLS, the host in lower case, and the port.
-pub(super) fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
+pub fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
     let trimmed = text.trim();
     let (tls, rest) = match trimmed.split_once("://") {
         None => (true, trimmed),
@@ -34,12 +34,12 @@ pub(super) fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
 }
 
 /// The port of an address that names none.
-pub(super) fn default_port(tls: bool) -> u16 {
+pub(crate) fn default_port(tls: bool) -> u16 {
     if tls { HTTPS_PORT } else { HTTP_PORT }
 }
 
 /// Whether only this machine has the server with this address: it is a program here, or the cloud's metadata service.
-pub(super) fn is_local(ip: IpAddr) -> bool {
+pub(crate) fn is_local(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip == METADATA_V4,
         IpAddr::V6(ip) => {
@@ -70,7 +70,7 @@ fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
 }
 
 /// Letters, digits, `-`, `_` and `.`, no empty label (RFC 1123, plus `_` which inner networks use).
-pub(super) fn is_host_name(text: &str) -> bool {
+pub fn is_host_name(text: &str) -> bool {
     let valid_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };

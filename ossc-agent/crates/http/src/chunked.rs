@@ -4,14 +4,14 @@ use std::io;
 
 use tokio::io::AsyncReadExt as _;
 
-use super::dial::Stream;
+use crate::dial::Stream;
 
 /// Room for the line with the size of a chunk. What arrives with it is copied once more.
 const LINE_ROOM: usize = 4 << 10;
 
 /// Where the connection is in the chunks.
 #[derive(Debug, Default)]
-pub(super) struct ChunkedDecoder {
+pub struct ChunkedDecoder {
     /// Bytes of the current chunk that were not received yet.
     remaining: u64,
     /// The current chunk is not the first one, so a line break is before the next size.
@@ -20,7 +20,7 @@ pub(super) struct ChunkedDecoder {
 
 impl ChunkedDecoder {
     /// Receives the next bytes of the body, at least one; 0 after the last chunk. Can be dropped and called again.
-    pub(super) async fn receive(&mut self, stream: &mut Stream, room: &mut [u8]) -> io::Result<usize> {
+    pub async fn receive(&mut self, stream: &mut Stream, room: &mut [u8]) -> io::Result<usize> {
         if self.remaining == 0 {
             self.remaining = self.next_size(stream).await?;
             self.is_started = true;
@@ -35,7 +35,7 @@ impl ChunkedDecoder {
     }
 
     /// Receives the end of a body whose bytes have all been received.
-    pub(super) async fn finish(mut self, stream: &mut Stream) -> io::Result<()> {
+    pub async fn finish(mut self, stream: &mut Stream) -> io::Result<()> {
         if self.remaining > 0 || self.next_size(stream).await? > 0 {
             return Err(invalid("the body is longer than the range"));
         }

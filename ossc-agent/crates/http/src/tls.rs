@@ -4,7 +4,7 @@
 //! reported before anything is sent.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,7 +14,6 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use super::error::Error;
 use ossc_base::text;
 use ossc_sys::small_file;
 
@@ -26,8 +25,23 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 /// First bytes of a certificate in DER: a sequence whose length has two bytes (X.690 8.1.3).
 const DER_SEQUENCE: [u8; 2] = [0x30, 0x82];
 
+/// Why TLS cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum TlsError {
+    #[error("cannot read certificates from the CA file {}", path.display())]
+    CaFile { path: PathBuf, source: io::Error },
+    #[error(
+        "no trusted root certificates on this machine: install the ca-certificates package, set --ca-file, \
+         or use an http:// endpoint"
+    )]
+    NoRoots,
+    #[error("cannot set up TLS")]
+    Setup(#[source] rustls::Error),
+}
+
 /// The client's TLS settings; reads the trust stores from disk.
-pub(super) fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, Error> {
+pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
     let mut roots = RootCertStore::empty();
     let system = rustls_native_certs::load_native_certs();
     for error in &system.errors {
@@ -41,18 +55,18 @@ pub(super) fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>,
     let mut trusted = system.certs;
     if let Some(path) = ca_file {
         let added = add_ca_file(&mut roots, path)
-            .map_err(|source| Error::CaFile { path: path.to_owned(), source })?;
+            .map_err(|source| TlsError::CaFile { path: path.to_owned(), source })?;
         trusted.extend(added);
     }
     if roots.is_empty() {
-        return Err(Error::NoRoots);
+        return Err(TlsError::NoRoots);
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
-    let verifier = Verifier { chains: chains.map_err(|_| Error::NoRoots)?, trusted };
+    let verifier = Verifier { chains: chains.map_err(|_| TlsError::NoRoots)?, trusted };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(Error::Tls)?
+        .map_err(TlsError::Setup)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
@@ -161,7 +175,7 @@ mod tests {
         let empty = folder.path().join("empty.pem");
         std::fs::write(&empty, "no certificate").unwrap();
         for path in [empty, folder.path().join("absent.pem")] {
-            assert!(matches!(client_config(Some(&path)), Err(Error::CaFile { .. })), "{}", path.display());
+            assert!(matches!(client_config(Some(&path)), Err(TlsError::CaFile { .. })), "{}", path.display());
         }
     }
 }

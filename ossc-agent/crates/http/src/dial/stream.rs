@@ -31,7 +31,7 @@ pub struct Stream {
     /// The address that the dialer chose, which learns whether requests are answered.
     pub(crate) remote: Option<Remote>,
     /// Bytes that arrived with the last head and belong to what follows it.
-    pub(crate) received: BytesMut,
+    pub received: BytesMut,
     /// Lower bound for the bytes in the kernel's receive buffer: its last known fill, less what was received since.
     unread_bytes: usize,
     /// Highest known fill of the kernel's receive buffer, which therefore has room for as much.
@@ -109,7 +109,7 @@ impl Stream {
     }
 
     /// Number of bytes that have arrived and were not returned yet.
-    pub(crate) fn unread_bytes(&self) -> usize {
+    pub fn unread_bytes(&self) -> usize {
         self.buffered() + ossc_sys::socket::readable_bytes(self.io.socket()).unwrap_or(0)
     }
 
@@ -120,12 +120,12 @@ impl Stream {
     }
 
     /// What TCP has received since the last sample.
-    pub(crate) fn sample(&mut self) -> Option<TcpSample> {
+    pub fn sample(&mut self) -> Option<TcpSample> {
         self.sampler.sample(self.io.socket()).ok()
     }
 
     /// Local address of the connection.
-    pub(crate) fn local_address(&self) -> Option<SocketAddr> {
+    pub fn local_address(&self) -> Option<SocketAddr> {
         self.io.socket().local_addr().ok()
     }
 
@@ -136,7 +136,7 @@ impl Stream {
     }
 
     /// Receives the bytes at hand, and waits only if there are none; 0 at the end.
-    pub(crate) async fn receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
+    pub async fn receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
         if !self.received.is_empty() {
             let count = self.received.len().min(room.len());
             self.received.copy_to_slice(room.get_mut(..count).unwrap_or_default());

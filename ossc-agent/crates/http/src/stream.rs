@@ -23,7 +23,8 @@ pub enum MaybeTlsStream {
 }
 
 impl MaybeTlsStream {
-    pub(super) fn socket(&self) -> &TcpStream {
+    /// The TCP connection, also below TLS.
+    pub fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => stream.socket(),
@@ -43,7 +44,7 @@ impl MaybeTlsStream {
     }
 
     /// Whether a kept-alive connection is open and silent. One system call that does not block.
-    pub(super) async fn is_silent(&mut self) -> bool {
+    pub(crate) async fn is_silent(&mut self) -> bool {
         let mut byte = [0; 1];
         poll_fn(|cx| {
             let mut buffer = ReadBuf::new(&mut byte);

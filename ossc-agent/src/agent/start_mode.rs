@@ -1,4 +1,4 @@
-//! The ways of `ossc-agent run`, and the line that names the chosen one.
+//! The start modes of `ossc-agent run`, and the line that names the chosen one.
 
 use std::fmt::Display;
 
@@ -9,7 +9,7 @@ pub const READY_LINE: &str = "ossc-agent: ready\n";
 
 /// How `run` provides the files of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum StartMode {
     /// Readers wait in the kernel.
     Gate,
     /// The hub's client waits at its lock files.
@@ -22,13 +22,13 @@ pub enum Way {
     Alone,
 }
 
-impl Way {
+impl StartMode {
     /// Logs that the program starts on the files of another load.
     pub fn announce_other_load(url: &str) {
         Self::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
     }
 
-    /// Logs the line that names this way.
+    /// Logs the line that names this mode.
     pub fn announce(self, message: impl Display) {
         let way = match self {
             Self::Gate => "gate",

@@ -17,7 +17,7 @@ impl Secret {
     }
 
     /// The text. Only for signing and sending.
-    pub(super) fn expose(&self) -> &str {
+    pub fn expose(&self) -> &str {
         &self.0
     }
 }

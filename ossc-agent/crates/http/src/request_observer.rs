@@ -1,20 +1,25 @@
 //! Records each request for the audit log, the metrics and the trace. A record begins when the request is sent, is
 //! filled in as the response arrives, and is passed on when the request ends, whatever the outcome. A request whose
-//! future is dropped ends too. Driven by `http` and `connection`.
+//! future is dropped ends too. Driven by `exchange`, and by `connection` of `origin`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::audit::{AuditLog, AuditRecord};
-use super::error::Error;
 use ossc_base::{ByteRange, Nic, Priority, error_chain};
 use ossc_telemetry::metrics::{self, Counter, RequestOutcome};
 use ossc_telemetry::spans::{self, TraceExporter};
 
+/// An error that ends a request.
+pub trait RequestError: std::error::Error {
+    /// The code of the server's error document, if it has sent one.
+    fn code(&self) -> Option<&str>;
+}
+
 /// Purpose of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Operation {
+pub enum Operation {
     /// A range of an object.
     Get,
     /// An object's metadata.
@@ -41,19 +46,22 @@ impl Operation {
 
 /// Object, range and attempt number of a request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RequestInfo<'a> {
-    pub(super) operation: Operation,
+pub struct RequestInfo<'a> {
+    /// Its purpose.
+    pub operation: Operation,
     /// Key, prefix, or path without its query.
-    pub(super) key: &'a str,
-    pub(super) range: Option<ByteRange>,
-    pub(super) priority: Option<Priority>,
+    pub key: &'a str,
+    /// `None` unless it reads an object.
+    pub range: Option<ByteRange>,
+    /// The same.
+    pub priority: Option<Priority>,
     /// From 1.
-    pub(super) attempt: u32,
+    pub attempt: u32,
 }
 
 impl<'a> RequestInfo<'a> {
     /// A request for a listing, metadata or credentials.
-    pub(super) fn control(operation: Operation, key: &'a str, attempt: u32) -> Self {
+    pub fn control(operation: Operation, key: &'a str, attempt: u32) -> Self {
         Self { operation, key, range: None, priority: None, attempt }
     }
 }
@@ -69,21 +77,22 @@ pub struct Observers {
 
 /// Records every request of a client.
 #[derive(Debug, Default)]
-pub(super) struct RequestObserver {
+pub struct RequestObserver {
     observers: Observers,
-    pub(super) metrics: metrics::RequestMetrics,
+    /// Counters of all requests.
+    pub metrics: metrics::RequestMetrics,
     /// Responses that are not a sign of an outage.
-    pub(super) answers: Counter,
+    pub answers: Counter,
 }
 
 impl RequestObserver {
     /// For a client that uses these NICs.
-    pub(super) fn new(observers: Observers, nics: &[Nic]) -> Arc<Self> {
+    pub fn new(observers: Observers, nics: &[Nic]) -> Arc<Self> {
         Arc::new(Self { observers, metrics: metrics::RequestMetrics::new(nics), answers: Counter::default() })
     }
 
     /// Starts the record of a request that is about to be sent.
-    pub(super) fn start(self: &Arc<Self>, info: RequestInfo<'_>) -> ObservedRequest {
+    pub fn start(self: &Arc<Self>, info: RequestInfo<'_>) -> ObservedRequest {
         let is_recorded = self.observers.audit.is_some() || self.observers.spans.is_some();
         let record = is_recorded.then(|| AuditRecord {
             lane: info.priority.map(Priority::name),
@@ -107,7 +116,7 @@ impl RequestObserver {
 
 /// A request in progress. Dropping it ends it.
 #[derive(Debug)]
-pub(super) struct ObservedRequest {
+pub struct ObservedRequest {
     observer: Arc<RequestObserver>,
     operation: Operation,
     /// None if neither the audit log nor the trace is on.
@@ -124,7 +133,7 @@ pub(super) struct ObservedRequest {
 
 impl ObservedRequest {
     /// Records the connection that the request uses, by its local address.
-    pub(super) fn on_connected(&mut self, local: Option<SocketAddr>, nic: Option<&Nic>) {
+    pub fn on_connected(&mut self, local: Option<SocketAddr>, nic: Option<&Nic>) {
         if self.operation == Operation::Get {
             self.received_bytes = self.observer.metrics.received_counter(nic);
         }
@@ -135,7 +144,7 @@ impl ObservedRequest {
     }
 
     /// Records the response head.
-    pub(super) fn on_response(&mut self, status: u16, request_id: Option<&str>) {
+    pub fn on_response(&mut self, status: u16, request_id: Option<&str>) {
         self.status = Some(status);
         if !matches!(status, 408 | 429 | 500..) {
             self.observer.answers.inc();
@@ -154,7 +163,7 @@ impl ObservedRequest {
     }
 
     /// Counts received bytes of the body.
-    pub(super) fn on_bytes(&mut self, bytes: u64) {
+    pub fn on_bytes(&mut self, bytes: u64) {
         if let Some(received) = &self.received_bytes {
             received.inc_by(bytes);
             if let Some(spans) = &self.observer.observers.spans {
@@ -167,14 +176,14 @@ impl ObservedRequest {
     }
 
     /// Ends the request with this error and returns the error.
-    pub(super) fn fail(&mut self, error: Error) -> Error {
-        self.code = error.service().map(|service| service.code.clone());
+    pub fn fail<E: RequestError>(&mut self, error: E) -> E {
+        self.code = error.code().map(str::to_owned);
         self.record_error(&error);
         error
     }
 
     /// Ends the request with an error that the store did not report.
-    pub(super) fn record_error(&mut self, error: &dyn std::error::Error) {
+    pub fn record_error(&mut self, error: &dyn std::error::Error) {
         self.finish();
         if let Some(record) = &mut self.record {
             record.error = Some(error_chain(error));
@@ -182,7 +191,7 @@ impl ObservedRequest {
     }
 
     /// Ends the request. Later calls have no effect.
-    pub(super) fn finish(&mut self) {
+    pub fn finish(&mut self) {
         self.duration.get_or_insert_with(|| self.started_at.elapsed());
     }
 }

@@ -12,23 +12,23 @@ const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_'
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// A key or a `/bucket/key` path, encoded.
-pub(super) fn path(raw: &str) -> String {
+pub fn path(raw: &str) -> String {
     utf8_percent_encode(raw, PATH).to_string()
 }
 
 /// A single query key or value, encoded.
-pub(super) fn component(raw: &str) -> String {
+pub fn component(raw: &str) -> String {
     utf8_percent_encode(raw, QUERY).to_string()
 }
 
 /// A query string, as sent and as in the V4 canonical request of OSS: sorted by encoded key, `k=v` joined with `&`, an
 /// empty value as `k` alone.
-pub(super) fn query(pairs: &[(&str, &str)]) -> String {
+pub fn query(pairs: &[(&str, &str)]) -> String {
     query_with_empty_values(pairs, "")
 }
 
 /// Like [`query`], with `empty` behind a key without a value. S3 signs `k=`.
-pub(super) fn query_with_empty_values(pairs: &[(&str, &str)], empty: &str) -> String {
+pub fn query_with_empty_values(pairs: &[(&str, &str)], empty: &str) -> String {
     let mut encoded: Vec<(String, String)> =
         pairs.iter().map(|(key, value)| (component(key), component(value))).collect();
     encoded.sort();
@@ -40,14 +40,14 @@ pub(super) fn query_with_empty_values(pairs: &[(&str, &str)], empty: &str) -> St
 }
 
 /// Splits a URL into `[scheme://]host[:port]` and what follows, which is empty or begins with `/`.
-pub(super) fn split_address(url: &str) -> (&str, &str) {
+pub fn split_address(url: &str) -> (&str, &str) {
     let host_at = url.find("://").map_or(0, |at| at + 3);
     let path_at = url.get(host_at..).and_then(|rest| rest.find('/')).map_or(url.len(), |at| host_at + at);
     url.split_at(path_at)
 }
 
 /// Decodes a text; None if the result is not UTF-8.
-pub(super) fn decode(encoded: &str) -> Option<Cow<'_, str>> {
+pub fn decode(encoded: &str) -> Option<Cow<'_, str>> {
     percent_decode_str(encoded).decode_utf8().ok()
 }
 

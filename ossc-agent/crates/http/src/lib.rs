@@ -1,0 +1,35 @@
+//! Transport of HTTP clients: dialing, TLS, proxies, and the record of each request.
+//!
+//! `origin` builds its client of stores on it, `peer` uses its streams, and `csi` its client of an API server. It knows no protocol
+//! above HTTP, and signs no request.
+
+pub mod address;
+mod api_client;
+pub mod audit;
+pub mod authority;
+pub mod buffer_pool;
+pub mod chunked;
+pub mod dial;
+pub mod exchange;
+pub mod future;
+pub mod piece_buffer;
+pub mod proxy;
+pub mod proxy_variables;
+pub mod request_observer;
+pub mod secret;
+mod sink;
+pub mod stream;
+mod timeout;
+pub mod tls;
+mod tls_stream;
+pub mod uri;
+pub mod user_agent;
+
+pub use self::api_client::{ApiClient, origin_of};
+pub use self::audit::{AuditLog, PeerRequest};
+pub use self::dial::Stream;
+pub use self::piece_buffer::PieceBuffer;
+pub use self::sink::Sink;
+pub use self::stream::MaybeTlsStream;
+pub use self::timeout::with_timeout;
+pub use self::tls_stream::TlsStream;
