@@ -79,10 +79,10 @@ fn kill_and_complete(file_system: FileSystem, kills: usize) -> anyhow::Result<()
             read_ns[2] = read_time(&other)?;
         }
     }
-    println!(
-        "\noverhead: {}: ns of a read without a lock, with it, and after a kill: {read_ns:?}",
-        file_system.name()
-    );
+    // The kernel frees the programs of an earlier lock some time after its end, so only the first file system is measured.
+    if file_system == FileSystem::Ext4 {
+        println!("\noverhead: ns of a read without a lock, with it, and after a kill: {read_ns:?}");
+    }
     stall.remove();
     let agent = site.agent().spawn()?;
     agent.wait_for(ALL_COMPLETE)?;
