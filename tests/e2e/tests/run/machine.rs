@@ -260,6 +260,14 @@ impl Machine {
     pub(super) fn kill_all(&self, running: &mut Agent) -> anyhow::Result<()> {
         let mut processes = self.processes("")?;
         processes.extend(keepers(&self.model().join("ossc"))?);
+        // The command sudo stops with its child, and might stay so for ever.
+        let sudo_of = |pid: &Pid| {
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+            let parent: i32 = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+            let name = fs::read_to_string(format!("/proc/{parent}/comm")).ok()?;
+            (name == "sudo\n").then_some(Pid::from_raw(parent))
+        };
+        processes.extend(processes.iter().filter_map(sudo_of).collect::<Vec<_>>());
         // A process may be in the list twice, or have ended by itself.
         let send = |signal| processes.iter().for_each(|pid| kill(*pid, signal).unwrap_or_default());
         send(Signal::SIGSTOP);

@@ -266,7 +266,7 @@ impl Sequence<'_> {
             let is_right = match (event, status) {
                 // Root was killed before it had a keeper that could return the cache to its user.
                 (_, Some(exit::OK | exit::LOCAL))
-                    if log.contains("another user's load") || log.contains("root has loaded") =>
+                    if log.contains("by another user was killed") || log.contains("root has loaded") =>
                 {
                     let is_kill = |line: &String| {
                         line.contains("SIGKILL") && (line.contains("Agent") || line.contains("Root"))
