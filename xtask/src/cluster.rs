@@ -102,14 +102,23 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
     let single = run_scenario(args, Scenario::Single, None, &target)?;
     let alone = single.seconds().first().copied().context("the single node did not complete")?;
     report.add(single);
+    // A scenario that breaks off must not cost the results of the others, which take minutes each.
+    let mut broken = Vec::new();
     for scenario in scenarios {
-        report.add(run_scenario(args, scenario, Some(alone), &target)?);
+        match run_scenario(args, scenario, Some(alone), &target) {
+            Ok(outcome) => report.add(outcome),
+            Err(error) => {
+                eprintln!("{error:#}");
+                broken.push(scenario.to_string());
+            }
+        }
     }
     println!("\n{}", report.table());
     let failed = report.failed();
     if args.write {
         report.write()?;
     }
+    ensure!(broken.is_empty(), "not completed: {}", broken.join(", "));
     ensure!(failed.is_empty(), "limits exceeded: {}", failed.join(", "));
     Ok(())
 }

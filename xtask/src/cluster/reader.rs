@@ -2,13 +2,13 @@
 //! loaded. It reports the time after the first 1 % and after all bytes, and a hash of the bytes.
 
 use std::fs::File;
-use std::hash::{DefaultHasher, Hasher as _};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow};
+use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
 
 /// Bytes per read.
@@ -51,8 +51,8 @@ pub(crate) fn checksum(files: &[PathBuf], size: u64) -> Result<u64> {
 
 fn read(files: &[PathBuf], size: u64, begin: SystemTime) -> Result<ReaderTimes> {
     let since = || begin.elapsed().unwrap_or(Duration::ZERO).as_secs_f64();
-    // The same in every process of this program.
-    let mut hasher = DefaultHasher::new();
+    // This crate is optimised, unlike this program. The readers share the processors with all nodes.
+    let mut hasher = Digest::new(CrcAlgorithm::Crc64Nvme);
     let (mut done, one_percent) = (0, size * files.len() as u64 / 100);
     let mut first = None;
     let mut piece = vec![0; PIECE];
@@ -63,7 +63,7 @@ fn read(files: &[PathBuf], size: u64, begin: SystemTime) -> Result<ReaderTimes> 
             if read == 0 {
                 break;
             }
-            hasher.write(piece.get(..read).unwrap_or_default());
+            hasher.update(piece.get(..read).unwrap_or_default());
             done += read as u64;
             if done >= one_percent && first.is_none() {
                 first = Some(since());
@@ -71,7 +71,7 @@ fn read(files: &[PathBuf], size: u64, begin: SystemTime) -> Result<ReaderTimes> 
         }
     }
     anyhow::ensure!(done == size * files.len() as u64, "a reader got only {done} bytes");
-    Ok(ReaderTimes { first: first.unwrap_or_default(), end: since(), sum: hasher.finish() })
+    Ok(ReaderTimes { first: first.unwrap_or_default(), end: since(), sum: hasher.finalize() })
 }
 
 fn open(path: &Path) -> Result<File> {
