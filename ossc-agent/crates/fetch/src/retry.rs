@@ -30,12 +30,18 @@ pub(super) struct RetryPolicy {
     pub(super) stall_timeout: Duration,
 }
 
+impl RetryPolicy {
+    /// The waits of the SDKs (`alibabacloud_oss_v2/retry`: from 0.2 to 20 s), with a lower maximum.
+    pub(super) fn backoff_up_to(max: Duration) -> Backoff {
+        Backoff::new(Duration::from_millis(200), max.min(Duration::from_secs(20)))
+    }
+}
+
 impl Default for RetryPolicy {
-    /// The base and the maximum of the waits are those of the SDKs (`alibabacloud_oss_v2/retry`: 0.2 s, 20 s).
     fn default() -> Self {
         Self {
             tries: super::TRIES,
-            backoff: Backoff::new(Duration::from_millis(200), Duration::from_secs(20)),
+            backoff: Self::backoff_up_to(Duration::MAX),
             throttle_backoff: ThrottleBackoff::default(),
             retry_pause: super::RETRY_PAUSE,
             reader_timeout: Some(super::READER_TIMEOUT),

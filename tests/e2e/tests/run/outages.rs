@@ -24,7 +24,7 @@ fn is_end(line: &Event) -> bool {
 }
 
 /// Starts a load whose hub refuses connections after these bytes of the last shard, which are less than a block.
-fn start_outage(bytes: Option<u64>) -> anyhow::Result<(Machine, Agent)> {
+fn start_outage(bytes: Option<u64>, options: &[&str]) -> anyhow::Result<(Machine, Agent)> {
     // No other test takes the port of this address meanwhile.
     let [_, _, high, low] = std::process::id().to_be_bytes();
     let listen = (Ipv4Addr::new(127, 2, high, low), 0).into();
@@ -34,7 +34,7 @@ fn start_outage(bytes: Option<u64>) -> anyhow::Result<(Machine, Agent)> {
     let stall = Rule::new(Fault::Stall { after: bytes, time: None }).operation(Operation::Get).key(SHARDS[1]);
     let stall = server.faults().add(stall);
     let start = machine.run().option("--block-size", "16M").env("WAIT_FOR", machine.home().join("go"));
-    let running = start.command(VLLM).spawn()?;
+    let running = options.iter().fold(start, |start, option| start.arg(option)).command(VLLM).spawn()?;
     machine.wait_for_blobs(3)?;
     eventually(|| {
         let has_begun = server.log().count(is_of_last_shard) > 0;
@@ -51,7 +51,7 @@ fn start_outage(bytes: Option<u64>) -> anyhow::Result<(Machine, Agent)> {
 
 #[test]
 fn a_hub_that_refuses_connections_is_left_to_the_client_soon_slow() -> anyhow::Result<()> {
-    let (machine, running) = start_outage(None)?;
+    let (machine, running) = start_outage(None, &[])?;
     let end = running.log().wait_for("the end of the load", TIMEOUT, is_end)?;
     ensure!(end.line().contains("no byte has arrived for 5 s"), "{}", end.line());
     machine.site.origin().server().set_refusing(false)?;
@@ -61,7 +61,20 @@ fn a_hub_that_refuses_connections_is_left_to_the_client_soon_slow() -> anyhow::R
 
 #[test]
 fn a_hub_that_restarts_costs_no_byte_of_the_blocks_in_flight_slow() -> anyhow::Result<()> {
-    let (machine, running) = start_outage(Some(2 * MIB))?;
+    let sent = restart_hub(&[])?;
+    ensure!(sent <= 2 * MIB, "{sent} bytes");
+    Ok(())
+}
+
+#[test]
+fn a_load_continues_soon_after_an_outage_that_has_used_up_its_tries_slow() -> anyhow::Result<()> {
+    // The usual pause after the last try is longer than this timeout.
+    restart_hub(&["--request-tries=2", "--reader-timeout=25"]).map(drop)
+}
+
+/// Returns the bytes of the last shard that the hub has sent after its restart.
+fn restart_hub(options: &[&str]) -> anyhow::Result<u64> {
+    let (machine, running) = start_outage(Some(2 * MIB), options)?;
     let given_up = running.log().wait_for("the end of the load", Duration::from_secs(7), is_end);
     ensure!(given_up.is_err(), "{given_up:?}");
     let server = machine.site.origin().server();
@@ -70,7 +83,7 @@ fn a_hub_that_restarts_costs_no_byte_of_the_blocks_in_flight_slow() -> anyhow::R
     wait_for_end_of_load(&running)?;
     fs::write(machine.home().join("go"), "")?;
     let ended = running.wait()?;
-    let sent: u64 = server.log().select(is_of_last_shard).iter().map(|entry| entry.sent).sum();
-    ensure!(sent <= 2 * MIB, "{sent} bytes\n{}", ended.log_text());
-    expect_model(&machine, &ended)
+    ensure!(machine.sent_weights(&[false]).is_empty(), "the client has fetched:\n{}", ended.log_text());
+    let sent = server.log().select(is_of_last_shard).iter().map(|entry| entry.sent).sum();
+    expect_model(&machine, &ended).map(|()| sent)
 }
