@@ -4,7 +4,7 @@
 //! Dropping the handle kills the group and reaps the child. When the test process is killed, the kernel kills the
 //! child.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
@@ -14,7 +14,45 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
+use crate::agent::TIMEOUT;
 use crate::sys;
+
+/// Bit of a process that has begun to exit, in the flags of its `stat` (`PF_EXITING`, linux/sched.h).
+const EXITING: u32 = 0x4;
+/// How long the exit of another test's process may delay a test, in milliseconds.
+const EXIT_TIMEOUT_MS: u16 = 10_000;
+
+/// Waits until a process has ended and closed its descriptors. Returns false after the timeout.
+fn wait_for_exit(handle: &OwnedFd, timeout: impl Into<PollTimeout>) -> anyhow::Result<bool> {
+    Ok(poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], timeout).context("poll")? > 0)
+}
+
+/// Kills these processes so that none sees the end of another, and waits until they have released their locks.
+pub fn kill_together(pids: &[Pid]) -> anyhow::Result<()> {
+    // A process may have ended by itself.
+    let handles: Vec<_> = pids.iter().filter_map(|pid| sys::pidfd_open(*pid).ok()).collect();
+    for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
+        pids.iter().for_each(|pid| kill(*pid, signal).unwrap_or_default());
+    }
+    for handle in &handles {
+        ensure!(wait_for_exit(handle, PollTimeout::try_from(TIMEOUT)?)?, "one of {pids:?} has not ended");
+    }
+    Ok(())
+}
+
+/// Waits for the processes of ossc that are exiting. These have lost their command line and environment, but may still hold locks.
+pub fn wait_for_exiting() -> anyhow::Result<()> {
+    let exiting = |entry: std::fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
+        let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
+        // The flags are the seventh field after the name (proc_pid_stat(5)).
+        let (name, fields) = stat.rsplit_once(") ")?;
+        let flags: u32 = fields.split(' ').nth(6)?.parse().ok()?;
+        (name.contains("(ossc-") && flags & EXITING != 0).then(|| sys::pidfd_open(pid).ok())?
+    };
+    let handles: Vec<_> = std::fs::read_dir("/proc")?.flatten().filter_map(exiting).collect();
+    handles.iter().try_for_each(|handle| wait_for_exit(handle, EXIT_TIMEOUT_MS).map(drop))
+}
 
 /// A running or ended child.
 #[derive(Debug)]
@@ -56,9 +94,8 @@ impl Process {
         }
         let handle = sys::pidfd_open(self.pid()?).context("pidfd_open")?;
         let timeout = PollTimeout::try_from(limit).context("deadline")?;
-        let ready = poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], timeout).context("poll")?;
         ensure!(
-            ready > 0,
+            wait_for_exit(&handle, timeout)?,
             "process {} has not ended within {limit:?}; its threads wait: {}",
             self.child.id(),
             self.wait_channels()

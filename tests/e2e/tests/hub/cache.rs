@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, Build, FILE_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::events::named;
 use e2e::eventually::eventually;
@@ -18,14 +18,14 @@ use e2e::process::Process;
 use e2e::scratch::{run, unshare_mount_namespace};
 use e2e::test_node::TestNode;
 use e2e::user;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
 use crate::MIB;
 use crate::download::expect;
 use crate::hub::{FIND, SCAN, agent, cache, client, folder, load, site_with, snapshot};
-use crate::recovery::keeper::keepers;
+use crate::recovery::keeper::kill_with_keeper;
 
 const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
@@ -197,11 +197,7 @@ fn the_user_continues_a_load_whose_agent_and_keeper_were_killed() -> anyhow::Res
     let refused = site.origin().server().faults().add(refusal(WEIGHTS));
     let mut running = agent(&site).spawn()?;
     running.wait_for(FILES_VISIBLE)?;
-    // A stopped agent cannot start a new keeper.
-    running.process().signal(Signal::SIGSTOP)?;
-    let [keeper] = keepers(&folder(&site).join("ossc"))?[..] else { bail!("not one keeper") };
-    kill(keeper, Signal::SIGKILL)?;
-    running.process().signal(Signal::SIGKILL)?;
+    kill_with_keeper(&mut running, &folder(&site).join("ossc"))?;
     running.wait()?;
     refused.remove();
     // No process of root is left that could give the files to the user.

@@ -3,7 +3,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,14 +16,12 @@ use e2e::origin::ModelFile;
 use e2e::reader::{KINDS, Outcome, PROCESS_KINDS};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::test_node::TestNode;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Fault, Operation, Rule};
 use serde_json::Value;
 
 use super::{count_from, on_each_file_system};
 use crate::reader_command;
-use crate::recovery::keeper::keepers;
+use crate::recovery::keeper::kill_with_keeper;
 
 /// Size of each of the two files.
 const SHARD: u64 = 4 << 20;
@@ -149,21 +146,6 @@ fn kill_while_reading(
     [first.path(), overlaid.path()]
         .into_iter()
         .try_for_each(|path| expect_eio(File::open(path)).with_context(|| format!("read {}", path.display())))
-}
-
-/// Kills an agent and its keeper, and waits until both have closed their descriptors.
-pub(super) fn kill_with_keeper(agent: &mut Agent, model_dir: &Path) -> anyhow::Result<()> {
-    let [keeper] = keepers(model_dir)?[..] else { bail!("not one keeper") };
-    let keeper_exit = e2e::sys::pidfd_open(keeper)?;
-    // A stopped agent cannot start a new keeper.
-    agent.process().signal(Signal::SIGSTOP)?;
-    kill(keeper, Signal::SIGKILL)?;
-    agent.process().signal(Signal::SIGKILL)?;
-    agent.process().wait(TIMEOUT)?;
-    let ended =
-        poll(&mut [PollFd::new(keeper_exit.as_fd(), PollFlags::POLLIN)], PollTimeout::try_from(TIMEOUT)?)?;
-    ensure!(ended == 1, "the keeper has not ended");
-    Ok(())
 }
 
 fn expect_eio(opened: io::Result<File>) -> anyhow::Result<()> {

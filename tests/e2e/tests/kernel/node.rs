@@ -24,7 +24,8 @@ use oss_server::{Config, Fault, Operation, Rule};
 
 use super::count_from;
 use super::features::Kernel;
-use super::lock::{LOCK_ATTACHED, expect_lock, kill_with_keeper, lock_prefix, locks_of};
+use super::lock::{LOCK_ATTACHED, expect_lock, lock_prefix, locks_of};
+use crate::recovery::keeper::kill_with_keeper;
 
 /// Models of a node, unless `OSSC_TEST_MODELS` is set.
 const MODELS: usize = 3;

@@ -45,6 +45,13 @@ pub(crate) fn kill_agent(agent: &mut Agent) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Kills an agent and its keeper, and waits until both have closed their descriptors.
+pub(crate) fn kill_with_keeper(agent: &mut Agent, model_dir: &Path) -> anyhow::Result<()> {
+    let [keeper] = keepers(model_dir)?[..] else { bail!("not one keeper") };
+    e2e::process::kill_together(&[keeper, agent.process().pid()?])?;
+    agent.process().wait(TIMEOUT).map(drop)
+}
+
 /// The keepers of a model directory, found by their command line.
 pub(crate) fn keepers(model_dir: &Path) -> anyhow::Result<Vec<Pid>> {
     let mut found = Vec::new();
@@ -72,7 +79,8 @@ pub(crate) fn wait_keeper_exit_of(model_dir: &Path) -> anyhow::Result<()> {
     eventually(|| {
         ensure!(keepers(model_dir)?.is_empty(), "a keeper is still running");
         Ok(())
-    })
+    })?;
+    e2e::process::wait_for_exiting()
 }
 
 #[test]

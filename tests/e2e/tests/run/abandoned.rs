@@ -4,14 +4,14 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use e2e::agent::{ALL_COMPLETE, AgentCommand, FILES_VISIBLE, exit};
 use nix::sys::signal::{Signal, kill};
 
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WITH_GATE, expect_way, wait_for_line};
 use super::sudo::run_as_sudoer;
 use super::{READ_BUCKET, VLLM, expect_bucket, expect_model};
-use crate::recovery::keeper::{keepers, kill_agent, wait_keeper_exit_of};
+use crate::recovery::keeper::{keepers, kill_agent, kill_with_keeper, wait_keeper_exit_of};
 
 /// Starts root in a container without capabilities.
 const WITHOUT_CAPABILITIES: [&str; 3] = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-all"];
@@ -21,11 +21,7 @@ fn abandon(machine: &Machine, start: &AgentCommand, model_dir: &Path, pattern: &
     let stall = machine.site.origin().server().faults().add(Machine::stall(pattern));
     let mut agent = start.spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
-    // A stopped agent cannot start a new keeper.
-    agent.process().signal(Signal::SIGSTOP)?;
-    let [keeper] = keepers(model_dir)?[..] else { bail!("not one keeper") };
-    kill(keeper, Signal::SIGKILL)?;
-    agent.process().signal(Signal::SIGKILL)?;
+    kill_with_keeper(&mut agent, model_dir)?;
     agent.wait()?;
     stall.remove();
     Ok(())
@@ -86,8 +82,7 @@ fn the_program_of_sudo_ends_with_an_error_if_agent_and_keeper_are_killed() -> an
     wait_for_line(&running, "started")?;
     // A stopped agent cannot start a new keeper.
     machine.with_stopped_sudo(&mut running, |agent| {
-        let mut processes = keepers(&machine.site.model_dir())?.into_iter().chain([agent]);
-        Ok(processes.try_for_each(|pid| kill(pid, Signal::SIGKILL))?)
+        e2e::process::kill_together(&[keepers(&machine.site.model_dir())?, vec![agent]].concat())
     })?;
     let ended = running.wait()?;
     ended.expect_status(exit::LOCAL)?;

@@ -163,8 +163,7 @@ fn a_program_outlives_a_kill_of_agent_and_keeper_slow() -> anyhow::Result<()> {
     eventually(|| Ok(fs::metadata(go.with_extension("ready"))?))?;
     let mut processes = machine.processes("elevated")?;
     processes.extend(keepers(&machine.model().join("ossc"))?);
-    processes.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
-    processes.iter().for_each(|pid| kill(*pid, Signal::SIGKILL).unwrap_or_default());
+    e2e::process::kill_together(&processes)?;
     stall.remove();
     fs::write(go, "")?;
     expect_model(&machine, &running.wait()?)

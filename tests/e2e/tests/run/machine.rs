@@ -11,6 +11,7 @@ use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, TIMEOUT};
 use e2e::events::Event;
 use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, from_store, shards};
+use e2e::process::{kill_together, wait_for_exiting};
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use e2e::{python, user};
@@ -268,12 +269,8 @@ impl Machine {
             (name == "sudo\n").then_some(Pid::from_raw(parent))
         };
         processes.extend(processes.iter().filter_map(sudo_of).collect::<Vec<_>>());
-        // A process may be in the list twice, or have ended by itself.
-        let send = |signal| processes.iter().for_each(|pid| kill(*pid, signal).unwrap_or_default());
-        send(Signal::SIGSTOP);
-        running.process().signal(Signal::SIGKILL)?;
-        send(Signal::SIGKILL);
-        Ok(())
+        processes.push(running.process().pid()?);
+        kill_together(&processes)
     }
 
     /// Waits until only the program and the process that reads its files ahead are left.
@@ -282,7 +279,8 @@ impl Machine {
             let left = self.processes("")?;
             ensure!(left == self.processes("readahead")?, "processes are left: {left:?}");
             Ok(())
-        })
+        })?;
+        wait_for_exiting()
     }
 
     /// Waits until `run` has left no process.
@@ -291,7 +289,8 @@ impl Machine {
             let left = self.processes("")?;
             ensure!(left.is_empty(), "processes are left: {left:?}");
             Ok(())
-        })
+        })?;
+        wait_for_exiting()
     }
 }
 
