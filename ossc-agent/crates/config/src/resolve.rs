@@ -28,6 +28,9 @@ const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
 const MAX_ATTEMPTS: u32 = 1000;
+/// Tries and longest wait of [`retry_soon`]. These tries last for about a minute.
+const CLIENT_TRIES: NonZeroU32 = NonZeroU32::MIN.saturating_add(31);
+const CLIENT_RETRY_PAUSE: Duration = Duration::from_secs(4);
 /// A year.
 const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
@@ -197,6 +200,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         config.use_hub_cache(of_engine, if flags.process.is_run() { of_engine } else { env });
     } else if config.volume.is_none() {
         config.cached_copy = config.find_hub_cache(env);
+    }
+    if config.is_load_optional() {
+        retry_soon(&mut config.fetch, settings);
     }
     if config.is_continued_by_client() {
         // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.
@@ -393,6 +399,17 @@ fn fetch(settings: &Flags) -> Result<ossc_fetch::Config, Error> {
     config.bandwidth_limit = above_zero("bandwidth limit", wanted, settings.bandwidth_limit)?;
     config.origin_max_rate = above_zero("origin max rate", wanted, settings.origin_max_rate)?;
     Ok(config)
+}
+
+/// Sets the defaults for a client that waits at its locks. It is not a reader, whose demand would shorten the waits after a failure.
+/// More tries keep the bytes of the blocks in flight through an outage.
+fn retry_soon(config: &mut ossc_fetch::Config, settings: &Flags) {
+    if settings.request_tries.is_none() {
+        config.tries = CLIENT_TRIES;
+    }
+    if settings.retry_pause_sec.is_none() {
+        config.retry_pause = CLIENT_RETRY_PAUSE;
+    }
 }
 
 /// Refuses a password on the command line, which every user can see.

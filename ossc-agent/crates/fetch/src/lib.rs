@@ -79,8 +79,6 @@ const MAX_CONNECTIONS: u32 = 1280;
 
 /// Default number of tries per request, up to 25 s with the backoff between them.
 const TRIES: u32 = 8;
-/// Tries and longest wait of [`Config::retry_soon`]. These tries last for about a minute.
-const FREQUENT_RETRIES: (NonZeroU32, Duration) = (NonZeroU32::MIN.saturating_add(31), Duration::from_secs(4));
 /// Default time that a reader waits without any success: longer than engines and Kubernetes wait by default, 10 to 30
 /// minutes, so that those decide whether a start has failed.
 const READER_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -122,15 +120,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// For a client that waits at its locks. It is not a reader, whose demand would shorten the waits after a failure. More tries keep
-    /// the bytes of the blocks in flight through an outage.
-    pub fn retry_soon(&mut self) {
-        if self.tries.get() == TRIES {
-            self.tries = FREQUENT_RETRIES.0;
-        }
-        self.retry_pause = self.retry_pause.min(FREQUENT_RETRIES.1);
-    }
-
     /// Connections that a load begins with.
     #[must_use]
     pub fn initial_connections(&self) -> u32 {

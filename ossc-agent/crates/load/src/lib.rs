@@ -178,11 +178,8 @@ impl Layout {
         })
     }
 
-    fn fetch(self, config: &Config, client: Client, mut options: FetchOptions) -> Result<Load, Error> {
+    fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load, Error> {
         let Self { model, destination, shards, hub, has_descriptors } = self;
-        if config.is_load_optional() {
-            options.settings.retry_soon();
-        }
         if !has_descriptors && config.peers.is_some() {
             tracing::warn!(
                 event = "peers_unavailable",

@@ -31,6 +31,19 @@ fn the_placeholders_of_the_example_are_ignored() {
 }
 
 #[test]
+fn run_retries_soon_for_a_hub_unless_a_setting_says_otherwise() {
+    let retries = |process, request_tries, retry_pause_sec| {
+        let command = ["vllm", "serve", "a/b"].map(Into::into).into();
+        let flags = Flags { process, command, request_tries, retry_pause_sec, ..Flags::default() };
+        let fetch = resolve::resolve(&flags, &Environment::from([("HOME", "/home/u")])).unwrap().fetch;
+        (fetch.tries.get(), fetch.retry_pause.as_secs())
+    };
+    assert_eq!(retries(Process::Service, None, None), (8, 30));
+    assert_eq!(retries(Process::Run, None, None), (32, 4));
+    assert_eq!(retries(Process::Run, Some(8), Some(30)), (8, 30));
+}
+
+#[test]
 fn under_run_a_model_of_a_hub_replaces_that_of_the_node() {
     for (command, from) in [("vllm serve a/b", ""), ("python x.py", "hf://a/b")] {
         let config = resolved(OF_SERVICE, true, command, from).unwrap();
