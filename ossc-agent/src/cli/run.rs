@@ -262,12 +262,18 @@ impl Launch {
     fn download_beside(&self, program: u32) -> Exit {
         let Some(cache) = &self.config.hub_cache else { return Exit::USAGE };
         match run::download_behind_locks(&self.config, self.options, cache, program) {
-            Ok(download) if download.is_complete && download.progress.fetched > 0 => {
-                let (size, note) =
-                    (ByteSize(download.progress.fetched), unverified_note(download.unverified));
-                tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
+            Ok((download, speculative)) => {
+                if download.is_complete && download.progress.fetched > 0 {
+                    let (size, note) =
+                        (ByteSize(download.progress.fetched), unverified_note(download.unverified));
+                    tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
+                }
+                if let Some(Err(error)) =
+                    speculative.map(|it| run::remove_unused_weights(cache, &it, program))
+                {
+                    return self.report(&error);
+                }
             }
-            Ok(_) => {}
             Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) => {
                 StartMode::announce_other_load(&self.config.url())
             }

@@ -1,5 +1,6 @@
 //! Downloads a model while huggingface_hub waits at its own lock files.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, RawFd};
 use std::time::Duration;
@@ -14,13 +15,16 @@ use crate::agent::{StartMode, has_joined_program};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object};
-use ossc_config::{Config, Environment, HubCache, Process};
-use ossc_hub_cache::BlobLocks;
+use ossc_config::{Config, Environment, HubCache, Process, Weights};
+use ossc_hub_cache::{BlobLocks, SpeculativeBlobs};
+use ossc_load::MIN_WEIGHT_BYTES;
 use ossc_load::download::{Download, DownloadObserver, DownloadOptions};
 use ossc_sys::procfs;
 
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The same after the download.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
 const FIRST_DESCRIPTOR: RawFd = 10;
@@ -45,7 +49,8 @@ fn has_clients(program: u32) -> bool {
 }
 
 /// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes and the programs of
-/// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends.
+/// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends. Also returns
+/// the weights that the program may not need.
 ///
 /// # Errors
 /// Those of a download, and [`ossc_modeldir::Error::Busy`] if an agent or `download` loads this model.
@@ -54,7 +59,7 @@ pub(crate) fn download_behind_locks(
     options: DownloadOptions,
     cache: &HubCache,
     program: u32,
-) -> Result<Download, Error> {
+) -> Result<(Download, Option<SpeculativeBlobs>), Error> {
     let locks = BlobLocks::new(cache);
     // Two downloads would share the blobs among them, but only one can have the model directory.
     let is_taken = || !locks.try_reserve();
@@ -64,7 +69,7 @@ pub(crate) fn download_behind_locks(
     }
     while is_taken() {
         if !has_clients(program) {
-            return Ok(Download::default());
+            return Ok(Default::default());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -72,12 +77,43 @@ pub(crate) fn download_behind_locks(
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     block_on(async {
         let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let mut downloader = Downloader { cache, locks, program, stop, is_announced, watchdog: None };
+        let mut downloader =
+            Downloader { cache, locks, program, stop, is_announced, watchdog: None, speculative: None };
         let download = with_progress(config, options, &mut downloader).await?;
         while download.is_complete && !downloader.locks.is_empty() && downloader.next_demand().await.is_some()
         {
         }
-        Ok(download)
+        // The next start continues a load that was cut short.
+        let is_cut_short = downloader.stop.received.is_some() || downloader.locks.has_unmet_demand();
+        let speculative = downloader.speculative.take().filter(|_| !is_cut_short);
+        Ok((download, speculative.map(SpeculativeBlobs::after_load)))
+    })
+}
+
+/// Waits until the process `program` and its background processes have ended, and removes the weights that they have not used.
+///
+/// # Errors
+/// If the cache cannot be changed.
+pub(crate) fn remove_unused_weights(
+    cache: &HubCache,
+    speculative: &SpeculativeBlobs,
+    program: u32,
+) -> Result<(), Error> {
+    // The caller of a start script may read this output up to its end.
+    if let Ok(null) = File::options().write(true).open("/dev/null") {
+        nix::unistd::dup2_stderr(null).ok();
+    }
+    block_on(async {
+        let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+        while !speculative.are_all_used() {
+            if !has_clients(program) && !has_joined_program(&cache.model_dir()) {
+                return Ok(speculative.remove_unused().map_err(LoadError::from)?);
+            }
+            if tokio::time::timeout(IDLE_POLL_INTERVAL, stop.next_demand()).await.is_ok() {
+                break;
+            }
+        }
+        Ok(())
     })
 }
 
@@ -91,6 +127,8 @@ struct Downloader<'a> {
     is_announced: bool,
     /// Has duplicates of all locks, once there is a file to fetch.
     watchdog: Option<Watchdog>,
+    /// The weights that are fetched for an unknown program.
+    speculative: Option<SpeculativeBlobs>,
 }
 
 impl DownloadObserver for Downloader<'_> {
@@ -106,6 +144,10 @@ impl DownloadObserver for Downloader<'_> {
             {
                 self.completed(&object);
             }
+        }
+        if config.weights == Some(Weights::Unknown) {
+            let weights = objects.iter().filter(|object| object.size >= MIN_WEIGHT_BYTES);
+            self.speculative = Some(SpeculativeBlobs::new(self.cache, &self.locks.commit, weights));
         }
         self.watchdog = if objects.is_empty() { None } else { Watchdog::start(config) };
         if let Some(watchdog) = &self.watchdog {

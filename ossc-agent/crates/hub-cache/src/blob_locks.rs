@@ -22,11 +22,12 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The locks of the blobs that are being fetched.
 pub struct BlobLocks {
     cache: HubCache,
-    folder: io::Result<LockFolder>,
     /// The commit that is loaded.
     pub commit: String,
     /// By the name of the lock file.
     held: HashMap<String, Lock>,
+    /// Dropped after them, so that the next download finds them free.
+    folder: io::Result<LockFolder>,
     demands: Option<Inotify>,
     /// When a client has last tried a lock that is held.
     last_wait: Option<Instant>,
@@ -145,6 +146,11 @@ impl BlobLocks {
     /// Whether a client waits at a lock, as far as [`Self::new_demands`] has seen.
     pub fn is_awaited(&self) -> bool {
         self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT)
+    }
+
+    /// Whether a client has asked for a file that it has not got.
+    pub fn has_unmet_demand(&self) -> bool {
+        self.held.values().any(|lock| lock.undemanded.is_none())
     }
 
     /// Whether no lock of a blob is held.

@@ -20,6 +20,7 @@ mod paths;
 mod placement;
 mod previous_snapshot;
 mod reference;
+mod speculative_blobs;
 mod stale_files;
 
 use std::collections::HashMap;
@@ -51,6 +52,7 @@ use self::placement::{Listed, prepare, remove_replaced};
 pub use self::placement::{place_file, release_cache, take_back, unstage};
 pub use self::previous_snapshot::{has_previous_snapshot, roll_back_snapshot};
 pub use self::reference::{confirm_update, restore_reference};
+pub use self::speculative_blobs::SpeculativeBlobs;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;

@@ -69,6 +69,13 @@ impl LockFolder {
     }
 }
 
+impl Drop for LockFolder {
+    fn drop(&mut self) {
+        // Otherwise a duplicate of the descriptor would keep the reservation.
+        self.handle.unlock().ok();
+    }
+}
+
 /// The descriptor that has the reservation.
 impl AsFd for LockFolder {
     fn as_fd(&self) -> BorrowedFd<'_> {

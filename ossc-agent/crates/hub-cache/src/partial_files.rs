@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 
@@ -37,6 +37,16 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 fn name_of(cache: &HubCache, object: &Object, suffix: &str) -> Option<PathBuf> {
     let blob = paths::destination(cache, object).ok().filter(|_| cache.hub == Hub::HuggingFace)?;
     Some(blob.with_extension(suffix))
+}
+
+/// A name for the blob of an object that no client reads, and that [`remove_partial_files`] removes.
+pub(super) fn temporary_name_of(cache: &HubCache, object: &Object) -> Option<PathBuf> {
+    name_of(cache, object, TEMPORARY)
+}
+
+/// When huggingface_hub's partial file of an object has last changed, if it has one.
+pub(super) fn partial_file_time(cache: &HubCache, object: &Object) -> Option<SystemTime> {
+    cache.folder.join(name_of(cache, object, OF_HUGGINGFACE_HUB)?).symlink_metadata().ok()?.modified().ok()
 }
 
 /// Opens a partial file. The user may have put a link to a file of root in its place.

@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 pub use self::destination::Destination;
 pub use self::error::Error;
 pub use self::listing::Listing;
+pub use self::on_demand::MIN_WEIGHT_BYTES;
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 use self::shards::ShardCheck;
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};

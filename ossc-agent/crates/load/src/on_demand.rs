@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time in which the threads of a client have asked the hub about their files, and wait at the locks.
 const DEMAND_TIME: Duration = Duration::from_secs(1);
 /// Smallest file that counts as weights. Tokenizers have up to 17 MB.
-const MIN_WEIGHT_BYTES: u64 = 20 << 20;
+pub const MIN_WEIGHT_BYTES: u64 = 20 << 20;
 
 /// The demands of an unknown program.
 pub(super) struct Demands {

@@ -109,6 +109,61 @@ fn a_program_that_skips_a_complete_shard_ends_the_load_of_the_others_slow() -> a
     machine.wait_until_idle()
 }
 
+/// The number of blobs and partial files that have more bytes than a JSON file.
+fn weight_blobs(machine: &Machine) -> anyhow::Result<usize> {
+    let blobs = fs::read_dir(machine.model().join("blobs"))?.flatten();
+    Ok(blobs.filter(|blob| blob.metadata().is_ok_and(|about| about.len() >= MIB)).count())
+}
+
+#[test]
+fn weights_that_a_program_has_not_used_leave_the_cache_after_its_end_slow() -> anyhow::Result<()> {
+    // A program that has used no weights may have failed early.
+    for (file, is_whole, left) in [(SHARDS[0], true, 1), (SHARDS[0], false, 1), ("config.json", true, 2)] {
+        let machine = with_shards_of(20 * MIB)?;
+        let faults = machine.site.origin().server().faults();
+        let stall = (!is_whole).then(|| faults.add(Machine::stall(SHARDS[1]).at(10 * MIB)));
+        let (go, script) = (machine.home().join("go"), format!("hf download org/name {file}"));
+        let start = machine.run().option("--from", "hf://org/name").option("--block-size", "1M");
+        let running = start.env("WAIT_FOR", &go).command(["sh", "-c", &script]).spawn()?;
+        if is_whole {
+            running.wait_for("download_completed")?;
+        }
+        eventually(|| {
+            let is_begun = is_whole || incomplete_bytes(&machine)? >= 4 * MIB;
+            ensure!(is_begun && weight_blobs(&machine)? > 0, "blocks are missing");
+            Ok(())
+        })?;
+        fs::write(go, "")?;
+        running.wait()?.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+        let found = (weight_blobs(&machine)?, incomplete_bytes(&machine)?);
+        ensure!(found == (left, 0), "{file}, whole {is_whole}: blobs and hidden bytes {found:?}");
+        stall.into_iter().for_each(oss_server::RuleHandle::remove);
+        expect_model(&machine, &machine.run().command(VLLM).run()?)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn weights_stay_for_a_program_that_ends_while_it_waits_for_others_slow() -> anyhow::Result<()> {
+    let (machine, last) = (with_shards_of(20 * MIB)?, "tail.safetensors");
+    machine.put_object(last, Object::synthetic(3, 20 * MIB));
+    let index = format!(r#"{{"weight_map": {{"a": "{}", "b": "{}", "c": "{last}"}}}}"#, SHARDS[0], SHARDS[1]);
+    machine.put("model.safetensors.index.json", &index);
+    let _stall = machine.site.origin().server().faults().add(Machine::stall(last));
+    let script = format!("hf download org/name {}; exec hf download org/name {last}", SHARDS[0]);
+    let go = machine.home().join("go");
+    let start = machine.run().option("--from", "hf://org/name").env("WAIT_FOR", &go);
+    let running = start.command(["sh", "-c", &script]).spawn()?;
+    machine.wait_for_blobs(4)?;
+    fs::write(go, "")?;
+    running.wait_for("files_deferred")?;
+    running.terminate()?;
+    machine.wait_until_idle()?;
+    ensure!(weight_blobs(&machine)? == 2, "a complete shard is lost");
+    Ok(())
+}
+
 #[test]
 fn a_run_without_space_frees_the_hidden_files_of_a_killed_one_slow() -> anyhow::Result<()> {
     let machine = with_shards_of(8 * MIB)?;
