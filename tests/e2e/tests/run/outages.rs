@@ -32,7 +32,8 @@ fn start_outage(bytes: Option<u64>, options: &[&str]) -> anyhow::Result<(Machine
     machine.put_object(SHARDS[1], Object::synthetic(1, 3 * MIB));
     let server = machine.site.origin().server();
     let stall = Rule::new(Fault::Stall { after: bytes, time: None }).operation(Operation::Get).key(SHARDS[1]);
-    let stall = server.faults().add(stall);
+    // A repeated request for the rest must stall at the same byte.
+    let stall = server.faults().add(if let Some(offset) = bytes { stall.at(offset) } else { stall });
     let start = machine.run().option("--block-size", "16M").env("WAIT_FOR", machine.home().join("go"));
     let running = options.iter().fold(start, |start, option| start.arg(option)).command(VLLM).spawn()?;
     machine.wait_for_blobs(3)?;
