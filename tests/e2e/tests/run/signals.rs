@@ -22,12 +22,24 @@ def read(terminal):
     return text
 sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:], read)))
 ";
+/// The beginning of the programs below. Any thread of `run` may handle a signal. When each has slept since, `run` forwards the
+/// next signal after it.
+const WAIT_FOR_HANDLERS: &str = "
+import contextlib, glob, time
+def wait_for(text, path):
+    with contextlib.suppress(OSError):
+        while text not in open(path).read(): time.sleep(0.001)
+def wait_for_handlers(run):
+    wait_for('ShdPnd:\\t' + '0' * 16, f'/proc/{run}/status')
+    for thread in glob.glob(f'/proc/{run}/task/*/status'): wait_for('State:\\tS', thread)
+";
 /// Gets SIGINT from the terminal, and then through its parent. Exits with 7 if each has arrived once.
 const INTERRUPTED: &str = "
 import os, signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGUSR1])
 print('press', flush=True)
 first = signal.sigwaitinfo([signal.SIGINT])
+wait_for_handlers(os.getppid())
 os.kill(os.getppid(), signal.SIGUSR1)
 signal.sigwaitinfo([signal.SIGUSR1])
 assert first.si_pid == 0 and signal.SIGINT not in signal.sigpending()
@@ -37,18 +49,13 @@ sys.exit(7)
 ";
 /// Signals its process group and its parent in turn. Exits with 7 if each signal has arrived once.
 const SIGNALLED: &str = "
-import contextlib, glob, os, signal, sys, time
+import os, signal, sys
 from signal import SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 numbers, run, group = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2], os.getppid(), os.getpgrp()
 signal.pthread_sigmask(signal.SIG_BLOCK, [*numbers, SIGALRM])
-def wait_for(text, path):
-    with contextlib.suppress(OSError):
-        while text not in open(path).read(): time.sleep(0.001)
 def expect_once(number, sender):
     assert signal.sigtimedwait([number], 60).si_pid == sender, number
-    # Any thread of run may handle a signal. When each has slept since, run forwards the alarm after it.
-    wait_for('ShdPnd:\\t' + '0' * 16, f'/proc/{run}/status')
-    for thread in glob.glob(f'/proc/{run}/task/*/status'): wait_for('State:\\tS', thread)
+    wait_for_handlers(run)
     os.kill(run, SIGALRM)
     assert signal.sigtimedwait([SIGALRM], 60) and not signal.sigpending(), signal.sigpending()
 for number in numbers:
@@ -129,7 +136,8 @@ fn the_status_of_the_program_survives_an_ignored_sigchld() -> anyhow::Result<()>
 fn an_interrupt_reaches_the_program_once_from_the_terminal_and_from_a_process() -> anyhow::Result<()> {
     let (machine, python) = (Machine::with_bucket()?, python::interpreter()?);
     let start = machine.run_as_root().wrapped_by([python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref()]);
-    let running = start.command([python.as_os_str(), "-c".as_ref(), INTERRUPTED.as_ref()]).spawn()?;
+    let program = [WAIT_FOR_HANDLERS, INTERRUPTED].concat();
+    let running = start.command([python.as_os_str(), "-c".as_ref(), OsStr::new(&program)]).spawn()?;
     wait_for_line(&running, "press")?;
     let ended = running.wait()?;
     ended.expect_status(7).context(ended.output.clone())
@@ -140,13 +148,14 @@ fn a_signal_reaches_the_program_once_through_its_group_and_through_run() -> anyh
     let (machine, python) = (Machine::with_bucket()?, python::interpreter()?);
     let terminal = [python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref()];
     let sudoer_in_terminal = [&terminal[..], &user::SETPRIV.map(OsStr::new)].concat();
+    let program = [WAIT_FOR_HANDLERS, SIGNALLED].concat();
     for start in [
         run_as_sudoer(&machine)?,
         machine.run_as_root().wrapped_by(sudoer_in_terminal).arg("--sudo"),
         machine.run_as_root(),
         machine.run_as_root().wrapped_by(terminal),
     ] {
-        let ended = start.command([python.as_os_str(), "-c".as_ref(), SIGNALLED.as_ref()]).run()?;
+        let ended = start.command([python.as_os_str(), "-c".as_ref(), OsStr::new(&program)]).run()?;
         ended.expect_status(7).context(ended.output.clone())?;
         ensure!((ended.log_text() + &ended.output).contains("wait in the kernel"), "{}", ended.log_text());
         machine.wait_until_idle()?;
