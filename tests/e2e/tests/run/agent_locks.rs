@@ -139,6 +139,8 @@ fn a_client_at_its_locks_gets_the_weights_from_a_peer_slow() -> anyhow::Result<(
     let go = machine.home().join("go");
     let first = start(0).env("HF_HOME", machine.home().join("first")).env("WAIT_FOR", &go).spawn()?;
     first.wait_for(ALL_COMPLETE)?;
+    // The server may record the end of a response after the agent has its bytes.
+    ensure!(machine.site.origin().server().log().wait_idle(TIMEOUT), "a request is still running");
     machine.site.origin().server().log().clear();
     let second = start(1).spawn()?;
     expect_way(&second, "locks")?;
