@@ -2,14 +2,15 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{AgentCommand, AgentOutput, Build, exit};
+use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, exit};
 use e2e::eventually::eventually;
 use e2e::python;
 use e2e::scratch::run;
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use super::machine::{Machine, wait_for_line};
@@ -23,6 +24,17 @@ while not os.path.exists(os.environ['WAIT_FOR']): time.sleep(0.01)
 if os.fork(): os.wait()
 else: [importlib.import_module(f'package.m{number}') for number in range(int(os.environ['COUNT']))]
 ";
+
+/// Checks that the process watches this folder with inotify(7).
+fn expect_watch(process: Pid, folder: &Path) -> anyhow::Result<()> {
+    let watch = format!(" ino:{:x} ", folder.metadata()?.ino());
+    let mut descriptors = fs::read_dir(format!("/proc/{process}/fdinfo"))?.flatten();
+    ensure!(
+        descriptors.any(|it| fs::read_to_string(it.path()).is_ok_and(|text| text.contains(&watch))),
+        "no watch"
+    );
+    Ok(())
+}
 
 /// A machine without a model, with a package of root's.
 struct Engine(Machine);
@@ -71,16 +83,16 @@ impl Engine {
     fn start(&self, count: usize, is_ready: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<AgentOutput> {
         let running = self.with_program(self.0.run(), count).spawn()?;
         wait_for_line(&running, "started")?;
-        let watch = format!(" ino:{:x} ", self.package().join("__pycache__").metadata()?.ino());
         let ready = eventually(|| {
             let process = *self.0.processes("readahead")?.first().context("no process reads ahead")?;
-            let mut descriptors = fs::read_dir(format!("/proc/{process}/fdinfo"))?.flatten();
-            ensure!(
-                descriptors.any(|it| fs::read_to_string(it.path()).is_ok_and(|text| text.contains(&watch))),
-                "no watch"
-            );
+            expect_watch(process, &self.package().join("__pycache__"))?;
             is_ready()
         });
+        self.finish(running, ready)
+    }
+
+    /// Lets the program run to its end, also if the wait before has failed.
+    fn finish(&self, running: Agent, ready: anyhow::Result<()>) -> anyhow::Result<AgentOutput> {
         fs::write(self.0.home().join("go"), "")?;
         let ended = running.wait()?;
         self.0.wait_until_idle()?;
@@ -99,9 +111,24 @@ impl Engine {
         self.output(&[&["ossc-agent", "plan", "--starts"], words].concat())
     }
 
-    /// The table of `trace --start` for a program that imports nothing.
+    /// The table of `trace --start` for a program that imports nothing. It ends when the record is read as far as it may be.
     fn trace(&self) -> anyhow::Result<String> {
-        self.output(&["WAIT_FOR=/", "COUNT=0", "ossc-agent", "trace", "--start", "--", "engine"])
+        // The script drops the arguments of `run`.
+        let script = ["sh", "-c", r#"exec "$0" trace --start -- engine"#];
+        let start = self.0.run_as_root().wrapped_by([&e2e::user::SETPRIV[..], &script[..]].concat());
+        let mut running = start.env("WAIT_FOR", self.0.home().join("go")).env("COUNT", "0").spawn()?;
+        let process = running.process().pid()?;
+        let ready = eventually(|| {
+            // The package is not in the path of Python, so only a step of the record leads to it.
+            expect_watch(process, &self.package())?;
+            for thread in fs::read_dir(format!("/proc/{process}/task"))? {
+                let stat = fs::read_to_string(thread?.path().join("stat"))?;
+                let is_reading = stat.contains("(ossc-replay) ") && !stat.contains("(ossc-replay) S ");
+                ensure!(!is_reading, "a thread still reads ahead");
+            }
+            Ok(())
+        });
+        Ok(self.finish(running, ready)?.output)
     }
 
     fn replace_steps(&self, steps: impl Iterator<Item = PathBuf>) -> anyhow::Result<()> {
