@@ -148,11 +148,16 @@ fn a_partial_file_with_a_wrong_byte_is_not_left_to_the_client_slow() -> anyhow::
 fn a_tight_disk_frees_no_block_of_a_file_that_a_reader_has_open_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (mut running, _stall) = start_partial_load(&machine, true)?;
+    let shard = machine.model().join("ossc").join(SHARDS[1]);
     let mut script = Command::new("sh");
-    script.args(["-c", r#"exec sleep 600 3<"$0""#]).arg(machine.model().join("ossc").join(SHARDS[1]));
+    script.args(["-c", r#"exec sleep 600 3<"$0""#]).arg(&shard);
     let reader = Process::spawn(&mut script)?;
     let file = format!("/proc/{}/fd/3", reader.pid()?);
-    eventually(|| Ok(fs::metadata(&file)?))?;
+    eventually(|| {
+        // At first, the dynamic loader has this descriptor.
+        ensure!(fs::metadata(&file)?.ino() == fs::metadata(&shard)?.ino(), "another file is open");
+        Ok(())
+    })?;
     fill_disk(&machine, BLOCK_BYTES)?;
     // The keeper stays for this reader.
     running.process().signal(Signal::SIGTERM)?;
@@ -289,6 +294,8 @@ fn a_tight_disk_keeps_as_much_progress_as_leaves_room_for_the_client_slow() -> a
             );
             Ok(())
         })?;
+        // While the first filler was replaced, the load would have room for a partial file.
+        fs::rename(machine.home().join("filler"), machine.home().join("first-filler"))?;
         fill_disk(&machine, BLOCK_BYTES * free_blocks)?;
         running.terminate()?;
         machine.wait_until_idle()?;
