@@ -21,6 +21,7 @@ use super::engines::{self, Engine};
 use super::lifetime::BLOCK_BYTES;
 use super::llama;
 use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_AGENT, WITH_GATE, wait_for_end_of_load};
+use super::partial_files::idle_log;
 use super::sudo::run_as_sudoer;
 use crate::recovery::crash_storm::{SEED_VARIABLE, env_number};
 
@@ -36,13 +37,14 @@ struct Start {
 
 impl Start {
     /// The bytes are those of the requests `since`.
-    fn of(machine: &Machine, output: Option<&str>, since: Instant) -> Self {
+    fn of(machine: &Machine, output: Option<&str>, since: Instant) -> anyhow::Result<Self> {
+        let log = idle_log(machine)?;
         let weights = machine.sent_weights(&[true, false]);
-        let entries = machine.site.origin().server().log().select(|entry| {
+        let entries = log.select(|entry| {
             entry.operation == Operation::Get && entry.started >= since && weights.contains(&entry.key)
         });
         let bytes = entries.iter().map(|entry| entry.sent).sum();
-        Self { output: output.map(|text| text.trim().to_owned()), weights, bytes }
+        Ok(Self { output: output.map(|text| text.trim().to_owned()), weights, bytes })
     }
 
     /// Starts the program without `run`. Also returns its messages.
@@ -53,7 +55,7 @@ impl Start {
         let (output, messages) = (String::from_utf8(ended.stdout)?, String::from_utf8_lossy(&ended.stderr));
         // The status of a start script says nothing about its engine.
         let has_succeeded = ended.status.success() && !messages.contains("Traceback");
-        Ok((Self::of(machine, has_succeeded.then_some(&output), since), messages.into_owned()))
+        Ok((Self::of(machine, has_succeeded.then_some(&output), since)?, messages.into_owned()))
     }
 }
 
@@ -154,7 +156,7 @@ fn compare(case: Case) -> anyhow::Result<u64> {
     let (log, mut excess) = (ended.log_text(), 0);
     ensure!(ended.status.success() != is_stopped, "{}\n{log}", ended.status);
     if !is_stopped {
-        let (with, found) = (Start::of(&machine, Some(&ended.output), since), attributes(&machine, &names)?);
+        let (with, found) = (Start::of(&machine, Some(&ended.output), since)?, attributes(&machine, &names)?);
         ensure!(with.output == alone.output, "{with:?}\nis not\n{alone:?}\n{log}");
         ensure!(found == made, "{found}\nis not{made}\n{log}");
         if !matches!(case.course, Course::DownloadKilled(_)) {

@@ -12,7 +12,7 @@ use e2e::eventually::eventually;
 use e2e::process::Process;
 use e2e::python;
 use nix::sys::signal::{Signal, kill};
-use oss_server::{Entry, Fault, Object, Operation, Rule, synthetic};
+use oss_server::{Entry, Fault, Log, Object, Operation, Rule, synthetic};
 
 use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, start_partial_load, wait_for_partial_load};
 use super::machine::{
@@ -31,12 +31,20 @@ fn partial_files(machine: &Machine) -> anyhow::Result<Vec<PathBuf>> {
     Ok(paths.filter(|path| path.extension().is_some()).collect())
 }
 
-/// The first byte of the second shard that the hub has sent since its log was cleared.
-fn first_sent_byte(machine: &Machine) -> Option<u64> {
+/// The log of the hub, when all responses have ended. The hub records their bytes after it has sent them, and [`Log::clear`] keeps a
+/// running one.
+pub(super) fn idle_log(machine: &Machine) -> anyhow::Result<&Log> {
     let log = machine.site.origin().server().log();
+    ensure!(log.wait_idle(TIMEOUT), "a response has not ended");
+    Ok(log)
+}
+
+/// The first byte of the second shard that the hub has sent since its log was cleared.
+fn first_sent_byte(machine: &Machine) -> anyhow::Result<Option<u64>> {
+    let log = idle_log(machine)?;
     let sent =
         log.select(|entry| entry.operation == Operation::Get && entry.key == SHARDS[1] && entry.sent > 0);
-    sent.iter().map(|entry| entry.range.as_ref().map_or(0, |range| range.start)).min()
+    Ok(sent.iter().map(|entry| entry.range.as_ref().map_or(0, |range| range.start)).min())
 }
 
 /// A machine whose client was killed after one chunk of the second shard. `before` is a copy of its cache.
@@ -58,7 +66,7 @@ fn after_killed_client() -> anyhow::Result<Machine> {
 
 fn restore_cache(machine: &Machine) -> anyhow::Result<()> {
     ensure!(machine.alone(&["sh", "-ec", "rm -r .cache; cp -a before .cache"])?.status.success(), "no cache");
-    machine.site.origin().server().log().clear();
+    idle_log(machine)?.clear();
     Ok(())
 }
 
@@ -74,7 +82,7 @@ fn a_load_continues_the_partial_file_of_a_client_slow() -> anyhow::Result<()> {
         fs::write(&go, "")?;
         let ended = running.wait()?;
         fs::remove_file(&go)?;
-        let (first, left) = (first_sent_byte(&machine), partial_files(&machine)?);
+        let (first, left) = (first_sent_byte(&machine)?, partial_files(&machine)?);
         ensure!(
             first == Some(CHUNK_BYTES) && left.is_empty(),
             "from {first:?}, {left:?}\n{}",
@@ -95,7 +103,7 @@ fn a_partial_file_with_all_bytes_is_not_fetched_again_slow() -> anyhow::Result<(
     let ended = machine.run().subcommand("download").arg(machine.site.origin().path()).run()?;
     ended.expect_status(exit::OK)?;
     ensure!(
-        first_sent_byte(&machine).is_none() && partial_files(&machine)?.is_empty(),
+        first_sent_byte(&machine)?.is_none() && partial_files(&machine)?.is_empty(),
         "{}",
         ended.log_text()
     );
@@ -118,7 +126,7 @@ fn a_partial_file_with_a_hole_or_a_wrong_byte_is_fetched_again_slow() -> anyhow:
         ended.expect_status(exit::OK)?;
         ensure!(ended.log_text().contains("checksum_mismatched") != has_hole, "{}", ended.log_text());
         ensure!(
-            first_sent_byte(&machine) == Some(0) && partial_files(&machine)?.is_empty(),
+            first_sent_byte(&machine)? == Some(0) && partial_files(&machine)?.is_empty(),
             "{}",
             ended.log_text()
         );
@@ -177,9 +185,9 @@ fn the_client_continues_a_file_that_run_has_begun_slow() -> anyhow::Result<()> {
         let ended = running.wait()?;
         machine.wait_until_idle()?;
         stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
-        machine.site.origin().server().log().clear();
+        idle_log(&machine)?.clear();
         let continued = machine.alone(&VLLM)?;
-        let first = first_sent_byte(&machine);
+        let first = first_sent_byte(&machine)?;
         ensure!(first >= Some(BLOCK_BYTES), "from {first:?}: {continued:?}\n{}", ended.log_text());
         fs::remove_dir_all(machine.cache())?;
         ensure!(
@@ -248,9 +256,9 @@ fn the_client_continues_a_file_after_a_kill_of_all_processes_slow() -> anyhow::R
         machine.kill_all(&mut running)?;
         running.wait()?;
         stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
-        machine.site.origin().server().log().clear();
+        idle_log(&machine)?.clear();
         let continued = machine.alone(&VLLM)?;
-        let first = first_sent_byte(&machine);
+        let first = first_sent_byte(&machine)?;
         ensure!(first == Some(whole_blocks), "from {first:?}: {continued:?}");
         fs::remove_dir_all(machine.cache())?;
         ensure!(

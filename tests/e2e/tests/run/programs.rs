@@ -15,6 +15,7 @@ use oss_server::Object;
 use super::machine::{
     Machine, SHARDS, WAY_CHOSEN, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
 };
+use super::partial_files::idle_log;
 use super::{VLLM, run_behind_locks};
 
 pub(super) const SGLANG: [&str; 4] = ["sglang", "serve", "--model-path", REPOSITORY];
@@ -69,7 +70,7 @@ fn sglang_gets_all_weights_during_the_load_and_after_it_slow() -> anyhow::Result
 fn a_cache_that_sglang_takes_as_it_is_gets_no_further_weights_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&["mtp.safetensors"])?;
     ensure!(machine.alone(&VLLM)?.status.success(), "no shards");
-    machine.site.origin().server().log().clear();
+    idle_log(&machine)?.clear();
     let go = machine.site.scratch_dir().join("go");
     let running = machine.run().env("WAIT_FOR", &go).command(SGLANG).spawn()?;
     wait_for_end_of_load(&running)?;
@@ -199,7 +200,7 @@ fn a_file_of_another_repository_is_loaded_once_unless_it_is_edited_slow() -> any
         SHARDS[1]
     );
     ensure!(machine.alone(&["sh", "-ec", &script])?.status.success(), "no other repository");
-    machine.site.origin().server().log().clear();
+    idle_log(&machine)?.clear();
     fs::remove_file(machine.site.scratch_dir().join("go"))?;
     let ended = run_behind_locks(&machine, machine.run().env_remove("HF_HUB_DISABLE_XET"), || Ok(()))?;
     let sent = machine.sent_weights(&[true, false]);
