@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, Build, TIMEOUT, exit};
 use e2e::cluster::Cluster;
+use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, Origin, shards};
 use e2e::process::Process;
 use e2e::python;
@@ -90,6 +91,7 @@ pub(crate) fn in_a_container_without_privileges_only_the_directory_changes() -> 
         .collect::<Result<_, std::io::Error>>()?;
     ensure!(owners.iter().all(|uid| *uid == NOBODY), "{owners:?}");
     // Files that are there are not fetched again.
+    ensure!(site.origin().server().log().wait_idle(TIMEOUT));
     let sent = site.origin().bytes_sent();
     expect(&container.download(&dir, &site.origin().path())?, exit::OK)?;
     ensure!(site.origin().bytes_sent() == sent, "complete files were fetched again");
@@ -186,7 +188,8 @@ fn a_killed_download_fetches_only_blocks_in_flight_again_slow() -> anyhow::Resul
         let mut download = command(origin, &AS_NOBODY, &dir)?;
         let mut download =
             Process::spawn(download.args(options).stdout(Stdio::null()).stderr(Stdio::null()))?;
-        origin.wait_sent(sent + more, TIMEOUT)?;
+        // After late kills, less than that may be left.
+        origin.wait_sent((sent + more).min(origin.size()), TIMEOUT)?;
         download.signal(Signal::SIGKILL)?;
         download.wait(TIMEOUT)?;
         check_visible()?;
@@ -205,8 +208,14 @@ fn signals_and_refused_files_have_their_status() -> anyhow::Result<()> {
     for (signal, status) in [(Signal::SIGTERM, 143), (Signal::SIGINT, 130)] {
         let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let held = origin.server().faults().add(stall);
+        let listings = origin.request_count(Operation::List);
         let mut download = command(origin, &[], &dir)?;
         let mut download = Process::spawn(download.stdout(Stdio::null()).stderr(Stdio::null()))?;
+        // It handles signals before it lists. The held reply may be one for the last download.
+        eventually(|| {
+            ensure!(origin.request_count(Operation::List) > listings, "no listing");
+            Ok(())
+        })?;
         ensure!(held.wait_held(1, TIMEOUT), "no reply was held");
         download.signal(signal)?;
         ensure!(download.wait(TIMEOUT)?.code() == Some(status));
@@ -263,6 +272,7 @@ fn an_agent_goes_on_with_a_download_and_a_download_with_a_load() -> anyhow::Resu
     let (origin, dir) = (site.origin(), directory_of(&site, NOBODY)?);
     expect(&command(origin, &AS_NOBODY, &dir)?.output()?, exit::OK)?;
     let before = inodes(origin, &dir)?;
+    ensure!(origin.server().log().wait_idle(TIMEOUT));
     origin.server().log().clear();
     let agent = site.agent().spawn()?;
     agent.wait_for(ALL_COMPLETE)?;

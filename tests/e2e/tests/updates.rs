@@ -19,7 +19,7 @@ use e2e::origin::{PREFIX, from_store};
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use e2e::user;
-use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
+use oss_server::{Config, Dialect, Fault, Log, Object, Operation, Rule};
 
 use crate::MIB;
 use crate::download::MISSING;
@@ -111,7 +111,7 @@ impl Site {
         for (name, text) in files.iter().filter(|(name, text)| self.uploaded.get(*name) != Some(text)) {
             server.put(&format!("{}{name}", self.prefix), Object::bytes(text.clone()));
         }
-        server.log().clear();
+        self.idle_log().clear();
         self.uploaded.clone_from(files);
     }
 
@@ -137,10 +137,16 @@ impl Site {
         expect_in(&self.node.model_dir(), expected)
     }
 
+    /// The log of the server when no request runs. The server records a response after its client has got it.
+    fn idle_log(&self) -> &Log {
+        let log = self.node.origin().server().log();
+        assert!(log.wait_idle(TIMEOUT), "a request is still running");
+        log
+    }
+
     /// Names of the files of which bytes were sent since the log was cleared.
     fn fetched(&self) -> BTreeSet<String> {
-        let sent =
-            self.node.origin().server().log().select(|it| it.operation == Operation::Get && it.sent > 0);
+        let sent = self.idle_log().select(|it| it.operation == Operation::Get && it.sent > 0);
         sent.into_iter().map(|entry| entry.key.trim_start_matches(self.prefix).to_owned()).collect()
     }
 
@@ -162,7 +168,7 @@ impl Site {
         }
         meanwhile()?;
         running.terminate()?.expect_status(143)?;
-        server.log().clear();
+        self.idle_log().clear();
         held.remove();
         meanwhile()
     }
@@ -373,7 +379,7 @@ fn a_kill_at_any_step_of_the_switch_leaves_no_mixture_slow() -> anyhow::Result<(
             "at step {step}: {found:?}"
         );
         partial_states += usize::from(!is_whole);
-        site.node.origin().server().log().clear();
+        site.idle_log().clear();
         site.download().run()?.expect_status(exit::OK)?;
         site.expect(&new)?;
         ensure!(site.fetched().iter().all(|name| name == INDEX), "at step {step}: {:?}", site.fetched());

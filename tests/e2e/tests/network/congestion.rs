@@ -10,6 +10,7 @@ use e2e::eventually::eventually;
 use e2e::origin::shards;
 use e2e::scratch::{Scratch, run};
 use e2e::test_node::TestNode;
+use e2e::traffic::repeat_after_stalls;
 use nix::sched::{CloneFlags, unshare};
 use oss_server::{Config, Distance};
 use test_network::path::CongestionControl::{Bbr, Cubic};
@@ -65,19 +66,25 @@ fn a_lossy_path_gets_more_connections_than_the_model_has_blocks_slow() -> anyhow
 /// A block takes one connection 20 s, and the last one is short.
 #[test]
 fn idle_connections_take_over_the_rest_of_a_slow_block_slow() -> anyhow::Result<()> {
-    let config = Config { connection_rate: 100_000, ..Config::default() };
-    let node = DistantNode::new(Shape::new(200, 1000, 50), config, shards(1, 3 * MIB + 12_345))?;
-    let ended = node.download().option("--log-level", "debug").run()?;
-    ended.expect_status(exit::OK)?;
-    node.site.verify_files()?;
-    ensure!(named(&ended.log, "request_preempted").count() > 0, "{}", ended.log_text());
-    let requests = node.site.origin().server().log().select(|_| true);
-    let starts = requests.iter().filter_map(|request| request.range_header.as_ref());
-    ensure!(
-        starts.filter(|range| range.starts_with("bytes=0-")).count() == 1,
-        "a block began again: {requests:?}"
-    );
-    Ok(())
+    repeat_after_stalls(|| {
+        let config = Config { connection_rate: 100_000, ..Config::default() };
+        let node = DistantNode::new(Shape::new(200, 1000, 50), config, shards(1, 3 * MIB + 12_345))?;
+        let ended = node.download().option("--log-level", "debug").run()?;
+        ended.expect_status(exit::OK)?;
+        node.site.verify_files()?;
+        let check = || -> anyhow::Result<()> {
+            ensure!(named(&ended.log, "request_preempted").count() > 0, "{}", ended.log_text());
+            let requests = node.site.origin().server().log().select(|_| true);
+            let starts = requests.iter().filter_map(|request| request.range_header.as_ref());
+            ensure!(
+                starts.filter(|range| range.starts_with("bytes=0-")).count() == 1,
+                "a block began again: {requests:?}"
+            );
+            Ok(())
+        };
+        let traffic = check();
+        Ok((vec![ended], traffic))
+    })
 }
 
 #[test]

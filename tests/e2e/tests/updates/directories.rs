@@ -115,7 +115,7 @@ fn site_with_large_model() -> anyhow::Result<Site> {
     let mut model = checkpoint("v1", 0);
     model.insert(SINGLE.to_owned(), "weights!".repeat(1 << 18));
     let site = Site::with_download(&model)?;
-    site.node.origin().server().log().clear();
+    site.idle_log().clear();
     Ok(site)
 }
 

@@ -117,7 +117,7 @@ fn a_moved_object_with_a_short_checksum_is_found_by_its_etag() -> anyhow::Result
     for (name, etag, is_fetched) in [("a.dat", "1", true), ("sub/a.dat", "1", false), ("b.dat", "2", true)] {
         let object = Object::bytes("a".repeat(300_000)).checksum(Algorithm::Crc32, &[])?;
         server.put(&key(name), object.etag(&format!("\"{}-2\"", etag.repeat(32))));
-        server.log().clear();
+        site.idle_log().clear();
         site.download().run()?.expect_status(exit::OK)?;
         ensure!(site.fetched().contains(name) == is_fetched, "{name}: {:?}", site.fetched());
         server.delete(&key(name));

@@ -104,7 +104,7 @@ fn a_failed_update_shows_the_old_version_and_keeps_its_progress_slow() -> anyhow
         let update = update?;
         update.fail(&update.agent(), MISSING)?;
         update.expect(&update.old)?;
-        update.site.node.origin().server().log().clear();
+        update.site.idle_log().clear();
         if is_agent_next { update.agent() } else { update.download.clone() }
             .run()?
             .expect_status(exit::OK)?;
@@ -261,7 +261,7 @@ fn an_offline_program_starts_on_a_whole_version_only_slow() -> anyhow::Result<()
     let started = offline.run()?;
     started.expect_status(exit::OK)?;
     ensure!(started.output.contains("of v1"), "{}", started.output);
-    site.node.origin().server().log().clear();
+    site.idle_log().clear();
     site.download().run()?.expect_status(exit::OK)?;
     ensure!(!site.fetched().contains(&shard(1, 3)), "fetched: {:?}", site.fetched());
     Ok(())

@@ -75,8 +75,12 @@ pub(super) fn expect_error(start: &AgentCommand, status: i32, words: &[&str]) ->
 fn each_way_loads_a_directory_and_leaves_it_as_it_is() -> anyhow::Result<()> {
     let (site, share, files) = share()?;
     let (before, dir) = (describe(&share)?, site.node.model_dir());
+    // It would end before it has the files that its program does not read.
     let as_root = site.agent().subcommand("run").command([
-        Path::new("cmp"),
+        Path::new("sh"),
+        Path::new("-c"),
+        Path::new(r#"cmp "$1" "$2" && cat "$0"/* >/dev/null"#),
+        &dir,
         &dir.join(shard(1, 2)),
         &share.join(shard(1, 2)),
     ]);
