@@ -1,6 +1,7 @@
 //! Runs a download as the work of a process: event loop, signals and progress bar.
 
 use std::io;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
@@ -11,7 +12,7 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_load::download::{Download, DownloadObserver, DownloadOptions};
 use ossc_status::{LoadProgress, ProgressReporter};
-use ossc_sys::signals;
+use ossc_sys::{signals, start_state};
 
 /// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`].
 pub(crate) fn download(config: &Config, options: DownloadOptions) -> Result<(Outcome, Download), Error> {
@@ -73,6 +74,15 @@ impl StopSignals {
     pub(crate) fn listen() -> io::Result<Self> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         Ok(Self { interrupt, terminate, received: None })
+    }
+
+    /// Gives the signals their first actions back. Returns the one that has arrived, also while the event loop was blocked.
+    pub(crate) async fn finish(mut self) -> Option<Signal> {
+        start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
+        // The event loop looks for signals when it waits.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        tokio::time::timeout(Duration::ZERO, self.next_demand()).await.ok();
+        self.received
     }
 }
 

@@ -39,12 +39,16 @@ pub(crate) fn download_or_join(
         let (mut stop, mut listed) =
             (listen()?, Listed { advice: Some(advice), objects: Vec::new(), stop: listen()? });
         // A running download gets the signal first, and ends in order.
-        tokio::select! {
+        let result = tokio::select! {
             biased;
-            result = provide(config, options, &mut listed) => result?,
-            _ = stop.next_demand() => {}
+            result = provide(config, options, &mut listed) => result,
+            _ = stop.next_demand() => Ok(()),
+        };
+        // Also after an error, because the program would start without the load.
+        match stop.finish().await {
+            Some(signal) => Ok(Outcome::Interrupted(signal)),
+            None => result.map(|()| Outcome::Complete),
         }
-        Ok(stop.received.or(listed.stop.received).map_or(Outcome::Complete, Outcome::Interrupted))
     })
 }
 

@@ -40,13 +40,22 @@ pub fn restore(command: &mut Command) -> &mut Command {
     unsafe { command.pre_exec(restore_now) }
 }
 
-fn restore_now() -> io::Result<()> {
-    super::process::restore_limits()?;
-    let Some((ignored, blocked)) = SIGNALS.get() else { return Ok(()) };
-    for which in Signal::iterator().filter(|which| ![Signal::SIGKILL, Signal::SIGSTOP].contains(which)) {
+/// Gives these signals the actions that they had at the start, in place of any handler.
+///
+/// # Errors
+/// For a signal whose action cannot be changed.
+pub fn restore_actions(signals: impl IntoIterator<Item = Signal>) -> io::Result<()> {
+    let Some((ignored, _)) = SIGNALS.get() else { return Ok(()) };
+    for which in signals {
         let action = if ignored.contains(which) { SigHandler::SigIgn } else { SigHandler::SigDfl };
         // SAFETY: no handler is installed.
         unsafe { signal(which, action) }?;
     }
-    Ok(blocked.thread_set_mask()?)
+    Ok(())
+}
+
+fn restore_now() -> io::Result<()> {
+    super::process::restore_limits()?;
+    restore_actions(Signal::iterator().filter(|which| ![Signal::SIGKILL, Signal::SIGSTOP].contains(which)))?;
+    Ok(SIGNALS.get().map_or(Ok(()), |(_, blocked)| blocked.thread_set_mask())?)
 }

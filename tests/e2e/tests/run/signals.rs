@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{Agent, AgentCommand, TIMEOUT};
@@ -121,6 +122,28 @@ fn a_program_handles_the_signals_that_run_gets() -> anyhow::Result<()> {
             running.wait()?.expect_status(7)?;
             machine.wait_until_idle()?;
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_signal_during_the_last_step_of_a_download_keeps_the_program_from_starting() -> anyhow::Result<()> {
+    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+        let machine = Machine::with_weights(&["m-Q8_0.gguf"])?;
+        machine.install("llama-server", "#!/bin/sh\necho started\n")?;
+        // The complete file becomes a blob by this call.
+        let inject = format!("inject=linkat:signal={signal}");
+        let start = machine.run_as_root();
+        let strace = ["strace", "-qq", "-o", "/dev/null", "-e", &inject];
+        let start = start.wrapped_by([&user::SETPRIV[..], &strace].concat());
+        let ended = start.command(["llama-server", "-hf", "org/name"]).run()?;
+        ensure!(
+            ended.output.is_empty() && ended.status.signal() == Some(signal as i32),
+            "{}: {}\n{}",
+            ended.status,
+            ended.output,
+            ended.log_text()
+        );
     }
     Ok(())
 }
