@@ -4,15 +4,27 @@
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
+use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use ossc_modeldir::UsageLock;
 
+/// Tries to join, and the time between them. [`has_joined_program`] has the lock for a moment.
+const TRIES: u32 = 100;
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Joins the load that another process has in this directory, if there is one. The descriptor stays open across execve(2).
 pub fn join_load(model_dir: &Path) -> Option<File> {
     let directory = File::open(model_dir).ok().filter(|_| UsageLock::is_held(model_dir))?;
-    directory.try_lock_shared().ok()?;
+    let is_joined = |_| {
+        let result = directory.try_lock_shared();
+        if matches!(result, Err(TryLockError::WouldBlock)) {
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+        result.is_ok()
+    };
+    (0..TRIES).any(is_joined).then_some(())?;
     fcntl(&directory, FcntlArg::F_SETFD(FdFlag::empty())).ok()?;
     Some(directory)
 }

@@ -65,9 +65,9 @@ async fn has_other_download(model_dir: &Path) -> bool {
 pub(super) async fn wait_for_other_download(error: &Error, model_dir: &Path) -> bool {
     let Error::ModelDir(error) = error else { return false };
     if !has_other_download(model_dir).await {
-        // The other one may have ended since.
+        // The other one may have ended since. In a hub's cache, it also releases the lock between two of its steps.
         let has_ended = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
-            && !ossc_modeldir::is_locked(model_dir);
+            && (!ossc_modeldir::is_locked(model_dir) || has_other_download(model_dir).await);
         tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;
         return has_ended;
     }

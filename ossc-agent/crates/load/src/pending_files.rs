@@ -88,7 +88,8 @@ impl PendingFiles {
                 .map(|file| file.id())
                 .collect(),
             refused: BTreeMap::new(),
-            last_activity: (0, Instant::now()),
+            // The time counts from the first check, because the set-up before it may be slow.
+            last_activity: (u64::MAX, Instant::now()),
         }
     }
 
