@@ -69,12 +69,12 @@ impl Update {
 
     /// Starts a load, and kills it when only the last shard is missing.
     fn kill(&self, start: &AgentCommand) -> anyhow::Result<()> {
-        self.kill_only(start)?;
+        self.kill_only(start)?.wait()?;
         wait_keeper_exit_of(&self.folders[1])
     }
 
     /// The same, but a keeper may stay.
-    fn kill_only(&self, start: &AgentCommand) -> anyhow::Result<()> {
+    fn kill_only(&self, start: &AgentCommand) -> anyhow::Result<e2e::agent::Agent> {
         let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let held = self.site.node.origin().server().faults().add(stall.key(&format!("*{}", shard(3, 3))));
         let mut running = start.spawn()?;
@@ -84,9 +84,9 @@ impl Update {
             })?;
         }
         running.process().signal(Signal::SIGKILL)?;
-        running.wait()?;
+        running.process().wait(TIMEOUT)?;
         held.remove();
-        Ok(())
+        Ok(running)
     }
 
     /// Runs a load of which the source refuses the last shard.
@@ -351,8 +351,11 @@ fn the_reader_of_a_killed_update_gets_no_old_shards_slow() -> anyhow::Result<()>
 #[test]
 fn the_old_version_outlasts_a_takeover_that_meets_a_third_one_slow() -> anyhow::Result<()> {
     let mut update = Update::new(Dialect::Oss, 3)?;
-    update.kill_only(&update.start)?;
+    let _killed = update.kill_only(&update.start)?;
     update.site.upload(&checkpoint("v3", 3));
-    update.fail(&update.agent(), MISSING)?;
+    let _denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+    let ended = update.agent().run()?;
+    ended.expect_event("readers_taken_over", &[])?;
+    ended.expect_status(MISSING)?;
     update.expect(&update.old)
 }
