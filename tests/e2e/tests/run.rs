@@ -160,7 +160,7 @@ fn a_blob_of_the_shared_store_is_left_to_the_client_slow() -> anyhow::Result<()>
         SHARDS[0]
     );
     ensure!(machine.alone(&["sh", "-ec", &script])?.status.success(), "no shared store");
-    machine.site.origin().server().log().clear();
+    partial_files::idle_log(&machine)?.clear();
     machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?.expect_status(exit::OK)?;
     let to_agent = machine.sent_weights(&[true]);
     ensure!(to_agent == SHARDS[1..], "to the agent {to_agent:?}");

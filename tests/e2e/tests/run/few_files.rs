@@ -8,7 +8,8 @@ use e2e::eventually::eventually;
 use oss_server::{Entry, Fault, Object, Operation, Rule};
 
 use super::lifetime::{fill_disk, incomplete_bytes};
-use super::machine::{Machine, SHARDS, WAIT_IN_SHELL};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load};
+use super::partial_files::idle_log;
 use super::{VLLM, expect_model};
 use crate::MIB;
 
@@ -72,12 +73,12 @@ fn a_program_that_skips_a_shard_does_not_wait_for_its_blocks_slow() -> anyhow::R
 fn a_later_start_of_a_program_that_has_used_one_shard_fetches_no_other_slow() -> anyhow::Result<()> {
     let machine = with_shards_of(20 * MIB)?;
     ensure!(machine.alone(&["hf", "download", "org/name", SHARDS[1]])?.status.success(), "no shard");
-    let (log, go) = (machine.site.origin().server().log(), machine.home().join("go"));
+    let go = machine.home().join("go");
     for is_update in [false, true] {
         if is_update {
             machine.put("config.json", "{}");
         }
-        log.clear();
+        idle_log(&machine)?.clear();
         let start = machine.run().option("--from", "hf://org/name").env("WAIT_FOR", &go);
         let running = start.command(["sh", "-c", &format!("hf download org/name {}", SHARDS[1])]).spawn()?;
         running.wait_for("files_deferred")?;
@@ -181,7 +182,11 @@ fn a_run_without_space_frees_the_hidden_files_of_a_killed_one_slow() -> anyhow::
     running.wait()?;
     stall.remove();
     fill_disk(&machine, MIB / 2)?;
-    let ended = start.run()?;
+    let go = machine.site.scratch_dir().join("go");
+    let running = start.clone().env("WAIT_FOR", &go).spawn()?;
+    wait_for_end_of_load(&running)?;
+    fs::write(go, "")?;
+    let ended = running.wait()?;
     ensure!(fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count() == 0, "{}", ended.log_text());
     fs::remove_file(machine.home().join("filler"))?;
     expect_model(&machine, &start.run()?)

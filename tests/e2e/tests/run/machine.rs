@@ -148,7 +148,8 @@ impl Machine {
     /// Waits until the cache has at least this number of blobs.
     pub(super) fn wait_for_blobs(&self, count: usize) -> anyhow::Result<()> {
         eventually(|| {
-            let found = fs::read_dir(self.model().join("blobs"))?.count();
+            let found = fs::read_dir(self.model().join("blobs"))?.flatten();
+            let found = found.filter(|blob| blob.path().extension().is_none()).count();
             ensure!(found >= count, "{found} blobs");
             Ok(())
         })
