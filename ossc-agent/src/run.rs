@@ -15,7 +15,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::{Command, Stdio};
 
 pub(crate) use self::abandoned_load::withdraw_abandoned_load;
-pub(crate) use self::downloader::{download_behind_locks, remove_unused_weights, start_downloader};
+pub(crate) use self::downloader::{clean_up_after_program, download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
 pub(crate) use self::watchdog::{Watchdog, watch_load};
 use ossc_config::{Config, OnChange, Process, Targets};

@@ -18,7 +18,9 @@ use ossc_sys::{signals, start_state};
 pub(crate) fn download(config: &Config, options: DownloadOptions) -> Result<(Outcome, Download), Error> {
     block_on(async {
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let download = with_progress(config, options, &mut stop).await?;
+        let download = with_progress(config, options, &mut stop).await;
+        config.hub_cache.iter().for_each(ossc_hub_cache::remove_moved_blobs);
+        let download = download?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
     })
 }

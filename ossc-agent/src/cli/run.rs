@@ -262,14 +262,13 @@ impl Launch {
     fn download_beside(&self, program: u32) -> Exit {
         let Some(cache) = &self.config.hub_cache else { return Exit::USAGE };
         match run::download_behind_locks(&self.config, self.options, cache, program) {
-            Ok((download, speculative)) => {
+            Ok((download, leftovers)) => {
                 if download.is_complete && download.progress.fetched > 0 {
                     let (size, note) =
                         (ByteSize(download.progress.fetched), unverified_note(download.unverified));
                     tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
                 }
-                if let Some(Err(error)) =
-                    speculative.map(|it| run::remove_unused_weights(cache, &it, program))
+                if let Some(Err(error)) = leftovers.map(|it| run::clean_up_after_program(cache, it, program))
                 {
                     return self.report(&error);
                 }

@@ -50,7 +50,7 @@ fn has_clients(program: u32) -> bool {
 
 /// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes and the programs of
 /// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends. Also returns
-/// the weights that the program may not need.
+/// what to remove after the program, unless a signal has ended the download.
 ///
 /// # Errors
 /// Those of a download, and [`ossc_modeldir::Error::Busy`] if an agent or `download` loads this model.
@@ -59,7 +59,7 @@ pub(crate) fn download_behind_locks(
     options: DownloadOptions,
     cache: &HubCache,
     program: u32,
-) -> Result<(Download, Option<SpeculativeBlobs>), Error> {
+) -> Result<(Download, Option<Leftovers>), Error> {
     let locks = BlobLocks::new(cache);
     // Two downloads would share the blobs among them, but only one can have the model directory.
     let is_taken = || !locks.try_reserve();
@@ -84,19 +84,22 @@ pub(crate) fn download_behind_locks(
         {
         }
         // The next start continues a load that was cut short.
-        let is_cut_short = downloader.stop.received.is_some() || downloader.locks.has_unmet_demand();
-        let speculative = downloader.speculative.take().filter(|_| !is_cut_short);
-        Ok((download, speculative.map(SpeculativeBlobs::after_load)))
+        let speculative = downloader.speculative.take().filter(|_| !downloader.locks.has_unmet_demand());
+        let leftovers = Leftovers(speculative.map(SpeculativeBlobs::after_load));
+        Ok((download, downloader.stop.received.is_none().then_some(leftovers)))
     })
 }
 
-/// Waits until the process `program` and its background processes have ended, and removes the weights that they have not used.
+/// The weights of a download that its program may not need.
+pub(crate) struct Leftovers(Option<SpeculativeBlobs>);
+
+/// Waits until the process `program` and its background processes have ended, and removes the blobs that their clients would not have left.
 ///
 /// # Errors
 /// If the cache cannot be changed.
-pub(crate) fn remove_unused_weights(
+pub(crate) fn clean_up_after_program(
     cache: &HubCache,
-    speculative: &SpeculativeBlobs,
+    Leftovers(mut speculative): Leftovers,
     program: u32,
 ) -> Result<(), Error> {
     // The caller of a start script may read this output up to its end.
@@ -105,15 +108,21 @@ pub(crate) fn remove_unused_weights(
     }
     block_on(async {
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        while !speculative.are_all_used() {
-            if !has_clients(program) && !has_joined_program(&cache.model_dir()) {
-                return Ok(speculative.remove_unused().map_err(LoadError::from)?);
+        let mut is_stopped = false;
+        loop {
+            let has_ended = !has_clients(program) && !has_joined_program(&cache.model_dir());
+            if has_ended || is_stopped {
+                ossc_hub_cache::remove_moved_blobs(cache);
             }
-            if tokio::time::timeout(IDLE_POLL_INTERVAL, stop.next_demand()).await.is_ok() {
-                break;
+            speculative.take_if(|it| it.are_all_used());
+            if let Some(blobs) = speculative.take_if(|it| has_ended || it.is_space_needed()) {
+                blobs.remove_unused().map_err(LoadError::from)?;
             }
+            if has_ended || is_stopped || speculative.is_none() && !cache.has_no_symlinks {
+                return Ok(());
+            }
+            is_stopped = tokio::time::timeout(IDLE_POLL_INTERVAL, stop.next_demand()).await.is_ok();
         }
-        Ok(())
     })
 }
 

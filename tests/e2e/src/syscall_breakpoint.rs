@@ -28,6 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A system call after which a process will stop.
 #[derive(Debug)]
 pub struct SyscallBreakpoint {
+    process: Pid,
     strace: Process,
     output: EventLog,
 }
@@ -87,7 +88,7 @@ impl SyscallBreakpoint {
     /// process that it starts.
     pub fn set(process: Pid, call: &str, nth: usize) -> anyhow::Result<Self> {
         let what = [format!("trace={call}"), format!("inject={call}:signal=SIGSTOP:when={nth}")];
-        attach(process, &what).map(|(strace, output)| Self { strace, output })
+        attach(process, &what).map(|(strace, output)| Self { process, strace, output })
     }
 
     /// Waits until a process has stopped there with all its threads, and returns its id. Returns `None` if the
@@ -99,9 +100,10 @@ impl SyscallBreakpoint {
         }
         let output = detach(&mut self.strace, &self.output)?;
         let Some(stop) = output.iter().find(|event| is_stop(event)) else { return Ok(None) };
-        let thread = stop.line().strip_prefix("[pid").and_then(|rest| rest.split_once(']'));
-        let thread =
-            thread.and_then(|(number, _)| number.trim().parse().ok()).with_context(|| text(&output))?;
+        // strace names the thread only if it traces several.
+        let Some(rest) = stop.line().strip_prefix("[pid") else { return Ok(Some(self.process)) };
+        let thread = rest.split_once(']').and_then(|(number, _)| number.trim().parse().ok());
+        let thread = thread.with_context(|| text(&output))?;
         process_of(thread).map(Some)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The client takes `.locks/models--ORG--NAME/ID.lock` by flock(2) before it fetches a blob, and uses the blob if it exists
 //! afterwards (`_hf_hub_download_to_cache_dir` in its `file_download.py`). If this process ends earlier, the locks are released, and the
-//! client fetches the rest. A waiting client opens the lock file 20 times a second, so inotify(7) names the files that it needs next.
+//! client fetches the rest. Its tries of a lock name the files that it needs next.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -10,8 +10,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-
+use super::locks::LockWatch;
 use super::{Error, LockFolder};
 use ossc_base::Object;
 use ossc_config::HubCache;
@@ -28,7 +27,7 @@ pub struct BlobLocks {
     held: HashMap<String, Lock>,
     /// Dropped after them, so that the next download finds them free.
     folder: io::Result<LockFolder>,
-    demands: Option<Inotify>,
+    demands: Option<LockWatch>,
     /// When a client has last tried a lock that is held.
     last_wait: Option<Instant>,
 }
@@ -73,11 +72,7 @@ impl BlobLocks {
             }
         }
         // Without inotify, the files arrive in their usual order.
-        let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
-        let folder = self.folder.as_ref().ok().map(LockFolder::path);
-        self.demands = inotify.zip(folder).and_then(|(inotify, folder)| {
-            inotify.add_watch(&folder, AddWatchFlags::IN_OPEN).is_ok().then_some(inotify)
-        });
+        self.demands = self.folder.as_ref().ok().and_then(LockFolder::watch);
         Ok(taken)
     }
 
@@ -122,9 +117,7 @@ impl BlobLocks {
 
     /// Names of the files at whose locks a client has begun to wait.
     pub fn new_demands(&mut self) -> Vec<String> {
-        let events =
-            self.demands.iter().flat_map(|demands| std::iter::from_fn(|| demands.read_events().ok()));
-        let names = events.flatten().filter_map(|event| event.name?.into_string().ok());
+        let names = self.demands.iter().flat_map(LockWatch::opened);
         let demand = |name| {
             let lock = self.held.get_mut(&name)?;
             self.last_wait = Some(Instant::now());

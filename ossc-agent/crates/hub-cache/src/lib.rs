@@ -39,6 +39,7 @@ pub use self::files::HubFiles;
 use self::folder::Folder;
 pub use self::folder::may_write;
 use self::index::Index;
+pub use self::links::remove_moved_blobs;
 use self::links::{link_without_symlink, remove_broken_links, remove_links};
 use self::locks::LockFolder;
 pub use self::partial_files::{

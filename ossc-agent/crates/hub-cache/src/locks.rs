@@ -9,6 +9,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 
 use nix::fcntl::OFlag;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use super::folder::Folder;
 use ossc_config::HubCache;
@@ -50,6 +51,12 @@ impl LockFolder {
         try_lock(&self.handle).unwrap_or(true)
     }
 
+    /// Begins to watch for the clients that try a lock.
+    pub(crate) fn watch(&self) -> Option<LockWatch> {
+        let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
+        inotify.add_watch(&self.path(), AddWatchFlags::IN_OPEN).ok().map(|_| LockWatch(inotify))
+    }
+
     /// Takes the lock file with this name. `None`: a client has it.
     pub(crate) fn try_take(&self, name: &str) -> io::Result<Option<File>> {
         let path = self.path().join(name);
@@ -66,6 +73,17 @@ impl LockFolder {
             Err(error) => return Err(error),
         };
         Ok(try_lock(&file)?.then_some(file))
+    }
+}
+
+/// A watch of the lock files. A waiting client opens its lock file 20 times a second.
+pub(crate) struct LockWatch(Inotify);
+
+impl LockWatch {
+    /// Names of the lock files that were opened since the last call.
+    pub(crate) fn opened(&self) -> impl Iterator<Item = String> {
+        let events = std::iter::from_fn(|| self.0.read_events().ok()).flatten();
+        events.filter_map(|event| event.name?.into_string().ok())
     }
 }
 

@@ -11,17 +11,19 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::contents::Contents;
 use super::folder::{Folder, ignore_missing};
-use super::locks::LockFolder;
+use super::links::linked_blobs;
+use super::locks::{LockFolder, LockWatch};
 use super::partial_files::{partial_file_time, remove_partial_files, temporary_name_of};
-use super::paths::{self, SNAPSHOTS, failed};
+use super::paths::{self, BLOBS, failed};
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::HubCache;
 use ossc_modeldir::Staging;
+use ossc_sys::file::FreeSpace;
 
-/// How long a blob can return after it has lost its name. huggingface_hub finds a blob and links it without its lock
-/// (`_hf_hub_download_to_cache_dir` in its `file_download.py`).
-const GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How long a blob can return after it has lost its name. huggingface_hub finds a blob before it takes the lock, and links it without
+/// a second look (`_hf_hub_download_to_cache_dir` in its `file_download.py`). Its old versions take no lock for that.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The files of which only one load has fetched bytes.
@@ -31,6 +33,8 @@ pub struct SpeculativeBlobs {
     objects: Vec<Object>,
     /// A partial file that changes later is that of a client.
     load_end: SystemTime,
+    /// Free bytes of the disk at that time.
+    free: u64,
 }
 
 impl SpeculativeBlobs {
@@ -39,13 +43,29 @@ impl SpeculativeBlobs {
         let contents = Contents::read(cache, commit);
         let is_new = |it: &&Object| !contents.is_expected(it) && partial_file_time(cache, it).is_none();
         let objects = missing.filter(is_new).cloned().collect();
-        Self { cache: cache.clone(), commit: commit.to_owned(), objects, load_end: SystemTime::now() }
+        Self {
+            cache: cache.clone(),
+            commit: commit.to_owned(),
+            objects,
+            load_end: SystemTime::now(),
+            free: 0,
+        }
     }
 
     /// To be called when the load has written its last partial file.
     #[must_use]
     pub fn after_load(self) -> Self {
-        Self { load_end: SystemTime::now(), ..self }
+        Self {
+            load_end: SystemTime::now(),
+            free: FreeSpace::bytes_in(&self.cache.folder).unwrap_or(0),
+            ..self
+        }
+    }
+
+    /// Whether programs have taken half of the space that the load has left them.
+    #[must_use]
+    pub fn is_space_needed(&self) -> bool {
+        FreeSpace::bytes_in(&self.cache.folder).is_some_and(|free| free < self.free / 2)
     }
 
     /// Whether the snapshot has each of these files.
@@ -58,8 +78,8 @@ impl SpeculativeBlobs {
         super::snapshot_dir(&self.cache, &self.commit).join(&object.name).symlink_metadata().is_ok()
     }
 
-    /// Removes the unused files and their incomplete forms, if a client has used another of these files. A program that has used none
-    /// may have failed early. Does nothing during another load.
+    /// Removes the unused files and their incomplete forms, if a client has used another of these files or the space is needed. A
+    /// program that has used none may have failed early. Does nothing during another load.
     ///
     /// # Errors
     /// If the folder of the model cannot be read or changed.
@@ -69,7 +89,8 @@ impl SpeculativeBlobs {
         // The user may have removed the model.
         let Ok((folder, locks)): io::Result<_> = enter() else { return Ok(()) };
         let unused = self.unused(&folder).map_err(failed(cache))?;
-        if unused.is_empty() || unused.len() == self.objects.len() || !locks.try_reserve() {
+        let is_kept = unused.len() == self.objects.len() && !self.is_space_needed();
+        if unused.is_empty() || is_kept || !locks.try_reserve() {
             return Ok(());
         }
         let staging = match Staging::lock(&cache.model_dir(), super::open_model_dir(cache)?, Duration::ZERO) {
@@ -83,11 +104,7 @@ impl SpeculativeBlobs {
 
     /// The objects whose blobs have no name in any snapshot.
     fn unused(&self, folder: &Folder) -> io::Result<Vec<&Object>> {
-        let mut linked = HashSet::new();
-        folder.find(SNAPSHOTS.as_ref())?.walk(Path::new(""), &mut |parent, name, _| {
-            linked.extend(paths::target_of(&parent.path().join(name.file_name().unwrap_or_default())));
-            Ok(())
-        })?;
+        let linked = linked_blobs(folder)?;
         let is_linked =
             |it: &Object| paths::destination(&self.cache, it).is_ok_and(|it| linked.contains(&it));
         Ok(self.objects.iter().filter(|it| !is_linked(it) && !self.is_in_snapshot(it)).collect())
@@ -113,11 +130,18 @@ impl SpeculativeBlobs {
                 hidden.push((*object, blob, temporary, lock));
             }
         }
-        let deadline = Instant::now() + GRACE_PERIOD;
-        while !hidden.is_empty() && Instant::now() < deadline {
+        let (watch, deadline) = (locks.watch(), Instant::now() + GRACE_PERIOD);
+        let mut is_over = false;
+        while !hidden.is_empty() && !is_over {
             std::thread::sleep(POLL_INTERVAL);
-            let unused = self.unused(folder)?;
-            for (_, blob, temporary, _) in hidden.extract_if(.., |(object, ..)| !unused.contains(object)) {
+            is_over = Instant::now() >= deadline;
+            let (unused, tried) = (self.unused(folder)?, watch.iter().flat_map(LockWatch::opened));
+            let tried: HashSet<PathBuf> =
+                tried.map(|lock| at(Path::new(BLOBS).join(lock).with_extension(""))).collect();
+            let is_wanted = |object, blob: &PathBuf| tried.contains(blob) || !unused.contains(&object);
+            for (_, blob, temporary, _lock) in
+                hidden.extract_if(.., |(object, blob, ..)| is_wanted(*object, blob))
+            {
                 fs::rename(temporary, blob).or_else(ignore_missing)?;
             }
         }

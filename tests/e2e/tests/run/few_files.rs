@@ -1,14 +1,17 @@
 //! Tests of `run` with programs that want few files, and on tight disks.
 
 use std::fs;
+use std::path::PathBuf;
 
-use anyhow::ensure;
-use e2e::agent::exit;
+use anyhow::{Context, ensure};
+use e2e::agent::{Agent, exit};
 use e2e::eventually::eventually;
+use e2e::syscall_breakpoint::SyscallBreakpoint;
+use nix::sys::signal::{Signal, kill};
 use oss_server::{Entry, Fault, Object, Operation, Rule};
 
 use super::lifetime::{fill_disk, incomplete_bytes};
-use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load, wait_for_line};
 use super::partial_files::idle_log;
 use super::{VLLM, expect_model};
 use crate::MIB;
@@ -142,6 +145,52 @@ fn weights_that_a_program_has_not_used_leave_the_cache_after_its_end_slow() -> a
         stall.into_iter().for_each(oss_server::RuleHandle::remove);
         expect_model(&machine, &machine.run().command(VLLM).run()?)?;
     }
+    Ok(())
+}
+
+/// Starts a script that reads the first shard and then runs `rest`. Returns when both shards are blobs, and the script may begin.
+fn start_after_load(machine: &Machine, rest: &str) -> anyhow::Result<Agent> {
+    let (go, script) = (machine.home().join("go"), format!("hf download org/name {}; {rest}", SHARDS[0]));
+    let start = machine.run().option("--from", "hf://org/name").env("WAIT_FOR", &go);
+    let running = start.command(["sh", "-c", &script]).spawn()?;
+    running.wait_for("download_completed")?;
+    fs::write(go, "")?;
+    Ok(running)
+}
+
+#[test]
+fn unused_weights_go_while_their_program_fills_the_disk_slow() -> anyhow::Result<()> {
+    let machine = with_shards_of(20 * MIB)?;
+    let running = start_after_load(&machine, "echo read; exec sleep 600")?;
+    wait_for_line(&running, "read")?;
+    ensure!(weight_blobs(&machine)? == 2, "a shard is gone although the disk has room");
+    fill_disk(&machine, 10 * MIB)?;
+    machine.wait_until_load_is_gone()?;
+    ensure!(weight_blobs(&machine)? == 1, "the unused shard takes space");
+    running.terminate().map(drop)
+}
+
+#[test]
+fn an_unused_blob_returns_for_a_client_that_has_seen_it_slow() -> anyhow::Result<()> {
+    let machine = with_shards_of(20 * MIB)?;
+    let mut running = start_after_load(&machine, "echo read; exec sleep 600")?;
+    wait_for_line(&running, "read")?;
+    let snapshot = fs::read_dir(machine.model().join("snapshots"))?.next().context("no snapshot")??.path();
+    let used = snapshot.join(SHARDS[0]).canonicalize()?;
+    let mut blobs = fs::read_dir(used.with_file_name(""))?.flatten().map(|entry| entry.path());
+    let is_unused = |blob: &PathBuf| *blob != used && blob.metadata().is_ok_and(|about| about.len() >= MIB);
+    let blob = blobs.find(is_unused).context("no unused blob")?;
+    let lock = machine.cache().join(".locks/models--org--name").join(blob.file_name().context("no name")?);
+    // The downloader stops when the blob has lost its name.
+    let downloader = *machine.processes("downloader")?.first().context("no downloader")?;
+    let breakpoint = SyscallBreakpoint::set(downloader, "inotify_add_watch", 1)?;
+    running.process().signal(Signal::SIGTERM)?;
+    breakpoint.wait_hit(|| false)?;
+    ensure!(!blob.exists(), "the blob has its name");
+    fs::File::open(lock.with_extension("lock"))?;
+    kill(downloader, Signal::SIGCONT)?;
+    machine.wait_until_idle()?;
+    ensure!(blob.exists(), "the client would link a blob that is gone");
     Ok(())
 }
 

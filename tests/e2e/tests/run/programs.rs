@@ -1,6 +1,5 @@
 //! Tests of what programs find in the cache during a load and after it.
 
-use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -177,9 +176,17 @@ fn a_cache_without_symbolic_links_has_each_file_once_slow() -> anyhow::Result<()
             ensure!(fs::symlink_metadata(snapshot(&machine)?.join(name))?.is_file(), "{}", ended.log_text());
         }
         let size = format!("{WEIGHT_BYTES}c");
-        let found = machine.alone(&["find", ".cache", "-size", &size, "-printf", "%i\\n"])?.stdout;
-        let inodes: HashSet<_> = std::str::from_utf8(&found)?.lines().collect();
-        ensure!(inodes.len() == SHARDS.len(), "{} files of weights\n{}", inodes.len(), ended.log_text());
+        // With a second name, a file that the user has removed would keep its space and return.
+        let found = String::from_utf8(machine.alone(&["find", ".cache", "-size", &size])?.stdout)?;
+        ensure!(found.lines().count() == SHARDS.len(), "{found}{}", ended.log_text());
+        idle_log(&machine)?.clear();
+        let run = || machine.run().env("HF_HUB_DISABLE_SYMLINKS", "1");
+        for again in
+            [run().subcommand("download").arg(&model), run().subcommand("verify").option("--from", &model)]
+        {
+            again.run()?.expect_status(exit::OK)?;
+        }
+        ensure!(machine.sent_weights(&[true]).is_empty(), "weights were fetched again");
         fs::remove_file(&go)?;
         fs::remove_dir_all(machine.cache())?;
     }
