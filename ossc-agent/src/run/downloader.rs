@@ -172,9 +172,10 @@ impl DownloadObserver for Downloader<'_> {
         } else if objects.is_empty() {
             StartMode::Present.announce(format_args!("nothing to download of {url}"));
         } else {
-            let size = ByteSize(bytes);
+            // An unknown program may get only the files that it asks for.
+            let (limit, size) = (if self.speculative.is_some() { "up to " } else { "" }, ByteSize(bytes));
             StartMode::Locks.announce(format_args!(
-                "downloading {size} of {url} while the program starts; it waits for each file that it needs"
+                "downloading {limit}{size} of {url} while the program starts; it waits for each file that it needs"
             ));
         }
         Ok(())

@@ -35,7 +35,9 @@ fn a_program_that_wants_one_shard_keeps_the_space_of_a_tight_disk_slow() -> anyh
     let running = start.command(["sh", "-c", &script]).spawn()?;
     running.wait_for("files_deferred")?;
     fs::write(go, "")?;
-    running.wait()?.expect_status(exit::OK)?;
+    let ended = running.wait()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(ended.log_text().contains("downloading up to 8"), "{}", ended.log_text());
     machine.wait_until_idle()?;
     let sent = [[true], [false]].map(|to_agent| machine.sent_weights(&to_agent));
     ensure!(sent == [&SHARDS[1..], &[]], "sent to ossc and to the client: {sent:?}");
