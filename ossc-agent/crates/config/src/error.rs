@@ -41,6 +41,11 @@ pub enum Error {
         if name.contains("local") { "ossc-agent run --model-dir FOLDER" } else { "HF_HUB_CACHE=FOLDER ossc-agent run" }
     )]
     FolderOfProgram { name: &'static str },
+    /// The program of `run` would fetch the files of the load a second time.
+    #[error(
+        "the program fetches its files itself, because of force_download; to load its model, remove that argument"
+    )]
+    ForcedDownload,
     /// The name of a model of a hub, without the hub.
     #[error(
         "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}` or \
@@ -90,7 +95,10 @@ impl Error {
             Self::MissingUnderSudo(error) => error.is_no_model(),
             error => matches!(
                 error,
-                Self::NoModel { .. } | Self::SetByProgram { .. } | Self::FolderOfProgram { .. }
+                Self::NoModel { .. }
+                    | Self::SetByProgram { .. }
+                    | Self::FolderOfProgram { .. }
+                    | Self::ForcedDownload
             ),
         }
     }

@@ -144,6 +144,11 @@ impl Config {
         self.has_locking_client().then(|| script::own_folder(&self.command, env.get("HF_HUB_CACHE")))?
     }
 
+    /// Whether the program of `run` has huggingface_hub ignore what its cache has.
+    pub(super) fn forces_download(&self) -> bool {
+        self.has_locking_client() && script::sets_any(&self.command, &["force_download"])
+    }
+
     /// The cache in which the clients of the model's hub would have it.
     pub(super) fn find_hub_cache(&self, env: &Environment) -> Option<HubCache> {
         let source = self.sources.first()?;

@@ -218,6 +218,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if let Some(name) = config.folder_of_program(of_engine) {
         return Err(Error::FolderOfProgram { name });
     }
+    if config.forces_download() {
+        return Err(Error::ForcedDownload);
+    }
     if !is_download {
         choose_for_command(&mut config, weights);
     }

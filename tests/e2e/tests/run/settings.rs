@@ -63,6 +63,19 @@ fn a_program_that_names_a_folder_gets_no_second_copy() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_program_that_forces_its_download_gets_each_file_once() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let call = "import huggingface_hub as hub; hub.snapshot_download('org/name', force_download=True)";
+    let start = machine.run().option("--from", machine.site.origin().path());
+    let ended = start.command([e2e::python::interpreter()?, "-c".into(), call.into()]).run()?;
+    ended.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    let (log, sent) = (ended.log_text(), machine.sent_weights(&[true]));
+    ensure!(sent.is_empty() && log.contains("because of force_download"), "{sent:?}\n{log}");
+    Ok(())
+}
+
+#[test]
 fn the_hub_and_the_offline_mode_of_llama_cpp_hold() -> anyhow::Result<()> {
     let machine = with_llama(Config::default())?;
     let server = machine.site.origin().server();
