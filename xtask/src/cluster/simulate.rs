@@ -71,7 +71,7 @@ const TESTBED: Case = Case {
 const TESTBED_50: Case =
     Case { nodes: 50, blocks: 1600, link: 20, sink: 13, origin: 20, connection: 20, ..TESTBED };
 
-const CASES: [Case; 9] = [
+const CASES: [Case; 8] = [
     TESTBED,
     Case { name: "as the testbed, owners only", owners_only: true, ..TESTBED },
     TESTBED_50,
@@ -80,7 +80,6 @@ const CASES: [Case; 9] = [
     Case { name: "664 GB from a hub, a path for each", origin: 1000, own_paths: true, ..HUB },
     REAL,
     Case { nodes: 200, ..REAL },
-    Case { nodes: 500, ..REAL },
 ];
 
 /// Output of the simulation.
