@@ -24,6 +24,15 @@ fn with_shards_of(bytes: u64) -> anyhow::Result<Machine> {
     Ok(machine)
 }
 
+/// A machine with three shards that count as weights, and the name of the third.
+fn with_third_shard() -> anyhow::Result<(Machine, &'static str)> {
+    let (machine, last) = (with_shards_of(20 * MIB)?, "tail.safetensors");
+    machine.put_object(last, Object::synthetic(3, 20 * MIB));
+    let index = format!(r#"{{"weight_map": {{"a": "{}", "b": "{}", "c": "{last}"}}}}"#, SHARDS[0], SHARDS[1]);
+    machine.put("model.safetensors.index.json", &index);
+    Ok((machine, last))
+}
+
 #[test]
 fn a_program_that_wants_one_shard_keeps_the_space_of_a_tight_disk_slow() -> anyhow::Result<()> {
     let machine = with_shards_of(4 * MIB)?;
@@ -99,10 +108,7 @@ fn a_later_start_of_a_program_that_has_used_one_shard_fetches_no_other_slow() ->
 
 #[test]
 fn a_program_that_skips_a_complete_shard_ends_the_load_of_the_others_slow() -> anyhow::Result<()> {
-    let (machine, last) = (with_shards_of(20 * MIB)?, "tail.safetensors");
-    machine.put_object(last, Object::synthetic(3, 20 * MIB));
-    let index = format!(r#"{{"weight_map": {{"a": "{}", "b": "{}", "c": "{last}"}}}}"#, SHARDS[0], SHARDS[1]);
-    machine.put("model.safetensors.index.json", &index);
+    let (machine, last) = with_third_shard()?;
     let _stall = machine.site.origin().server().faults().add(Machine::stall(last));
     let (go, script) =
         (machine.home().join("go"), format!("hf download org/name {}; exec sleep 600", SHARDS[1]));
@@ -188,9 +194,11 @@ fn an_unused_blob_returns_for_a_client_that_has_seen_it_slow() -> anyhow::Result
     let breakpoint = SyscallBreakpoint::set(downloader, "inotify_add_watch", 1)?;
     running.process().signal(Signal::SIGTERM)?;
     breakpoint.wait_hit(|| false)?;
-    ensure!(!blob.exists(), "the blob has its name");
-    fs::File::open(lock.with_extension("lock"))?;
+    let (has_name, tried) = (blob.exists(), fs::File::open(lock.with_extension("lock")));
+    // Before any check, because a stopped process would outlive the test.
     kill(downloader, Signal::SIGCONT)?;
+    tried?;
+    ensure!(!has_name, "the blob has its name");
     machine.wait_until_idle()?;
     ensure!(blob.exists(), "the client would link a blob that is gone");
     Ok(())
@@ -198,10 +206,7 @@ fn an_unused_blob_returns_for_a_client_that_has_seen_it_slow() -> anyhow::Result
 
 #[test]
 fn weights_stay_for_a_program_that_ends_while_it_waits_for_others_slow() -> anyhow::Result<()> {
-    let (machine, last) = (with_shards_of(20 * MIB)?, "tail.safetensors");
-    machine.put_object(last, Object::synthetic(3, 20 * MIB));
-    let index = format!(r#"{{"weight_map": {{"a": "{}", "b": "{}", "c": "{last}"}}}}"#, SHARDS[0], SHARDS[1]);
-    machine.put("model.safetensors.index.json", &index);
+    let (machine, last) = with_third_shard()?;
     let _stall = machine.site.origin().server().faults().add(Machine::stall(last));
     let script = format!("hf download org/name {}; exec hf download org/name {last}", SHARDS[0]);
     let go = machine.home().join("go");
