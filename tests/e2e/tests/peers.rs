@@ -388,7 +388,7 @@ fn a_node_alone_reads_the_model_once() -> anyhow::Result<()> {
 /// When all nodes lose each other, they all read from OSS. They must not start with all connections at the same time.
 #[test]
 fn a_node_that_finds_nobody_begins_with_few_requests() -> anyhow::Result<()> {
-    let cluster = Cluster::new(2, origin_config(), shards(1, 64 * MIB))?;
+    let cluster = Cluster::new(2, origin_config(), shards(16, 4 * MIB))?;
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
     let stall = cluster.origin().server().faults().add(stall);
     let agent = cluster.agent(0).option("--threads", "2").option("--connections", "64");

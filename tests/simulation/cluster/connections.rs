@@ -77,7 +77,9 @@ impl Simulation {
             OriginEvent::Response { lookup, is_new_connection } => {
                 self.respond(node, lookup, is_new_connection)
             }
-            OriginEvent::Late => self.nodes[node].connections.controller.on_late_first_response(u64::MAX),
+            OriginEvent::Late => {
+                self.nodes[node].connections.controller.on_late_first_response(u64::MAX, None)
+            }
             OriginEvent::Tick => self.report(node),
         }
         let node_state = &mut self.nodes[node];

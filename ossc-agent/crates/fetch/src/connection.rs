@@ -6,7 +6,7 @@ use std::error::Error;
 
 use super::file_sink::FileSink;
 use ossc_base::{ByteRange, Digest, Object, Priority, TcpSample};
-use ossc_origin::PendingDials;
+use ossc_origin::DialStats;
 
 /// Reaction to a failed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(super) trait Connection {
     }
 
     /// The dials of all connections to the origin of an object.
-    fn pending_dials(&self, _object: &Object) -> Option<PendingDials> {
+    fn dial_stats(&self, _object: &Object) -> Option<DialStats> {
         None
     }
 
@@ -131,8 +131,8 @@ impl Connection for ossc_origin::Connection {
         Self::open(self, object).await
     }
 
-    fn pending_dials(&self, object: &Object) -> Option<PendingDials> {
-        Self::pending_dials(self, object)
+    fn dial_stats(&self, object: &Object) -> Option<DialStats> {
+        Self::dial_stats(self, object)
     }
 
     async fn get<'a>(

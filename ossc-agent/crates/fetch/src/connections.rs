@@ -35,6 +35,8 @@ struct Limit {
     active: u32,
     /// Highest value of `active` so far. The connections below it may still have long requests.
     peak: u32,
+    /// The store has seemed distant, or more connections have been active than at the start.
+    has_grown: bool,
     is_paused: bool,
     /// Spare connections that are not reserved.
     unreserved: u32,
@@ -67,24 +69,35 @@ impl Connections {
         let controller = controller(max, threads);
         let initial = controller.limit();
         let unreserved = SPARE - (max - reserved(max).start);
-        let limit = watch::Sender::new(Limit { active: initial, peak: initial, is_paused, unreserved });
+        let limit = watch::Sender::new(Limit {
+            active: initial,
+            peak: initial,
+            has_grown: false,
+            is_paused,
+            unreserved,
+        });
         let (busy, measured) = (AtomicU32::new(0), Notify::new());
         Self { controller: Lock::new(controller), limit, initial, max, busy, measured }
     }
 
     /// Reads the controller, or reports to it.
     pub(super) fn with<R>(&self, action: impl FnOnce(&mut ConnectionController) -> R) -> R {
+        let state =
+            |controller: &mut ConnectionController| (controller.limit(), controller.is_presumed_distant());
         let (result, is_changed) = self.controller.with(|controller| {
-            let before = controller.limit();
-            (action(controller), controller.limit() != before)
+            let before = state(controller);
+            (action(controller), state(controller) != before)
         });
         if is_changed {
             self.limit.send_modify(|limit| {
                 // Again, because another thread may have changed it once more.
-                let now = self.controller.with(|controller| controller.limit());
+                let (now, is_distant) = self.controller.with(state);
                 let before = std::mem::replace(&mut limit.active, now);
                 limit.peak = limit.peak.max(now);
-                tracing::debug!(event = "concurrency_changed", before, now, "concurrency limit changed");
+                limit.has_grown |= is_distant || now > self.initial;
+                if now != before {
+                    tracing::debug!(event = "concurrency_changed", before, now, "concurrency limit changed");
+                }
             });
         }
         result
@@ -138,9 +151,9 @@ impl Connections {
         (active, peak.saturating_add(unreserved).min(self.reserved().start))
     }
 
-    /// Waits until more connections have been active than at the start.
+    /// Waits until the store seems distant, or more connections have been active than at the start.
     pub(super) async fn grown(&self) {
-        self.wait_for(|limit| limit.peak > self.initial).await;
+        self.wait_for(|limit| limit.has_grown).await;
     }
 
     async fn wait_for(&self, condition: impl Fn(&Limit) -> bool) -> Limit {
@@ -172,7 +185,7 @@ mod tests {
     #[test]
     fn some_spare_connections_were_never_active() {
         let connections = Connections::new(256, 2, false);
-        connections.with(|controller| controller.on_late_first_response(1));
+        connections.with(|controller| controller.on_late_first_response(1, None));
         connections.with(|controller| controller.on_throttled(Instant::now()));
         let spare: Vec<u32> = (0..300).filter(|number| connections.role(*number) == Role::Spare).collect();
         assert_eq!(spare, (96..112).chain(128..144).chain(248..256).collect::<Vec<_>>());

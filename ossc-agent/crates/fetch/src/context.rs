@@ -32,7 +32,7 @@ use ossc_peer::Peers;
 use ossc_sys::process;
 
 /// Connections take at most one in this many of the free descriptors. The gate leaves them as many.
-const DESCRIPTOR_RATIO: u64 = 8;
+pub const DESCRIPTOR_RATIO: u64 = 8;
 /// Shortest time between two checks of the policy for parts, each of which searches the files.
 const POLICY_INTERVAL: Duration = Duration::from_millis(100);
 

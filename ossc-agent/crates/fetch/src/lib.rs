@@ -44,6 +44,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
+pub use context::DESCRIPTOR_RATIO;
 pub use error::{FetchError, LastFailure};
 pub use introspect::{BlockState, ConnectionStats, NicStats};
 pub use progress::{FetchStats, FileCounts, FileState, PriorityStats, Progress};
@@ -137,7 +138,7 @@ impl Config {
     #[must_use]
     pub fn distant_connections(&self, object_bytes: u64) -> u32 {
         let mut controller = connections::controller(self.max_connections.get(), self.threads.get());
-        controller.on_late_first_response(object_bytes);
+        controller.on_late_first_response(object_bytes, None);
         controller.limit()
     }
 }

@@ -148,7 +148,7 @@ impl<'a> Transfer<'a> {
         let response_timeout = stall_detector.timeout(self.consecutive_stalls, is_new_connection);
         let mut body = {
             let mut wait = stall_detector.track(WaitKind::Response, response_timeout);
-            let dials = is_new_connection.then(|| source.pending_dials(self.file.object())).flatten();
+            let dials = is_new_connection.then(|| source.dial_stats(self.file.object())).flatten();
             let mut response = pin!(source.get(self.file.object(), self.remaining_range()));
             loop {
                 if let Ok(response) = timeout(response_timeout.duration, &mut response).await {
@@ -158,7 +158,7 @@ impl<'a> Transfer<'a> {
                 }
                 let silent = nics.has_no_rx_since(nic, sent_at);
                 if let Some(dials) = dials.as_ref().filter(|_| !silent) {
-                    self.check_dial(dials.count(), sent_at.elapsed())?;
+                    self.check_dial(dials.overdue(), sent_at.elapsed())?;
                 }
                 if wait.is_stalled(false, silent) {
                     return Err(TransferError::Stalled { silent });

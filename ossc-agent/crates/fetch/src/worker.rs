@@ -179,7 +179,7 @@ impl<C: Connection + 'static> Worker<C> {
         let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
         if !self.shared.has_begun.swap(true, Ordering::Relaxed) {
-            let shared = Arc::clone(&self.shared);
+            let (shared, dials) = (Arc::clone(&self.shared), self.source.dial_stats(file.object()));
             spawn_local(async move {
                 // Time in which this thread is busy or gets no processor says nothing about the store.
                 let mut waited = Duration::ZERO;
@@ -191,7 +191,8 @@ impl<C: Connection + 'static> Worker<C> {
                 let files = shared.model.files();
                 let size =
                     files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
-                shared.connections.with(|path| path.on_late_first_response(size));
+                let rtt = dials.and_then(|dials| dials.min_rtt());
+                shared.connections.with(|path| path.on_late_first_response(size, rtt));
             });
         }
         if bytes < file.layout().size()

@@ -96,6 +96,8 @@ pub struct ConnectionController {
     remaining: u64,
     /// The limit was raised for a late first response, and no quick one has followed.
     is_presumed_distant: bool,
+    /// The limit for a distant store, while the first rounds of a far path show whether its link has room for it.
+    deferred_limit: Option<u32>,
     /// The last probe has shown that more connections bring no more throughput.
     is_link_full: bool,
     was_throttled: bool,
@@ -143,6 +145,7 @@ impl ConnectionController {
             request_bytes: 0.0,
             remaining: 0,
             is_presumed_distant: false,
+            deferred_limit: None,
             is_link_full: false,
             was_throttled: false,
             last_reduced: None,
@@ -252,11 +255,17 @@ impl ConnectionController {
         self.remaining = remaining;
     }
 
-    /// Raises the limit, unless the first request has a response by now. `object_bytes` is the average size of an object.
-    pub fn on_late_first_response(&mut self, object_bytes: u64) {
+    /// Raises the limit, unless the first request has a response by now. `object_bytes` is the average size of an object, and `rtt` the
+    /// duration of a handshake. Large objects over a far path may fill its link with the initial connections, so the first rounds decide.
+    pub fn on_late_first_response(&mut self, object_bytes: u64, rtt: Option<Duration>) {
         if self.latency.is_unknown() && self.last_reduced.is_none() {
             let for_objects = u32::try_from(DISTANT_BYTES / object_bytes.max(1)).unwrap_or(u32::MAX);
-            self.limit = for_objects.clamp(DISTANT_LIMIT, 4 * DISTANT_LIMIT).clamp(self.initial, self.max);
+            let limit = for_objects.clamp(DISTANT_LIMIT, 4 * DISTANT_LIMIT).clamp(self.initial, self.max);
+            if for_objects < self.initial && rtt.is_some_and(|rtt| rtt >= measurement::NEAR) {
+                self.deferred_limit = Some(limit);
+            } else {
+                self.limit = limit;
+            }
             self.is_presumed_distant = true;
         }
     }
@@ -297,7 +306,15 @@ impl ConnectionController {
 
     /// Records what TCP has received on one connection. `busy` is as for [`Self::on_bytes`].
     pub fn on_tcp_sample(&mut self, sample: TcpSample, busy: u32, now: Instant) {
-        match self.congestion.record(sample, busy, self.limit, now) {
+        let advice = self.congestion.record(sample, busy, self.limit, now);
+        if let Some(limit) = self.deferred_limit.filter(|_| !self.congestion.is_saturated()) {
+            self.window = None;
+            if self.congestion.has_room_at_start() {
+                (self.limit, self.deferred_limit) = (limit, None);
+            }
+            return;
+        }
+        match advice {
             None => {}
             Some(Advice::Wait) => self.window = None,
             Some(Advice::Use(limit)) if limit > self.limit && self.congestion.is_ending(self.remaining) => {}
@@ -453,6 +470,7 @@ impl ConnectionController {
 
     fn enter(&mut self, limit: u32, phase: Phase) {
         (self.limit, self.phase, self.window) = (limit.clamp(1, self.max), phase, None);
+        self.deferred_limit = None;
     }
 }
 

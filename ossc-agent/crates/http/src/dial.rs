@@ -3,9 +3,9 @@
 //! (`connection`). An idle connection of `pool` saves these round trips. Threads with their own runtimes share one dialer.
 //! Failures are plain I/O errors, and the callers add the object that the connection was for.
 
-mod pending;
 mod pool;
 mod resolver;
+mod stats;
 mod stream;
 
 use std::io;
@@ -18,9 +18,9 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, InvalidMessage};
 use tokio::net::TcpStream;
 
-pub use self::pending::PendingDials;
 use self::pool::ConnectionPool;
 use self::resolver::Resolver;
+pub use self::stats::DialStats;
 pub use self::stream::Stream;
 use super::address;
 use super::authority::Authority;
@@ -46,8 +46,8 @@ pub struct Dialer {
     pub addresses: HappyEyeballs,
     /// Connections that were opened ahead, or whose control request has ended.
     pub(crate) pool: ConnectionPool,
-    /// The dials without an answer.
-    pub pending: PendingDials,
+    /// What the TCP handshakes show about the path.
+    pub stats: DialStats,
     /// [`Dialer::next_source`] returns these in turn.
     sources: Vec<Nic>,
     next_source: AtomicUsize,
@@ -69,7 +69,7 @@ impl Dialer {
             resolver: Resolver::default(),
             addresses: HappyEyeballs::default(),
             pool: ConnectionPool::default(),
-            pending: PendingDials::default(),
+            stats: DialStats::default(),
             sources,
             next_source: AtomicUsize::new(0),
             proxies: ProxyVariables::default(),
@@ -142,7 +142,7 @@ impl Dialer {
         };
         found.retain(|address| !lock(tried).contains(address));
         loop {
-            let connected = self.pending.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)).await;
+            let connected = self.stats.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)).await;
             if connected.is_err() {
                 self.resolver.forget(to.next_hop());
             }

@@ -9,6 +9,8 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit};
+
 pub use self::checksums::add_checksums;
 use super::Destination;
 use crate::error::Error;
@@ -21,6 +23,8 @@ use ossc_sys::file::FileSystem;
 /// How long the listing of a hub may delay the program of `run`: as long as huggingface_hub waits before it uses its cache
 /// (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
 const RUN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Connections that a node with peers opens ahead. The nodes divide those of one node, and may share a NAT.
+const CONNECTIONS_AMONG_PEERS: u32 = 2;
 
 /// The objects of a model.
 pub struct Listing {
@@ -143,7 +147,17 @@ pub(super) fn copy_dir<'a>(config: &'a Config, destination: &Destination) -> Opt
 
 /// Number of connections with which a load begins, from a near store and from a distant one.
 pub fn initial_connections(config: &Config) -> RangeInclusive<u32> {
-    config.fetch.initial_connections()..=config.fetch.distant_connections(u64::MAX)
+    match config.peers {
+        Some(_) => CONNECTIONS_AMONG_PEERS..=CONNECTIONS_AMONG_PEERS,
+        None => config.fetch.initial_connections()..=distant_connections(config, u64::MAX),
+    }
+}
+
+/// Connections that are opened ahead to a distant store. They leave most descriptors to the files.
+fn distant_connections(config: &Config, object_bytes: u64) -> u32 {
+    let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
+    let most = u32::try_from(descriptors / ossc_fetch::DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
+    config.fetch.distant_connections(object_bytes).min(most).max(config.fetch.initial_connections())
 }
 
 /// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
@@ -162,12 +176,10 @@ pub async fn list(
     let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
     let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
     // Small objects need more connections, which are opened while the files are laid out.
-    if opened > 0 && began.elapsed() > ossc_origin::DISTANT_FROM {
+    if opened > 0 && config.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
         let (bytes, count) =
             (listing.objects.iter().map(|object| object.size).sum::<u64>(), listing.objects.len());
-        let wanted = config
-            .fetch
-            .distant_connections(bytes / count.max(1) as u64)
+        let wanted = distant_connections(config, bytes / count.max(1) as u64)
             .min(count.try_into().unwrap_or(u32::MAX));
         client.connect_ahead(wanted.saturating_sub(opened));
     }

@@ -29,7 +29,7 @@ use super::source::Source;
 use ossc_base::{ByteRange, Digest, Nic, Object, Priority, SourceId};
 use ossc_http::authority::Authority;
 use ossc_http::chunked::ChunkedDecoder;
-use ossc_http::dial::{PendingDials, Stream};
+use ossc_http::dial::{DialStats, Stream};
 use ossc_http::request_observer::{Operation, RequestInfo};
 use ossc_http::with_timeout;
 
@@ -116,8 +116,8 @@ impl Connection {
 
     /// The dials of all connections to the source of an object.
     #[must_use]
-    pub fn pending_dials(&self, object: &Object) -> Option<PendingDials> {
-        Some(source_of(&self.sources, object).ok()?.session()?.dialer.pending.clone())
+    pub fn dial_stats(&self, object: &Object) -> Option<DialStats> {
+        Some(source_of(&self.sources, object).ok()?.session()?.dialer.stats.clone())
     }
 
     /// Sets the priority and the attempt number, from 1, of the next request, for the audit log.

@@ -57,7 +57,7 @@ pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sources::{
     DIRECTORY, DirectoryAccess, HUGGING_FACE, KINDS, MAX_PARALLEL_READS, MODELSCOPE, OSS, S3, parse_url,
 };
-pub use ossc_http::dial::PendingDials;
+pub use ossc_http::dial::DialStats;
 pub use ossc_http::proxy_variables::ProxyVariables;
 pub use ossc_http::request_observer::Observers;
 pub use ossc_http::secret::Secret;

@@ -25,13 +25,13 @@ fn change(event: &Event) -> Option<(u64, u64)> {
     number("before").zip(number("now")).filter(|_| event.name() == "concurrency_changed")
 }
 
-/// The first blocks of 32 connections would take 200 s.
+/// Objects of this size make the load begin with 32 connections, whose first blocks would take 50 s.
 #[test]
 fn connections_that_only_fill_the_queue_are_closed_slow() -> anyhow::Result<()> {
     for sender in [Cubic, Bbr] {
         let shape = Shape { sender, ..Shape::new(40, 20, 100) };
-        let node = DistantNode::new(shape, Config::default(), shards(1, 1024 * MIB))?;
-        let download = node.download().option("--block-size", "16M").option("--threads", "2");
+        let node = DistantNode::new(shape, Config::default(), shards(64, 4 * MIB))?;
+        let download = node.download().option("--block-size", "4M").option("--threads", "2");
         let agent = download.option("--log-level", "debug").spawn()?;
         node.site.origin().wait_sent(MIB, TIMEOUT)?;
         eventually(|| {

@@ -136,3 +136,16 @@ fn small_objects_of_s3_are_verified_with_one_request_each_and_many_at_once() -> 
         site.verify_files()
     })
 }
+
+#[test]
+fn connections_for_small_objects_leave_descriptors_to_the_files() -> anyhow::Result<()> {
+    let config = Config { distance: Distance::of(Duration::from_millis(30)), ..Config::default() };
+    let site = TestNode::on_disk(Scratch::directory()?, config, shards(200, 100))?;
+    let download = site.agent().subcommand("download").arg(site.origin().path()).arg(site.model_dir());
+    download
+        .option("--threads", "2")
+        .wrapped_by(["prlimit", "--nofile=128:128"])
+        .run()?
+        .expect_status(exit::OK)?;
+    site.verify_files()
+}

@@ -163,7 +163,7 @@ impl Load {
             } else {
                 let timeout = ConnectionController::FIRST_RESPONSE_TIMEOUT.as_secs_f64();
                 if (last_tick..next).contains(&timeout) {
-                    self.controller.on_late_first_response(SHARD);
+                    self.controller.on_late_first_response(SHARD, None);
                 }
                 if body_time > 0.0 {
                     let (began, now) = (self.instant(last_tick), self.instant(next));

@@ -24,6 +24,11 @@ const ROUND: (u32, Duration) = (2, Duration::from_millis(150));
 const MEDIAN_ROUNDS: usize = 5;
 /// Rounds in which a queue that comes and goes is waited for, as it does after the losses of slow start.
 const START_ROUNDS: u32 = 10;
+/// Rounds in which the initial connections fill a slow link; and the same if they see a queue, which may only be the time
+/// that the store takes for a response.
+const DEFERRED_ROUNDS: (u32, u32) = (2, 3);
+/// With fewer connections, a few random losses look like a round of heavy loss.
+const FEW_CONNECTIONS: u32 = 16;
 /// Rounds of heavy loss that neither a slow start nor a pause of the senders explains.
 const OVERLOAD_ROUNDS: usize = 3;
 /// Round trips in which a new connection on a full link gets its first blocks.
@@ -142,10 +147,27 @@ impl CongestionDetector {
         self.history.last().is_some_and(|last| last.queued < EMPTY_QUEUE || is_harmless(last))
     }
 
-    /// Whether a link that was full carries the `remaining` bytes before a new connection is up to speed. The load would wait for that one.
+    /// Whether a link that was full carries the `remaining` bytes at its present rate before a new connection is up to speed.
+    /// The load would wait for that one.
     pub(super) fn is_ending(&self, remaining: u64) -> bool {
         let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
-        self.was_full && (remaining as f64) < self.capacity * slow_start.as_secs_f64()
+        self.was_full
+            && (remaining as f64)
+                < self.history.last().map_or(0.0, |last| last.rate) * slow_start.as_secs_f64()
+    }
+
+    /// Whether the path is near, or the first rounds are over in which a slow link would be saturated.
+    pub(super) fn has_room_at_start(&self) -> bool {
+        let is_known = |last: &Signals| match last.queued < EMPTY_QUEUE {
+            true => last.out_of_order >= LOSS || self.rounds >= DEFERRED_ROUNDS.0,
+            false => self.rounds >= DEFERRED_ROUNDS.1,
+        };
+        self.rtt().is_none() || self.history.last().is_some_and(is_known)
+    }
+
+    /// Whether the last round had a queue that jitter cannot explain: a long one, or one with heavy loss.
+    pub(super) fn is_saturated(&self) -> bool {
+        self.is_overloaded(1) || self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last))
     }
 
     pub(super) fn is_lossy(&self) -> bool {
@@ -310,7 +332,8 @@ impl CongestionDetector {
         }
         self.is_on_trial = false;
         // On a lossy path, the slow start of added connections is enough for one round of heavy loss.
-        let is_overloaded = self.is_overloaded(if self.is_lossy { OVERLOAD_ROUNDS } else { 1 });
+        let is_doubtful = self.is_lossy || limit < FEW_CONNECTIONS;
+        let is_overloaded = self.is_overloaded(if is_doubtful { OVERLOAD_ROUNDS } else { 1 });
         let link = self.capacity.max(last.rate);
         let floor = self
             .baseline
@@ -372,6 +395,16 @@ mod tests {
     fn a_long_queue_sheds_connections_before_loss_although_few_are_busy() {
         let advice = advice(&mut CongestionDetector::default(), 0.04, 12, &[(1.2, 130.0, 0.0)]);
         assert_eq!(advice, [Some(Advice::Shed(3))]);
+    }
+
+    #[test]
+    fn a_load_at_half_of_the_link_is_not_ending_as_soon() {
+        let mut detector =
+            CongestionDetector { min_rtt: Some(Duration::from_millis(100)), ..Default::default() };
+        advice(&mut detector, 0.1, 32, &[(125.0, 18.0, 0.3); 3]);
+        assert!(detector.is_ending(200_000_000));
+        advice(&mut detector, 0.1, 32, &[(60.0, 0.0, 0.0)]);
+        assert!(!detector.is_ending(200_000_000) && detector.is_ending(100_000_000));
     }
 
     #[test]

@@ -73,7 +73,7 @@ struct Path {
 impl Path {
     fn new(shape: Shape) -> Self {
         let mut controller = ConnectionController::new(1256, 2);
-        controller.on_late_first_response(1 << 30);
+        controller.on_late_first_response(1 << 30, Some(Duration::from_secs_f64(shape.rtt)));
         let (rng, epoch) = (fastrand::Rng::with_seed(1), Instant::now());
         Self { shape, controller, flows: Vec::new(), rng, epoch, now: 0.0, round_trip: shape.rtt }
     }
@@ -186,12 +186,17 @@ fn few_connections_remain_where_few_fill_the_link() {
         let mut path = Path::new(shape);
         let (start, rest) = (path.run(5.0, None), path.run(60.0, None));
         // A queue without loss, and no longer than the round trip, is worth one probe.
-        let is_right = (start.peak == 32 || shape.is_bbr)
-            && rest.peak <= 12
-            && rest.utilization > 0.95
-            && rest.dropped < 0.03;
+        let is_right =
+            (start.peak <= 32) && rest.peak <= 12 && rest.utilization > 0.95 && rest.dropped < 0.03;
         assert!(is_right, "{shape:?}: {start:?}, then {rest:?}");
     }
+}
+
+#[test]
+fn a_slow_link_gets_only_the_initial_connections_and_a_fast_one_more() {
+    let peak = |shape| Path::new(shape).run(2.0, None).peak;
+    assert_eq!([cubic(40, 10, 500, 0.0), cubic(40, 20, 100, 0.0)].map(peak), [8, 8]);
+    assert_eq!(peak(cubic(100, 10_000, 20, 0.0)).min(32), 32);
 }
 
 #[test]

@@ -90,10 +90,10 @@ fn a_late_first_response_adds_connections_until_the_store_proves_near() {
     for (object_bytes, max, limit) in [(1 << 30, 1000, 32), (256 << 10, 1000, 128), (0, 1000, 128), (1, 9, 9)]
     {
         let mut controller = ConnectionController::new(max, 2);
-        controller.on_late_first_response(object_bytes);
+        controller.on_late_first_response(object_bytes, None);
         assert_eq!(controller.limit(), limit);
         controller.on_response(Duration::from_millis(1), false);
-        controller.on_late_first_response(object_bytes);
+        controller.on_late_first_response(object_bytes, None);
         assert_eq!(controller.limit(), 8);
     }
 }

@@ -1,0 +1,87 @@
+//! Measures TCP handshakes. The quickest shows the round trip; many overdue ones show a NAT.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A dial counts after this time, which is longer than a round trip and shorter than the first timeout of its request.
+const OVERDUE: Duration = Duration::from_millis(500);
+
+/// Statistics of the dials of one dialer. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct DialStats(Arc<Counters>);
+
+#[derive(Debug)]
+struct Counters {
+    overdue: AtomicU32,
+    min_micros: AtomicU32,
+}
+
+struct Counted<'a>(&'a AtomicU32);
+
+impl Default for Counters {
+    fn default() -> Self {
+        Self { overdue: AtomicU32::new(0), min_micros: AtomicU32::new(u32::MAX) }
+    }
+}
+
+impl DialStats {
+    /// Number of the dials whose SYN has had no answer for half a second.
+    #[must_use]
+    pub fn overdue(&self) -> u32 {
+        self.0.overdue.load(Ordering::Relaxed)
+    }
+
+    /// Duration of the quickest dial that was not overdue.
+    #[must_use]
+    pub fn min_rtt(&self) -> Option<Duration> {
+        let micros = self.0.min_micros.load(Ordering::Relaxed);
+        (micros < u32::MAX).then(|| Duration::from_micros(micros.into()))
+    }
+
+    /// Times a dial, or counts it from when it is overdue until it ends or is dropped.
+    pub(super) async fn track<T>(&self, dial: impl Future<Output = T>) -> T {
+        let (mut dial, began) = (pin!(dial), Instant::now());
+        if let Ok(result) = tokio::time::timeout(OVERDUE, &mut dial).await {
+            let micros = u32::try_from(began.elapsed().as_micros()).unwrap_or(u32::MAX);
+            self.0.min_micros.fetch_min(micros, Ordering::Relaxed);
+            return result;
+        }
+        self.0.overdue.fetch_add(1, Ordering::Relaxed);
+        let _counted = Counted(&self.0.overdue);
+        dial.await
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn overdue_dials_are_counted_and_the_others_are_timed() {
+        let dials = DialStats::default();
+        let dial = async {
+            sleep(OVERDUE / 2).await;
+            let early = dials.overdue();
+            sleep(OVERDUE).await;
+            (early, dials.overdue())
+        };
+        assert_eq!((dials.track(dial).await, dials.overdue()), ((0, 1), 0));
+        assert_eq!(dials.min_rtt(), None);
+        for millis in [80, 30, 50] {
+            dials.track(sleep(Duration::from_millis(millis))).await;
+        }
+        assert_eq!(dials.min_rtt(), Some(Duration::from_millis(30)));
+    }
+}
