@@ -23,7 +23,7 @@ const HEDGE_BURST: u64 = 16 << 20;
 /// One byte in this many may be hedged in the long run.
 const HEDGE_RATIO: u64 = 100;
 
-/// Failed parts of one of the last blocks that are requested again.
+/// Failed hedges of a block, or failed parts of one of the last blocks, that are requested again.
 const MAX_RETRIES: u32 = 4;
 /// Blocks that parts may fail to complete before no request is preempted.
 const MAX_FAILURES: u32 = 8;
@@ -226,11 +226,15 @@ impl Parts {
     /// Queues a failed part again, before its [`Self::end`]. False if its block has no retries left.
     pub(super) fn retry(&mut self, part: &Part) -> bool {
         let split = self.position(part.file, part.block).and_then(|at| self.blocks.get_mut(at));
-        let Some(split) = split.filter(|split| split.is_last && split.retries < MAX_RETRIES) else {
-            return false;
+        let Some(split) = split.filter(|split| split.retries < MAX_RETRIES) else { return false };
+        let slices = match (split.is_last, split.is_claimed) {
+            (true, _) => &mut split.rest,
+            // The part is a hedge, and its reader would have to wait for the whole block.
+            (false, false) => &mut split.awaited,
+            (false, true) => return false,
         };
+        *slices |= split.layout.slices_of(part.block, part.range);
         split.retries += 1;
-        split.rest |= split.layout.slices_of(part.block, part.range);
         true
     }
 
@@ -320,6 +324,26 @@ mod tests {
         assert!(parts.begin_peer_block(file, block) && !read(&mut parts));
         parts.end_peer_block(file, block);
         assert!(read(&mut parts) && !parts.begin_peer_block(file, block));
+    }
+
+    #[test]
+    fn a_failed_hedge_is_sent_again_a_few_times() {
+        let layout = Layout::new(BlockSize::MAX.bytes(), BlockSize::MAX).unwrap();
+        for (is_claimed, expected) in [(false, 1 + MAX_RETRIES), (true, 1)] {
+            let (mut parts, mut tries) = (Parts::default(), 0);
+            parts.request(
+                (FileId(0), BlockIndex(0), layout),
+                ByteRange::new(0, 1),
+                MIN_PART_BYTES,
+                is_claimed,
+            );
+            while let Some(part) = parts.next_awaited() {
+                let is_retried = parts.retry(&part);
+                parts.end(&part, is_retried);
+                tries += 1;
+            }
+            assert_eq!(tries, expected);
+        }
     }
 
     #[test]

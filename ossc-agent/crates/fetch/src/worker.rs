@@ -5,9 +5,12 @@
 //! and their readers keep waiting (`reader_timeout`). If the object store refuses a block, its waiters get an error at
 //! once, and those of the whole file if its object was replaced. The next free connection finalizes a full file.
 
+mod failure;
 mod finalize;
+mod idle;
 mod part;
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -16,18 +19,19 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
+pub(super) use self::idle::SharedConnections;
 use super::Event;
 use super::connection::{Connection, RequestError, RetryAction};
 use super::connections::Role;
 use super::context::{FetchContext, ShutdownPhase};
-use super::error::{Cause, FetchError};
+use super::error::Cause;
 use super::nic_balancer;
 use super::peer_source::{PeerFetch, fetch_from_peers};
 use super::queue::Work;
 use super::request_size::RequestSizer;
 use super::retry::Retry;
 use super::transfer::{Transfer, TransferError};
-use ossc_base::{ByteRange, Extent, FileId, Priority, error_chain};
+use ossc_base::{Extent, Priority, error_chain};
 use ossc_flow::ConnectionController;
 use ossc_modeldir::File;
 use ossc_origin::Error as OriginError;
@@ -64,6 +68,7 @@ pub(super) struct Worker<C> {
     shared: Arc<FetchContext>,
     source: C,
     connector: Connector<C>,
+    idle: SharedConnections<C>,
     /// Number of the NIC that the source uses.
     nic: usize,
     /// Nothing was received from the source yet, so it may have to connect first.
@@ -84,6 +89,7 @@ impl<C: Connection + 'static> Worker<C> {
     pub(super) fn new(
         shared: Arc<FetchContext>,
         connector: Connector<C>,
+        idle: SharedConnections<C>,
         Position { nth, thread, threads }: Position,
         phase: watch::Receiver<ShutdownPhase>,
     ) -> Self {
@@ -92,6 +98,7 @@ impl<C: Connection + 'static> Worker<C> {
             source: connector(nic),
             shared,
             connector,
+            idle,
             nic,
             is_new_connection: true,
             is_active: true,
@@ -116,11 +123,15 @@ impl<C: Connection + 'static> Worker<C> {
                 Ok(Work::Fetch(extent, priority)) => Box::pin(self.fetch(extent, priority)).await,
                 Ok(Work::Part(part)) => Box::pin(self.fetch_part(part)).await,
                 // May ask the object store for a checksum, also through another NIC.
-                Ok(Work::Finalize(file)) => Box::pin(self.finalize(file)).await,
+                Ok(Work::Finalize(file)) => {
+                    self.take_idle_connection();
+                    Box::pin(self.finalize(file)).await;
+                }
                 Ok(Work::Recheck) => {}
                 Ok(Work::Shutdown) => return drop(self.verifications.join_all().await),
                 Err(_) => self.connect(self.nic),
             }
+            self.share_connection();
         }
     }
 
@@ -216,7 +227,7 @@ impl<C: Connection + 'static> Worker<C> {
         }
         let mut transfer = Transfer::new(&shared, file, extent).preemptible(self.number);
         // Peers may wait for these blocks as long as the lease is held.
-        let _lease = match fetch_from_peers(&shared, file, &mut transfer, priority, &mut self.phase).await {
+        let lease = match fetch_from_peers(&shared, file, &mut transfer, priority, &mut self.phase).await {
             PeerFetch::ReadOrigin(lease) => lease,
             PeerFetch::Done | PeerFetch::Shutdown => return,
             PeerFetch::WriteFailed(error) => {
@@ -224,6 +235,42 @@ impl<C: Connection + 'static> Worker<C> {
                 return shared.fail_extent(file, &transfer, cause);
             }
         };
+        let is_stream = Cell::new(false);
+        let overtaken = async {
+            if let Some(lease) = &lease {
+                lease.overtaken().await;
+            }
+            // A stream would have to begin at the first byte again.
+            if lease.is_none() || is_stream.get() {
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.read_origin(&shared, file, &mut transfer, priority, &is_stream) => return,
+            () = overtaken => {}
+        }
+        tracing::debug!(
+            event = "request_overtaken",
+            object = file.object().key,
+            range = %transfer.failed_range(),
+            "a peer has the block that this node is still reading from the store; taking it from there"
+        );
+        self.connect(self.nic);
+        // Before the blocks are handed out again.
+        drop(lease);
+        shared.queue.give_back(transfer.remaining());
+    }
+
+    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server sends no ranges.
+    async fn read_origin<'a>(
+        &mut self,
+        shared: &'a FetchContext,
+        file: &'a Arc<File>,
+        transfer: &mut Transfer<'a>,
+        priority: Priority,
+        is_stream: &Cell<bool>,
+    ) {
         transfer.choose_chunk_size(self.request_sizer.is_fast());
         self.begin_request(file, file.layout().range_of_blocks(transfer.remaining().blocks.clone()).len());
         let nic = shared.nics.rebalance(self.nic, Instant::now());
@@ -232,11 +279,12 @@ impl<C: Connection + 'static> Worker<C> {
             self.request_sizer = RequestSizer::default();
         }
         let mut retry = Retry::new(shared.retry_policy);
-        let (mut tries, mut moves, mut had_no_ranges, mut is_stream) = (0, 0, false, false);
+        let (mut tries, mut moves, mut had_no_ranges) = (0, 0, false);
         loop {
             tries += 1;
+            self.take_idle_connection();
             self.source.set_purpose(priority, tries);
-            if is_stream {
+            if is_stream.get() {
                 self.source.accept_whole_object();
             }
             let (started, from, blocks) =
@@ -296,7 +344,7 @@ impl<C: Connection + 'static> Worker<C> {
                 }
                 Err(TransferError::Write(error)) => {
                     let cause = |key, range| Cause::Write { key, range, source: error.into() };
-                    return shared.fail_extent(file, &transfer, cause);
+                    return shared.fail_extent(file, transfer, cause);
                 }
             };
             let of_origin = error.cause.downcast_ref::<OriginError>();
@@ -311,7 +359,8 @@ impl<C: Connection + 'static> Worker<C> {
                     object = file.object().key,
                     "the server ignores the header Range; fetching the file in order, over one connection"
                 );
-                (transfer, is_stream) = (Transfer::new(&shared, file, rest), true);
+                *transfer = Transfer::new(shared, file, rest);
+                is_stream.set(true);
                 transfer.choose_chunk_size(self.request_sizer.is_fast());
                 continue;
             }
@@ -330,7 +379,7 @@ impl<C: Connection + 'static> Worker<C> {
                     retry.after_throttled(fastrand::f64())
                 }
                 // The store may refuse only a later block of the range.
-                RetryAction::GiveUp if !is_stream && transfer.keep_first_block() => continue,
+                RetryAction::GiveUp if !is_stream.get() && transfer.keep_first_block() => continue,
                 RetryAction::GiveUp => None,
                 RetryAction::GiveUpFile => {
                     let object = file.object();
@@ -353,9 +402,9 @@ impl<C: Connection + 'static> Worker<C> {
                     return shared.queue.back_off(transfer.remaining(), shared.retry_policy.retry_pause);
                 }
                 let cause = |key, range| Cause::Origin { key, range, source: error.cause };
-                return shared.fail_extent(file, &transfer, cause);
+                return shared.fail_extent(file, transfer, cause);
             };
-            if !self.wait_before_retry(file, &transfer, &error, wait).await {
+            if !self.wait_before_retry(file, transfer, &error, wait).await {
                 return;
             }
             // The store may take no more connections than the others.
@@ -415,62 +464,5 @@ impl<C: Connection + 'static> Worker<C> {
         }
         self.shared.queue.count_retry(error.action == RetryAction::SlowDown);
         true
-    }
-}
-
-impl FetchContext {
-    /// Fails the first missing block of a transfer. Its readers get an errno, and the log one line.
-    fn fail_extent(
-        &self,
-        file: &File,
-        transfer: &Transfer<'_>,
-        cause: impl FnOnce(String, ByteRange) -> Cause,
-    ) {
-        let cause = cause(file.object().key.clone(), transfer.failed_range());
-        let (is_of_write, failure) = (matches!(cause, Cause::Write { .. }), FetchError::new(cause));
-        if is_of_write {
-            self.write_error.get_or_init(|| failure.errno());
-        }
-        self.checksums.unavailable.with(|files| files.insert(file.id()));
-        // Each new demand retries the block, and only its first failure is logged as an error.
-        if self.queue.fail_extent(transfer.remaining(), &failure, self.retry_policy.retry_pause) {
-            tracing::error!(
-                event = "block_failed",
-                errno = %failure.errno(),
-                cause = failure.error_chain(),
-                "block failed; the readers that wait for it get an error"
-            );
-        } else {
-            tracing::debug!(
-                event = "block_failed",
-                errno = %failure.errno(),
-                cause = failure.error_chain(),
-                "block failed; the readers that wait for it get an error"
-            );
-        }
-    }
-
-    /// Fails a file permanently.
-    fn fail_file(&self, file: FileId, cause: Cause) {
-        let failure = FetchError::new(cause);
-        if self.queue.fail_file(file, &failure) {
-            self.report_failed_file(file, failure);
-        }
-    }
-
-    fn report_failed_file(&self, file: FileId, failure: FetchError) {
-        tracing::error!(
-            event = "file_failed",
-            errno = %failure.errno(),
-            cause = failure.error_chain(),
-            "file failed permanently; all its readers get an error"
-        );
-        self.send_event(Event::Failed(file, failure));
-    }
-
-    fn send_event(&self, event: Event) {
-        if self.events.send(event).is_err() {
-            tracing::debug!(event = "fetch_event_dropped", "fetch event dropped during shutdown");
-        }
     }
 }

@@ -6,6 +6,7 @@
 //! partial blocks. If a task panics, the others continue, and the panic is logged. Readers of the blocks that it was
 //! fetching stay held and never see wrong bytes.
 
+use std::rc::Rc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -20,7 +21,7 @@ use super::connection::Connection;
 use super::context::{FetchContext, ShutdownPhase};
 use super::queue::Queue;
 use super::reader_timeout;
-use super::worker::{Connector, Position, Worker};
+use super::worker::{Connector, Position, SharedConnections, Worker};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
@@ -145,10 +146,17 @@ impl<C: Connection + 'static> WorkerThread<C> {
             spawn_local(Arc::clone(shared).hedge_for_earlier_readers());
         }
         let (mut tasks, mut nth, mut limit) = (JoinSet::new(), 0, 0);
+        let idle = SharedConnections::default();
         let worker = |number: u32| {
             let threads = self.threads;
             let position = Position { nth: number / threads, thread: number % threads, threads };
-            Worker::new(Arc::clone(shared), Arc::clone(&self.connector), position, self.phase.clone())
+            Worker::new(
+                Arc::clone(shared),
+                Arc::clone(&self.connector),
+                Rc::clone(&idle),
+                position,
+                self.phase.clone(),
+            )
         };
         let (reserved, has_reserved) = (shared.connections.reserved(), self.number == self.threads);
         for number in reserved.clone().filter(|_| has_reserved) {

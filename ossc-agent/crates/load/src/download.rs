@@ -347,6 +347,9 @@ impl RunningDownload {
         }
         self.load.fetcher.drain(DRAIN_TIMEOUT);
         if let Some(peers) = &self.load.peers {
+            if matches!(result, Ok(true)) {
+                peers.serve_last_blocks().await;
+            }
             peers.finish_uploads().await;
             peers.shutdown();
         }

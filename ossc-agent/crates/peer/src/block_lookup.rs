@@ -142,7 +142,12 @@ impl PeerScheduler {
         if *outcome == RequestOutcome::NotHere {
             self.files.set_available(at, node, false);
         }
-        if *outcome == RequestOutcome::NotYet && self.stragglers.on_not_yet(node, bytes, lookup.began, now) {
+        // A peer that backs off reads nothing, and its backups would only add to the load of the origin.
+        let is_backing_off = self.origin_limit.was_throttled_within(FALLBACK_TIMEOUT, now);
+        if *outcome == RequestOutcome::NotYet
+            && !is_backing_off
+            && self.stragglers.on_not_yet(node, bytes, lookup.began, now)
+        {
             tracing::info!(
                 event = "peer_straggles",
                 node = %self.name(node),

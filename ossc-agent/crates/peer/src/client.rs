@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
@@ -23,6 +24,9 @@ const HEDGE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Transfer rate that is always too low, bytes per second: with all slots in use, 2 Mbit/s of a network.
 const MIN_RATE: u64 = 16 << 10;
+
+/// Age from which a transfer is given up for a better source, and the interval of these checks. A younger one ends soon enough.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetch of one block from peers.
 pub struct BlockFetch {
@@ -62,21 +66,34 @@ pub struct BlockBody {
 
 /// Check of a body's transfer rate. Without it, a peer that sends a byte now and then would block a reader for ever. The
 /// limit is a time for the whole block, learned from earlier blocks; `ossc-origin` checks the rate in windows of waiting.
-#[derive(Debug, Clone, Copy)]
 struct MinRateCheck {
+    inner: Arc<PeerContext>,
+    sender: NodeIndex,
     began: Instant,
     /// Bytes that were passed on to the caller.
     lent: u64,
+    /// Bytes that were added to those of all peers.
+    counted: AtomicU64,
     /// Result of `PeerScheduler::max_transfer_time`.
     max_transfer_time: (Duration, bool),
 }
 
 impl MinRateCheck {
-    /// Error if the transfer is too slow. `buffered` bytes have arrived that were not passed on yet.
+    /// The bytes so far, which are counted for the detection of slow senders. `buffered` ones were not passed on yet.
+    fn count(&self, buffered: usize) -> u64 {
+        let bytes = self.lent + buffered as u64;
+        let new = bytes.saturating_sub(self.counted.fetch_max(bytes, Ordering::Relaxed));
+        self.inner.peer_bytes.fetch_add(new, Ordering::Relaxed);
+        bytes
+    }
+
+    /// Error if the transfer is too slow.
     fn fault(&self, buffered: usize) -> Option<BodyError> {
-        let (took, bytes) = (self.began.elapsed(), self.lent + buffered as u64);
+        let (took, bytes) = (self.began.elapsed(), self.count(buffered));
         let (max_time, is_measured) = self.max_transfer_time;
-        let is_too_slow = took > max_time && (is_measured || bytes < MIN_RATE * took.as_secs());
+        let is_too_slow = took > max_time && (is_measured || bytes < MIN_RATE * took.as_secs())
+            || took > RECHECK_INTERVAL
+                && self.inner.scheduler().nodes[self.sender].is_avoided(Instant::now());
         is_too_slow.then_some(BodyError::TooSlow { bytes, seconds: took.as_secs() })
     }
 }
@@ -301,7 +318,14 @@ impl BlockFetch {
                 self.from = Some((node, reply.fetched_by));
                 let expected_hash = self.inner.expected_hash(self.lookup.at());
                 let max_transfer_time = self.inner.scheduler().max_transfer_time();
-                let min_rate_check = MinRateCheck { began: Instant::now(), lent: 0, max_transfer_time };
+                let min_rate_check = MinRateCheck {
+                    inner: Arc::clone(&self.inner),
+                    sender: node,
+                    began: Instant::now(),
+                    lent: 0,
+                    counted: AtomicU64::new(0),
+                    max_transfer_time,
+                };
                 Some(BlockBody { body, crc64, expected_hash, min_rate_check, audited })
             }
             Err(outcome) => {
@@ -379,6 +403,23 @@ impl Drop for BlockFetch {
     }
 }
 
+impl OriginLease {
+    /// Waits until the read has lasted a while, and a peer has the next block that it is to bring.
+    pub async fn overtaken(&self) {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let file = self.inner.store.file(self.file);
+            let is_missing = |block: &BlockIndex| file.is_some_and(|file| !file.ready().is_ready(*block));
+            let next = self.blocks.clone().map(BlockIndex).find(is_missing);
+            if next
+                .is_some_and(|block| self.inner.scheduler().is_overtaken((self.file, block), Instant::now()))
+            {
+                return;
+            }
+        }
+    }
+}
+
 impl Drop for OriginLease {
     fn drop(&mut self) {
         self.inner.quarantine_senders(self.file, self.blocks.clone());
@@ -407,7 +448,7 @@ impl BlockBody {
     /// # Errors
     /// If the connection breaks, or nothing or far too little arrives for a while. The error is final.
     pub async fn fill(&mut self, max: usize) -> Result<(), BodyError> {
-        let check = self.min_rate_check;
+        let check = &self.min_rate_check;
         let filled = self.body.fill(max, |buffered| check.fault(buffered).is_none()).await;
         filled.map_err(|error| check.fault(self.body.received().len()).unwrap_or_else(|| error.into()))
     }
@@ -449,6 +490,7 @@ impl BlockBody {
     /// Records bytes that were passed on.
     fn record(&mut self, count: usize) {
         self.min_rate_check.lent += count as u64;
+        self.min_rate_check.count(0);
         if let Some(audited) = &mut self.audited {
             audited.on_bytes(count as u64);
         }

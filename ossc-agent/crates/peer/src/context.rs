@@ -46,6 +46,8 @@ pub(super) struct PeerContext {
     pub(super) discovered: OnceLock<()>,
     /// Bytes that have arrived from the origin.
     pub(super) origin_bytes: AtomicU64,
+    /// The same from peers.
+    pub(super) peer_bytes: AtomicU64,
     pub(super) test_hooks: TestHooks,
     /// Hashes from the manifest, by file and block; None without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
@@ -83,7 +85,9 @@ impl PeerContext {
             let may_read_more = {
                 let mut scheduler = self.scheduler();
                 let before = scheduler.max_origin_reads();
-                scheduler.measure_origin(self.origin_bytes.load(Ordering::Relaxed), Instant::now());
+                let (bytes, now) = (self.origin_bytes.load(Ordering::Relaxed), Instant::now());
+                scheduler.measure_origin(bytes, now);
+                scheduler.measure_senders(bytes + self.peer_bytes.load(Ordering::Relaxed), now);
                 scheduler.max_origin_reads() > before
             };
             if may_read_more {

@@ -35,6 +35,7 @@ pub mod request;
 pub mod request_policy;
 pub mod scheduler;
 mod server;
+mod slow_sender;
 mod smart_ban;
 mod stats;
 mod straggler;
@@ -77,6 +78,9 @@ const MAX_THREADS: usize = 4;
 
 /// Longest wait for running uploads at shutdown.
 const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Longest wait of a complete download for its peers, and the interval of its checks.
+const LAST_BLOCKS_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(10));
 
 /// Access of the peer exchange to the fetcher. Implemented by `agent::peer_bridge`.
 pub trait BlockProvider: Send + Sync {
@@ -178,6 +182,7 @@ impl Peers {
             hashes: Mutex::default(),
             discovered: OnceLock::new(),
             origin_bytes: AtomicU64::new(0),
+            peer_bytes: AtomicU64::new(0),
             test_hooks: config.test_hooks,
             expected_hashes,
             store,
@@ -323,6 +328,15 @@ impl Peers {
     /// Gives up the ownership of all blocks; the node still serves its peers. Called by the agent before it stops.
     pub fn drain(&self) {
         self.inner.scheduler().drain();
+    }
+
+    /// Serves the peers for a moment longer, unless they are complete. Nodes that have started together would otherwise read the
+    /// last blocks of this one from the origin again.
+    pub async fn serve_last_blocks(&self) {
+        let end = Instant::now() + LAST_BLOCKS_WAIT.0;
+        while Instant::now() < end && self.inner.scheduler().nodes.has_incomplete_peer(Instant::now()) {
+            tokio::time::sleep(LAST_BLOCKS_WAIT.1).await;
+        }
     }
 
     /// Accepts no new uploads and waits for the running ones, for at most `UPLOAD_DRAIN_TIMEOUT`. Called by the agent

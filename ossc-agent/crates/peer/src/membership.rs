@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::connection_pool::{ConnectionPool, OutgoingRequest};
 use super::refusal::Refusal;
 use super::{PeerContext, lock, protocol};
-use crate::cluster_state::PeerAnnouncement;
+use crate::cluster_state::{NodeIndex, PeerAnnouncement};
 use ossc_base::error_chain;
 
 /// Interval between two rounds of polls.
@@ -28,7 +28,10 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FAILURES: u32 = 3;
 /// Longest wait for the first answers of the seeds at the start.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
-/// Shortest wait at the start if members are found by gossip: two rounds of it.
+/// Interval between the rounds of that wait, and of the one at the end. Nodes that start together are some milliseconds apart.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Shortest wait at the start if members are found by gossip: two rounds of it. Seeds that name this node among others are
+/// usually all nodes, and need no such wait.
 const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
 /// Age of an unanswered poll from which a member gets no requests for blocks, because all of them would wait with it.
 /// This does not hold while other data arrives from the member.
@@ -67,7 +70,6 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
             }
         },
     };
-    let min_wait = if gossip.is_some() { MIN_GOSSIP_DISCOVERY } else { Duration::ZERO };
     let began = Instant::now();
     let mut states: HashMap<SocketAddr, MemberState> = HashMap::new();
     let mut polls = JoinSet::new();
@@ -78,7 +80,7 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
             _ = ticks.tick() => {
                 let mut members = listed.members().await;
                 if let Some(gossip) = &mut gossip {
-                    members.extend(gossip.members().await);
+                    members.extend(gossip.members().await.into_iter().filter(|member| Some(*member) != gossip_address));
                 }
                 for member in &members {
                     states.entry(*member).or_default();
@@ -88,6 +90,10 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
                     gone.on_gone(&inner);
                 }
                 poll_members(&inner, &mut states, &mut polls);
+                let is_starting = inner.discovered.get().is_none() && began.elapsed() < DISCOVERY_TIMEOUT;
+                if is_starting || inner.scheduler().nodes[NodeIndex::ME].is_draining {
+                    ticks.reset_after(FAST_POLL_INTERVAL);
+                }
             }
             Some(Ok((member, result))) = polls.join_next() => {
                 if let Some(state) = states.get_mut(&member) {
@@ -100,10 +106,12 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
         }
         let all_heard = states.values().all(|state| state.is_me || state.heard.is_some());
         let waited = began.elapsed();
+        let is_listed = states.len() > 1 && states.values().any(|state| state.is_me);
+        let knows_all = gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
         let may_start = until(inner.test_hooks.start).is_zero();
         if inner.discovered.get().is_none()
             && may_start
-            && (all_heard && waited >= min_wait || waited >= DISCOVERY_TIMEOUT)
+            && (all_heard && knows_all || waited >= DISCOVERY_TIMEOUT)
         {
             inner.discovered.get_or_init(|| ());
             inner.wake();

@@ -196,6 +196,11 @@ impl OriginLimit {
         self.backed_off = Some(now);
     }
 
+    /// Whether the origin has throttled a node within this time.
+    pub(super) fn was_throttled_within(&self, time: Duration, now: Instant) -> bool {
+        self.backed_off.is_some_and(|at| now < at + time)
+    }
+
     fn total(&self) -> OriginLoad {
         self.own.load + self.peers.1
     }

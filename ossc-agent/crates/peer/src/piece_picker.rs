@@ -23,6 +23,8 @@ const WINDOW: u64 = 4 << 30;
 const MAX_WINDOW_DIVISOR: u64 = 32;
 /// Lower bound of this limit, in blocks.
 const MIN_WINDOW_BLOCKS: u64 = 32;
+/// Both distances have at least so many blocks for each node.
+const MIN_BLOCKS_PER_NODE: u64 = 4;
 /// Both distances are at least this many times what all nodes read from the origin at a time. The blocks before these are on
 /// their way to the peers, and the nodes own unequal parts of a window.
 const WINDOWS_PER_FLIGHT: u64 = 4;
@@ -33,6 +35,9 @@ const INITIAL_WINDOW_DIVISOR: u64 = 800;
 /// Upper bound of the initial distance, bytes, and lower bound, in blocks.
 const MAX_INITIAL_WINDOW: u64 = 1 << 30;
 const MIN_INITIAL_WINDOW_BLOCKS: u64 = 5;
+/// Up to so many nodes, the initial look-ahead has some blocks of each, and twice the blocks in flight. A node with few own blocks in
+/// it would leave its path to the origin idle. With more nodes, so many blocks would delay the first ones.
+const MAX_NODES_FOR_WIDE_START: u64 = 16;
 /// Number of blocks by which the initial distance grows with each completed block.
 const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
 
@@ -142,11 +147,17 @@ impl PeerScheduler {
         let most = (load / MAX_WINDOW_DIVISOR).max(MIN_WINDOW_BLOCKS * block);
         // Even of a small model, each node has some own blocks to read, and others to request.
         let in_flight = self.cluster_reads().saturating_mul(block).min(load);
-        let least = (4 * self.ownership.owner_count() * bytes).max(WINDOWS_PER_FLIGHT * in_flight);
+        let for_each_node = MIN_BLOCKS_PER_NODE * self.ownership.owner_count() * bytes;
+        let least = for_each_node.max(WINDOWS_PER_FLIGHT * in_flight);
         let initial = (load / INITIAL_WINDOW_DIVISOR).max(MIN_INITIAL_WINDOW_BLOCKS * block);
         let grown = initial.min(MAX_INITIAL_WINDOW).max(in_flight)
             + WINDOW_GROWTH_PER_BLOCK * self.in_flight.completed * bytes;
-        let ahead = LOOK_AHEAD.min(most).max(least).min(grown);
+        let is_small = self.ownership.owner_count() <= MAX_NODES_FOR_WIDE_START;
+        let ahead = LOOK_AHEAD.min(most).max(least).min(grown.max(if is_small {
+            for_each_node.max(2 * in_flight)
+        } else {
+            0
+        }));
         let ahead = ahead * (1 + SLOW_NODE_LOOK_AHEAD * self.ownership.slowdown_factor());
         let window = WINDOW.min(most).max(least).min(grown);
         (self.nodes.frontier().max(position) + ahead, position + window)

@@ -18,7 +18,7 @@ use super::id::{Name, ObjectId};
 use ossc_base::BlockIndex;
 
 /// Number of ranks for each block: the owner and two backups.
-const RANKS: usize = 3;
+pub(super) const RANKS: usize = 3;
 
 /// Most blocks for each node with bounded loads. With more, chance seldom gives a node an eighth more than its share.
 const MAX_BOUNDED_SHARE: usize = 256;

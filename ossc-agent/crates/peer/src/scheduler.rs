@@ -20,7 +20,8 @@ use super::cluster_state::{
 };
 use super::id::{Name, ObjectId};
 use super::origin_limit::{OriginLimit, OriginMeter, OriginReport};
-use super::placement::Ranks;
+use super::placement::{RANKS, Ranks};
+use super::slow_sender::{AVOID_TIME, Inflow, SlowSenderDetector, Verdict};
 use super::stats::PeerStats;
 use super::straggler::StragglerDetector;
 use ossc_base::{BlockIndex, FileId, Layout};
@@ -52,6 +53,9 @@ pub struct PeerScheduler {
     pub(super) origin_limit: OriginLimit,
     origin_meter: OriginMeter,
     pub(super) stragglers: StragglerDetector,
+    slow_senders: SlowSenderDetector,
+    /// Blocks whose read from the origin is not given up for a peer, because peers have had their chance.
+    not_to_overtake: HashSet<BlockId>,
     /// Bytes that were requested from the origin for readers, besides their blocks.
     hedged_bytes: u64,
     pub(super) stats: PeerStats,
@@ -81,6 +85,8 @@ impl PeerScheduler {
             origin_limit: OriginLimit::new(now),
             origin_meter: OriginMeter::default(),
             stragglers: StragglerDetector::new(),
+            slow_senders: SlowSenderDetector::default(),
+            not_to_overtake: HashSet::new(),
             hedged_bytes: 0,
             stats: PeerStats::default(),
             settings,
@@ -184,6 +190,35 @@ impl PeerScheduler {
         self.origin_limit.on_load(load, self.settings.origin_slots, now);
     }
 
+    /// Records that `bytes` have arrived from all sources so far, and avoids peers that send too slowly.
+    pub(super) fn measure_senders(&mut self, bytes: u64, now: Instant) {
+        let has_block =
+            |(at, node): &(BlockId, NodeIndex)| self.files.holders(*at).any(|holder| holder == *node);
+        let senders = self.in_flight.asked_peers().filter(has_block).map(|(_, node)| node).collect();
+        let inflow = Inflow { bytes, senders, reads_origin: self.in_flight.origin_count() > 0 };
+        let origin_rate = self.origin_report().load.rate;
+        match self.slow_senders.measure(&inflow, origin_rate, now) {
+            // Each block needs a usable node among its ranks. Many slow senders are a slow network, and no faulty peers.
+            Some(Verdict::Slow(nodes)) if nodes.len() + self.nodes.peers().filter(|node| node.is_avoided(now)).count() >= RANKS => {}
+            Some(Verdict::Slow(nodes)) => nodes.into_iter().for_each(|node| {
+                self.nodes[node].avoided_until = Some(now + AVOID_TIME);
+                tracing::info!(
+                    event = "peer_sends_slowly",
+                    node = %self.name(node),
+                    "a peer sends blocks far more slowly than the store; taking them from other nodes or the store"
+                );
+            }),
+            Some(Verdict::StoreIsSlow) => self.nodes.avoid_none(),
+            None => {}
+        }
+    }
+
+    /// Whether the read of a block from the origin is to be given up, because a peer has got the block meanwhile.
+    pub(super) fn is_overtaken(&mut self, at: BlockId, now: Instant) -> bool {
+        let is_held = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
+        is_held && !self.origin_only.contains(&at) && self.not_to_overtake.insert(at)
+    }
+
     /// Records that the origin has throttled this node.
     pub fn on_throttled(&mut self, now: Instant) {
         self.refresh(now);
@@ -266,6 +301,10 @@ impl PeerScheduler {
 
     /// Records that the read of a block from the origin begins.
     pub fn start_origin_read(&mut self, at: BlockId, now: Instant) {
+        // These holders have not delivered it.
+        if self.files.holders(at).next().is_some() {
+            self.not_to_overtake.insert(at);
+        }
         self.in_flight.start(at, BlockSource::Origin, now);
     }
 

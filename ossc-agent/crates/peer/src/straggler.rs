@@ -13,9 +13,9 @@ use super::origin_limit::OriginLoad;
 use super::scheduler::FALLBACK_TIMEOUT;
 
 /// This node is at least so many times as fast as a straggler. Equal nodes differ by up to half of that for a while.
-const MIN_SPEEDUP: f64 = 3.0;
+pub(super) const MIN_SPEEDUP: f64 = 3.0;
 /// A straggler stays one while this node's latest throughput is so many times its own. Its reads get faster as they get fewer.
-const RECOVERY_RATIO: f64 = 2.0;
+pub(super) const RECOVERY_RATIO: f64 = 2.0;
 
 /// Compares the reports of peers with this node's own measurements.
 pub(super) struct StragglerDetector {

@@ -87,6 +87,32 @@ fn a_node_does_not_wait_for_a_peer_that_gets_nothing_from_the_store_slow() -> an
     let healthy = agent(0).spawn()?;
     healthy.wait_for("peer_straggles")?;
     healthy.wait_for(ALL_COMPLETE)?;
-    cluster.verify_files(0)?;
+    // It gives up its own reads, and takes their blocks from its peer.
+    straggler.wait_for(ALL_COMPLETE)?;
+    cluster.nodes().try_for_each(|node| cluster.verify_files(node))?;
     [straggler, healthy].into_iter().try_for_each(|agent| agent.interrupt()?.expect_status(exit::OK))
+}
+
+#[test]
+fn a_node_does_not_wait_for_a_peer_that_sends_slowly_slow() -> anyhow::Result<()> {
+    let cluster = Cluster::new(2, Config { rate: 20_000_000, ..Config::default() }, shards(2, 64 * MIB))?;
+    let agent = |node| cluster.agent(node).option("--block-size", "128K").option("--peers-discovery", "list");
+    // Each of its blocks arrives in time, but its half would take more than four minutes.
+    let slow = agent(1).option("--peers-serve-rate", "250K").spawn()?;
+    slow.wait_for(FILES_VISIBLE)?;
+    let healthy = agent(0).spawn()?;
+    healthy.wait_for(ALL_COMPLETE)?;
+    cluster.verify_files(0)?;
+    [slow, healthy].into_iter().try_for_each(|agent| agent.interrupt()?.expect_status(exit::OK))
+}
+
+#[test]
+fn nodes_open_few_connections_for_few_reads() -> anyhow::Result<()> {
+    let cluster = cluster(MIB / 2)?;
+    let agents = start(&cluster, "128K")?;
+    agents.iter().try_for_each(|agent| agent.wait_for(ALL_COMPLETE).map(drop))?;
+    // One node alone opens 32 while it waits for the listing.
+    let connections = cluster.origin().server().log().connections();
+    ensure!(connections < 32, "{connections} connections for four blocks");
+    agents.into_iter().try_for_each(|agent| agent.interrupt()?.expect_status(exit::OK))
 }

@@ -188,9 +188,11 @@ impl Queue {
         self.part_signal.wait_until(next).await
     }
 
-    /// Queues a failed part of one of the last blocks again, before [`Self::end_part`]. False if that is not allowed.
+    /// Queues a failed hedge, or a failed part of one of the last blocks, again before [`Self::end_part`]. False if that is not allowed.
     pub(crate) fn retry_part(&self, part: &Part) -> bool {
-        self.state.with(|state| state.parts.retry(part))
+        let is_queued = self.state.with(|state| state.parts.retry(part));
+        self.part_signal.notify_all();
+        is_queued
     }
 
     /// Records the end of a part. A block that its parts have not completed is fetched as any other.

@@ -1,4 +1,4 @@
-//! Fetches a part of a block (`parts`). It has one try, or a few on a lossy path. After that, the whole block is fetched as any other, with all
+//! Fetches a part of a block (`parts`). It has one try, or a few on a lossy path or if a hedge times out. After that, the whole block is fetched as any other, with all
 //! retries and reports.
 
 use std::error::Error;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::Worker;
@@ -42,6 +43,7 @@ impl<C: Connection + 'static> Worker<C> {
     pub(super) async fn fetch_part(&mut self, part: Part) {
         let shared = Arc::clone(&self.shared);
         let Some(file) = shared.model.file(part.file) else { return };
+        self.take_idle_connection();
         let result = self.receive_part(file, &part).await;
         self.is_new_connection = result.is_err();
         if let Err(error) = &result {
@@ -56,10 +58,13 @@ impl<C: Connection + 'static> Worker<C> {
                 shared.on_throttled();
             }
         }
-        // On a lossy path, some of many connections always stall, and a whole block takes long.
-        let is_retried = result.as_ref().is_err_and(|error| error.action == RetryAction::TryAgain)
-            && shared.connections.with(|path| path.is_lossy())
-            && shared.queue.retry_part(&part);
+        // On a lossy path, some of many connections always stall, and a whole block takes long. So it does on a congested one.
+        let is_retried = result.as_ref().is_err_and(|error| {
+            let is_lossy = || shared.connections.with(|path| path.is_lossy());
+            let may_retry = part.is_awaited && error.cause.is::<Elapsed>()
+                || error.action == RetryAction::TryAgain && is_lossy();
+            may_retry && shared.queue.retry_part(&part)
+        });
         shared.queue.end_part(&part, result.is_ok() || is_retried);
         if is_retried {
             shared.queue.wake();
@@ -110,15 +115,21 @@ impl<C: Connection + 'static> Worker<C> {
     }
 }
 
-/// Waits until `receive` has taken bytes of a body. Fails after `limit`, unless the meter has seen bytes arrive meanwhile.
+/// Waits until `receive` has taken bytes of a body. Fails after `limit`, unless bytes have arrived meanwhile.
 async fn wait<B: Body>(
     body: &mut B,
     mut receive: impl AsyncFnMut(&mut B) -> Result<(), RequestError>,
     meter: Option<&RequestMeter<'_>>,
     limit: Duration,
 ) -> Result<(), RequestError> {
-    let Some(meter) = meter else { return timeout(limit, receive(body)).await.map_err(failed)? };
     loop {
+        let Some(meter) = meter else {
+            let buffered = body.buffered();
+            match timeout(limit, receive(body)).await {
+                Err(_) if body.buffered() > buffered => continue,
+                received => return received.map_err(failed)?,
+            }
+        };
         let arrived = meter.arrived();
         match meter.wait(body, &mut receive, limit).await {
             Some(received) => return received,

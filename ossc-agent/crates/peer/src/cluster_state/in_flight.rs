@@ -117,6 +117,11 @@ impl InFlight {
         self.blocks.get(&at).is_some_and(|block| block.asked == Some(node))
     }
 
+    /// The blocks for which a peer was asked, each with the one that was asked last.
+    pub(crate) fn asked_peers(&self) -> impl Iterator<Item = (BlockId, NodeIndex)> {
+        self.blocks.iter().filter_map(|(at, block)| Some((*at, block.asked?)))
+    }
+
     /// Removes a block that is ready or was given up.
     pub(crate) fn finish(&mut self, at: BlockId, now: Instant) {
         let Some(finished) = self.remove(at) else { return };

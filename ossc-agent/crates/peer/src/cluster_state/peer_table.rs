@@ -43,6 +43,8 @@ pub(crate) struct Node {
     heard: Option<Instant>,
     /// It did not answer the last poll.
     pub(crate) is_silent: bool,
+    /// Until when it gets no requests, because it has sent blocks too slowly.
+    pub(crate) avoided_until: Option<Instant>,
     progress: LoadProgress,
     /// What it has last reported about the origin.
     origin: Option<OriginReport>,
@@ -95,6 +97,7 @@ impl PeerTable {
             breaker: CLOSED_BREAKER,
             heard: None,
             is_silent: false,
+            avoided_until: None,
             progress: LoadProgress::default(),
             origin: None,
             outstanding_requests: 0,
@@ -157,9 +160,19 @@ impl PeerTable {
         }
     }
 
+    /// Lets the slow senders get requests again.
+    pub(crate) fn avoid_none(&mut self) {
+        self.nodes.iter_mut().for_each(|node| node.avoided_until = None);
+    }
+
     /// Whether there are peers that share blocks.
     pub(crate) fn is_sharing(&self) -> bool {
         self.peers().any(Node::is_reliable)
+    }
+
+    /// Whether a peer that answers still lacks blocks.
+    pub(crate) fn has_incomplete_peer(&self, now: Instant) -> bool {
+        self.peers().any(|node| node.is_usable(now) && !node.progress.is_complete)
     }
 
     /// Whether a node can be asked now; this node always can.
@@ -201,7 +214,11 @@ impl Node {
 
     /// Whether the node can be asked for a block now.
     fn is_usable(&self, now: Instant) -> bool {
-        self.is_sharing() && !self.is_silent && self.breaker.is_closed(now)
+        self.is_sharing() && !self.is_silent && self.breaker.is_closed(now) && !self.is_avoided(now)
+    }
+
+    pub(crate) fn is_avoided(&self, now: Instant) -> bool {
+        self.avoided_until.is_some_and(|until| now < until)
     }
 
     /// Whether the node can own blocks. This node's own blocks are not in its record.

@@ -1,0 +1,55 @@
+//! Idle connections to the store, which the workers of one thread share among peers.
+//!
+//! Among peers, most workers fetch from other nodes, and they take turns at the store. If each kept its own connection, a node with
+//! three reads would hold dozens, take the places of other nodes in a NAT, and begin each block with TCP's slow start.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep_until};
+
+use super::{IDLE_TIMEOUT, Worker};
+use crate::connection::Connection;
+
+/// After this time, only the latest connection stays.
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The connections with their NICs and the ends of their last requests, the latest last.
+pub(crate) type SharedConnections<C> = Rc<RefCell<Vec<(C, usize, Instant)>>>;
+
+impl<C: Connection + 'static> Worker<C> {
+    /// Takes the latest idle connection through this worker's NIC, unless it has one.
+    pub(super) fn take_idle_connection(&mut self) {
+        let mut idle = self.idle.borrow_mut();
+        if self.is_new_connection
+            && let Some(at) = idle.iter().rposition(|(_, nic, _)| *nic == self.nic)
+        {
+            (self.source, self.is_new_connection) = (idle.remove(at).0, false);
+        }
+    }
+
+    /// Leaves the connection to the other workers, if there are peers. A spare worker keeps its own for readers.
+    pub(super) fn share_connection(&mut self) {
+        if self.is_new_connection || !self.is_active || self.shared.queue.has_no_peers() {
+            return;
+        }
+        let (source, now) = (std::mem::replace(&mut self.source, (self.connector)(self.nic)), Instant::now());
+        self.is_new_connection = true;
+        self.idle.borrow_mut().push((source, self.nic, now));
+        let idle = Rc::clone(&self.idle);
+        spawn_local(async move {
+            for (timeout, kept) in [(SURPLUS_TIMEOUT, 1), (IDLE_TIMEOUT, 0)] {
+                sleep_until(now + timeout).await;
+                let mut idle = idle.borrow_mut();
+                let expired = idle.iter().take_while(|(.., since)| *since <= now).count();
+                let closed = expired.min(idle.len().saturating_sub(kept));
+                idle.drain(..closed);
+                if closed == expired {
+                    return;
+                }
+            }
+        });
+    }
+}
