@@ -314,10 +314,12 @@ impl ConnectionController {
             }
             return;
         }
+        // The requests in flight are half done on average, and idle connections may take over their rest.
+        let bytes_left = self.remaining as f64 + self.request_bytes * f64::from(busy) / 2.0;
         match advice {
             None => {}
             Some(Advice::Wait) => self.window = None,
-            Some(Advice::Use(limit)) if limit > self.limit && self.congestion.is_ending(self.remaining) => {}
+            Some(Advice::Use(limit)) if limit > self.limit && self.congestion.is_ending(bytes_left) => {}
             Some(Advice::Use(limit)) if limit > self.limit && !self.may_grow(now) => {
                 self.congestion.on_limited()
             }

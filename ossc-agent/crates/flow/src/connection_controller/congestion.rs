@@ -149,11 +149,10 @@ impl CongestionDetector {
 
     /// Whether a link that was full carries the `remaining` bytes at its present rate before a new connection is up to speed.
     /// The load would wait for that one.
-    pub(super) fn is_ending(&self, remaining: u64) -> bool {
+    pub(super) fn is_ending(&self, remaining: f64) -> bool {
         let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
         self.was_full
-            && (remaining as f64)
-                < self.history.last().map_or(0.0, |last| last.rate) * slow_start.as_secs_f64()
+            && remaining < self.history.last().map_or(0.0, |last| last.rate) * slow_start.as_secs_f64()
     }
 
     /// Whether the path is near, or the first rounds are over in which a slow link would be saturated.
@@ -402,9 +401,9 @@ mod tests {
         let mut detector =
             CongestionDetector { min_rtt: Some(Duration::from_millis(100)), ..Default::default() };
         advice(&mut detector, 0.1, 32, &[(125.0, 18.0, 0.3); 3]);
-        assert!(detector.is_ending(200_000_000));
+        assert!(detector.is_ending(200e6));
         advice(&mut detector, 0.1, 32, &[(60.0, 0.0, 0.0)]);
-        assert!(!detector.is_ending(200_000_000) && detector.is_ending(100_000_000));
+        assert!(!detector.is_ending(200e6) && detector.is_ending(100e6));
     }
 
     #[test]
