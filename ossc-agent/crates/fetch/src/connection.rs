@@ -88,6 +88,9 @@ pub(super) trait Body {
         None
     }
 
+    /// Limits the receive window of the connection to so many bytes, or ends the limit.
+    fn limit_window(&mut self, _bytes: Option<u32>) {}
+
     /// Announces that no call will ask for more bytes at once.
     fn limit_pieces(&mut self, _bytes: usize) {}
 
@@ -167,6 +170,10 @@ impl Body for ossc_origin::Body<'_> {
 
     fn tcp_sample(&mut self) -> Option<TcpSample> {
         Self::tcp_sample(self)
+    }
+
+    fn limit_window(&mut self, bytes: Option<u32>) {
+        Self::limit_window(self, bytes);
     }
 
     fn limit_pieces(&mut self, bytes: usize) {

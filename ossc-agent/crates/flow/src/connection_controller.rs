@@ -9,6 +9,7 @@
 
 mod congestion;
 mod measurement;
+mod receive_window;
 mod round;
 #[cfg(test)]
 mod tcp_simulation;
@@ -200,6 +201,12 @@ impl ConnectionController {
     #[must_use]
     pub fn congested_rate(&self) -> Option<f64> {
         self.congestion.congested_rate()
+    }
+
+    /// Largest receive window in bytes for each of the `busy` connections; `None` leaves it to the kernel.
+    #[must_use]
+    pub fn receive_window(&self, busy: u32) -> Option<u32> {
+        self.congestion.window.of_connection(busy)
     }
 
     /// Whether the link is known to have no queue.

@@ -194,6 +194,13 @@ impl<'a> Body<'a> {
         self.stream.as_mut()?.sample()
     }
 
+    /// Limits the receive window of the connection to so many bytes, or ends the limit.
+    pub fn limit_window(&mut self, bytes: Option<u32>) {
+        if let Some(stream) = self.stream.as_mut() {
+            stream.limit_window(bytes);
+        }
+    }
+
     /// Receives at most `wanted` bytes into the buffer. A file fills the whole buffer.
     async fn receive(&mut self, wanted: usize) -> Result<(), Error> {
         if let Some(file) = &mut self.file {

@@ -55,17 +55,28 @@ pub fn readable_bytes(socket: &impl AsFd) -> io::Result<usize> {
 /// The kernel also reports it when the connection ends or the receive buffer is full (`tcp_epollin_ready()` in
 /// net/ipv4/tcp_input.c), and checks again with each call (`tcp_set_rcvlowat()`).
 pub fn set_low_watermark(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
-    let bytes = libc::c_int::try_from(bytes.max(1)).unwrap_or(libc::c_int::MAX);
-    // SAFETY: the kernel reads one int, which `bytes` is.
-    let outcome = unsafe {
-        libc::setsockopt(
-            socket.as_fd().as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_RCVLOWAT,
-            (&raw const bytes).cast(),
-            INT_LEN,
-        )
-    };
+    set_int(
+        socket,
+        (libc::SOL_SOCKET, libc::SO_RCVLOWAT),
+        bytes.max(1).try_into().unwrap_or(libc::c_int::MAX),
+    )
+}
+
+/// Bounds the window that the socket advertises (`TCP_WINDOW_CLAMP`, tcp(7)). Older kernels only keep the window from growing.
+pub fn clamp_window(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
+    /// RFC 7323, 2.3.
+    const MAX_WINDOW: u32 = 65_535 << 14;
+    set_int(socket, (libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP), bytes.min(MAX_WINDOW).cast_signed())
+}
+
+fn set_int(
+    socket: &impl AsFd,
+    (level, name): (libc::c_int, libc::c_int),
+    value: libc::c_int,
+) -> io::Result<()> {
+    let fd = socket.as_fd().as_raw_fd();
+    // SAFETY: the kernel reads one int, which `value` is.
+    let outcome = unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), INT_LEN) };
     Errno::result(outcome)?;
     Ok(())
 }

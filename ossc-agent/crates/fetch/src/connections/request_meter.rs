@@ -8,7 +8,6 @@ use tokio::time::timeout;
 
 use super::Connections;
 use crate::connection::Body;
-use ossc_base::TcpSample;
 
 /// How long a request counts its bytes by itself, so that the lock of the controller is taken rarely.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
@@ -49,7 +48,7 @@ impl<'a> RequestMeter<'a> {
         let (_, sent_at) = self.unreported.replace((0, now));
         let is_new_connection = !std::mem::replace(&mut self.is_open, true);
         self.connections.busy.fetch_add(u32::from(is_new_connection), Ordering::Relaxed);
-        self.record(body.tcp_sample(), now);
+        self.sample(body, now);
         let rtt = self.connections.with(|controller| {
             controller.on_response(now - sent_at, is_new_connection);
             controller.rtt()
@@ -80,7 +79,7 @@ impl<'a> RequestMeter<'a> {
             let received = timeout(interval, receive(body)).await.ok();
             let now = Instant::now();
             if now >= self.sampled_at.get() + REPORT_INTERVAL {
-                self.record(body.tcp_sample(), now);
+                self.sample(body, now);
             }
             if received.is_some() || now - began >= limit {
                 return received;
@@ -98,12 +97,15 @@ impl<'a> RequestMeter<'a> {
         self.sample_interval.is_some()
     }
 
-    fn record(&self, sample: Option<TcpSample>, now: Instant) {
+    fn sample(&self, body: &mut impl Body, now: Instant) {
         self.sampled_at.set(now);
-        let Some(sample) = sample else { return };
+        let Some(sample) = body.tcp_sample() else { return };
         self.arrived.set(self.arrived.get() + sample.bytes);
         let busy = self.connections.busy.load(Ordering::Relaxed);
-        self.connections.with(|controller| controller.on_tcp_sample(sample, busy, now));
+        body.limit_window(self.connections.with(|controller| {
+            controller.on_tcp_sample(sample, busy, now);
+            controller.receive_window(busy)
+        }));
     }
 
     fn report(&self, now: Instant) {

@@ -80,8 +80,9 @@ impl<C: Connection + 'static> Worker<C> {
         let is_measured = !part.is_awaited && shared.connections.with(|path| path.rtt().is_some());
         let mut meter = is_measured.then(|| RequestMeter::start(&shared.connections, self.is_new_connection));
         let mut body = timeout(limit, self.source.get(file.object(), part.range)).await.map_err(failed)??;
-        if let Some(meter) = &mut meter {
-            meter.on_response(&mut body);
+        match &mut meter {
+            Some(meter) => meter.on_response(&mut body),
+            None => body.limit_window(None),
         }
         shared.checksums.on_response(file, &body);
         body.limit_pieces(usize::try_from(Layout::SLICE_BYTES).unwrap_or(usize::MAX));

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::count;
 use super::measurement::NEAR;
+use super::receive_window::ReceiveWindow;
 use super::round::{Round, Signals, median_rate};
 use ossc_base::TcpSample;
 
@@ -110,6 +111,7 @@ pub(super) struct CongestionDetector {
     same_limit: (u32, usize),
     /// Best throughput, in bytes per second.
     capacity: f64,
+    pub(super) window: ReceiveWindow,
     baseline: Option<Baseline>,
     /// Added connections are not judged yet.
     is_on_trial: bool,
@@ -164,9 +166,11 @@ impl CongestionDetector {
         self.rtt().is_none() || self.history.last().is_some_and(is_known)
     }
 
-    /// Whether the last round had a queue that jitter cannot explain: a long one, or one with heavy loss.
+    /// Whether the last round had a queue that jitter cannot explain: a long one, a deep one with loss, or one with heavy loss.
     pub(super) fn is_saturated(&self) -> bool {
-        self.is_overloaded(1) || self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last))
+        self.window.of_connection(1).is_some()
+            || self.is_overloaded(1)
+            || self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last))
     }
 
     pub(super) fn is_lossy(&self) -> bool {
@@ -277,6 +281,12 @@ impl CongestionDetector {
         self.capacity = median_rate(&self.history).max(best);
         let steady = self.steady_rounds().map(median_rate);
         let is_utilized = steady.unwrap_or(0.0).max(last.rate) >= self.capacity * MIN_UTILIZATION;
+        let is_empty = self.history.iter().all(|round| round.queued < EMPTY_QUEUE);
+        if is_empty || !is_utilized && (steady.is_some() || self.is_full) {
+            self.window.lift(self.is_full);
+        } else {
+            self.window.on_round(last, self.is_full && last.out_of_order >= LOSS, self.capacity);
+        }
         if self.is_full && is_utilized {
             return self.shed(last, limit);
         }

@@ -68,6 +68,8 @@ struct Path {
     now: f64,
     /// Seconds of the last round trip.
     round_trip: f64,
+    /// The controller has its effect.
+    is_controlled: bool,
 }
 
 impl Path {
@@ -75,12 +77,22 @@ impl Path {
         let mut controller = ConnectionController::new(1256, 2);
         controller.on_late_first_response(1 << 30, Some(Duration::from_secs_f64(shape.rtt)));
         let (rng, epoch) = (fastrand::Rng::with_seed(1), Instant::now());
-        Self { shape, controller, flows: Vec::new(), rng, epoch, now: 0.0, round_trip: shape.rtt }
+        Self {
+            shape,
+            controller,
+            flows: Vec::new(),
+            rng,
+            epoch,
+            now: 0.0,
+            round_trip: shape.rtt,
+            is_controlled: true,
+        }
     }
 
     /// Loads for some seconds, with the controller's connections or a fixed number.
     fn run(&mut self, seconds: f64, fixed: Option<u32>) -> Outcome {
         let (began, mut sent, mut arrived, mut peak) = (self.now, 0.0, 0.0, 0);
+        self.is_controlled = fixed.is_none();
         while self.now < began + seconds {
             self.open_and_close(fixed.unwrap_or(self.controller.limit()) as usize);
             let (bytes, loss) = self.step();
@@ -115,8 +127,11 @@ impl Path {
     fn step(&mut self) -> (f64, f64) {
         let Shape { rtt, link, .. } = self.shape;
         let mss = if link >= 50.0 * MB { 8948.0 } else { 1448.0 };
-        let most = MAX_WINDOW.min(self.shape.connection * self.round_trip) / mss;
         let mut open: Vec<&mut Flow> = self.flows.iter_mut().filter(|flow| flow.opens_in == 0).collect();
+        let window = self.controller.receive_window(open.len() as u32).filter(|_| self.is_controlled);
+        let most =
+            window.map_or(MAX_WINDOW, f64::from).min(MAX_WINDOW).min(self.shape.connection * self.round_trip)
+                / mss;
         let sent: f64 = open.iter().map(|flow| flow.window.min(most) * mss).sum();
         let queue = (sent / link - rtt).clamp(0.0, self.shape.queue);
         let loss = 1.0 - (1.0 - self.shape.loss).min(link * (rtt + queue) / sent.max(1.0));
@@ -197,6 +212,17 @@ fn a_slow_link_gets_only_the_initial_connections_and_a_fast_one_more() {
     let peak = |shape| Path::new(shape).run(2.0, None).peak;
     assert_eq!([cubic(40, 10, 500, 0.0), cubic(40, 20, 100, 0.0)].map(peak), [8, 8]);
     assert_eq!(peak(cubic(100, 10_000, 20, 0.0)).min(32), 32);
+}
+
+#[test]
+fn receive_windows_keep_a_deep_queue_from_overflowing_and_follow_the_link() {
+    let mut path = Path::new(bbr(30, 100, 25, 0.0));
+    for mbit in [100.0, 1000.0] {
+        path.shape.link = mbit * MB / 8.0;
+        path.run(5.0, None);
+        let outcome = path.run(20.0, None);
+        assert!(outcome.utilization > 0.95 && outcome.dropped < 0.002, "{mbit} Mbit/s: {outcome:?}");
+    }
 }
 
 #[test]

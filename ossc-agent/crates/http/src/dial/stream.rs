@@ -37,6 +37,7 @@ pub struct Stream {
     /// Highest known fill of the kernel's receive buffer, which therefore has room for as much.
     max_unread_bytes: usize,
     sampler: TcpSampler,
+    has_window_limit: bool,
 }
 
 impl Stream {
@@ -44,7 +45,15 @@ impl Stream {
     #[must_use]
     pub fn new(io: MaybeTlsStream) -> Self {
         let (received, sampler) = (BytesMut::new(), TcpSampler::default());
-        Self { io, remote: None, received, unread_bytes: 0, max_unread_bytes: 0, sampler }
+        Self {
+            io,
+            remote: None,
+            received,
+            unread_bytes: 0,
+            max_unread_bytes: 0,
+            sampler,
+            has_window_limit: false,
+        }
     }
 
     /// Whether a kept-alive connection can be used again. It is useless if the other end closed it or sent bytes without a
@@ -122,6 +131,14 @@ impl Stream {
     /// What TCP has received since the last sample.
     pub fn sample(&mut self) -> Option<TcpSample> {
         self.sampler.sample(self.io.socket()).ok()
+    }
+
+    /// Limits the receive window, or ends the limit. The kernel replaces a limit when it enlarges the buffer, so it is set each time.
+    pub fn limit_window(&mut self, bytes: Option<u32>) {
+        if std::mem::replace(&mut self.has_window_limit, bytes.is_some()) || bytes.is_some() {
+            // Without it, only more packets are lost.
+            ossc_sys::socket::clamp_window(self.io.socket(), bytes.unwrap_or(u32::MAX)).ok();
+        }
     }
 
     /// Local address of the connection.

@@ -1,0 +1,67 @@
+//! Limits the receive windows while the senders overflow a deep queue.
+//!
+//! BBR does not yield to loss. Each pause between two requests makes the other connections overestimate their share, so even four of
+//! them keep the queue full. The receiver's window bounds their bytes in flight, as in rLEDBAT (RFC 9840).
+
+use super::round::Signals;
+
+/// Bytes in flight of all connections, in bandwidth-delay products. The surplus fills the link while one connection waits for a response.
+const GAIN: f64 = 1.5;
+/// Shortest queue that is limited, in round trips. The surplus must fit into it.
+const MIN_QUEUE: f64 = 0.75;
+/// Smallest window of a connection in bytes: some segments of the largest size.
+const MIN_WINDOW: f64 = 32_768.0;
+/// Rounds without a limit after others have taken the link.
+const PAUSE_ROUNDS: u32 = 200;
+
+#[derive(Debug, Default)]
+pub(super) struct ReceiveWindow {
+    /// Bytes in flight that the connections of a load may have together.
+    total: Option<f64>,
+    /// Rounds for which no limit is set.
+    pause: u32,
+}
+
+impl ReceiveWindow {
+    /// Updates the limit after a round. `overflows`: the link is full and loses packets. `capacity` is in bytes per second.
+    pub(super) fn on_round(&mut self, last: Signals, overflows: bool, capacity: f64) {
+        self.pause = self.pause.saturating_sub(1);
+        if self.total.is_some() || self.pause == 0 && overflows && last.queue >= last.rtt * MIN_QUEUE {
+            self.total = Some(capacity.max(last.rate) * last.rtt * GAIN);
+        }
+    }
+
+    /// Ends the limit, because the load does not fill the link. If `has_queue`, that is the traffic of others, to which a limit would yield.
+    pub(super) fn lift(&mut self, has_queue: bool) {
+        if self.total.take().is_some() && has_queue {
+            self.pause = PAUSE_ROUNDS;
+        }
+    }
+
+    /// The window of each of so many connections.
+    pub(super) fn of_connection(&self, connections: u32) -> Option<u32> {
+        self.total.map(|total| super::count((total / f64::from(connections.max(1))).max(MIN_WINDOW)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_deep_queue_that_overflows_is_limited_and_not_that_of_others() {
+        let round = |queue| Signals { rate: 8e6, rtt: 0.125, queue, ..Signals::default() };
+        let mut window = ReceiveWindow::default();
+        window.on_round(round(0.05), true, 8e6);
+        window.on_round(round(0.2), false, 8e6);
+        assert_eq!(window.of_connection(4), None);
+        window.on_round(round(0.2), true, 8e6);
+        assert_eq!([4, 1000].map(|count| window.of_connection(count)), [Some(375_000), Some(32_768)]);
+        window.lift(true);
+        let is_limited = |_: &u32| {
+            window.on_round(round(0.2), true, 8e6);
+            window.of_connection(4).is_some()
+        };
+        assert_eq!((1..1000).find(is_limited), Some(PAUSE_ROUNDS));
+    }
+}
