@@ -4,7 +4,7 @@
 //! docs/bench/README.md and `quotes` the figures of the READMEs.
 //!
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
-//! (`--loads`), with several NICs (`nics`), in memory (`places`) and over TCP with a queue and loss (`tcp`), how long a
+//! (`--loads`), with several NICs (`nics`) or nodes (`nodes`), in memory (`places`) and over TCP with a queue and loss (`tcp`), how long a
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`), and how long
 //! engines take on a cold machine (`starts`).
 //!
@@ -22,6 +22,7 @@ mod machine;
 mod memory;
 mod mount;
 mod nics;
+mod nodes;
 mod page;
 mod places;
 mod quotes;
@@ -92,7 +93,7 @@ pub(crate) struct Args {
     reads: bool,
     /// Instead, download over emulated paths with delay, a queue and loss; a COLUMN is then a path, such as gigabit, slow or
     /// loss-1-short; with all paths and tools, writes docs/bench/tcp.md
-    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
     tcp: bool,
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "quick", "columns", "tool"])]
@@ -101,13 +102,17 @@ pub(crate) struct Args {
     /// transformers-recorded or first-command; writes docs/bench/starts.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "share", "quick", "tool"])]
     starts: bool,
-    /// With --tcp, measure this build of the agent, and build no release; may be repeated
-    #[arg(long, value_name = "PROGRAM", requires = "tcp")]
+    /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared or own-8; with all
+    /// cases, writes docs/bench/nodes.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "share", "starts", "quick", "tool"])]
+    nodes: bool,
+    /// With --tcp or --nodes, measure this build of the agent, and build no release; --tcp takes several
+    #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads and --places
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp, --share and --starts, 21 with a near store, else 3]
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp, --nodes, --share and --starts, 21 with a near store, else 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -147,6 +152,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     // A wrong name is reported before the builds.
     if args.tcp {
         tcp::cases(&args.columns)?;
+    } else if args.nodes {
+        nodes::cases(&args.columns)?;
     } else if !args.starts {
         comparison::columns(&args.columns)?;
     }
@@ -165,6 +172,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     let load = machine::load_average()?;
     let (rounds, machine) =
         (args.rounds.unwrap_or(ROUNDS) as usize, machine::describe(scratch.path(), &load)?);
+    let is_whole = args.columns.is_empty() && args.tool.is_empty() && args.agent.is_empty() && !args.quick;
     let (page, report) = if let Some(others) = &args.loads {
         (None, loads(args, others, &machine, scratch.path()))
     } else if args.nics {
@@ -187,9 +195,9 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &machine, &load);
         (None, report)
     } else if args.tcp {
-        let is_whole =
-            args.columns.is_empty() && args.tool.is_empty() && args.agent.is_empty() && !args.quick;
         (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))
+    } else if args.nodes {
+        (is_whole.then_some("docs/bench/nodes.md"), nodes::report(args, &machine, scratch.path()))
     } else {
         (None, comparison::report(args, &load, scratch.path()))
     };

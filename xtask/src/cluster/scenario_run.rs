@@ -25,7 +25,7 @@ const FILES: u64 = 4;
 /// Port of the first server in its namespace.
 const SERVER_PORT: u16 = 8080;
 /// Maximum time until a node is complete.
-const TIMEOUT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(900);
 /// Delay before a warm load, in which the agents start and discover each other.
 const START_DELAY: Duration = Duration::from_secs(2);
 /// Additional delay per node, because all agents start on the few processors of one machine.
