@@ -31,8 +31,9 @@ use crate::MIB;
 const RATE: u64 = 40_000_000;
 /// Size of each of the three files.
 const SHARD: u64 = 32 * MIB + 5;
-/// Number of range requests that the server answers before it holds its responses.
-const REQUESTS_BEFORE_STALL: u64 = 6;
+/// Number of range requests that the server answers before it holds its responses. The start and the end of each file come first,
+/// in one request each or more, so the held request is not for the last file.
+const REQUESTS_BEFORE_STALL: u64 = 3;
 /// Exit status of `status` and similar subcommands without an agent, or if it refuses.
 const NO_AGENT: i32 = 9;
 

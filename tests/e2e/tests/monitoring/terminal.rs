@@ -5,7 +5,7 @@ use std::fs::File;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, Build, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, Build, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
 use e2e::events::EventLog;
 use e2e::eventually::eventually;
 use e2e::origin::shards;
@@ -16,7 +16,7 @@ use e2e::test_node::TestNode;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
-use oss_server::Config;
+use oss_server::{Config, Fault, Operation, Rule};
 use serde_json::Value;
 
 use crate::{MIB, reader_command};
@@ -64,9 +64,15 @@ fn progress_bar_stays_below_complete_log_lines_slow() -> anyhow::Result<()> {
     let python = python::interpreter()?;
     let words = [python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref(), SET_TERMINAL_SIZE.as_ref()];
     let start = site.agent().wrapped_by(words).env("TERM", "xterm");
+    // However late the reader starts, it waits for the whole load.
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+    let held = site.origin().server().faults().add(stall);
     let agent = start.arg("--exit-when-complete").spawn()?;
-    agent.output().wait_for(FILES_VISIBLE, TIMEOUT, |event| event.line().contains(FILES_VISIBLE))?;
+    let wait_for = |name| agent.output().wait_for(name, TIMEOUT, |event| event.line().contains(name));
+    wait_for(FILES_VISIBLE)?;
     let reader = reader_command("mmap-private", &site.scratch_dir()).range(0, SIZE).spawn(&site.targets())?;
+    wait_for(READER_HELD)?;
+    held.release();
     reader.expect_correct(TIMEOUT)?;
     let ended = agent.wait()?;
     ended.expect_status(exit::OK)?;
