@@ -130,6 +130,7 @@ pub fn command() -> clap::Command {
 #[must_use]
 pub fn run() -> Exit {
     ossc_sys::nss::disable_nss_modules();
+    ossc_sys::process::reserve_fd_table();
     if let Err(source) = ossc_sys::signals::unblock() {
         return exit::of_system("unblock signals", source, false);
     }

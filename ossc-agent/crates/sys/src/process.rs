@@ -17,6 +17,9 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 /// slots in the record of unanswered events, which has one for each descriptor.
 pub const MAX_OPEN_FILES: usize = 1 << 20;
 
+/// Descriptors for 1,280 connections and some thousand files. Their table takes 64 KiB.
+const RESERVED_FDS: u16 = 8192;
+
 /// A soft limit that programs which this process starts get as it was.
 struct OwnLimit {
     resource: Resource,
@@ -48,6 +51,20 @@ impl OwnLimit {
 /// use select(2), which the agent does not.
 pub fn raise_nofile_limit() -> io::Result<u64> {
     OPEN_FILES.set(MAX_OPEN_FILES as u64)
+}
+
+/// Grows the kernel's table of descriptors to [`RESERVED_FDS`], or to the hard limit. Call it before the first thread starts.
+///
+/// The table doubles from 64 entries on. In a process with threads, each doubling waits for an RCU grace period of 10 ms or more,
+/// and so does every thread that opens a file or a socket meanwhile (`expand_fdtable` in Linux's `fs/file.c`). A failure
+/// costs only that time.
+pub fn reserve_fd_table() {
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
+    let size = hard.min(RESERVED_FDS.into());
+    if setrlimit(Resource::RLIMIT_NOFILE, size, hard).is_ok() {
+        drop(duplicate_fd_from(io::stderr(), RawFd::try_from(size).unwrap_or(0) - 1));
+        setrlimit(Resource::RLIMIT_NOFILE, soft, hard).ok();
+    }
 }
 
 /// Disables core files of this process.

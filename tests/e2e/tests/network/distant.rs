@@ -6,14 +6,14 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{FILES_VISIBLE, REQUEST_STALLED, TIMEOUT, exit};
+use e2e::agent::{Agent, FILES_VISIBLE, REQUEST_STALLED, TIMEOUT, exit};
 use e2e::events::named;
 use e2e::origin::{PREFIX, from_store, shards};
 use e2e::reader::Outcome;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use e2e::traffic::repeat_after_stalls;
-use oss_server::{Config, Dialect, Distance, Entry, Object, Operation};
+use oss_server::{Config, Dialect, Distance, Entry, Fault, Object, Operation, Rule};
 
 use crate::{MIB, reader_command};
 
@@ -28,6 +28,15 @@ fn connections(entries: &[Entry], sent: u64) -> usize {
     gets.map(|entry| entry.connection).collect::<HashSet<_>>().len()
 }
 
+/// A number of the agent's proc_pid_status(5).
+fn status_field(agent: &mut Agent, name: &str) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", agent.process().pid()?))?;
+    let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value
+        .and_then(|value| value.split_whitespace().next()?.parse().ok())
+        .with_context(|| format!("no {name}"))
+}
+
 #[test]
 fn slow_connections_grow_to_256_within_128_mib_over_https_slow() -> anyhow::Result<()> {
     let site =
@@ -39,9 +48,7 @@ fn slow_connections_grow_to_256_within_128_mib_over_https_slow() -> anyhow::Resu
     let mut agent = site.agent().option("--ca-file", &authority).spawn()?;
     let has_grown = server.log().wait(TIMEOUT, |entries| connections(entries, MIB / 8) >= 256);
     ensure!(has_grown, "only {} connections", connections(&server.log().select(|_| true), 0));
-    let status = std::fs::read_to_string(format!("/proc/{}/status", agent.process().pid()?))?;
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("VmHWM")?;
-    let peak: u64 = peak.trim().trim_end_matches(" kB").parse().context("VmHWM")?;
+    let peak = status_field(&mut agent, "VmHWM")?;
     println!("{peak} KiB");
     ensure!(peak <= 128 << 10, "the agent's memory reached {peak} KiB");
     server.set_connection_rate(0);
@@ -135,6 +142,27 @@ fn small_objects_of_s3_are_verified_with_one_request_each_and_many_at_once() -> 
         ensure!(requests[0] <= OBJECTS + stalled && requests[1] == 0, "{requests:?} GETs and HEADs");
         site.verify_files()
     })
+}
+
+/// Each growth of the table would stop the layout and all dials for an RCU grace period: five times for 1,000 objects.
+#[test]
+fn the_descriptor_table_does_not_grow_during_a_load_of_small_objects() -> anyhow::Result<()> {
+    let site = TestNode::on_disk(Scratch::directory()?, distant(30, 0), shards(1000, 100))?;
+    let faults = site.origin().server().faults();
+    let stall =
+        |operation| faults.add(Rule::new(Fault::Stall { after: None, time: None }).operation(operation));
+    let stalls = [Operation::List, Operation::Get].map(stall);
+    let download = site.agent().subcommand("download").arg(site.origin().path()).arg(site.model_dir());
+    let mut agent = download.wrapped_by(["prlimit", "--nofile=1024:"]).spawn()?;
+    let mut sizes = Vec::new();
+    for held in stalls {
+        ensure!(held.wait_held(1, TIMEOUT), "no reply was held");
+        sizes.push(status_field(&mut agent, "FDSize")?);
+        held.release();
+    }
+    ensure!(sizes[0] == sizes[1], "the table has grown: {sizes:?}");
+    agent.wait()?.expect_status(exit::OK)?;
+    site.verify_files()
 }
 
 #[test]
