@@ -9,6 +9,9 @@ use super::round::Signals;
 const GAIN: f64 = 1.5;
 /// Shortest queue that is limited, in round trips. The surplus must fit into it.
 const MIN_QUEUE: f64 = 0.75;
+/// Longest one. BBR has about two bandwidth-delay products in flight, so a deeper queue overflows only under a sender that yields to loss.
+/// A limit would gain little there, and its short segments cost 0.7 % of a slow link.
+const MAX_QUEUE: f64 = 4.0;
 /// Smallest window of a connection in bytes: some segments of the largest size.
 const MIN_WINDOW: f64 = 32_768.0;
 /// Rounds without a limit after others have taken the link.
@@ -26,7 +29,8 @@ impl ReceiveWindow {
     /// Updates the limit after a round. `overflows`: the link is full and loses packets. `capacity` is in bytes per second.
     pub(super) fn on_round(&mut self, last: Signals, overflows: bool, capacity: f64) {
         self.pause = self.pause.saturating_sub(1);
-        if self.total.is_some() || self.pause == 0 && overflows && last.queue >= last.rtt * MIN_QUEUE {
+        let is_deep = (last.rtt * MIN_QUEUE..=last.rtt * MAX_QUEUE).contains(&last.queue);
+        if self.total.is_some() || self.pause == 0 && overflows && is_deep {
             self.total = Some(capacity.max(last.rate) * last.rtt * GAIN);
         }
     }
@@ -54,6 +58,7 @@ mod tests {
         let mut window = ReceiveWindow::default();
         window.on_round(round(0.05), true, 8e6);
         window.on_round(round(0.2), false, 8e6);
+        window.on_round(round(0.6), true, 8e6);
         assert_eq!(window.of_connection(4), None);
         window.on_round(round(0.2), true, 8e6);
         assert_eq!([4, 1000].map(|count| window.of_connection(count)), [Some(375_000), Some(32_768)]);
