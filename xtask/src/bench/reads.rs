@@ -70,7 +70,7 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
         let waits = || loads.iter().flat_map(|(_, waits)| waits);
         let total = sorted(waits().map(|wait| wait.total));
         let unstalled = sorted(waits().map(|wait| wait.total - wait.stalled));
-        let target = f64::from(4 * path.latency_ms) + f64::from(1 << 20) * 1e3 / path.connection_rate as f64;
+        let target = target(path);
         let tail = |waits: &[f64]| {
             let late = waits.iter().filter(|wait| **wait > target).count();
             format!("{:.0} | {late}", waits.last().unwrap_or(&f64::NAN))
@@ -85,6 +85,11 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
         );
     }
     Ok(text)
+}
+
+/// The longest that a read should take, in milliseconds.
+fn target(path: NetworkPath) -> f64 {
+    f64::from(4 * path.latency_ms) + f64::from(1 << 20) * 1e3 / path.connection_rate as f64
 }
 
 /// Reads during one load. Returns the speed of the load meanwhile in bytes per second, and the time of each read.
@@ -111,7 +116,15 @@ fn measure(server: &Server, path: NetworkPath, scratch: &Path) -> Result<(f64, V
             0 => written(agent.pid())? + random % AHEAD_BYTES,
             _ => random % (OBJECT_BYTES - READ_BYTES as u64),
         };
-        timed(|| file.read_exact_at(&mut [0; READ_BYTES], offset)).context("cannot read the model")
+        let loaded = written(agent.pid())?;
+        let read =
+            timed(|| file.read_exact_at(&mut [0; READ_BYTES], offset)).context("cannot read the model")?;
+        let seconds = (read.end - read.start).as_secs_f64();
+        if seconds * 1e3 > target(path) {
+            let share = (written(agent.pid())? - loaded) as f64 / seconds / path.link_rate as f64;
+            eprintln!("read {number} took {seconds:.3} s, in which the load had {share:.2} of the link");
+        }
+        Ok(read)
     })?;
     let speed = (written(agent.pid())? - before) as f64 / began.elapsed().as_secs_f64();
     let writes = probe.join().map_err(|_| anyhow!("the probe has panicked"))??;
