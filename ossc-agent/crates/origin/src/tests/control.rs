@@ -197,11 +197,7 @@ async fn head_errors_are_read_from_the_error_header() {
 
 #[tokio::test]
 async fn head_rejects_invalid_metadata() {
-    for (from, to) in [
-        ("Content-Length: 77", "Content-Length: 99999999999999999"),
-        ("ETag", "X-Tag"),
-        ("Last-Modified", "X-Modified"),
-    ] {
+    for (from, to) in [("Content-Length: 77", "Content-Length: 99999999999999999"), ("ETag", "X-Tag")] {
         let headers = HEAD_OF_OBJECT.replace(from, to);
         let server = MockServer::start(move |_| response(200, &headers, ""));
         let error = Client::new(config(&server.url, ""))
@@ -211,6 +207,15 @@ async fn head_rejects_invalid_metadata() {
             .unwrap_err();
         assert!(matches!(error, Error::Protocol { .. }), "{error}");
     }
+}
+
+#[tokio::test]
+async fn head_needs_no_time() {
+    let server =
+        MockServer::start(|_| response(200, &HEAD_OF_OBJECT.replace("Last-Modified", "X-Modified"), ""));
+    let client = Client::new(config(&server.url, "")).unwrap();
+    let found = client.head(&Object { key: "m/x".to_owned(), ..object(0) }).await.unwrap();
+    assert_eq!((found.size, found.modified), (77, std::time::UNIX_EPOCH));
 }
 
 #[tokio::test]

@@ -1,6 +1,8 @@
 //! Reads an object's size, ETag, time and storage class from the response to a HEAD.
 //!
-//! A response without size, ETag or time describes nothing that could be loaded, and is refused.
+//! A response without size or ETag describes nothing that could be loaded, and is refused.
+
+use std::time::SystemTime;
 
 use crate::error::Error;
 use crate::headers::parse_etag;
@@ -53,7 +55,8 @@ pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result
         name: session.name(key).to_owned(),
         size: size.filter(|size| *size <= Object::MAX_SIZE).ok_or_else(|| missing("Content-Length"))?,
         etag: response.header("etag").and_then(parse_etag).ok_or_else(|| missing("ETag"))?,
-        modified: modified.ok_or_else(|| missing("Last-Modified"))?,
+        // Some gateways leave it out (RFC 9110, 8.8.2.1 allows that). The ETag names the version, and a fixed time keeps it stable.
+        modified: modified.unwrap_or(SystemTime::UNIX_EPOCH),
         digest: None,
         polynomial: session.endpoint.provider.polynomial,
         source: SourceId::default(),
