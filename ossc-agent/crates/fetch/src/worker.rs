@@ -53,7 +53,9 @@ pub(super) type Connector<C> = Arc<dyn Fn(usize) -> C + Send + Sync>;
 
 /// A request that stalled several times in a row, each time on a new connection.
 #[derive(Debug, thiserror::Error)]
-#[error("the request stalled several times in a row: the store or the share does not answer")]
+#[error(
+    "the request stalled several times in a row: the store, its name server or the share does not answer"
+)]
 struct StalledError;
 
 /// Place of a connection: it is number `nth` of its thread, which is number `thread` of `threads`. Numbers begin at 0.
