@@ -7,6 +7,7 @@ use super::announcement;
 use crate::block_lookup::{BlockLookup, NextStep};
 use crate::cluster_state::{NodeIndex, PeerAnnouncement, Settings};
 use crate::id::ObjectId;
+use crate::origin_limit::OriginReport;
 use crate::request::{BlockRequest, HOLD_TIMEOUT, RequestOutcome, Role};
 use crate::request_policy::{Decision, REJECT_QUEUE_LEN};
 use crate::scheduler::{FALLBACK_TIMEOUT, PeerScheduler};
@@ -49,6 +50,25 @@ fn block_that_no_peer_delivers_is_read_from_the_origin_in_the_end() {
         assert!(now < begin + Duration::from_secs(60));
     }
     assert!((FALLBACK_TIMEOUT..FALLBACK_TIMEOUT * 2).contains(&(now - begin)), "{:?}", now - begin);
+}
+
+#[test]
+fn a_peer_that_reads_nothing_is_not_a_straggler_while_the_origin_throttles() {
+    for is_throttled in [false, true] {
+        let begin = Instant::now();
+        let mut scheduler = scheduler(1.0, Settings::default(), begin);
+        let idle = PeerAnnouncement {
+            origin: Some(OriginReport::default()),
+            ..announcement("peer", vec![(OBJECT, vec![0; 2])])
+        };
+        let peer = scheduler.on_announcement(idle, begin).unwrap();
+        let now = begin + FALLBACK_TIMEOUT;
+        if is_throttled {
+            scheduler.on_throttled(now);
+        }
+        scheduler.outcome(&mut BlockLookup::new(AT, false, begin), peer, &RequestOutcome::NotYet, now);
+        assert_eq!(scheduler.stragglers.is_straggler(peer), !is_throttled);
+    }
 }
 
 #[test]
