@@ -172,6 +172,8 @@ pub(super) fn of_status(error: &ossc_status::Error) -> Exit {
     }
     Exit(match error {
         ossc_status::Error::NoAgent { .. }
+        | ossc_status::Error::Connect { .. }
+        | ossc_status::Error::UnauthorizedUser { .. }
         | ossc_status::Error::ReadOnly { .. }
         | ossc_status::Error::AgentDied { .. }
         | ossc_status::Error::Rejected { .. } => 9,

@@ -371,6 +371,10 @@ fn status_exit_code_reports_readiness() -> anyhow::Result<()> {
     ensure!(ready("visible")?.status.code() == Some(NO_AGENT));
     let mut load = StalledLoad::start(&site)?;
     ensure!(ready("visible")?.status.success());
+    let output =
+        e2e::user::command(Build::UnderTest.binary()?).env("MODEL_DIR", &dir).arg("status").output()?;
+    let error = stderr(&output);
+    ensure!(output.status.code() == Some(NO_AGENT) && error.contains("as root"), "{error}");
     let output = ready("complete")?;
     let error = stderr(&output);
     ensure!(output.status.code() == Some(NO_AGENT) && error.contains("not complete"), "{error}");
