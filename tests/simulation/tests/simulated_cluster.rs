@@ -25,7 +25,7 @@ fn percent(sim: &Simulation) -> u64 {
 }
 
 #[test]
-fn nodes_that_start_together_read_the_origin_once_and_take_no_longer_than_one() {
+fn nodes_that_start_together_read_the_origin_once_and_take_no_longer_than_one_slow() {
     let alone = Simulation::run(SimulationConfig { nodes: 1, ..setup() });
     assert_eq!(alone.origin_reads(), BLOCKS);
     let sim = Simulation::run(setup());
@@ -35,13 +35,13 @@ fn nodes_that_start_together_read_the_origin_once_and_take_no_longer_than_one() 
 }
 
 #[test]
-fn nodes_that_join_one_by_one_read_little_more() {
+fn nodes_that_join_one_by_one_read_little_more_slow() {
     let sim = Simulation::run(SimulationConfig { spread: Duration::from_secs(4), ..setup() });
     assert!(percent(&sim) <= 110, "{} %", percent(&sim));
 }
 
 #[test]
-fn deaths_in_the_middle_cost_little_and_stop_nobody() {
+fn deaths_in_the_middle_cost_little_and_stop_nobody_slow() {
     let deaths = vec![(2, Duration::from_secs(2)), (7, Duration::from_secs(2))];
     let sim = Simulation::run(SimulationConfig { deaths, ..setup() });
     assert!(percent(&sim) <= 110, "{} %", percent(&sim));
@@ -49,14 +49,14 @@ fn deaths_in_the_middle_cost_little_and_stop_nobody() {
 }
 
 #[test]
-fn node_that_sends_corrupt_blocks_is_quarantined() {
+fn node_that_sends_corrupt_blocks_is_quarantined_slow() {
     let sim = Simulation::run(SimulationConfig { corrupt_node: Some(3), ..setup() });
     assert!(percent(&sim) <= 120, "{} %", percent(&sim));
     assert_eq!(sim.finished(), NODES);
 }
 
 #[test]
-fn a_slow_node_does_not_slow_the_others() {
+fn a_slow_node_does_not_slow_the_others_slow() {
     let even = Simulation::run(setup());
     let sim = Simulation::run(SimulationConfig { slow: Some((NODES, 4)), ..setup() });
     assert!(percent(&sim) <= 105, "{} %", percent(&sim));
@@ -65,21 +65,21 @@ fn a_slow_node_does_not_slow_the_others() {
 }
 
 #[test]
-fn a_late_node_takes_everything_from_the_others() {
+fn a_late_node_takes_everything_from_the_others_slow() {
     let sim = Simulation::run(SimulationConfig { late: Some((5, Duration::from_secs(60))), ..setup() });
     assert!(percent(&sim) <= 102, "{} %", percent(&sim));
     assert_eq!(sim.finished(), NODES);
 }
 
 #[test]
-fn partitioned_nodes_read_everything_from_the_origin() {
+fn partitioned_nodes_read_everything_from_the_origin_slow() {
     let sim = Simulation::run(SimulationConfig { nodes: 3, partitioned: true, ..setup() });
     assert_eq!(sim.origin_reads(), 3 * BLOCKS);
     assert_eq!(sim.finished(), 3);
 }
 
 #[test]
-fn scattered_reads_do_not_deadlock() {
+fn scattered_reads_do_not_deadlock_slow() {
     // Every node reads the model from another position, so each waits for blocks that others own.
     let sim = Simulation::run(SimulationConfig { scattered: true, ..setup() });
     assert!(percent(&sim) <= 105, "{} %", percent(&sim));
@@ -87,7 +87,7 @@ fn scattered_reads_do_not_deadlock() {
 }
 
 #[test]
-fn slow_links_do_not_cause_origin_fallback() {
+fn slow_links_do_not_cause_origin_fallback_slow() {
     // Blocks of 2 MiB at 100 Mbit/s, fifty for each node: blocks that all nodes wait for take seconds, and no node
     // may fall back to the origin.
     let each = Duration::from_millis(168);
@@ -102,7 +102,7 @@ fn slow_links_do_not_cause_origin_fallback() {
 }
 
 #[test]
-fn stale_announcements_do_not_delay_the_load() {
+fn stale_announcements_do_not_delay_the_load_slow() {
     // With so many nodes, polling all of them takes longer than an owner trusts an announcement.
     let many = SimulationConfig { nodes: 48, blocks: 2400, warm: true, ..setup() };
     let alone = Simulation::run(SimulationConfig { nodes: 1, ..many.clone() });
@@ -113,7 +113,7 @@ fn stale_announcements_do_not_delay_the_load() {
 }
 
 #[test]
-fn first_blocks_of_a_load_arrive_early() {
+fn first_blocks_of_a_load_arrive_early_slow() {
     // Blocks that nodes read from the origin at the same time also arrive at the same time: at the start, these are
     // few.
     let each = Duration::from_millis(33);

@@ -126,7 +126,7 @@ fn load(readers: &[Range<u32>], finalize: impl Fn(&Load) + Send + Clone + 'stati
 }
 
 #[test]
-fn a_block_is_fetched_once_for_all_who_wait() {
+fn a_block_is_fetched_once_for_all_who_wait_slow() {
     let scenario = || {
         let load = load(&[0..2, 1..3, 1..2], |_| ());
         assert_eq!(load.fetches(), [1; BLOCKS as usize]);
@@ -136,7 +136,7 @@ fn a_block_is_fetched_once_for_all_who_wait() {
 }
 
 #[test]
-fn single_reader_is_notified() {
+fn single_reader_is_notified_slow() {
     shuttle::check_random(
         || {
             let load = load(std::slice::from_ref(&(2..3)), |_| ());
@@ -147,7 +147,7 @@ fn single_reader_is_notified() {
 }
 
 #[test]
-fn invalidated_file_is_refetched_and_its_readers_notified() {
+fn invalidated_file_is_refetched_and_its_readers_notified_slow() {
     let invalidate_once = |load: &Load| {
         if load.fetches().iter().all(|fetches| *fetches == 1) {
             load.ready.clear();
@@ -162,7 +162,7 @@ fn invalidated_file_is_refetched_and_its_readers_notified() {
 }
 
 #[test]
-fn planned_and_background_work_serve_a_reader_too() {
+fn planned_and_background_work_serve_a_reader_too_slow() {
     shuttle::check_random(
         || {
             let load = Load::new();
@@ -188,7 +188,7 @@ fn planned_and_background_work_serve_a_reader_too() {
 
 /// The limit for active connections falls while one of them fetches an extent, so that it does not return to the queue.
 #[test]
-fn full_file_is_finalized_when_its_worker_becomes_inactive() {
+fn full_file_is_finalized_when_its_worker_becomes_inactive_slow() {
     shuttle::check_random(
         || {
             let load = Load::new();

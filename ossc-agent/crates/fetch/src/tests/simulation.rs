@@ -202,20 +202,20 @@ fn check_grid(latencies_ms: &[u32], connections_mb: &[u32], links_gbit: &[u32]) 
 }
 
 #[test]
-fn a_load_of_50_s_takes_little_longer_than_its_link() {
+fn a_load_of_50_s_takes_little_longer_than_its_link_slow() {
     check_grid(&[1, 30, 100, 200], &[5, 20, 60, 100], &[1, 10, 100, 400]);
     // A block takes 3 s, and the second link needs exactly 1000 connections.
     check_grid(&[200], &[5], &[25, 40]);
 }
 
 #[test]
-fn so_it_does_on_each_path_of_a_fine_grid() {
+fn so_it_does_on_each_path_of_a_fine_grid_slow() {
     let links_gbit = [1, 3, 10, 25, 32, 40, 50, 80, 100, 160, 200, 400];
     check_grid(&[1, 3, 10, 30, 60, 100, 150, 200], &[5, 7, 10, 20, 35, 50, 75, 100], &links_gbit);
 }
 
 #[test]
-fn a_model_of_664_gb_fills_100_gbit() {
+fn a_model_of_664_gb_fills_100_gbit_slow() {
     let slowdown = slowdown(30, 60, 100, 664_000_000_000);
     println!("{slowdown:.3}");
     assert!((1.0..=1.05).contains(&slowdown), "{slowdown}");

@@ -54,7 +54,7 @@ impl File {
 }
 
 #[test]
-fn a_reader_that_is_let_in_sees_the_bytes_of_one_block() {
+fn a_reader_that_is_let_in_sees_the_bytes_of_one_block_slow() {
     loom::model(|| {
         let file = File::new();
         let worker = thread::spawn({
@@ -68,7 +68,7 @@ fn a_reader_that_is_let_in_sees_the_bytes_of_one_block() {
 }
 
 #[test]
-fn a_reader_that_is_let_in_sees_the_bytes_of_two_workers() {
+fn a_reader_that_is_let_in_sees_the_bytes_of_two_workers_slow() {
     loom::model(|| {
         let file = File::new();
         let workers = [0, 1].map(|block| {
