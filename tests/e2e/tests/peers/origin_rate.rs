@@ -1,7 +1,7 @@
 //! Tests of `--origin-max-rate`, the rate limit that all nodes share. Together the nodes read from OSS no faster than
 //! the limit, however fast each of them could read.
 //!
-//! The tests only assert that bytes do not arrive sooner than the limit allows, so a slow machine does not affect them.
+//! `--bandwidth-limit` does the same for one node. The tests only assert that bytes do not arrive sooner than the limit allows, so a slow machine does not affect them.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -24,21 +24,26 @@ const HEAD_START: Duration = Duration::from_secs(4);
 
 #[test]
 pub(crate) fn origin_rate_limit_holds_for_one_node_slow() -> anyhow::Result<()> {
-    check_rate_limit(1)
+    check_rate_limit(1, "--origin-max-rate")
+}
+
+#[test]
+fn bandwidth_limit_holds_for_one_node_slow() -> anyhow::Result<()> {
+    check_rate_limit(1, "--bandwidth-limit")
 }
 
 #[test]
 fn origin_rate_limit_is_shared_by_several_nodes_slow() -> anyhow::Result<()> {
-    check_rate_limit(NODES)
+    check_rate_limit(NODES, "--origin-max-rate")
 }
 
-fn check_rate_limit(nodes: u8) -> anyhow::Result<()> {
+fn check_rate_limit(nodes: u8, option: &str) -> anyhow::Result<()> {
     let cluster = Cluster::new(nodes, Config::default(), shards(2, 12 * MIB + 3))?;
     let begin = (SystemTime::now() + HEAD_START).duration_since(UNIX_EPOCH)?.as_millis();
     let start = |node| {
         let start = cluster.agent(node).build(Build::Debug);
         let start = start.env("OSSC_TEST_PEERS_START", begin.to_string());
-        let start = start.option("--origin-max-rate", RATE.to_string()).option("--threads", "1");
+        let start = start.option(option, RATE.to_string()).option("--threads", "1");
         start.option("--connections", CONNECTIONS.to_string()).spawn()
     };
     let agents: Vec<Agent> = cluster.nodes().map(start).collect::<anyhow::Result<_>>()?;
