@@ -145,7 +145,9 @@ pub fn run(
         destination.restore_version(earlier.as_deref());
         destination.finish(None);
     }
-    config.hub_cache.iter().for_each(ossc_hub_cache::remove_moved_blobs);
+    if let Some(cache) = &config.hub_cache {
+        ossc_hub_cache::remove_moved_blobs(cache);
+    }
     if let Err(Error::Interrupted(signal)) = result {
         ossc_sys::process::end_by_signal(signal as i32);
         return Ok(Outcome::Interrupted(signal));

@@ -133,7 +133,9 @@ async fn maintain(
         // The agents of a restarted driver come first, because readers wait for them.
         let copies = cache.maintain().await;
         failover.update().await;
-        node.labels().await.iter().for_each(|labels| preloader.update(labels));
+        if let Some(labels) = node.labels().await {
+            preloader.update(&labels);
+        }
         match copies {
             Ok(copies) => node.report(&copies, &preloader.failures()).await,
             Err(error) => {

@@ -19,7 +19,9 @@ pub(crate) fn download(config: &Config, options: DownloadOptions) -> Result<(Out
     block_on(async {
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         let download = with_progress(config, options, &mut stop).await;
-        config.hub_cache.iter().for_each(ossc_hub_cache::remove_moved_blobs);
+        if let Some(cache) = &config.hub_cache {
+            ossc_hub_cache::remove_moved_blobs(cache);
+        }
         let download = download?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
     })

@@ -23,7 +23,7 @@ use ossc_telemetry::metrics::PrefetchMetrics;
 
 /// The order of all readers together is stored under this name, if no command or process was chosen.
 const ALL_READERS: &str = "everybody";
-/// A run that read less of the model is not saved: it ended early, or was no load.
+/// A run that read less of the model is not saved: it ended early, or was not a load.
 const MIN_PERCENT: u64 = 10;
 
 /// Records and predicts the accesses of one load.

@@ -99,7 +99,7 @@ impl Download {
 /// be meant for the node's agent. Options about readers, such as deadlines, hold because a download has none.
 fn unusable_option(flags: &Flags) -> Option<(&'static str, &'static str)> {
     let options = [
-        (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the files that are there"),
+        (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the local files"),
         (!flags.command.is_empty(), "a PROGRAM", "`ossc-agent run` starts one"),
         (has_log_file(flags), "--log-path", "redirect its standard error"),
         (flags.in_memory, "--in-memory", "name a directory on a tmpfs, such as /dev/shm"),

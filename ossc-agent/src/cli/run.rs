@@ -192,7 +192,7 @@ impl Launch {
                 if let Err(error) = ossc_load::Destination::of(config).check_offline(config) {
                     return self.report(&error.into());
                 }
-                StartMode::Present.announce("offline; starting the program on the files that are there");
+                StartMode::Present.announce("offline; starting the program on the local files");
             }
             Strategy::Join => StartMode::announce_other_load(&config.url()),
             Strategy::Locks => {

@@ -9,7 +9,7 @@ use super::exit::{self, Exit};
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
 pub(super) struct Supervise {
-    /// Options of the agent, optionally followed by -- COMMAND; or another subcommand, which runs instead
+    /// Options of the agent, optionally followed by -- PROGRAM; or another subcommand, which runs instead
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub(super) arguments: Vec<OsString>,
 }

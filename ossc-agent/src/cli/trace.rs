@@ -16,8 +16,8 @@ use ossc_trace::{Config, Format};
 /// Arguments of `ossc-agent trace`.
 ///
 /// Shows which bytes of the files are read or mapped, by which processes and in which order, until Ctrl-C, the end of
-/// COMMAND or of the duration. Without --pid, --cgroup or a COMMAND, the accesses of all processes are shown. The exit
-/// status is that of COMMAND, else 0; 2 for wrong arguments; 5 if the kernel or the privileges do not allow eBPF.
+/// PROGRAM or of the duration. Without --pid, --cgroup or a PROGRAM, the accesses of all processes are shown. The exit
+/// status is that of PROGRAM, else 0; 2 for wrong arguments; 5 if the kernel or the privileges do not allow eBPF.
 #[derive(Debug, clap::Args)]
 pub(super) struct Trace {
     /// Trace this process and its descendants (repeatable)

@@ -109,7 +109,9 @@ impl Cache {
                 return Err(Error::Load { url: wanted.url, reason: "the driver is restarting".to_owned() });
             }
             let lease = cache.choose(&wanted).await?;
-            wanted.model.iter().try_for_each(|model| cache.assign(&lease.0, model))?;
+            if let Some(model) = &wanted.model {
+                cache.assign(&lease.0, model)?;
+            }
             cache.offer(&lease.0, wanted.source, wanted.model.is_some()).await.map(|()| lease)
         });
         task.await.map_err(|error| Error::io("choose", "a copy")(error.into()))?

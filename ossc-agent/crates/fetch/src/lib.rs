@@ -283,7 +283,9 @@ impl Fetcher {
         let is_ready = |block| self.is_ready(file, block);
         self.shared.queue.request(file, range, priority, is_ready, done);
         // Its parts may have arrived meanwhile.
-        stored.into_iter().for_each(|stored| self.shared.release_readers_of_parts(stored));
+        if let Some(stored) = stored {
+            self.shared.release_readers_of_parts(stored);
+        }
         if priority != Priority::Demand {
             return;
         }

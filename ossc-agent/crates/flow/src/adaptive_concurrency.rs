@@ -60,14 +60,14 @@ impl ConcurrencyLimit {
         Self { state: Mutex::new(state), initial, max }
     }
 
-    /// The current limit and its maximum.
-    pub fn current_and_max(&self) -> (u32, u32) {
-        (lock(&self.state).limit, self.max)
+    /// Number of active threads.
+    pub fn limit(&self) -> u32 {
+        lock(&self.state).limit
     }
 
     /// Whether the thread with this number, from 0, is active.
     pub fn is_active(&self, number: u32) -> bool {
-        number < lock(&self.state).limit
+        number < self.limit()
     }
 
     /// Records a finished request. `latency`: the current average time until a response arrives, or zero if it is not
@@ -163,10 +163,10 @@ mod tests {
         (0..periods)
             .map(|_| {
                 *now += PERIOD;
-                let limit = u64::from(concurrency.current_and_max().0);
+                let limit = u64::from(concurrency.limit());
                 let throughput = (per_connection * limit).min(total);
                 concurrency.on_bytes(throughput * 3 / 10, Duration::from_millis(1), *now);
-                concurrency.current_and_max().0
+                concurrency.limit()
             })
             .collect()
     }
@@ -187,7 +187,7 @@ mod tests {
         let mut now = Instant::now();
         let concurrency = after_first_response(96, 4, now);
         load(&concurrency, &mut now, 50_000_000, 400_000_000, 3);
-        assert_eq!(concurrency.current_and_max().0, 8);
+        assert_eq!(concurrency.limit(), 8);
         now += PROBE_INTERVAL;
         assert_eq!(load(&concurrency, &mut now, 50_000_000, u64::MAX, 1), [10]);
     }
@@ -212,12 +212,12 @@ mod tests {
         let mut now = Instant::now();
         let concurrency = after_first_response(64, 8, now);
         load(&concurrency, &mut now, 1_000_000, u64::MAX, 3);
-        assert_eq!(concurrency.current_and_max().0, 64);
+        assert_eq!(concurrency.limit(), 64);
         for _ in 0..2 {
             now += PERIOD;
             concurrency.on_bytes(1, Duration::from_millis(500), now);
         }
-        assert!(concurrency.current_and_max().0 < 64);
+        assert!(concurrency.limit() < 64);
     }
 
     #[test]
@@ -226,17 +226,17 @@ mod tests {
         let concurrency = ConcurrencyLimit::new(64, 8);
         now += Duration::from_secs(9);
         concurrency.on_bytes(1 << 20, Duration::ZERO, now);
-        assert_eq!(concurrency.current_and_max().0, 8, "no throughput was measured");
+        assert_eq!(concurrency.limit(), 8, "no throughput was measured");
         for (throughput, limit) in [(100, 16), (105, 8)] {
             now += PERIOD;
             concurrency.on_bytes(throughput << 20, Duration::ZERO, now);
-            assert_eq!(concurrency.current_and_max().0, limit, "{throughput}");
+            assert_eq!(concurrency.limit(), limit, "{throughput}");
         }
         let concurrency = after_first_response(64, 8, now);
         for (latency, limit) in [(0, 16), (30, 32), (60, 64)] {
             now += PERIOD;
             concurrency.on_bytes(u64::from(limit) << 20, Duration::from_millis(latency), now);
-            assert_eq!(concurrency.current_and_max().0, limit, "a latency of {latency} ms is not high");
+            assert_eq!(concurrency.limit(), limit, "a latency of {latency} ms is not high");
         }
     }
 }

@@ -127,7 +127,7 @@ fn a_concurrency_limit_stays_within_its_bounds() {
                     }
                     None => controller.on_throttled(now),
                 }
-                for current in [limit.current_and_max().0, controller.limit()] {
+                for current in [limit.limit(), controller.limit()] {
                     assert!((1..=max).contains(&current), "{current} of {max}: {sequence:?}");
                 }
             }

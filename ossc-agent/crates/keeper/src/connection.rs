@@ -85,7 +85,7 @@ impl Drop for Connection {
         let Some(mut child) = self.child.take() else { return };
         let wait = move || match child.wait() {
             Ok(status) if !status.success() => {
-                tracing::warn!(event = "keeper_exited", %status, "a keeper has ended abnormally");
+                tracing::warn!(event = "keeper_exited", %status, "a keeper exited abnormally");
             }
             Ok(_) => {}
             Err(error) => {

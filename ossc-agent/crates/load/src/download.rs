@@ -227,7 +227,9 @@ async fn start(
         if is_changed {
             destination.finish(None);
         }
-        listing.hub.iter().try_for_each(|hub| hub.show(&[]))?;
+        if let Some(hub) = &listing.hub {
+            hub.show(&[])?;
+        }
         shard_check.run(None)?;
         let model_dir = visible_dir(destination, listing.hub.as_ref());
         let download = Download { is_complete: true, model_dir, progress: whole, unverified };

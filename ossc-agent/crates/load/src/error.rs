@@ -40,7 +40,7 @@ pub enum Error {
     )]
     AbandonedLoad { model_dir: PathBuf },
     /// The locks of a shared file system do not keep the loads of two nodes apart.
-    #[error("the load of another node has replaced files of this one in {}; start again when it has ended", model_dir.display())]
+    #[error("another node replaced files in {}; try again when its load is complete", model_dir.display())]
     Overtaken { model_dir: PathBuf },
     /// The state directory is another user's.
     #[error("cannot update {}: {cause}, or use another directory", model_dir.display())]

@@ -285,7 +285,7 @@ fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
         tracing::warn!(
             event = "file_unlisted",
             file = %name,
-            "file belongs to no object of the model; it goes when the new version becomes visible"
+            "file belongs to no object of the model; it is removed by the time the new version is visible"
         );
     }
     // Objects that are downloaded one by one belong together.

@@ -345,7 +345,7 @@ impl UnidentifiedFile {
                 "a file of unknown contents (the store has no checksum to compare with)"
             }
             Some(Object { digest: Some(digest), .. }) if digest.certainty() == Certainty::Guessed => {
-                "a file of unknown contents (the store does not tell the sizes of the object's parts)"
+                "a file of unknown contents (the store does not report the sizes of the object's parts)"
             }
             _ => "a file with other bytes than the object",
         })

@@ -219,7 +219,7 @@ impl InspectedFile {
         full.then(|| self.record.file_crc64())
     }
 
-    /// Whether its load has concluded that its ETag is no MD5.
+    /// Whether its load has concluded that its ETag is not an MD5.
     #[must_use]
     pub fn ignores_md5(&self) -> bool {
         self.record.ignores_md5

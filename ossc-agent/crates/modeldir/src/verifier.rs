@@ -111,7 +111,9 @@ pub(super) fn piece_crc64(
     let (mut crc64, mut offset) = (Crc64::new(polynomial), range.start());
     read(file, range, buffer, |bytes| {
         crc64.update(bytes);
-        hasher.iter_mut().for_each(|hasher| hasher.update_at(offset, bytes));
+        if let Some(hasher) = &mut hasher {
+            hasher.update_at(offset, bytes);
+        }
         offset += bytes.len() as u64;
     })?;
     Ok(crc64.value())

@@ -82,7 +82,7 @@ const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait of a complete download for its peers, and the interval of its checks.
 const LAST_BLOCKS_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(10));
 
-/// Access of the peer exchange to the fetcher. Implemented by `agent::peer_bridge`.
+/// Access of the peer exchange to the fetcher. Implemented by `load::peer_bridge`.
 pub trait BlockProvider: Send + Sync {
     /// Fetches a block for a peer, after all blocks that local readers wait for. `done` gets whether the block is
     /// ready.

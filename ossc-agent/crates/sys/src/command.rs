@@ -173,7 +173,7 @@ impl ChildProcess {
                 event = "signal_not_forwarded",
                 %error,
                 %signal,
-                "signal not forwarded: the command has exited"
+                "signal not forwarded: the program exited"
             );
         }
     }

@@ -274,7 +274,7 @@ fn the_agent_of_sudo_reads_as_its_caller() -> anyhow::Result<()> {
     fs::set_permissions(share.join(CONFIG), Permissions::from_mode(0o640))?;
     let ended = start.run()?;
     ensure!(
-        !ended.status.success() && ended.log_text().contains("who has called sudo"),
+        !ended.status.success() && ended.log_text().contains("the caller of sudo"),
         "{}",
         ended.log_text()
     );

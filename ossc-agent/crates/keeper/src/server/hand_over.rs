@@ -132,6 +132,9 @@ impl KeeperProcess {
         next.proves_access = self.demands_proof;
         next.start(deadline, gate_fds, &self.files.descriptors())?;
         next.send(Message::Leave(deadline), &[])?;
-        self.successor.iter().try_for_each(|agent| next.send(Message::Successor, &[agent.as_fd()]))
+        if let Some(agent) = &self.successor {
+            next.send(Message::Successor, &[agent.as_fd()])?;
+        }
+        Ok(())
     }
 }

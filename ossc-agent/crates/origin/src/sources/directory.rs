@@ -195,8 +195,8 @@ impl Directory {
         }
         let advice = match self.0.access.user {
             _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
-            _ if self.0.access.roots.is_some() => " as user 65534, who reads for all pods".to_owned(),
-            Some((user, _)) => format!(" as user {user}, who has called sudo"),
+            _ if self.0.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
+            Some((user, _)) => format!(" as user {user} (the caller of sudo)"),
             None if nix::unistd::geteuid().is_root() => {
                 " as root, whom NFS refuses with root_squash (start ossc-agent as a user, with or without sudo)".to_owned()
             }

@@ -49,7 +49,7 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         let crc32c = header("x-goog-hash")?.split(',').find_map(|hash| hash.trim().strip_prefix("crc32c="));
         decode(Algorithm::Crc32c, crc32c?)
     };
-    // The ETag of an object that was encrypted with a key of KMS or of the customer is no MD5. That of several parts is the MD5
+    // The ETag of an object that was encrypted with a key of KMS or of the customer is not an MD5. That of several parts is the MD5
     // of their MD5s.
     let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
         || header("x-amz-server-side-encryption-customer-algorithm").is_some();
