@@ -171,7 +171,7 @@ const TAIL: &str = "\"664 GB\": blocks of 16 MiB, and 100 Gbit/s for each node a
      A hub answers after 100 ms and sends 9 MB/s per connection, over one path of 25 Gbit/s or over 1 Gbit/s to each node. \
      \"As the testbed\": the set-up \
      of [the testbed](cluster.md), with blocks of 128 KiB. 8 nodes have links of 100 Mbit/s and receive at most 66 \
-     Mbit/s, and 50 nodes have links of 20 Mbit/s and receive at most 13 Mbit/s. \"Owners only\": nodes request blocks \
+     Mbit/s, and 50 nodes have links of 20 Mbit/s and receive at most 13 Mbit/s, twice what the machine allows the testbed. \"Owners only\": nodes request blocks \
      only from their owners.\n\n\
      ## Limits\n\n\
      - The link of a node is an unlimited first-in, first-out queue. The link of OSS is shared evenly by all \
