@@ -17,6 +17,10 @@
 //! timeouts in a row: the fewer requests are in flight, the less their silence says about the server, and the earlier
 //! they are retried. One timeout is enough for the only request in flight, if all that were in flight when it began
 //! are served: it is the last one of the load, and no later one can overtake it. The timeouts of `oss` apply in any case.
+//!
+//! At the end of a load, too few waits are left to overtake a request by their number. After several timeouts without a
+//! byte, one later wait that was served is therefore enough. Otherwise dead connections would be replaced one at a time,
+//! because each replacement ends the silence that the others count.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -63,6 +67,9 @@ struct WaitStats {
     in_flight: AtomicU64,
     /// Waits that ended with a response or a chunk.
     completed: AtomicU64,
+    /// Waits that have begun, and the highest number among the completed ones. Numbers begin at 1.
+    begun: AtomicU64,
+    latest_completed: AtomicU64,
     /// Moving average of their durations, in nanoseconds. Two waits that end at the same time may count as one.
     ewma_nanos: AtomicU64,
 }
@@ -147,6 +154,7 @@ impl StallDetector {
             WaitKind::Response => &self.responses,
             WaitKind::Chunk => &self.chunks,
         };
+        let number = stats.begun.fetch_add(1, Ordering::Relaxed) + 1;
         PendingWait {
             detector: self,
             stats,
@@ -156,6 +164,9 @@ impl StallDetector {
             completed_before: stats.completed.load(Ordering::Relaxed),
             total_progress_before: self.total_progress(),
             global_stalls: 0,
+            number,
+            begun_before: number,
+            own_stalls: 0,
         }
     }
 
@@ -187,6 +198,11 @@ pub(super) struct PendingWait<'a> {
     total_progress_before: u64,
     /// Timeouts in a row without progress on any connection.
     global_stalls: u64,
+    /// Its number among the waits of its kind, and the highest number at its last progress.
+    number: u64,
+    begun_before: u64,
+    /// Timeouts in a row without progress of its own.
+    own_stalls: u64,
 }
 
 impl PendingWait<'_> {
@@ -206,10 +222,14 @@ impl PendingWait<'_> {
         if has_progress {
             let in_flight = self.stats.in_flight.load(Ordering::Relaxed);
             (self.in_flight_before, self.completed_before) = (in_flight.saturating_sub(1), completed);
+            (self.begun_before, self.own_stalls) = (self.stats.begun.load(Ordering::Relaxed), 0);
             return false;
         }
         let served = completed.saturating_sub(self.completed_before);
-        let is_overtaken = served > self.in_flight_before;
+        self.own_stalls += 1;
+        let is_later_served = self.stats.latest_completed.load(Ordering::Relaxed) > self.begun_before;
+        let is_overtaken =
+            served > self.in_flight_before || is_later_served && self.own_stalls >= MAX_GLOBAL_STALLS;
         let is_alone = self.stats.in_flight.load(Ordering::Relaxed) == 1;
         let is_left_over =
             is_alone && served > 0 && served == self.in_flight_before && self.global_stalls > 0;
@@ -225,6 +245,7 @@ impl PendingWait<'_> {
 
     /// Ends the wait, because the response or the chunk has arrived.
     pub(super) fn complete(self) {
+        self.stats.latest_completed.fetch_max(self.number, Ordering::Relaxed);
         self.stats.record(self.began.elapsed());
     }
 }
@@ -389,5 +410,26 @@ mod tests {
         }
         // The 15 other requests began before it. The next one to complete began later.
         assert_eq!(timeouts, 1);
+    }
+
+    #[test]
+    fn dead_connections_at_the_end_of_a_load_are_replaced_together() {
+        let detector = StallDetector::new(STALL_TIMEOUT);
+        let track = || detector.track(WaitKind::Chunk, detector.timeout(0, true));
+        let _others: Vec<_> = (0..20).map(|_| track()).collect();
+        let mut dead: Vec<_> = (0..10).map(|_| track()).collect();
+        let mut timeouts = 0;
+        while !dead.is_empty() {
+            timeouts += 1;
+            // Their timeouts end at different times, and each replacement is served at once.
+            dead.retain_mut(|wait| {
+                let is_stalled = wait.is_stalled(false, false);
+                if is_stalled {
+                    track().complete();
+                }
+                !is_stalled
+            });
+        }
+        assert_eq!(timeouts, MAX_GLOBAL_STALLS);
     }
 }
