@@ -54,6 +54,8 @@ pub(super) struct FetchContext {
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
+    /// Connections that a load of large objects begins with if the store is distant.
+    pub(super) distant_connections: u32,
     /// A file was deferred, so its requests may have to end.
     pub(super) has_deferred: AtomicBool,
     /// See [`Progress::bytes_arrived`](crate::Progress::bytes_arrived).
@@ -73,6 +75,8 @@ pub(super) struct FetchContext {
     pub(super) refusals: Lock<Refusals>,
     /// One permit, so that the ready files of complete files are written one by one.
     pub(super) ready_file_permit: Semaphore,
+    /// Complete files that wait for this permit.
+    pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
     /// A copy on a disk writes a block before it is checked, so no reader may have a part of it.
@@ -135,6 +139,7 @@ impl FetchContext {
             block_buffers: Semaphore::new(peer_source::BLOCK_BUFFERS),
             has_deferred: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
+            distant_connections: config.distant_connections(u64::MAX),
             bytes_arrived: AtomicU64::new(0),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
             origin_rate_limiter: ClusterRateLimiter::new(
@@ -150,6 +155,7 @@ impl FetchContext {
             refusals: Lock::new(Refusals::new(config.refusal_timeout)),
             peers,
             ready_file_permit: Semaphore::new(1),
+            unrecorded: Lock::new(Vec::new()),
             buffers: Buffers::default(),
         }
     }

@@ -34,7 +34,7 @@ use super::transfer::{Transfer, TransferError};
 use ossc_base::{Extent, Priority, error_chain};
 use ossc_flow::ConnectionController;
 use ossc_modeldir::File;
-use ossc_origin::Error as OriginError;
+use ossc_origin::{DialStats, Error as OriginError};
 
 /// Longest wait before a request is sent again that a reader waits for, so that it notices the end of an outage.
 const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
@@ -192,21 +192,10 @@ impl<C: Connection + 'static> Worker<C> {
         let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
         if !self.shared.has_begun.swap(true, Ordering::Relaxed) {
-            let (shared, dials) = (Arc::clone(&self.shared), self.source.dial_stats(file.object()));
-            spawn_local(async move {
-                // Time in which this thread is busy or gets no processor says nothing about the store.
-                let mut waited = Duration::ZERO;
-                while waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
-                    let began = Instant::now();
-                    tokio::time::sleep(TICK).await;
-                    waited += began.elapsed().min(2 * TICK);
-                }
-                let files = shared.model.files();
-                let size =
-                    files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
-                let rtt = dials.and_then(|dials| dials.min_rtt());
-                shared.connections.with(|path| path.on_late_first_response(size, rtt));
-            });
+            spawn_local(watch_first_response(
+                Arc::clone(&self.shared),
+                self.source.dial_stats(file.object()),
+            ));
         }
         if bytes < file.layout().size()
             && self.source.needs_digest_request(file.object())
@@ -467,4 +456,22 @@ impl<C: Connection + 'static> Worker<C> {
         self.shared.queue.count_retry(error.action == RetryAction::SlowDown);
         true
     }
+}
+
+/// Tells the controller when the first response of the load is due.
+async fn watch_first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
+    // So many connections are opened ahead only for small objects whose listing was late. They need not wait again.
+    let was_listing_late =
+        dials.as_ref().is_some_and(|dials| dials.opened_ahead() > shared.distant_connections);
+    // Time in which this thread is busy or gets no processor says nothing about the store.
+    let mut waited = Duration::ZERO;
+    while !was_listing_late && waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
+        let began = Instant::now();
+        tokio::time::sleep(TICK).await;
+        waited += began.elapsed().min(2 * TICK);
+    }
+    let files = shared.model.files();
+    let size = files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
+    let rtt = dials.and_then(|dials| dials.min_rtt());
+    shared.connections.with(|path| path.on_late_first_response(size, rtt));
 }

@@ -88,6 +88,7 @@ impl Dialer {
         let source = self.next_source();
         if let Ok(stream) = self.connect_anew(to, None, source).await {
             self.pool.put(to, source, stream);
+            self.stats.record_opened_ahead();
         }
     }
 

@@ -209,12 +209,20 @@ fn log_mismatch(file: &File, expected: &Digest, found: &Digest, blocks: Option<u
 
 /// Writes the ready file of a complete file, one at a time. After a failure, the next checkpoint writes it.
 async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
+    shared.unrecorded.with(|files| files.push(file));
     let Ok(_permit) = shared.ready_file_permit.acquire().await else { return };
-    let object = file.object().key.clone();
-    if let Ok(Err(error)) = spawn_blocking(move || file.flush_record()).await {
+    // As a batch: small objects become complete faster than a busy thread can hand them over one by one.
+    let files = shared.unrecorded.with(std::mem::take);
+    if !files.is_empty() {
+        drop(spawn_blocking(move || files.iter().for_each(|file| record_completion(file))).await);
+    }
+}
+
+fn record_completion(file: &File) {
+    if let Err(error) = file.record_completion() {
         tracing::warn!(
             event = "progress_save_failed",
-            object,
+            object = file.object().key,
             %error,
             "cannot write a ready file; the next checkpoint retries"
         );

@@ -17,6 +17,7 @@ pub struct DialStats(Arc<Counters>);
 #[derive(Debug)]
 struct Counters {
     overdue: AtomicU32,
+    ahead: AtomicU32,
     min_micros: AtomicU32,
 }
 
@@ -24,7 +25,7 @@ struct Counted<'a>(&'a AtomicU32);
 
 impl Default for Counters {
     fn default() -> Self {
-        Self { overdue: AtomicU32::new(0), min_micros: AtomicU32::new(u32::MAX) }
+        Self { overdue: AtomicU32::new(0), ahead: AtomicU32::new(0), min_micros: AtomicU32::new(u32::MAX) }
     }
 }
 
@@ -33,6 +34,16 @@ impl DialStats {
     #[must_use]
     pub fn overdue(&self) -> u32 {
         self.0.overdue.load(Ordering::Relaxed)
+    }
+
+    /// Number of the connections that were opened ahead of their requests.
+    #[must_use]
+    pub fn opened_ahead(&self) -> u32 {
+        self.0.ahead.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_opened_ahead(&self) {
+        self.0.ahead.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Duration of the quickest dial that was not overdue.

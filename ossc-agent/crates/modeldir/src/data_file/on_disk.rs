@@ -208,6 +208,12 @@ impl File {
         self.write_ready_file(&record, false)
     }
 
+    /// [`Self::flush_record`] for a file that has just become complete. In memory, it also removes the temporary files, which
+    /// would delay the end of the load. On a busy disk, that would delay the next ready file.
+    pub fn record_completion(&self) -> Result<(), Error> {
+        if self.is_on_disk() { self.flush_record() } else { self.persist() }
+    }
+
     /// Waits until the ready file of a complete file says so. Does not wait for a sync of the file.
     pub fn flush_completion(&self) -> Result<(), Error> {
         if self.record.needs_cleanup.load(Ordering::Acquire) { self.flush_record() } else { Ok(()) }

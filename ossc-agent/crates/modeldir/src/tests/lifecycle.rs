@@ -127,6 +127,20 @@ fn of_a_complete_file_only_its_ready_file_is_kept() {
 }
 
 #[test]
+fn only_in_memory_the_record_of_a_completion_removes_the_temporary_files() {
+    for kind in KINDS {
+        let scratch = Scratch::new(kind);
+        let objects = [blocks("a", 3)];
+        let model_files = scratch.open(&objects);
+        complete(&model_files.files()[0]);
+        model_files.files()[0].record_completion().unwrap();
+        let kept = fs::read_dir(scratch.path(".ossc/ready")).unwrap().count();
+        assert_eq!(kept == 1, matches!(kind, Kind::Tmpfs), "{kind:?}: {kept}");
+        assert_eq!(recorded_objects(&scratch.config.model_dir).unwrap(), objects);
+    }
+}
+
+#[test]
 fn an_incomplete_file_is_hidden_after_stop_and_crash_and_goes_on() {
     for kind in KINDS {
         for clean in [true, false] {
