@@ -141,6 +141,10 @@ pub(super) fn apply_plan(
         FilePlan::Keep { record, .. } => {
             file.ensure_owner_mark()?;
             file.restore(&record)?;
+            if !file.is_on_disk() {
+                // Its temporary ready file would take a page from the new files. The next checkpoint reports a failure.
+                file.persist().unwrap_or_default();
+            }
         }
         FilePlan::Resume { record, .. } => file.restore(&record)?,
         FilePlan::New { known, .. } => {

@@ -5,8 +5,12 @@ use std::path::Path;
 use super::error::Error;
 use ossc_sys::file::FreeSpace;
 
-/// Space for directories, ready files and the log of the file system, besides the data.
+/// Space for directories, journals and the log of the file system, besides the data.
 const RESERVE_BYTES: u64 = 1 << 20;
+/// The same for a load that creates no file. Its first start has used a part of the reserve.
+const RESUME_RESERVE_BYTES: u64 = RESERVE_BYTES / 4;
+/// A new file takes a page for its ready file, and one for the temporary file that replaces it.
+const RECORD_PAGES: u64 = 2;
 /// Space for extent trees and checksums, which grow with the data: 1/1024 (btrfs's crc32c of each 4 KiB).
 const RESERVE_DIVISOR: u64 = 1024;
 /// A new file takes an inode for its data and one for its ready file.
@@ -34,7 +38,7 @@ impl SpaceNeeded {
     /// Adds a new file of `size` bytes.
     pub(super) fn add_file(&mut self, size: u64) {
         self.new_files += 1;
-        self.add_missing(size);
+        self.add_missing(size.saturating_add(RECORD_PAGES * self.page_size));
     }
 
     /// Adds `missing` bytes of an existing file.
@@ -56,7 +60,8 @@ impl SpaceNeeded {
     /// Fails if the load does not fit.
     pub(super) fn check(self, space: FreeSpace, path: &Path) -> Result<(), Error> {
         if self.new_files > 0 || self.bytes > 0 {
-            let reserve = RESERVE_BYTES + self.bytes / RESERVE_DIVISOR;
+            let fixed = if self.new_files > 0 { RESERVE_BYTES } else { RESUME_RESERVE_BYTES };
+            let reserve = fixed + self.bytes / RESERVE_DIVISOR;
             let need = self.bytes.saturating_add(reserve).saturating_sub(self.reclaimed);
             if let Some(have) = space.bytes.filter(|have| *have < need) {
                 let path = path.to_owned();
@@ -84,10 +89,10 @@ mod tests {
     fn refuses_only_what_does_not_fit() {
         let space = |bytes, inodes| FreeSpace { bytes: Some(bytes), inodes: Some(inodes), is_memory: false };
         let mut needed = SpaceNeeded::new(4096);
-        needed.add_file(MIB - 1);
+        needed.add_file(MIB - 8192 - 1);
         needed.add_missing(MIB);
         needed.add_directory();
-        // 2 MiB of data, 1 MiB and 2 KiB in reserve; 2 + 1 + 1 inodes.
+        // 2 MiB of data and ready files, 1 MiB and 2 KiB in reserve; 2 + 1 + 1 inodes.
         let need = 3 * MIB + 2048;
         let path = Path::new("/m");
         assert!(needed.check(space(need, 4), path).is_ok());
@@ -104,13 +109,13 @@ mod tests {
     }
 
     #[test]
-    fn small_files_occupy_whole_pages() {
+    fn small_files_and_their_ready_files_occupy_whole_pages() {
         let needed = [4, 64].map(|kib| {
             let mut needed = SpaceNeeded::new(kib << 10);
             (0..100).for_each(|_| needed.add_file(1));
             needed.bytes >> 10
         });
-        assert_eq!(needed, [400, 6400]);
+        assert_eq!(needed, [3 * 400, 3 * 6400]);
     }
 
     #[test]

@@ -1,11 +1,15 @@
-//! Tests of eviction, and of a restart after it.
+//! Tests of eviction, of a restart after it, and of updates with little space.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use nix::mount::{MsFlags, mount};
+
 use super::super::EvictOutcome;
 use super::super::object_path::ObjectPath;
-use super::scratch::{B, KINDS, Kind, Scratch, blocks, complete, fill, ready_blocks_are_right};
+use super::scratch::{
+    B, BOOT, KINDS, Kind, Mount, Scratch, blocks, complete, fill, object, ready_blocks_are_right, version,
+};
 use ossc_base::{BlockIndex, FileId};
 
 #[test]
@@ -95,4 +99,36 @@ fn the_page_cache_of_a_file_that_nobody_has_open_is_released() {
     assert_eq!(file.drop_page_cache().unwrap(), EvictOutcome::Freed(3 * B));
     assert_eq!(file.resident_bytes(), Some(0));
     assert!(file.is_complete() && ready_blocks_are_right(file));
+}
+
+#[test]
+fn an_update_of_small_files_that_begins_beside_the_old_version_also_resumes_and_ends_beside_it() {
+    let old: Vec<_> = (0..600).map(|number| object(&format!("f{number}"), 100)).collect();
+    let mut new = old.clone();
+    new.iter_mut().step_by(2).for_each(|object| *object = version(object, "two"));
+    let mut kept = Vec::new();
+    for free in [1200, 1200 + 1100, 3 * 1200 + 1100] {
+        let mut scratch = Scratch::new(Kind::Tmpfs);
+        // Sizes in KiB for pages of 4 KiB: the old files with their ready files, and 1200 for each page of the new ones.
+        let size = ((4 * 1200 + free) * ossc_sys::pages::page_size()) / 4;
+        let small = Mount::new(scratch.path(""), "size=1g");
+        scratch.config.model_dir = scratch.path("m");
+        let model_files = scratch.open(&old);
+        model_files.publish_all().unwrap();
+        model_files.files().iter().for_each(|file| complete(file));
+        model_files.close(|| ()).unwrap();
+        drop(model_files);
+        let options = format!("size={size}");
+        mount(None::<&str>, &small.0, None::<&str>, MsFlags::MS_REMOUNT, Some(options.as_str())).unwrap();
+
+        let Ok(model_files) = scratch.try_open(BOOT, &new) else { continue };
+        let is_kept = scratch.path("f0").exists();
+        model_files.files().iter().skip(1).filter(|file| !file.is_complete()).for_each(|file| complete(file));
+        drop(model_files);
+        let model_files = scratch.open(&new);
+        complete(&model_files.files()[0]);
+        assert_eq!(scratch.path("f0").exists(), is_kept, "{free} KiB");
+        kept.push(is_kept);
+    }
+    assert_eq!(kept.last(), Some(&true));
 }
