@@ -111,11 +111,15 @@ pub fn verify(config: &Config, deep: bool, on_read: impl Fn(&Object)) -> Result<
     inspection.foreign_files.retain(|name| !excluded.contains(name.as_str()));
     let mut files = Vec::with_capacity(inspection.files.len());
     let mut scrubbed = Vec::new();
+    let present =
+        inspection.files.iter().filter(|(_, found)| deep && found.is_ok()).map(|(object, _)| object);
+    let mut heads = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
     for (object, found) in &inspection.files {
         let mut file = check_metadata(object, found);
-        if let (true, Ok(found)) = (deep, found) {
+        if let Ok(found) = found
+            && let Some(current) = heads.next()
+        {
             on_read(object);
-            let current = runtime.block_on(client.head(object))?;
             match found.scrub(model_dir, expected_digest(found, &current)) {
                 Ok(scrub) => scrubbed.push(Scrubbed { index: files.len(), found, current, scrub }),
                 Err(error) => file.add_finding(Status::Different, error_chain(&error), "run verify again"),

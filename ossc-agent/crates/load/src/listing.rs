@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit};
 
-pub use self::checksums::add_checksums;
+pub use self::checksums::{add_checksums, head_objects};
 use super::Destination;
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};

@@ -10,7 +10,7 @@ use e2e::agent::{ALL_COMPLETE, Build, FILES_VISIBLE, TIMEOUT, exit};
 use e2e::origin::{PREFIX, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use oss_server::{Config, Object};
+use oss_server::{Config, Fault, Object, Operation, Rule};
 use serde_json::Value;
 
 use crate::MIB;
@@ -192,5 +192,23 @@ fn verify_uses_the_source_and_proxy_settings_slow() -> anyhow::Result<()> {
     let output = verify(&site, &["--origin-proxy", "http://127.0.0.9:9"])?;
     expect_output(&String::from_utf8_lossy(&output.stderr), &["proxy 127.0.0.9:9"])?;
     ensure!(output.status.code() == Some(exit::NETWORK), "{output:?}");
+    Ok(())
+}
+
+#[test]
+fn a_deep_comparison_asks_for_several_checksums_at_once() -> anyhow::Result<()> {
+    const OBJECTS: usize = 8;
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(OBJECTS, 1000))?;
+    site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Head);
+    let held = site.origin().server().faults().add(stall);
+    let mut command = Command::new(Build::UnderTest.binary()?);
+    command.env_clear().envs(site.origin().environment()).env("MODEL_DIR", site.model_dir());
+    command.args(["verify", "--deep", "--request-timeout", &TIMEOUT.as_secs().to_string()]);
+    let output = std::thread::spawn(move || command.output());
+    let are_concurrent = held.wait_held(OBJECTS as u64, TIMEOUT);
+    held.release();
+    let output = output.join().ok().context("the wait for verify panicked")??;
+    ensure!(are_concurrent && output.status.success(), "{output:?}");
     Ok(())
 }

@@ -2,6 +2,7 @@
 //!
 //! With them, `ModelFiles` can take a matching file over. A bucket names the checksum in its answer to HEAD.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use tokio::task::JoinSet;
@@ -26,16 +27,28 @@ pub async fn add_checksums(
             "files exist already; asking the store for the checksums of their objects"
         );
     }
-    let (mut indices, mut requests) = (indices.into_iter(), JoinSet::new());
+    let current = head_objects(client, indices.iter().map(|index| &objects[*index])).await?;
+    for (index, current) in indices.into_iter().zip(current) {
+        objects[index].digest = current.digest.filter(|_| current.etag == objects[index].etag);
+    }
+    Ok(())
+}
+
+/// These objects as the store describes them, in the same order.
+pub async fn head_objects(
+    client: &ossc_origin::Client,
+    objects: impl Iterator<Item = &Object>,
+) -> Result<Vec<Object>, Error> {
+    let (mut objects, mut requests, mut responses) = (objects.enumerate(), JoinSet::new(), BTreeMap::new());
     loop {
-        for index in indices.by_ref().take(MAX_PARALLEL - requests.len()) {
-            let (client, object) = (client.clone(), objects[index].clone());
+        for (index, object) in objects.by_ref().take(MAX_PARALLEL - requests.len()) {
+            let (client, object) = (client.clone(), object.clone());
             requests.spawn(async move { client.head(&object).await.map(|current| (index, current)) });
         }
-        let Some(response) = requests.join_next().await else { return Ok(()) };
+        let Some(response) = requests.join_next().await else { return Ok(responses.into_values().collect()) };
         let failed =
             |error| ossc_sys::Error::context("get the checksum of an object")(std::io::Error::from(error));
         let (index, current) = response.map_err(failed)??;
-        objects[index].digest = current.digest.filter(|_| current.etag == objects[index].etag);
+        responses.insert(index, current);
     }
 }
