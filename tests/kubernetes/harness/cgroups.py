@@ -50,6 +50,13 @@ def shared_memory(node: str) -> int:
     return int(dict(line.split() for line in lines)["total_shmem"])
 
 
+def thaw(node: str) -> None:
+    """Lets SIGKILL end the containers that runc had frozen when it was killed (cgroup-v1/freezer-subsystem.rst)."""
+    for folder, _, _ in os.walk(MOUNT / "freezer" / GROUP / node):
+        with contextlib.suppress(OSError):
+            Path(folder, "freezer.state").write_text("THAWED")
+
+
 def remove() -> None:
     """Removes the cgroups of all nodes, whose processes must be ending."""
 

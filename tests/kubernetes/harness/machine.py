@@ -7,6 +7,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from . import cgroups
 from .layout import LOGS, STATE, environment
 from .process import run, wait_for
 
@@ -59,9 +60,13 @@ class Machine:
         return int(pid) if start_time(int(pid)) == started else None
 
     def power_off(self) -> None:
+        def has_ended() -> bool:
+            cgroups.thaw(self.name)
+            return not self.pid()
+
         if pid := self.pid():
             os.kill(pid, signal.SIGKILL)
-            wait_for(f"{self.name} to end", lambda: not self.pid())
+            wait_for(f"{self.name} to end", has_ended)
 
     def reboot(self) -> None:
         """Only the disks of a node stay."""
