@@ -1,6 +1,7 @@
 //! Runs the first command of the README in the container, as an ordinary user.
 //!
-//! A script stands for vLLM: it waits until the weights are in the cache of the hub's client, and prints their hash.
+//! A script stands for vLLM: it waits for the blob of the weights in the cache of the hub's client, and prints its hash.
+//! `run` leaves the links of the snapshot to that client.
 
 use std::fs;
 use std::path::Path;
@@ -37,9 +38,11 @@ pub(super) fn test_first_command(container: &Container, weights: &Path) -> Resul
         build: Some("debug"),
         ..Settings::default()
     })?;
+    let sum = cmd::output(Command::new("sha256sum").arg(weights))?;
+    let blob = sum.split_whitespace().next().context("sha256sum printed nothing")?;
     let engine = format!(
-        "#!/bin/sh\ntimeout 60 sh -c 'until cd ~/.cache/huggingface/hub/models--*/snapshots/* && test -e {WEIGHTS}; \
-         do cd; sleep 0.1; done 2>/dev/null; sha256sum {WEIGHTS}'\n"
+        "#!/bin/sh\ntimeout 60 sh -c 'until cd ~/.cache/huggingface/hub/models--*/blobs && test -e {blob}; \
+         do cd; sleep 0.1; done 2>/dev/null; sha256sum {blob}'\n"
     );
     fs::write(container.root().join("srv/home/vllm"), engine)?;
     let found = container.output(&format!(
@@ -48,8 +51,7 @@ pub(super) fn test_first_command(container: &Container, weights: &Path) -> Resul
          HF_ENDPOINT={} {line}",
         hub.endpoint()
     ))?;
-    let wanted = cmd::output(Command::new("sha256sum").arg(WEIGHTS).current_dir(files.path()))?;
-    ensure!(found == wanted, "`{line}` printed {found:?}");
+    ensure!(found.split_whitespace().eq([blob, blob]), "`{line}` printed {found:?}");
     report_step(&format!("`{line}` works as an ordinary user, beside the unedited configuration"));
     Ok(())
 }
