@@ -185,7 +185,8 @@ impl File {
         let Ok(_recording) = self.record.writer.try_lock() else { return Ok(()) };
         let is_recorded = disk.completion.is_some() && !self.record.is_dirty.load(Ordering::Acquire);
         if is_recorded && self.record.needs_cleanup.swap(false, Ordering::AcqRel) {
-            self.remove_temporaries()?;
+            self.remove_temporaries()
+                .inspect_err(|_| self.record.needs_cleanup.store(true, Ordering::Release))?;
             let expected = self.object.modified.into();
             if let Some(completion) = disk.completion.as_mut().filter(|found| found.modified != expected) {
                 completion.modified = self.set_modified()?.into();
