@@ -25,6 +25,7 @@ impl Simulation {
             weight: self.weight(from),
             age: node.started.map_or(Duration::ZERO, |started| self.now - started),
             draining: false,
+            avoids_receiver: false,
             queue: self.queue(from),
             haves: vec![(object(), node.have.0.clone())],
             zone: None,

@@ -2,7 +2,7 @@
 //! extent. Without peers, every extent comes from the origin. `queue` uses `peer` as well, to choose the next block.
 //! This module also passes the decisions of the connection controller on to `peer`.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
@@ -21,6 +21,8 @@ use ossc_sys::crc64::Crc64;
 pub(super) const BLOCK_BUFFERS: usize = 2;
 /// Bytes of such a block that are received at once.
 const PIECE_BYTES: usize = 256 << 10;
+/// After longer waits for the bandwidth limit, bytes arrive in bursts, which say nothing about their senders.
+const MAX_BANDWIDTH_WAIT: Duration = Duration::from_millis(500);
 
 impl BlockPicker for Peers {
     fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
@@ -116,7 +118,7 @@ async fn receive_checked(
     let (mut bytes, mut crc64) = (Vec::with_capacity(length), Crc64::new(file.object().polynomial));
     while bytes.len() < length {
         let max = PIECE_BYTES.min(length - bytes.len());
-        shared.rate_limiter.acquire(max as u64, || shared.queue.is_awaited(file.id(), block)).await;
+        shared.acquire_bandwidth(max, || shared.queue.is_awaited(file.id(), block)).await;
         body.fill(max).await.map_err(RequestError::from)?;
         let piece = body.next(max).await.and_then(|piece| piece.ok_or_else(truncated));
         let piece = piece.map_err(RequestError::from)?;
@@ -160,6 +162,15 @@ impl FetchContext {
         match &self.peers {
             Some(peers) if !self.queue.has_no_peers() => peers.has_surplus_reads(),
             _ => self.connections.is_surplus(number),
+        }
+    }
+
+    /// Waits until the bandwidth limit allows `bytes`. `is_awaited` returns whether a reader waits for them.
+    pub(super) async fn acquire_bandwidth(&self, bytes: usize, is_awaited: impl Fn() -> bool) {
+        let began = self.peers.as_ref().map(|peers| (peers, Instant::now()));
+        self.rate_limiter.acquire(bytes as u64, is_awaited).await;
+        if let Some((peers, _)) = began.filter(|(_, began)| began.elapsed() > MAX_BANDWIDTH_WAIT) {
+            peers.on_bandwidth_limited();
         }
     }
 

@@ -215,6 +215,7 @@ mod tests {
                             weight,
                             age,
                             draining: false,
+                            avoids_receiver: false,
                             queue: 0,
                             haves,
                             zone: None,

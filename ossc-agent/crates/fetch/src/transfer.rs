@@ -360,7 +360,7 @@ impl<'a> Transfer<'a> {
 
     async fn acquire_bandwidth(&self, bytes: usize, sender: &Sender<'_>) {
         let is_awaited = || self.is_awaited();
-        self.shared.rate_limiter.acquire(bytes as u64, is_awaited).await;
+        self.shared.acquire_bandwidth(bytes, is_awaited).await;
         if let Sender::Origin(_) = sender {
             self.shared.origin_rate_limiter.acquire(bytes as u64, is_awaited).await;
         }

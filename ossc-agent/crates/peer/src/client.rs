@@ -72,8 +72,9 @@ struct MinRateCheck {
     began: Instant,
     /// Bytes that were passed on to the caller.
     lent: u64,
-    /// Bytes that were added to those of all peers.
+    /// Bytes that were added to `arrived`, the count of the sender.
     counted: AtomicU64,
+    arrived: Arc<AtomicU64>,
     /// Result of `PeerScheduler::max_transfer_time`.
     max_transfer_time: (Duration, bool),
 }
@@ -83,7 +84,7 @@ impl MinRateCheck {
     fn count(&self, buffered: usize) -> u64 {
         let bytes = self.lent + buffered as u64;
         let new = bytes.saturating_sub(self.counted.fetch_max(bytes, Ordering::Relaxed));
-        self.inner.peer_bytes.fetch_add(new, Ordering::Relaxed);
+        self.arrived.fetch_add(new, Ordering::Relaxed);
         bytes
     }
 
@@ -317,14 +318,15 @@ impl BlockFetch {
             Ok(crc64) => {
                 self.from = Some((node, reply.fetched_by));
                 let expected_hash = self.inner.expected_hash(self.lookup.at());
-                let max_transfer_time = self.inner.scheduler().max_transfer_time();
+                let scheduler = self.inner.scheduler();
                 let min_rate_check = MinRateCheck {
                     inner: Arc::clone(&self.inner),
                     sender: node,
                     began: Instant::now(),
                     lent: 0,
                     counted: AtomicU64::new(0),
-                    max_transfer_time,
+                    arrived: Arc::clone(&scheduler.nodes[node].arrived),
+                    max_transfer_time: scheduler.max_transfer_time(),
                 };
                 Some(BlockBody { body, crc64, expected_hash, min_rate_check, audited })
             }

@@ -27,6 +27,10 @@ pub struct NodeIndex(pub(super) u16);
 impl NodeIndex {
     /// This node.
     pub const ME: Self = Self(0);
+
+    pub(super) fn get(self) -> usize {
+        self.0.into()
+    }
 }
 
 /// A block of a file.
@@ -74,8 +78,10 @@ pub struct PeerAnnouncement {
     pub weight: f64,
     /// Time since the start of its load.
     pub age: Duration,
-    /// The node stops soon: it still serves blocks, but must not own any.
+    /// The node stops soon, or is a slow sender: it still serves blocks, but must not own any.
     pub draining: bool,
+    /// It avoids the node that gets the announcement, as a slow sender.
+    pub avoids_receiver: bool,
     /// Length of its upload queue, in blocks.
     pub queue: u32,
     /// Blocks that it has: a bitmap of each object, whose lowest bit is the first block.

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
 use super::auth::Auth;
-use super::cluster_state::NodeIndex;
 use super::config::TestHooks;
 use super::connection_pool::ConnectionPool;
 use super::id::{Name, ObjectId};
@@ -46,8 +45,6 @@ pub(super) struct PeerContext {
     pub(super) discovered: OnceLock<()>,
     /// Bytes that have arrived from the origin.
     pub(super) origin_bytes: AtomicU64,
-    /// The same from peers.
-    pub(super) peer_bytes: AtomicU64,
     pub(super) test_hooks: TestHooks,
     /// Hashes from the manifest, by file and block; None without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
@@ -87,7 +84,7 @@ impl PeerContext {
                 let before = scheduler.max_origin_reads();
                 let (bytes, now) = (self.origin_bytes.load(Ordering::Relaxed), Instant::now());
                 scheduler.measure_origin(bytes, now);
-                scheduler.measure_senders(bytes + self.peer_bytes.load(Ordering::Relaxed), now);
+                scheduler.measure_senders(bytes, now);
                 scheduler.max_origin_reads() > before
             };
             if may_read_more {
@@ -167,15 +164,16 @@ impl PeerContext {
         Ok(hash)
     }
 
-    /// Headers and body of a `have` reply: the blocks that this node has.
-    pub(super) fn availability_reply(&self) -> (Vec<(&'static str, String)>, Vec<u8>) {
-        let (objects, draining, zone, origin) = {
-            let scheduler = self.scheduler();
+    /// Headers and body of a `have` reply to a peer: the blocks that this node has.
+    pub(super) fn availability_reply(&self, to: &Name) -> (Vec<(&'static str, String)>, Vec<u8>) {
+        let (objects, draining, is_avoided, zone, origin) = {
+            let (scheduler, now) = (self.scheduler(), Instant::now());
+            let is_avoided = scheduler.find(to).is_some_and(|node| scheduler.nodes[node].is_avoided(now));
             let files = self.store.files().iter();
             let objects: Vec<_> =
                 files.filter_map(|file| Some((scheduler.files.object(file.id())?, file))).collect();
             let zone = scheduler.settings.zone.clone();
-            (objects, scheduler.nodes[NodeIndex::ME].is_draining, zone, scheduler.origin_report())
+            (objects, scheduler.nodes.is_draining(now), is_avoided, zone, scheduler.origin_report())
         };
         let words: Vec<_> = objects.iter().map(|(_, file)| file.ready().snapshot()).collect();
         let haves = objects.iter().zip(&words).filter(|((_, file), _)| file.layout().block_count() > 0);
@@ -191,6 +189,7 @@ impl PeerContext {
             ("x-ossc-queue", self.upload_slots.queue().to_string()),
             ("x-ossc-origin", origin.to_header()),
         ];
+        headers.extend(is_avoided.then(|| ("x-ossc-avoided", "1".to_owned())));
         headers.extend(zone.map(|zone| ("x-ossc-zone", zone.to_string())));
         (headers, body)
     }

@@ -182,7 +182,6 @@ impl Peers {
             hashes: Mutex::default(),
             discovered: OnceLock::new(),
             origin_bytes: AtomicU64::new(0),
-            peer_bytes: AtomicU64::new(0),
             test_hooks: config.test_hooks,
             expected_hashes,
             store,
@@ -286,6 +285,11 @@ impl Peers {
     pub fn has_surplus_reads(&self) -> bool {
         let scheduler = self.inner.scheduler();
         scheduler.fetches().0 > scheduler.max_demanded_reads()
+    }
+
+    /// Records that a transfer has waited long for the bandwidth limit of this node, so that no sender is to blame.
+    pub fn on_bandwidth_limited(&self) {
+        self.inner.scheduler().slow_senders.restart();
     }
 
     /// Whether a waiting reader may get `bytes` of a block from the origin, besides the whole block. If so, they are counted.

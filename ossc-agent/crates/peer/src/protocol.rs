@@ -66,6 +66,7 @@ pub(super) struct ResponseHead {
     pub(super) weight: Option<f64>,
     pub(super) age: Option<Duration>,
     pub(super) draining: bool,
+    pub(super) avoided: bool,
     pub(super) zone: Option<Name>,
     pub(super) origin: Option<OriginReport>,
     /// Why the peer refuses this node, with status 403.
@@ -231,6 +232,7 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
         weight: weight.filter(|weight| weight.is_finite() && *weight >= 0.0),
         age: fields.millis("x-ossc-age-ms")?,
         draining: fields.text("x-ossc-draining")? == Some("1"),
+        avoided: fields.text("x-ossc-avoided")? == Some("1"),
         zone: fields.parse("x-ossc-zone")?,
         origin: fields.text("x-ossc-origin")?.and_then(OriginReport::from_header),
         refused: fields.text("x-ossc-refused")?.map(str::to_owned),
@@ -321,6 +323,7 @@ pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<Pe
         weight: reply.weight.unwrap_or(1.0),
         age: reply.age.unwrap_or_default(),
         draining: reply.draining,
+        avoids_receiver: reply.avoided,
         queue: reply.queue.unwrap_or(0),
         haves,
         zone: reply.zone.clone(),

@@ -78,7 +78,7 @@ impl PeerScheduler {
             Some(_) => return Decision::RetryLater,
             None => {}
         }
-        if request.role == Role::Holder || self.nodes[NodeIndex::ME].is_draining {
+        if request.role == Role::Holder || self.nodes.is_draining(now) {
             return Decision::NotHere;
         }
         if !self.ranks(at).contains(&Some(NodeIndex::ME)) {

@@ -12,6 +12,7 @@
 //! - Never let failures lead to every node reading the whole model.
 
 use std::collections::HashSet;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::circuit_breaker::OriginFallbackBudget;
@@ -23,7 +24,7 @@ use super::origin_limit::{OriginLimit, OriginMeter, OriginReport};
 use super::placement::{RANKS, Ranks};
 use super::slow_sender::{AVOID_TIME, Inflow, SlowSenderDetector, Verdict};
 use super::stats::PeerStats;
-use super::straggler::StragglerDetector;
+use super::straggler::{MIN_SPEEDUP, StragglerDetector};
 use ossc_base::{BlockIndex, FileId, Layout};
 
 /// Time after which a block that no peer delivers may be read from the origin, within the budget. It is eight times the
@@ -53,7 +54,7 @@ pub struct PeerScheduler {
     pub(super) origin_limit: OriginLimit,
     origin_meter: OriginMeter,
     pub(super) stragglers: StragglerDetector,
-    slow_senders: SlowSenderDetector,
+    pub(super) slow_senders: SlowSenderDetector,
     /// Blocks whose read from the origin is not given up for a peer, because peers have had their chance.
     not_to_overtake: HashSet<BlockId>,
     /// Bytes that were requested from the origin for readers, besides their blocks.
@@ -102,17 +103,28 @@ impl PeerScheduler {
     /// lack blocks, even of other models.
     #[must_use]
     pub fn origin_share(&self) -> f64 {
-        self.nodes.origin_share()
+        self.nodes.origin_share(|node| self.stragglers.is_straggler(node))
     }
 
     /// Updates a peer from its announcement. None if the announcement is from this node itself, or the table is full.
     pub fn on_announcement(&mut self, announcement: PeerAnnouncement, now: Instant) -> Option<NodeIndex> {
         self.ownership.expire();
         let load = announcement.origin.map(|report| report.load);
+        let is_avoided = announcement.avoids_receiver;
+        let was_draining = is_avoided && self.nodes.is_draining(now);
         let node =
             self.nodes.on_announcement(announcement, &mut self.files, self.settings.zone.as_ref(), now)?;
         let weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
         self.stragglers.on_report(node, load, weight, now);
+        if is_avoided {
+            self.nodes.check_origin_rate(self.slow_senders.peak_rate() / MIN_SPEEDUP, FALLBACK_TIMEOUT, now);
+        }
+        if is_avoided && !was_draining && self.nodes.is_draining(now) {
+            tracing::warn!(
+                event = "node_sends_slowly",
+                "most peers avoid this node as a slow sender, so it leaves the store to them; check its network and --peers-serve-rate"
+            );
+        }
         Some(node)
     }
 
@@ -190,14 +202,18 @@ impl PeerScheduler {
         self.origin_limit.on_load(load, self.settings.origin_slots, now);
     }
 
-    /// Records that `bytes` have arrived from all sources so far, and avoids peers that send too slowly.
+    /// Records that `bytes` have arrived from the origin so far, and avoids peers that send too slowly.
     pub(super) fn measure_senders(&mut self, bytes: u64, now: Instant) {
-        let has_block =
-            |(at, node): &(BlockId, NodeIndex)| self.files.holders(*at).any(|holder| holder == *node);
-        let senders = self.in_flight.asked_peers().filter(has_block).map(|(_, node)| node).collect();
-        let inflow = Inflow { bytes, senders, reads_origin: self.in_flight.origin_count() > 0 };
+        let origin = Inflow { bytes, requests: self.in_flight.origin_count().into() };
+        let peers = self.nodes.peers().map(|node| Inflow { bytes: node.arrived.load(Relaxed), requests: 0 });
+        let mut sources: Vec<_> = std::iter::once(origin).chain(peers).collect();
+        for (at, node) in self.in_flight.asked_peers() {
+            if let Some(source) = sources.get_mut(node.get()) {
+                source.requests += u64::from(self.files.holders(at).any(|holder| holder == node));
+            }
+        }
         let origin_rate = self.origin_report().load.rate;
-        match self.slow_senders.measure(&inflow, origin_rate, now) {
+        match self.slow_senders.measure(&sources, origin_rate, self.ownership.owner_count(), now) {
             // Each block needs a usable node among its ranks. Many slow senders are a slow network, and no faulty peers.
             Some(Verdict::Slow(nodes)) if nodes.len() + self.nodes.peers().filter(|node| node.is_avoided(now)).count() >= RANKS => {}
             Some(Verdict::Slow(nodes)) => nodes.into_iter().for_each(|node| {

@@ -1,7 +1,8 @@
 //! Detects peers that send blocks far more slowly than the store would.
 //!
 //! Pure; part of [`PeerScheduler`], which avoids such a peer for a while. The speed of one block proves nothing, because this node's own
-//! link or disk may be the limit. So the detector compares all that the node receives with its best throughput from the store.
+//! link or disk may be the limit. So the detector compares a sender with the other sources of the same time, and all that the node
+//! receives with its best throughput from the store.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -18,14 +19,12 @@ pub(super) const AVOID_TIME: Duration = Duration::from_secs(120);
 /// A longer time without any byte is a stall of this node, or of a sender that its timeouts deal with.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 
-/// What a node is fetching at one moment.
-#[derive(Debug, Clone)]
+/// What a node receives from one source.
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Inflow {
-    /// Bytes so far, from all sources.
     pub(super) bytes: u64,
-    /// Peers that were asked for a block which they have.
-    pub(super) senders: BTreeSet<NodeIndex>,
-    pub(super) reads_origin: bool,
+    /// Requests in flight. Of a peer, only those for blocks which it has.
+    pub(super) requests: u64,
 }
 
 /// Result of a measurement.
@@ -37,10 +36,18 @@ pub(super) enum Verdict {
     StoreIsSlow,
 }
 
+/// A measurement in progress.
+struct Window {
+    began: Instant,
+    /// For each source, the bytes before it began and the sum of the requests of all its samples.
+    sources: Vec<Inflow>,
+    /// Sources that have been awaited in each sample.
+    awaited: BTreeSet<NodeIndex>,
+}
+
 #[derive(Default)]
 pub(super) struct SlowSenderDetector {
-    /// Start of the measurement, the bytes up to then, and the sources that have been awaited ever since.
-    window: Option<(Instant, Inflow)>,
+    window: Option<Window>,
     /// The bytes so far, and when they last grew.
     progress: Option<(u64, Instant)>,
     /// Best bytes per second from the store, since it last proved slow.
@@ -50,67 +57,151 @@ pub(super) struct SlowSenderDetector {
 }
 
 impl SlowSenderDetector {
-    /// Records the present inflow. `origin_rate` is the present throughput from the store, in bytes per second.
-    pub(super) fn measure(&mut self, inflow: &Inflow, origin_rate: f64, now: Instant) -> Option<Verdict> {
+    pub(super) fn peak_rate(&self) -> f64 {
+        self.peak_rate
+    }
+
+    /// Discards the measurement, because this node has held back its own transfers.
+    pub(super) fn restart(&mut self) {
+        self.window = None;
+    }
+
+    /// Records a sample: the bytes so far and the present requests for each node, where this node stands for the store.
+    /// `origin_rate` is the present throughput from the store in bytes per second, and `owners` the number of nodes that read it.
+    pub(super) fn measure(
+        &mut self,
+        sources: &[Inflow],
+        origin_rate: f64,
+        owners: u64,
+        now: Instant,
+    ) -> Option<Verdict> {
         self.peak_rate = self.peak_rate.max(origin_rate);
-        let (began, mut window) = self.window.take().unwrap_or_else(|| (now, inflow.clone()));
-        let (bytes, since) = *self.progress.get_or_insert((inflow.bytes, now));
-        if inflow.bytes > bytes {
-            self.progress = Some((inflow.bytes, now));
+        let mut window = self.window.take().unwrap_or_else(|| Window::new(sources, now));
+        window.add(sources);
+        let total = sum(sources.iter()).bytes;
+        let (bytes, since) = *self.progress.get_or_insert((total, now));
+        if total > bytes {
+            self.progress = Some((total, now));
         }
-        window.senders.retain(|node| inflow.senders.contains(node) && now < since + MAX_SILENCE);
-        window.reads_origin &= inflow.reads_origin && self.slow_rate.is_some();
-        if window.senders.is_empty() && !window.reads_origin {
+        let counts =
+            |node| if node == NodeIndex::ME { self.slow_rate.is_some() } else { now < since + MAX_SILENCE };
+        window.awaited.retain(|node| counts(*node));
+        if window.awaited.is_empty() || now < window.began + FALLBACK_TIMEOUT {
+            self.window = Some(window).filter(|window| !window.awaited.is_empty());
             return None;
         }
-        if now < began + FALLBACK_TIMEOUT {
-            self.window = Some((began, window));
-            return None;
+        let (received, seconds) = (window.received(sources), (now - window.began).as_secs_f64());
+        let reads_origin = window.awaited.remove(&NodeIndex::ME);
+        let (mut senders, mut rate) = (window.awaited, sum(received.iter()).bytes as f64 / seconds);
+        if rate * MIN_SPEEDUP >= self.peak_rate {
+            senders.retain(|node| lags(*node, &received, owners));
+            if !senders.is_empty() {
+                rate = sum(senders.iter().filter_map(|node| received.get(node.get()))).bytes as f64 / seconds;
+            }
         }
-        let rate = inflow.bytes.saturating_sub(window.bytes) as f64 / (now - began).as_secs_f64();
-        if !window.senders.is_empty() && rate * MIN_SPEEDUP < self.peak_rate {
+        if !senders.is_empty() {
             self.slow_rate = Some(rate);
-            return Some(Verdict::Slow(window.senders));
+            return Some(Verdict::Slow(senders));
         }
-        let is_no_faster = |slow: &mut f64| window.reads_origin && rate <= *slow * RECOVERY_RATIO;
-        self.slow_rate.take_if(is_no_faster)?;
+        self.slow_rate.take_if(|slow| reads_origin && rate <= *slow * RECOVERY_RATIO)?;
         self.peak_rate = rate;
         Some(Verdict::StoreIsSlow)
     }
+}
+
+impl Window {
+    fn new(sources: &[Inflow], began: Instant) -> Self {
+        let awaited = (0..).map(NodeIndex).zip(sources).filter(|(_, source)| source.requests > 0);
+        let awaited = awaited.map(|(node, _)| node).collect();
+        Self {
+            began,
+            sources: sources.iter().map(|source| Inflow { requests: 0, ..*source }).collect(),
+            awaited,
+        }
+    }
+
+    fn add(&mut self, sources: &[Inflow]) {
+        self.sources.resize(sources.len(), Inflow::default());
+        self.sources.iter_mut().zip(sources).for_each(|(sum, source)| sum.requests += source.requests);
+        self.awaited.retain(|node| sources.get(node.get()).is_some_and(|source| source.requests > 0));
+    }
+
+    /// The bytes and the sum of the requests of each source within the window.
+    fn received(&self, sources: &[Inflow]) -> Vec<Inflow> {
+        let since =
+            |(sum, now): (&Inflow, &Inflow)| Inflow { bytes: now.bytes.saturating_sub(sum.bytes), ..*sum };
+        self.sources.iter().zip(sources).map(since).collect()
+    }
+}
+
+/// Whether a sender delivers far less than an owner's share, and each request far more slowly than another source does. If this
+/// node's own link or disk is the limit, all requests are about as fast.
+fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
+    let (Some(origin), Some(sender)) = (received.first(), received.get(node.get())) else { return false };
+    let others = (0..).map(NodeIndex).zip(received).skip(1).filter(|(other, _)| *other != node);
+    let peers = sum(others.map(|(_, peer)| peer));
+    let share = origin.bytes.min((origin.bytes + peers.bytes) / owners.saturating_sub(1).max(1));
+    let speed = |source: &Inflow| source.bytes as f64 / source.requests.max(1) as f64;
+    sender.bytes as f64 * MIN_SPEEDUP < share as f64
+        && speed(sender) * RECOVERY_RATIO < speed(origin).max(speed(&peers))
+}
+
+fn sum<'a>(sources: impl Iterator<Item = &'a Inflow>) -> Inflow {
+    let add = |sum: Inflow, next: &Inflow| Inflow {
+        bytes: sum.bytes + next.bytes,
+        requests: sum.requests + next.requests,
+    };
+    sources.fold(Inflow::default(), add)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Six seconds: bytes per second, the awaited peers by second, and whether the store is read.
-    type Phase = (u64, fn(u16) -> Vec<u16>, bool);
+    /// Six seconds. For each of them, the bytes and the requests of the store and of two peers.
+    type Phase = fn(u64) -> [(u64, u64); 3];
+    const IDLE: (u64, u64) = (0, 0);
 
     /// The store has had 900 bytes per second.
     fn verdicts(phases: &[Phase]) -> Vec<Verdict> {
-        let (mut detector, mut now, mut bytes) = (SlowSenderDetector::default(), Instant::now(), 0);
-        let seconds = phases.iter().flat_map(|phase| (0..6).map(move |second| (phase, second)));
-        let measure = |(&(rate, senders, reads_origin), second): (&Phase, u16)| {
-            let origin_rate = if bytes == 0 { 900.0 } else { 0.0 };
-            (now, bytes) = (now + Duration::from_secs(1), bytes + rate);
-            let senders = senders(second).into_iter().map(NodeIndex).collect();
-            detector.measure(&Inflow { bytes, senders, reads_origin }, origin_rate, now)
+        let (mut detector, mut now) = (SlowSenderDetector::default(), Instant::now());
+        let (mut sources, mut origin_rate) = ([Inflow::default(); 3], 900.0);
+        let measure = |second: [(u64, u64); 3]| {
+            now += Duration::from_secs(1);
+            for (source, (bytes, requests)) in sources.iter_mut().zip(second) {
+                *source = Inflow { bytes: source.bytes + bytes, requests };
+            }
+            detector.measure(&sources, std::mem::take(&mut origin_rate), 3, now)
         };
-        seconds.filter_map(measure).collect()
+        phases.iter().flat_map(|phase| (0..6).map(phase)).filter_map(measure).collect()
+    }
+
+    fn slow(node: u16) -> Verdict {
+        Verdict::Slow([NodeIndex(node)].into())
     }
 
     #[test]
     fn a_peer_is_slow_if_the_node_waits_for_it_and_the_store_is_far_faster() {
-        let slow = || Verdict::Slow([NodeIndex(1)].into());
-        assert_eq!(verdicts(&[(100, |second| vec![1, 2 + second], false)]), [slow()]);
-        assert_eq!(verdicts(&[(400, |_| vec![1], false)]), [], "the store is not three times as fast");
-        assert_eq!(verdicts(&[(0, |_| vec![1], false)]), [], "this node's disk stalls");
-        assert_eq!(verdicts(&[(100, |second| vec![1 + second % 2], false)]), [], "the peers take turns");
-        assert_eq!(verdicts(&[(0, |_| vec![], true)]), [], "an outage of the store");
-        let then_store = |rate| {
-            verdicts(&[(100, |_| vec![1], false), (rate, |_| vec![], true), (100, |_| vec![2], false)])
-        };
-        assert_eq!(then_store(900), [slow(), Verdict::Slow([NodeIndex(2)].into())]);
-        assert_eq!(then_store(150), [slow(), Verdict::StoreIsSlow], "the disk was the limit");
+        assert_eq!(verdicts(&[|second| [IDLE, (100, 1), (0, second % 2)]]), [slow(1)]);
+        assert_eq!(verdicts(&[|_| [IDLE, (400, 1), IDLE]]), [], "the store is not three times as fast");
+        assert_eq!(verdicts(&[|_| [IDLE, (0, 1), IDLE]]), [], "this node's disk stalls");
+        assert_eq!(verdicts(&[|at| [IDLE, (50, at % 2), (50, 1 - at % 2)]]), [], "the peers take turns");
+        assert_eq!(verdicts(&[|_| [(0, 1), IDLE, IDLE]]), [], "an outage of the store");
+        let then = |store| verdicts(&[|_| [IDLE, (100, 1), IDLE], store, |_| [IDLE, IDLE, (100, 1)]]);
+        assert_eq!(then(|_| [(900, 1), IDLE, IDLE]), [slow(1), slow(2)]);
+        assert_eq!(
+            then(|_| [(150, 1), IDLE, IDLE]),
+            [slow(1), Verdict::StoreIsSlow],
+            "the disk was the limit"
+        );
+    }
+
+    #[test]
+    fn a_peer_is_slow_while_the_node_reads_the_store_if_it_lags_behind_the_other_sources() {
+        assert_eq!(verdicts(&[|_| [(900, 8), (100, 4), IDLE]]), [slow(1)]);
+        assert_eq!(verdicts(&[|_| [(900, 64), (100, 4), (900, 1)]]), [slow(1)], "a distant store");
+        assert_eq!(verdicts(&[|_| [(900, 32), (100, 4), (100, 4)]]), [], "this node's link is full");
+        assert_eq!(verdicts(&[|_| [(900, 1), (400, 4), (900, 1)]]), [], "it delivers a third of a share");
+        assert_eq!(verdicts(&[|_| [IDLE, (100, 4), (900, 1)]]), [], "both peers have the model");
     }
 }

@@ -16,6 +16,7 @@ pub(crate) fn announcement(name: &str, haves: Vec<(ObjectId, Vec<u64>)>) -> Peer
         weight: 1.0,
         age: Duration::ZERO,
         draining: false,
+        avoids_receiver: false,
         queue: 0,
         haves,
         zone: None,

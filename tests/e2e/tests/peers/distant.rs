@@ -107,6 +107,25 @@ fn a_node_does_not_wait_for_a_peer_that_sends_slowly_slow() -> anyhow::Result<()
 }
 
 #[test]
+fn a_peer_that_sends_slowly_leaves_the_store_to_the_others_slow() -> anyhow::Result<()> {
+    const MODEL_BYTES: u64 = 256 * MIB;
+    let cluster = Cluster::new(2, Config { rate: 4_000_000, ..Config::default() }, shards(1, MODEL_BYTES))?;
+    let agent = |node| cluster.agent(node).option("--block-size", "256K").option("--peers-discovery", "list");
+    let slow = agent(1).option("--peers-serve-rate", "50K").spawn()?;
+    slow.wait_for(FILES_VISIBLE)?;
+    let healthy = agent(0).spawn()?;
+    slow.wait_for("node_sends_slowly")?;
+    cluster.origin().server().set_rate(0);
+    healthy.wait_for(ALL_COMPLETE)?;
+    slow.wait_for(ALL_COMPLETE)?;
+    // If it went on with its half, both nodes would read that.
+    let sent: u64 = cluster.origin().server().log().select(|_| true).iter().map(|entry| entry.sent).sum();
+    ensure!(sent < MODEL_BYTES * 5 / 4, "the store has sent {sent} bytes");
+    cluster.nodes().try_for_each(|node| cluster.verify_files(node))?;
+    [slow, healthy].into_iter().try_for_each(|agent| agent.interrupt()?.expect_status(exit::OK))
+}
+
+#[test]
 fn nodes_open_few_connections_for_few_reads() -> anyhow::Result<()> {
     let cluster = cluster(MIB / 2)?;
     let agents = start(&cluster, "128K")?;

@@ -51,7 +51,8 @@ impl Ownership {
             return false;
         }
         self.checked = Some(now);
-        let eligible = || nodes.iter().filter(|(_, node)| node.is_eligible_owner());
+        let others_only = usize::from(nodes.is_draining(now));
+        let eligible = || nodes.iter().skip(others_only).filter(|(_, node)| node.is_eligible_owner());
         let oldest = eligible().map(|(_, node)| node.started).min();
         // Nodes that start together own blocks at once. A node that joins later owns none until all nodes know it.
         let may_own = |node: &Node| {

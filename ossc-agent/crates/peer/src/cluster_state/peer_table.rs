@@ -3,6 +3,8 @@
 
 use std::collections::HashMap;
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use super::shared_files::{LoadProgress, SharedFiles};
@@ -24,6 +26,8 @@ pub(crate) struct PeerTable {
     /// The first one is this node.
     nodes: Vec<Node>,
     by_name: HashMap<Name, NodeIndex>,
+    /// See [`Self::check_origin_rate`].
+    keep_up_until: Option<Instant>,
 }
 
 /// A node as others see it. The record of this node itself has only the properties that other nodes learn from its
@@ -45,6 +49,10 @@ pub(crate) struct Node {
     pub(crate) is_silent: bool,
     /// Until when it gets no requests, because it has sent blocks too slowly.
     pub(crate) avoided_until: Option<Instant>,
+    /// It does the same to this node.
+    avoids_me: bool,
+    /// Bytes of its blocks that have arrived, also of incomplete ones. The transfers add to it.
+    pub(crate) arrived: Arc<AtomicU64>,
     progress: LoadProgress,
     /// What it has last reported about the origin.
     origin: Option<OriginReport>,
@@ -76,7 +84,7 @@ impl IndexMut<NodeIndex> for PeerTable {
 impl PeerTable {
     /// Table that contains only this node.
     pub(crate) fn new(me: Name, weight: f64, started: Instant) -> Self {
-        let mut table = Self { nodes: Vec::new(), by_name: HashMap::new() };
+        let mut table = Self { nodes: Vec::new(), by_name: HashMap::new(), keep_up_until: None };
         table.add(me, weight, started);
         table[NodeIndex::ME].is_alive = true;
         table
@@ -98,6 +106,8 @@ impl PeerTable {
             heard: None,
             is_silent: false,
             avoided_until: None,
+            avoids_me: false,
+            arrived: Arc::default(),
             progress: LoadProgress::default(),
             origin: None,
             outstanding_requests: 0,
@@ -149,6 +159,7 @@ impl PeerTable {
         }
         (node.weight, node.is_draining, node.queue, node.progress) = (weight, draining, queue, progress);
         (node.is_alive, node.is_silent, node.heard, node.origin) = (true, false, Some(now), origin);
+        node.avoids_me = announcement.avoids_receiver;
         node.breaker.on_reply();
         Some(index)
     }
@@ -163,6 +174,29 @@ impl PeerTable {
     /// Lets the slow senders get requests again.
     pub(crate) fn avoid_none(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.avoided_until = None);
+    }
+
+    /// Whether this node must not own blocks: it stops soon, or most of the owners that lack blocks avoid it and would read its
+    /// blocks again. It relies on these only while they keep up.
+    pub(crate) fn is_draining(&self, now: Instant) -> bool {
+        let avoiding = self.loading_owners(now).filter(|node| node.avoids_me).count();
+        self[NodeIndex::ME].is_draining
+            || 2 * avoiding > self.loading_owners(now).count()
+                && self.keep_up_until.is_some_and(|until| now < until)
+    }
+
+    /// Records that the peers keep up for `time` if they read more than `min_rate` bytes per second from the origin.
+    pub(crate) fn check_origin_rate(&mut self, min_rate: f64, time: Duration, now: Instant) {
+        let reports = self.loading_owners(now).filter_map(|node| node.origin);
+        if reports.map(|report| report.load.rate).sum::<f64>() > min_rate {
+            self.keep_up_until = Some(now + time);
+        }
+    }
+
+    /// Usable peers that own blocks and still lack some.
+    fn loading_owners(&self, now: Instant) -> impl Iterator<Item = &Node> {
+        self.peers()
+            .filter(move |node| node.is_usable(now) && node.is_eligible_owner() && !node.progress.is_complete)
     }
 
     /// Whether there are peers that share blocks.
@@ -186,10 +220,16 @@ impl PeerTable {
         (count(Node::is_sharing), count(|node| node.is_quarantined))
     }
 
-    /// Part of this node in the total weight of the live nodes that still lack blocks, even of other models.
-    pub(crate) fn origin_share(&self) -> f64 {
+    /// Part of this node in the total weight of the live nodes that still lack blocks, even of other models. A peer whose blocks
+    /// are left to others does not count while it gets nothing from the origin.
+    pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
         let me = self[NodeIndex::ME].weight;
-        let others = self.peers().filter(|node| node.is_alive && !node.progress.is_complete);
+        let is_idle = |index, node: &Node| {
+            (node.is_draining || is_straggler(index))
+                && node.origin.is_some_and(|report| report.load.rate <= 0.0)
+        };
+        let others = self.iter().skip(1).filter(|(index, node)| !is_idle(*index, node)).map(|(_, node)| node);
+        let others = others.filter(|node| node.is_alive && !node.progress.is_complete);
         let share = me / (me + others.map(|node| node.weight).sum::<f64>());
         if share > 0.0 { share } else { 1.0 }
     }

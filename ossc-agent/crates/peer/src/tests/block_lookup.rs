@@ -7,7 +7,7 @@ use super::announcement;
 use crate::block_lookup::{BlockLookup, NextStep};
 use crate::cluster_state::{NodeIndex, PeerAnnouncement, Settings};
 use crate::id::ObjectId;
-use crate::origin_limit::OriginReport;
+use crate::origin_limit::{OriginLoad, OriginReport};
 use crate::request::{BlockRequest, HOLD_TIMEOUT, RequestOutcome, Role};
 use crate::request_policy::{Decision, REJECT_QUEUE_LEN};
 use crate::scheduler::{FALLBACK_TIMEOUT, PeerScheduler};
@@ -68,7 +68,30 @@ fn a_peer_that_reads_nothing_is_not_a_straggler_while_the_origin_throttles() {
         }
         scheduler.outcome(&mut BlockLookup::new(AT, false, begin), peer, &RequestOutcome::NotYet, now);
         assert_eq!(scheduler.stragglers.is_straggler(peer), !is_throttled);
+        assert_eq!(scheduler.origin_share() > 0.5, !is_throttled, "a straggler leaves its part of the rate");
     }
+}
+
+#[test]
+fn a_node_owns_no_blocks_while_most_of_its_loading_peers_avoid_it() {
+    let now = Instant::now();
+    let mut scheduler = scheduler(1.0, Settings::default(), now);
+    let mut hear = |name, avoids_receiver, draining| {
+        let load = OriginLoad { reads: 1.0, rate: if draining { 0.0 } else { 1e6 } };
+        let origin = Some(OriginReport { load, limit: None });
+        let base = announcement(name, vec![(OBJECT, vec![0; 2])]);
+        scheduler.on_announcement(PeerAnnouncement { avoids_receiver, draining, origin, ..base }, now);
+        scheduler.refresh(now);
+        let owns = (0..100).any(|block| scheduler.is_assigned_to_me((FileId(0), BlockIndex(block)), now));
+        (owns, scheduler.origin_share() > 0.4)
+    };
+    assert!(hear("one", false, false).0);
+    assert_eq!(hear("two", true, false), (true, false), "one of two peers");
+    assert_eq!(hear("one", true, false), (false, false));
+    assert_eq!(hear("one", false, true), (false, true), "a peer that reads nothing does not count");
+    assert!(!scheduler.nodes.is_draining(now + FALLBACK_TIMEOUT), "the other peer has stopped reading");
+    scheduler.on_poll_failure(&"two".parse().unwrap());
+    assert!(!scheduler.nodes.is_draining(now), "that peer is silent");
 }
 
 #[test]
