@@ -46,6 +46,11 @@ pub(super) trait Connection {
         false
     }
 
+    /// See [`ossc_origin::Connection::release_if_scarce`].
+    fn release_if_scarce(&mut self, _is_sharing: bool) -> bool {
+        false
+    }
+
     /// The dials of all connections to the origin of an object.
     fn dial_stats(&self, _object: &Object) -> Option<DialStats> {
         None
@@ -132,6 +137,10 @@ impl Connection for ossc_origin::Connection {
 
     async fn open(&mut self, object: &Object) -> bool {
         Self::open(self, object).await
+    }
+
+    fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
+        Self::release_if_scarce(self, is_sharing)
     }
 
     fn dial_stats(&self, object: &Object) -> Option<DialStats> {

@@ -54,8 +54,6 @@ pub(super) struct FetchContext {
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
-    /// Connections that a load of large objects begins with if the store is distant.
-    pub(super) distant_connections: u32,
     /// A file was deferred, so its requests may have to end.
     pub(super) has_deferred: AtomicBool,
     /// See [`Progress::bytes_arrived`](crate::Progress::bytes_arrived).
@@ -139,7 +137,6 @@ impl FetchContext {
             block_buffers: Semaphore::new(peer_source::BLOCK_BUFFERS),
             has_deferred: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
-            distant_connections: config.distant_connections(u64::MAX),
             bytes_arrived: AtomicU64::new(0),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
             origin_rate_limiter: ClusterRateLimiter::new(

@@ -119,6 +119,7 @@ impl<C: Connection + 'static> Worker<C> {
             Box::pin(self.open_for_readers()).await;
         }
         loop {
+            self.share_connection();
             let idle_timeout = if self.is_new_connection { Duration::MAX } else { IDLE_TIMEOUT };
             // Only a task with a request needs the memory of these futures.
             match timeout(idle_timeout, self.next_work()).await {
@@ -127,13 +128,14 @@ impl<C: Connection + 'static> Worker<C> {
                 // May ask the object store for a checksum, also through another NIC.
                 Ok(Work::Finalize(file)) => {
                     self.take_idle_connection();
+                    // A HEAD takes its connection from the dialer.
+                    self.is_new_connection |= self.source.release_if_scarce(true);
                     Box::pin(self.finalize(file)).await;
                 }
                 Ok(Work::Recheck) => {}
                 Ok(Work::Shutdown) => return drop(self.verifications.join_all().await),
                 Err(_) => self.connect(self.nic),
             }
-            self.share_connection();
         }
     }
 
@@ -160,6 +162,7 @@ impl<C: Connection + 'static> Worker<C> {
             }
             // All connections of a thread write to the same file, because they never write at the same time.
             let slot = || (self.thread % write_slots.parallel_files()) as usize;
+            let released = idle::released(&mut self.source, self.shared.peers.is_some());
             if is_active {
                 let block =
                     self.shared.model.files().first().map_or(0, |file| file.layout().block_size().bytes());
@@ -168,8 +171,10 @@ impl<C: Connection + 'static> Worker<C> {
                 tokio::select! {
                     biased;
                     work = queue.next(bytes, slot, has_no_peers) => return work,
-                    () = connections.role_changed(number, role) => continue,
+                    () = connections.role_changed(number, role) => {}
+                    () = released, if !self.is_new_connection => self.is_new_connection = true,
                 }
+                continue;
             }
             let takes_parts =
                 role == Role::Spare && !connections.with(|path| path.is_backing_off(Instant::now()));
@@ -180,6 +185,7 @@ impl<C: Connection + 'static> Worker<C> {
                 () = connections.role_changed(number, role) => {}
                 file = queue.next_full_file() => return Work::Finalize(file),
                 part = queue.next_awaited_part(!self.is_new_connection), if takes_parts => return Work::Part(part),
+                () = released, if !self.is_new_connection => self.is_new_connection = true,
                 () = tokio::time::sleep(POLL_INTERVAL), if polls => {}
                 _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => return Work::Shutdown,
             }
@@ -460,9 +466,7 @@ impl<C: Connection + 'static> Worker<C> {
 
 /// Tells the controller when the first response of the load is due.
 async fn watch_first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
-    // So many connections are opened ahead only for small objects whose listing was late. They need not wait again.
-    let was_listing_late =
-        dials.as_ref().is_some_and(|dials| dials.opened_ahead() > shared.distant_connections);
+    let was_listing_late = dials.as_ref().is_some_and(DialStats::was_listing_late);
     // Time in which this thread is busy or gets no processor says nothing about the store.
     let mut waited = Duration::ZERO;
     while !was_listing_late && waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {

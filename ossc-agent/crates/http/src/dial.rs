@@ -31,7 +31,7 @@ use super::stream::MaybeTlsStream;
 use super::timeout::with_timeout;
 use super::tls_stream::TlsStream;
 use ossc_base::{Nic, lock};
-use ossc_sys::socket::HappyEyeballs;
+use ossc_sys::socket::{HappyEyeballs, Remote};
 
 /// Limit for each step of a dial: name lookup, TCP connect, proxy tunnel, TLS handshake (py SDK v2 `defaults.py`:
 /// connect timeout 10 s).
@@ -86,13 +86,22 @@ impl Dialer {
     /// Opens a connection for a later request. A failure is left to that request, which meets it too and reports it.
     pub async fn connect_ahead(&self, to: &Authority) {
         let source = self.next_source();
-        if let Ok(stream) = self.connect_anew(to, None, source).await {
-            self.pool.put(to, source, stream);
-            self.stats.record_opened_ahead();
+        if let Ok(stream) = self.connect_anew(to, source).await {
+            self.keep(to, source, stream);
         }
     }
 
-    /// An idle connection from the pool, or else [`Self::connect_anew`].
+    /// Leaves a connection on which no response is outstanding to the pool.
+    pub fn keep(&self, to: &Authority, source: Option<&Nic>, mut stream: Stream) {
+        // A body may have set both, and a control request sets neither.
+        stream.limit_window(None);
+        if ossc_sys::socket::set_low_watermark(stream.io.socket(), 1).is_ok() {
+            self.pool.put(to, source, stream, self.stats.is_scarce());
+        }
+    }
+
+    /// An idle connection from the pool, or else a new one, bound to `source` if given. `hub` is the one that named the server, if
+    /// any. Only a hub on this machine may name a server on this machine.
     pub async fn connect(
         &self,
         to: &Authority,
@@ -102,29 +111,27 @@ impl Dialer {
         // The address of a server that a hub names must be checked.
         match hub.is_none().then(|| self.pool.take(to, source)).flatten() {
             Some(stream) => Ok(stream),
-            None => self.connect_anew(to, hub, source).await,
+            None => self.dial(to, hub, source, Some(&Mutex::default())).await,
         }
     }
 
-    /// Connects, bound to `source` if given. An address whose proxy tunnel or TLS handshake fails gives way to the others.
-    /// `hub` is the one that named the server, if any. Only a hub on this machine may name a server on this machine.
-    pub async fn connect_anew(
-        &self,
-        to: &Authority,
-        hub: Option<&Authority>,
-        source: Option<&Nic>,
-    ) -> io::Result<Stream> {
-        self.connect_untried(to, hub, source, &Mutex::default()).await
+    /// Opens one more connection, and takes none from the pool.
+    pub async fn connect_anew(&self, to: &Authority, source: Option<&Nic>) -> io::Result<Stream> {
+        self.dial(to, None, source, None).await
     }
 
-    /// The same to an address that is not in `tried`. Adds each address that takes the TCP connection.
-    pub(crate) async fn connect_untried(
+    /// Connects. An address whose proxy tunnel or TLS handshake fails gives way to the others. A request passes the addresses
+    /// that it has `tried`, which are left out, and the new one is added. If its dial gets no answer, it takes a connection
+    /// that arrives in the pool.
+    pub(crate) async fn dial(
         &self,
         to: &Authority,
         hub: Option<&Authority>,
         source: Option<&Nic>,
-        tried: &Mutex<Vec<SocketAddr>>,
+        tried: Option<&Mutex<Vec<SocketAddr>>>,
     ) -> io::Result<Stream> {
+        let (is_for_request, untried) = (tried.is_some(), Mutex::default());
+        let tried = tried.unwrap_or(&untried);
         let name = to.proxy.as_ref().map_or_else(|| to.next_hop().0.to_owned(), ToString::to_string);
         let mut found = self.resolve(to).await.map_err(|error| with_context(&format!("{name}: "), &error))?;
         let is_local = |found: &[SocketAddr]| found.iter().any(|address| address::is_local(address.ip()));
@@ -143,7 +150,22 @@ impl Dialer {
         };
         found.retain(|address| !lock(tried).contains(address));
         loop {
-            let connected = self.stats.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)).await;
+            let is_allowed =
+                |other| found.contains(&other) || !(is_local(&[other]) || lock(tried).contains(&other));
+            let idle = async {
+                if !self.stats.is_scarce() {
+                    tokio::time::sleep(stats::OVERDUE).await;
+                }
+                self.pool.next(to, source, is_allowed).await
+            };
+            let connected = tokio::select! {
+                biased;
+                stream = idle, if is_for_request => {
+                    lock(tried).extend(stream.remote.as_ref().map(Remote::address));
+                    return Ok(stream);
+                }
+                connected = self.stats.track(self.addresses.connect(&found, source, CONNECT_TIMEOUT)) => connected,
+            };
             if connected.is_err() {
                 self.resolver.forget(to.next_hop());
             }
@@ -224,5 +246,37 @@ mod tests {
         let local = Authority::parse("http://127.0.0.1:9").unwrap();
         assert!(dialer.connect(&storage, Some(&local), None).await.is_ok());
         assert!(dialer.connect(&storage, None, None).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_dial_without_an_answer_takes_the_next_idle_connection_and_no_idle_one_stays() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        // The backlog holds one connection, and the kernel drops further SYNs (listen(2)).
+        let server = socket.listen(0).unwrap();
+        let to = Authority::parse(&format!("http://{}", server.local_addr().unwrap())).unwrap();
+        let dialer = Dialer::new(None, Vec::new(), Arc::default());
+        let only = dialer.connect(&to, None, None).await.unwrap();
+        let address = only.local_address();
+        ossc_sys::socket::set_low_watermark(only.io.socket(), 1 << 17).unwrap();
+        let release = async {
+            while !dialer.stats.is_scarce() {
+                tokio::time::sleep(stats::OVERDUE / 10).await;
+            }
+            dialer.keep(&to, None, only);
+        };
+        let (second, ()) = tokio::join!(dialer.connect(&to, None, None), release);
+        let second = second.unwrap();
+        assert_eq!(second.local_address(), address);
+        let (accepted, _) = server.accept().await.unwrap();
+        accepted.writable().await.unwrap();
+        accepted.try_write(b"x").unwrap();
+        let readable = tokio::time::timeout(CONNECT_TIMEOUT, second.io.socket().readable()).await;
+        assert!(readable.is_ok(), "a short response wakes the next request");
+        assert_eq!(second.io.socket().try_read(&mut [0]).unwrap(), 1);
+        tokio::time::pause();
+        dialer.keep(&to, None, second);
+        tokio::time::sleep(stats::OVERDUE).await;
+        assert!(dialer.pool.take(&to, None).is_none());
     }
 }

@@ -172,7 +172,7 @@ impl Exchange<'_> {
                 result => return result,
             }
         }
-        self.send(self.dialer.connect_untried(to, None, self.source, &self.tried).await?, observed).await
+        self.send(self.dialer.dial(to, None, self.source, Some(&self.tried)).await?, observed).await
     }
 
     /// Sends the request to another address after `delay`, and to further ones later. Ends only with a response; errors are
@@ -187,7 +187,7 @@ impl Exchange<'_> {
             let attempt = async {
                 let stream = self
                     .dialer
-                    .connect_untried(self.request.authority, None, self.source, &self.tried)
+                    .dial(self.request.authority, None, self.source, Some(&self.tried))
                     .await
                     .ok()?;
                 let mut observed = self.dialer.observer.start(self.request.info);
@@ -207,7 +207,7 @@ impl Exchange<'_> {
         let (request, address) = (build_request(self.request)?, stream.remote.as_ref().map(Remote::address));
         let (head, body, kept) = round_trip(stream, request, self.max_body_bytes, &self.has_head).await?;
         if let Some(stream) = kept {
-            self.dialer.pool.put(self.request.authority, self.source, stream);
+            self.dialer.keep(self.request.authority, self.source, stream);
         }
         Ok(Received { head, body, address })
     }

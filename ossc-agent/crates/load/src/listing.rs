@@ -181,7 +181,9 @@ pub async fn list(
             (listing.objects.iter().map(|object| object.size).sum::<u64>(), listing.objects.len());
         let wanted = distant_connections(config, bytes / count.max(1) as u64)
             .min(count.try_into().unwrap_or(u32::MAX));
-        client.connect_ahead(wanted.saturating_sub(opened));
+        if wanted > opened {
+            client.on_late_listing(wanted - opened);
+        }
     }
     Ok(Listing { objects: listing.objects, excluded: listing.excluded, is_recorded: false, hub })
 }

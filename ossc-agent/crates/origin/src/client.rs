@@ -66,9 +66,12 @@ impl Client {
         Connection::new(Arc::clone(&self.sources), nic)
     }
 
-    /// Starts to open so many more connections to each source.
-    pub fn connect_ahead(&self, connections: u32) {
-        self.sources.iter().for_each(|located| connect_ahead(located, connections));
+    /// Records that the listing was late, and starts to open so many more connections to each source.
+    pub fn on_late_listing(&self, connections: u32) {
+        for located in self.sources.iter() {
+            located.session().inspect(|session| session.dialer.stats.record_late_listing());
+            connect_ahead(located, connections);
+        }
     }
 
     /// Current metadata of a listed object, with its digest if the source has one. May take a request for each part.

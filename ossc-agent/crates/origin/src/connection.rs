@@ -103,9 +103,20 @@ impl Connection {
         let Ok(located) = source_of(&self.sources, object) else { return false };
         let Some(session) = located.session() else { return true };
         let to = session.endpoint.authority();
-        self.idle = session.dialer.connect_anew(to, None, self.nic.as_ref()).await.ok();
-        self.server = Some(to.clone());
+        self.idle = session.dialer.connect_anew(to, self.nic.as_ref()).await.ok();
+        (self.source, self.server, self.signed_head) = (object.source, Some(to.clone()), None);
         self.idle.is_some()
+    }
+
+    /// Leaves the open connection to other requests if connections are scarce, and a dial waits or the caller `is_sharing` the
+    /// path with requests that it cannot see. Returns whether it did.
+    pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
+        let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
+        let Some((session, to)) = session.zip(self.server.as_ref()) else { return false };
+        let dials = &session.dialer.stats;
+        let is_needed = (is_sharing || dials.overdue() > 0) && dials.is_scarce();
+        let idle = self.idle.take_if(|idle| is_needed && idle.received.is_empty());
+        idle.map(|stream| session.dialer.keep(to, self.nic.as_ref(), stream)).is_some()
     }
 
     /// Lets the next request, if its range ends with the object, take the whole object from a server that ignores `Range`. It

@@ -4,7 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
+use e2e::cluster::Cluster;
 use e2e::events::{Event, named, text};
 use e2e::eventually::eventually;
 use e2e::origin::shards;
@@ -12,7 +13,7 @@ use e2e::scratch::{Scratch, run};
 use e2e::test_node::TestNode;
 use e2e::traffic::repeat_after_stalls;
 use nix::sched::{CloneFlags, unshare};
-use oss_server::{Config, Distance};
+use oss_server::{Config, Dialect, Distance};
 use test_network::path::CongestionControl::{Bbr, Cubic};
 use test_network::path::Shape;
 
@@ -87,20 +88,65 @@ fn idle_connections_take_over_the_rest_of_a_slow_block_slow() -> anyhow::Result<
     })
 }
 
+fn enter_own_network() -> anyhow::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace, which needs root")?;
+    run(Command::new("ip").args(["link", "set", "lo", "up"])).map(drop)
+}
+
+/// Drops the SYNs to a port that has so many connections, as a full NAT does.
+fn limit_connections(port: u16, places: u64) -> anyhow::Result<()> {
+    let rule = format!("tcp dport {port} ct state new ct count over {places} drop");
+    let table =
+        format!("table ip nat_limit {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
+    run(Command::new("nft").arg(table)).map(drop)
+}
+
+#[test]
+fn nodes_behind_a_full_nat_take_turns_on_its_connections_slow() -> anyhow::Result<()> {
+    enter_own_network()?;
+    let config = Config { connection_rate: 1_000_000, ..Config::default() };
+    let cluster = Cluster::new(2, config, shards(1, 40 * MIB))?;
+    let server = cluster.origin().server();
+    limit_connections(server.address().port(), 6)?;
+    let start = |node| {
+        let agent = cluster.agent(node).option("--block-size", "256K").option("--threads", "8");
+        agent.option("--peers-discovery", "list").option("--log-level", "debug").spawn()
+    };
+    let agents: Vec<_> = cluster.nodes().map(start).collect::<anyhow::Result<_>>()?;
+    for agent in &agents {
+        agent.wait_for(ALL_COMPLETE)?;
+        // Idle connections of one thread must not keep the dials of the others waiting until they time out.
+        let log = agent.log().snapshot();
+        ensure!(named(&log, "request_failed").count() == 0, "{}", text(&log));
+    }
+    cluster.nodes().try_for_each(|node| cluster.verify_files(node))
+}
+
+#[test]
+fn requests_for_checksums_get_a_turn_behind_a_full_nat_slow() -> anyhow::Result<()> {
+    enter_own_network()?;
+    let config = Config { dialect: Dialect::S3, connection_rate: 1_000_000, ..Config::default() };
+    let site = TestNode::on_disk(Scratch::directory()?, config, shards(4, 3 * MIB))?;
+    limit_connections(site.origin().server().address().port(), 3)?;
+    let agent = site.agent().option("--block-size", "256K").option("--log-level", "debug");
+    let agent = agent.spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+    let log = agent.log().snapshot();
+    let failures = named(&log, "request_failed").chain(named(&log, "control_request_failed"));
+    ensure!(failures.count() == 0, "{}", text(&log));
+    site.verify_files()
+}
+
 #[test]
 fn a_nat_that_drops_connections_lowers_the_limit_before_a_dial_times_out_slow() -> anyhow::Result<()> {
     const PLACES: u64 = 24;
-    unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace, which needs root")?;
-    run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
+    enter_own_network()?;
     // The late first response makes the agent begin with 32 connections.
     let distance = Distance::of(Duration::from_millis(100));
     let config = Config { distance, connection_rate: 400_000, ..Config::default() };
     let site = TestNode::on_disk(Scratch::directory()?, config, shards(2, 128 * MIB))?;
     let server = site.origin().server();
-    let rule = format!("tcp dport {} ct state new ct count over {PLACES} drop", server.address().port());
-    let table =
-        format!("table ip nat_limit {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
-    run(Command::new("nft").arg(table))?;
+    limit_connections(server.address().port(), PLACES)?;
     let agent = site.agent().option("--threads", "2").option("--log-level", "debug");
     let agent = agent.arg("--exit-when-complete").spawn()?;
     let is_lowered =

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{IDLE_TIMEOUT, Worker};
+use super::{IDLE_TIMEOUT, POLL_INTERVAL, Worker};
 use crate::connection::Connection;
 
 /// After this time, only the latest connection stays.
@@ -30,8 +30,10 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Leaves the connection to the other workers, if there are peers. A spare worker keeps its own for readers.
+    /// Leaves the connection to the other workers, if there are peers. A spare worker keeps its own for readers. If
+    /// connections are scarce, the requests of all threads take turns, with or without peers.
     pub(super) fn share_connection(&mut self) {
+        self.is_new_connection |= self.source.release_if_scarce(self.shared.peers.is_some());
         if self.is_new_connection || !self.is_active || self.shared.queue.has_no_peers() {
             return;
         }
@@ -51,5 +53,15 @@ impl<C: Connection + 'static> Worker<C> {
                 }
             }
         });
+    }
+}
+
+/// Waits until an idle connection is released, because connections have become scarce. Cancel safe.
+pub(super) async fn released(source: &mut impl Connection, has_peers: bool) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if source.release_if_scarce(has_peers) {
+            return;
+        }
     }
 }

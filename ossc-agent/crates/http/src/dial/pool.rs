@@ -1,10 +1,13 @@
 //! Pool of idle connections, which saves later requests the round trips of a new one. The dialer fills it while the listing
-//! runs, and control requests leave their connections here. A connection of the data path stays with its worker.
+//! runs, and control requests leave their connections here. A connection of the data path stays with its worker, unless
+//! connections are scarce. A request whose dial gets no answer takes the next connection that arrives here (late binding).
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::stream::{Stream, try_receive};
@@ -18,36 +21,45 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 /// the others would occupy places in a NAT.
 const SURPLUS_IDLE_TIME: Duration = Duration::from_secs(4);
 const KEPT: usize = 2;
+/// How long a connection stays while they are scarce: until the next request of a running load. Other nodes wait for its place.
+const SCARCE_IDLE_TIME: Duration = Duration::from_millis(200);
 
 /// Idle connections, the latest last. There are no more than were opened ahead or were in use at the same time.
 #[derive(Default)]
-pub(crate) struct ConnectionPool(Arc<Mutex<Vec<IdleConnection>>>);
+pub(crate) struct ConnectionPool {
+    idle: Arc<Mutex<Vec<IdleConnection>>>,
+    added: Notify,
+}
 
 struct IdleConnection {
     to: Authority,
     source: Option<Nic>,
     stream: Stream,
-    until: Instant,
+    since: Instant,
 }
 
 impl ConnectionPool {
     /// Keeps a connection on which no response is outstanding. A task of the calling runtime closes it in time.
-    pub(crate) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream) {
-        let mut idle = lock(&self.0);
+    pub(super) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream, is_scarce: bool) {
+        let mut idle = lock(&self.idle);
         // Under the lock, so that the connections are in the order of their times.
         let now = Instant::now();
-        let until = now + MAX_IDLE_TIME;
-        idle.push(IdleConnection { to: to.clone(), source: source.cloned(), stream, until });
+        idle.push(IdleConnection { to: to.clone(), source: source.cloned(), stream, since: now });
         drop(idle);
-        let pool = Arc::downgrade(&self.0);
+        self.added.notify_waiters();
+        let pool = Arc::downgrade(&self.idle);
+        let first = if is_scarce { (SCARCE_IDLE_TIME, 0) } else { (SURPLUS_IDLE_TIME, KEPT) };
         tokio::spawn(async move {
-            for (at, kept) in [(now + SURPLUS_IDLE_TIME, KEPT), (until, 0)] {
-                tokio::time::sleep_until(at).await;
+            for (time, kept) in [first, (MAX_IDLE_TIME, 0)] {
+                tokio::time::sleep_until(now + time).await;
                 let Some(pool) = pool.upgrade() else { return };
                 let mut pool = lock(&pool);
-                let expired = pool.iter().take_while(|idle| idle.until <= until).count();
+                let expired = pool.iter().take_while(|idle| idle.since <= now).count();
                 let closed = expired.min(pool.len().saturating_sub(kept));
                 pool.drain(..closed);
+                if closed == expired {
+                    return;
+                }
             }
         });
     }
@@ -55,16 +67,40 @@ impl ConnectionPool {
     /// A connection to this server from this source, for the calling runtime. Connections that the server has closed, and
     /// those to a silent address, are dropped.
     pub(crate) fn take(&self, to: &Authority, source: Option<&Nic>) -> Option<Stream> {
+        self.take_if(|idle| idle.to == *to && idle.source.as_ref() == source)
+    }
+
+    /// Waits for such a connection to an address that `is_allowed`. Cancel safe.
+    pub(super) async fn next(
+        &self,
+        to: &Authority,
+        source: Option<&Nic>,
+        is_allowed: impl Fn(SocketAddr) -> bool,
+    ) -> Stream {
+        let fits = |idle: &IdleConnection| {
+            let address = idle.stream.remote.as_ref().map(Remote::address);
+            idle.to == *to && idle.source.as_ref() == source && address.is_some_and(&is_allowed)
+        };
         loop {
-            let IdleConnection { mut stream, until, .. } = {
-                let mut pool = lock(&self.0);
-                let index = pool.iter().rposition(|idle| idle.to == *to && idle.source.as_ref() == source)?;
+            let added = self.added.notified();
+            match self.take_if(fits) {
+                Some(stream) => return stream,
+                None => added.await,
+            }
+        }
+    }
+
+    fn take_if(&self, fits: impl Fn(&IdleConnection) -> bool) -> Option<Stream> {
+        loop {
+            let IdleConnection { mut stream, since, .. } = {
+                let mut pool = lock(&self.idle);
+                let index = pool.iter().rposition(&fits)?;
                 pool.remove(index)
             };
             let is_open = try_receive(&mut stream.io, &mut [0])
                 .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
             if is_open
-                && Instant::now() < until
+                && since.elapsed() < MAX_IDLE_TIME
                 && !stream.remote.as_ref().is_some_and(Remote::is_silent)
                 && let Ok(io) = stream.io.reattach()
             {
@@ -105,7 +141,7 @@ mod tests {
         let latest = pool.take(&to, None).unwrap();
         drop(accepted.pop());
         latest.io.socket().readable().await.unwrap();
-        pool.put(&to, None, latest);
+        dialer.keep(&to, None, latest);
         assert_eq!(pool.take(&to, None).unwrap().local_address(), Some(accepted[1].1));
 
         for _ in 0..2 * KEPT {
@@ -113,8 +149,8 @@ mod tests {
         }
         tokio::time::pause();
         tokio::time::sleep(2 * SURPLUS_IDLE_TIME).await;
-        assert_eq!(lock(&pool.0).len(), KEPT);
+        assert_eq!(lock(&pool.idle).len(), KEPT);
         tokio::time::sleep(2 * MAX_IDLE_TIME).await;
-        assert!(lock(&pool.0).is_empty());
+        assert!(lock(&pool.idle).is_empty());
     }
 }

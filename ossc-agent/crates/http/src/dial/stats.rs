@@ -1,14 +1,20 @@
 //! Measures TCP handshakes. The quickest shows the round trip; many overdue ones show a NAT.
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use ossc_base::lock;
+
 /// A dial counts after this time, which is longer than a round trip and shorter than the first timeout of its request.
-const OVERDUE: Duration = Duration::from_millis(500);
+pub(super) const OVERDUE: Duration = Duration::from_millis(500);
+/// By this time, a lost SYN has been sent again and answered: the first timeout is 1 s (RFC 6298, 2.1).
+const UNANSWERED: Duration = Duration::from_millis(1500);
+/// How long connections count as scarce after such a dial.
+const SCARCE_TIME: Duration = Duration::from_secs(30);
 
 /// Statistics of the dials of one dialer. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -17,15 +23,17 @@ pub struct DialStats(Arc<Counters>);
 #[derive(Debug)]
 struct Counters {
     overdue: AtomicU32,
-    ahead: AtomicU32,
+    was_listing_late: AtomicBool,
     min_micros: AtomicU32,
+    scarce_until: Mutex<Option<Instant>>,
 }
 
 struct Counted<'a>(&'a AtomicU32);
 
 impl Default for Counters {
     fn default() -> Self {
-        Self { overdue: AtomicU32::new(0), ahead: AtomicU32::new(0), min_micros: AtomicU32::new(u32::MAX) }
+        let (overdue, was_listing_late, scarce_until) = Default::default();
+        Self { overdue, was_listing_late, min_micros: AtomicU32::new(u32::MAX), scarce_until }
     }
 }
 
@@ -36,14 +44,21 @@ impl DialStats {
         self.0.overdue.load(Ordering::Relaxed)
     }
 
-    /// Number of the connections that were opened ahead of their requests.
+    /// Whether a dial has recently had no answer to a repeated SYN, as behind a NAT that is full.
     #[must_use]
-    pub fn opened_ahead(&self) -> u32 {
-        self.0.ahead.load(Ordering::Relaxed)
+    pub fn is_scarce(&self) -> bool {
+        lock(&self.0.scarce_until).is_some_and(|until| Instant::now() < until)
     }
 
-    pub(super) fn record_opened_ahead(&self) {
-        self.0.ahead.fetch_add(1, Ordering::Relaxed);
+    /// Whether the listing was late, so that connections for many small objects were opened ahead.
+    #[must_use]
+    pub fn was_listing_late(&self) -> bool {
+        self.0.was_listing_late.load(Ordering::Relaxed)
+    }
+
+    /// Records that.
+    pub fn record_late_listing(&self) {
+        self.0.was_listing_late.store(true, Ordering::Relaxed);
     }
 
     /// Duration of the quickest dial that was not overdue.
@@ -63,6 +78,10 @@ impl DialStats {
         }
         self.0.overdue.fetch_add(1, Ordering::Relaxed);
         let _counted = Counted(&self.0.overdue);
+        if let Ok(result) = tokio::time::timeout_at(began + UNANSWERED, &mut dial).await {
+            return result;
+        }
+        *lock(&self.0.scarce_until) = Some(Instant::now() + SCARCE_TIME);
         dial.await
     }
 }
