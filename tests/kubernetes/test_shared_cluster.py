@@ -20,6 +20,10 @@ class SharedCluster(ClusterTest):
     def test_wrong_settings_stop_the_upgrade(self) -> None:
         model, installed = Model(), self.configure()
         self.serve(model)
+        # An earlier test may have restarted a kubelet. That reports its pods as unready for a moment, and the DaemonSet
+        # controller replaces an unready pod at once. New drivers are not affected.
+        installed.upgrade_image()
+        installed.wait()
         earlier = {pod["metadata"]["name"] for pod in release.pods(DRIVERS)}
         installed.values["defaults"]["config"] = {"blockSize": "much"}
         with self.assertRaises(CommandError):
