@@ -56,6 +56,11 @@ const SLOW_TAILS: f64 = 0.15;
 const HEAVY_LOSS: f64 = 0.6;
 /// Most connections that remain after a round with a queue, as a share; and the same under heavy loss.
 const MAX_KEPT: (f64, f64) = (0.8, 0.5);
+/// Bytes in flight for which a connection is kept. A sender buffers two round trips while it repeats a lost segment, and Linux
+/// allows it about 2.5 MB by default (`tcp_wmem`, 4 MiB with its overhead). So it could not take over the share of one that pauses.
+const BYTES_IN_FLIGHT: f64 = 1e6;
+/// Most connections that are kept for this reason. More of them add loss and hardly any throughput (`bench --tcp`).
+const MAX_FOR_BYTES_IN_FLIGHT: u32 = 12;
 /// Connections that are kept for each one that the link is known to need.
 const HEADROOM: f64 = 1.1;
 /// Smallest ratio of the link to an earlier throughput by which that one has left room.
@@ -204,7 +209,8 @@ impl CongestionDetector {
         let round = self.round.get_or_insert_with(|| Round::new(now));
         round.add(sample, busy);
         let Some(signals) = round.signals(duration, now) else {
-            return (self.is_on_trial || self.steady_rounds().is_none()).then_some(Advice::Wait);
+            let is_unsettled = self.is_on_trial || self.steady_rounds().is_none() || self.may_be_filling();
+            return is_unsettled.then_some(Advice::Wait);
         };
         self.round = Some(Round::new(now));
         self.add_round(signals, limit);
@@ -259,6 +265,17 @@ impl CongestionDetector {
             .is_some_and(|rounds| rounds.iter().all(|round| round.out_of_order >= STEADY_LOSS))
     }
 
+    /// Whether the last round had a queue, or the last three on average.
+    fn has_queue(&self) -> bool {
+        let queued = || self.history.iter().rev().map(|round| round.queued);
+        (queued().take(3).sum::<f64>() / 3.0).max(queued().next().unwrap_or(0.0)) >= EMPTY_QUEUE
+    }
+
+    /// Whether a queue comes and goes with the losses of slow start, so that the next rounds may show a full link.
+    fn may_be_filling(&self) -> bool {
+        self.rounds < START_ROUNDS && self.has_queue() && self.has_slow_tails()
+    }
+
     /// The rounds of the present limit, if they are three or more and slow start is over.
     fn steady_rounds(&self) -> Option<&[Signals]> {
         let rounds = self.history.get(self.history.len().saturating_sub(self.same_limit.1)..)?;
@@ -291,8 +308,6 @@ impl CongestionDetector {
             return self.shed(last, limit);
         }
         let Some(rate) = steady else { return Some(Advice::Wait) };
-        let queued = self.history.iter().rev().take(3).map(|round| round.queued).sum::<f64>() / 3.0;
-        let has_queue = queued.max(last.queued) >= EMPTY_QUEUE;
         if let Some(limit) = self.judge_trial(rate, limit) {
             return Some(Advice::Use(limit));
         }
@@ -300,8 +315,8 @@ impl CongestionDetector {
         let step = if self.is_full && !self.is_overloaded(1) {
             (self.ignores_queue_until, self.was_full) = (self.rounds.saturating_add(HOLD_ROUNDS), false);
             to_capacity
-        } else if has_queue {
-            return (self.rounds < START_ROUNDS && self.has_slow_tails()).then_some(Advice::Wait);
+        } else if self.has_queue() {
+            return self.may_be_filling().then_some(Advice::Wait);
         } else if !is_utilized && (self.was_full || self.has_plateau) {
             to_capacity
         } else if self.rounds < self.no_growth_until {
@@ -351,8 +366,9 @@ impl CongestionDetector {
             .map_or(0, |before| count(link / before.connection_rate * HEADROOM));
         let kept =
             (last.rtt / (last.rtt + last.queue)).min(if is_overloaded { MAX_KEPT.1 } else { MAX_KEPT.0 });
+        let for_buffers = count(link * last.rtt / BYTES_IN_FLIGHT).min(MAX_FOR_BYTES_IN_FLIGHT);
         // By the busy connections, because those above the limit still finish their requests.
-        let needed = count(last.connections * kept).max(floor);
+        let needed = count(last.connections * kept).max(floor).max(for_buffers);
         (floor < limit || has_loss).then_some(Advice::Shed(needed.min(limit)))
     }
 }
@@ -404,6 +420,33 @@ mod tests {
     fn a_long_queue_sheds_connections_before_loss_although_few_are_busy() {
         let advice = advice(&mut CongestionDetector::default(), 0.04, 12, &[(1.2, 130.0, 0.0)]);
         assert_eq!(advice, [Some(Advice::Shed(3))]);
+    }
+
+    #[test]
+    fn a_long_fat_path_keeps_the_connections_whose_send_buffers_fill_it() {
+        for (rtt, rate, kept) in [(0.1, 7.5, 6), (0.03, 125.0, 6), (0.08, 124.0, 10), (0.3, 125.0, 12)] {
+            let rounds = [(rate, 18.0, 0.9); OVERLOAD_ROUNDS];
+            let advice = advice(&mut CongestionDetector::default(), rtt, 12, &rounds);
+            assert_eq!(advice.last(), Some(&Some(Advice::Shed(kept))), "{rate} MB/s and {rtt} s");
+        }
+    }
+
+    /// Rounds of Linux 7.3 with BBR, over 1 Gbit/s with a round trip of 100 ms and a queue of 20 ms.
+    #[test]
+    fn no_probe_begins_between_the_rounds_in_which_a_link_fills() {
+        let (mut detector, now) = (CongestionDetector::default(), Instant::now());
+        let min_rtt = Duration::from_millis(100);
+        let sample = TcpSample { min_rtt, queueing_delay: Duration::ZERO, bytes: 1, out_of_order_bytes: 0 };
+        let mut after_round = |rate, queued, out_of_order| {
+            let signals =
+                Signals { rate, rtt: 0.1, queue: queued / 80.0, queued, out_of_order, connections: 32.0 };
+            detector.add_round(signals, 32);
+            detector.record(sample, 32, 32, now)
+        };
+        after_round(85e6, 0.1, 0.0);
+        after_round(120e6, 0.7, 0.62);
+        assert_eq!(after_round(108e6, 0.5, 0.39), Some(Advice::Wait));
+        assert_eq!(after_round(110e6, 0.0, 0.0), None);
     }
 
     #[test]
