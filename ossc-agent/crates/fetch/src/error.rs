@@ -76,6 +76,12 @@ impl FetchError {
         }
     }
 
+    /// Errno of the system call that has failed, if there is one.
+    pub(super) fn os_errno(&self) -> Option<Errno> {
+        let mut causes = std::iter::successors(self.source(), |&cause| cause.source());
+        causes.find_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error()).map(Errno::from_raw)
+    }
+
     /// Whether the object was replaced or deleted, so that a new listing would show the current version.
     #[must_use]
     pub fn is_changed(&self) -> bool {

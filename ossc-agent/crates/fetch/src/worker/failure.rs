@@ -18,7 +18,7 @@ impl FetchContext {
         let cause = cause(file.object().key.clone(), transfer.failed_range());
         let (is_of_write, failure) = (matches!(cause, Cause::Write { .. }), FetchError::new(cause));
         if is_of_write {
-            self.write_error.get_or_init(|| failure.errno());
+            self.write_error.get_or_init(|| failure.os_errno().unwrap_or(failure.errno()));
         }
         self.checksums.unavailable.with(|files| files.insert(file.id()));
         // Each new demand retries the block, and only its first failure is logged as an error.
