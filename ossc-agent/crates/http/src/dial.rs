@@ -265,7 +265,9 @@ mod tests {
             }
             dialer.keep(&to, None, only);
         };
-        let (second, ()) = tokio::join!(dialer.connect(&to, None, None), release);
+        let release = tokio::time::timeout(CONNECT_TIMEOUT, release);
+        let (second, released) = tokio::join!(dialer.connect(&to, None, None), release);
+        assert!(released.is_ok(), "an unanswered SYN makes connections scarce");
         let second = second.unwrap();
         assert_eq!(second.local_address(), address);
         let (accepted, _) = server.accept().await.unwrap();

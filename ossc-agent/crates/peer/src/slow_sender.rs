@@ -197,6 +197,21 @@ mod tests {
     }
 
     #[test]
+    fn no_peer_is_slow_while_the_node_holds_back_its_own_transfers() {
+        for (is_limited, expected) in [(false, Some(slow(1))), (true, None)] {
+            let (mut detector, began) = (SlowSenderDetector::default(), Instant::now());
+            let verdict = (0..30).find_map(|second| {
+                if is_limited && second % 3 == 0 {
+                    detector.restart();
+                }
+                let sources = [Inflow::default(), Inflow { bytes: 100 * second, requests: 1 }];
+                detector.measure(&sources, 900.0, 2, began + Duration::from_secs(second))
+            });
+            assert_eq!(verdict, expected);
+        }
+    }
+
+    #[test]
     fn a_peer_is_slow_while_the_node_reads_the_store_if_it_lags_behind_the_other_sources() {
         assert_eq!(verdicts(&[|_| [(900, 8), (100, 4), IDLE]]), [slow(1)]);
         assert_eq!(verdicts(&[|_| [(900, 64), (100, 4), (900, 1)]]), [slow(1)], "a distant store");

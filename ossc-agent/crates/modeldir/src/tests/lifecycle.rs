@@ -141,6 +141,20 @@ fn only_in_memory_the_record_of_a_completion_removes_the_temporary_files() {
 }
 
 #[test]
+fn a_failed_removal_of_temporary_files_is_repeated() {
+    let scratch = Scratch::new(Kind::Tmpfs);
+    let model_files = scratch.open(&[blocks("a", 3)]);
+    let file = &model_files.files()[0];
+    complete(file);
+    let record = fs::read_dir(scratch.path(".ossc/ready")).unwrap().next().unwrap().unwrap().path();
+    let obstacle = record.with_extension("compared");
+    fs::create_dir(&obstacle).unwrap();
+    assert!(file.persist().is_err() && file.persist().is_err());
+    fs::remove_dir(obstacle).unwrap();
+    file.persist().unwrap();
+}
+
+#[test]
 fn an_incomplete_file_is_hidden_after_stop_and_crash_and_goes_on() {
     for kind in KINDS {
         for clean in [true, false] {
