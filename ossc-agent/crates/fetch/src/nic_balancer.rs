@@ -113,6 +113,15 @@ impl NicBalancer {
         })
     }
 
+    /// Whether the NIC `other` has received at least a quarter more than `own` since the snapshot.
+    pub(super) fn is_faster(&self, other: usize, own: usize, since: &RxSnapshot) -> bool {
+        let received = |at: usize| {
+            let counts = self.rx.get(at).zip(since.0.get(at));
+            counts.map_or(0, |(now, before)| now.bytes.load(Ordering::Relaxed).saturating_sub(*before))
+        };
+        received(other) - received(other) / 5 > received(own)
+    }
+
     /// Whether a NIC has received nothing since then, while another one has.
     pub(super) fn has_no_rx_since(&self, own: usize, since: Instant) -> bool {
         let since = self.nanos(since);
@@ -277,6 +286,18 @@ mod tests {
         );
         assert!([0; 3].iter().all(|_| !one.on_failure(0, Broken, now)));
         assert!(!one.has_no_rx_since(0, now) && one.fastest_other(0, &one.snapshot()).is_none());
+    }
+
+    #[test]
+    fn a_nic_is_faster_only_by_a_clear_lead_since_the_snapshot() {
+        let now = Instant::now();
+        let nics = NicBalancer::new(3, now);
+        nics.on_bytes(1, 9000, now);
+        let since = nics.snapshot();
+        for (nic, bytes) in [(0, 1000), (1, 1200), (2, 1300)] {
+            nics.on_bytes(nic, bytes, now);
+        }
+        assert_eq!([0, 1, 2].map(|other| nics.is_faster(other, 0, &since)), [false, false, true]);
     }
 
     #[test]

@@ -236,7 +236,11 @@ impl<'a> Transfer<'a> {
         if SLOW_NIC.is_straggler(received, left, elapsed, others) {
             return Err(TransferError::Straggler);
         }
-        if ENDGAME.is_straggler(received, left, elapsed, others) && self.shared.queue.is_endgame() {
+        // Among many connections some are slow by chance. If they all moved, they would leave an equal NIC idle.
+        if ENDGAME.is_straggler(received, left, elapsed, others)
+            && self.shared.nics.is_faster(fastest, request.nic, &request.rx_before)
+            && self.shared.queue.is_endgame()
+        {
             self.shared.nics.move_to(request.nic, fastest);
             return Err(TransferError::Moved { nic: fastest });
         }
