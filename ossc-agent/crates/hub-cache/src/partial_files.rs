@@ -321,6 +321,7 @@ pub fn leave_killed_load(config: &Config, is_next: bool) -> Result<(), Error> {
         is_download: true,
         is_staging: true,
         is_sparse: true,
+        is_cleanup: true,
         ..StartOptions::default()
     };
     match ModelFiles::open_with(&config.files, objects(incomplete), start) {
@@ -329,6 +330,8 @@ pub fn leave_killed_load(config: &Config, is_next: bool) -> Result<(), Error> {
             finalize_late_files(config, &model, is_next)?;
             leave_incomplete_files(config, &model, is_next)
         }
+        // The next load has begun, and returns the cache at its end.
+        Err(ossc_modeldir::Error::Busy { .. }) => Ok(()),
         Err(error) => {
             super::release_cache(cache, None);
             Err(error.into())

@@ -77,7 +77,7 @@ pub(super) struct StateDir {
     /// See [`ModelDir::data_suffix`].
     data_suffix: String,
     /// Released when the last reference is dropped.
-    _lock: Arc<Lock>,
+    lock: Arc<Lock>,
     _usage: Option<UsageLock>,
 }
 
@@ -96,7 +96,7 @@ pub(super) struct Records {
 
 impl StateDir {
     /// Opens and locks the state directory of a model directory, and creates it if it does not exist. Waits up to
-    /// `timeout` for the lock of an agent that has ended.
+    /// `timeout` for a lock that is not that of a running load.
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self, Error> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
@@ -104,9 +104,12 @@ impl StateDir {
             true => trust::open_team_directory(model, parent, name, path, rollback),
             false => open_directory(parent, name, path, rollback),
         };
-        let dir = open(model.root(), STATE_DIR, &path, rollback)?;
-        let (dir, has_other_users) = trust::establish(model, dir, &path)?;
-        let lock = Lock::acquire(&dir, &path, timeout, has_other_users, rollback)?;
+        // The holder of the lock may give the directory to another user, so each try examines it anew.
+        let (lock, dir) = lock::retry(timeout, || {
+            let dir = open(model.root(), STATE_DIR, &path, rollback)?;
+            let (dir, has_other_users) = trust::establish(model, dir, &path)?;
+            Ok((Lock::acquire(&dir, &path, has_other_users, rollback)?, dir))
+        })?;
         let incoming = open(&dir, INCOMING_DIR, &path.join(INCOMING_DIR), rollback)?;
         let ready = open(&dir, READY_DIR, &path.join(READY_DIR), rollback)?;
         if model.is_team() {
@@ -121,7 +124,12 @@ impl StateDir {
             rollback.push(move || access.share());
         }
         let (own_files, data_suffix) = (Arc::clone(model.own_files()), model.data_suffix().to_owned());
-        Ok(Self { path, incoming, ready, access, own_files, data_suffix, _lock: lock, _usage: usage })
+        Ok(Self { path, incoming, ready, access, own_files, data_suffix, lock, _usage: usage })
+    }
+
+    /// Names this process as a load, which keeps the lock for long.
+    pub(super) fn record_load(&self) -> Result<(), Error> {
+        self.lock.write_pid(std::process::id()).map_err(Error::io("lock", &self.path))
     }
 
     /// Lets other users read the directory, unless it has a hidden file.

@@ -16,7 +16,7 @@ use nix::fcntl::{AtFlags, OFlag, RenameFlags, renameat2};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, fchownat, geteuid, unlinkat};
 
-use super::lock::LOCK_FILE;
+use super::lock::{LOCK_FILE, busy};
 use super::{FILE_MODE, INCOMING_DIR, READY_DIR, file_names, open_directory, read_whole, remove_if_exists};
 use crate::error::Error;
 use crate::model_dir::{ModelDir, path_only_flags};
@@ -64,8 +64,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     let failed = || Error::io("take over", path);
     let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
     let locked = file::open_beneath(old.as_fd(), Path::new(LOCK_FILE), flags, Mode::empty()).ok();
-    if let Some(Err(TryLockError::WouldBlock)) = locked.as_ref().map(File::try_lock) {
-        return Err(Error::Busy { path: model.path().to_owned(), pid: None });
+    if let Some(lock) = locked.as_ref().filter(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock))) {
+        return Err(busy(lock, path));
     }
     let is_of_other_user = old.metadata().map_err(failed())?.uid() != geteuid().as_raw();
     let mut rollback = Rollback::default();
@@ -176,6 +176,7 @@ fn change_owner(incoming: &File) -> io::Result<()> {
 mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, chown};
+    use std::time::{Duration, Instant};
 
     use super::super::{LOCK_TIMEOUT, StateDir};
     use super::*;
@@ -205,6 +206,24 @@ mod tests {
             let now = fs::metadata(scratch.path().join(STATE_DIR)).unwrap().uid();
             assert_eq!(now == 0, is_trusted);
         }
+    }
+
+    #[test]
+    fn a_takeover_waits_for_a_cleanup_but_not_for_a_load() {
+        let (scratch, model) = downloaded(0o755, USER);
+        let open = |timeout| StateDir::open(&model, timeout, &mut Rollback::default()).map(drop);
+        let mut rollback = Rollback::default();
+        let holder = StateDir::open(&model, Duration::ZERO, &mut rollback).unwrap();
+        rollback.disarm();
+        // As a watchdog does, which returns the cache to its user before it ends.
+        chown(scratch.path().join(STATE_DIR), Some(USER), None).unwrap();
+        let (began, timeout) = (Instant::now(), Duration::from_millis(50));
+        assert!(matches!(open(timeout), Err(Error::Busy { pid: None, .. })));
+        assert!(began.elapsed() >= timeout);
+        holder.record_load().unwrap();
+        assert!(matches!(open(Duration::from_hours(24)), Err(Error::Busy { pid: Some(_), .. })));
+        drop(holder);
+        open(Duration::ZERO).unwrap();
     }
 
     #[test]

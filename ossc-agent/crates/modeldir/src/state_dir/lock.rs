@@ -1,9 +1,8 @@
-//! Lock file that reserves a state directory for one agent. It is locked with flock(2) and contains the pid of its
-//! owner, for messages and for [`Lock::acquire`], which fails at once if that agent is alive.
+//! Lock file that reserves a state directory for one process. It is locked with flock(2). A load writes its pid there, for
+//! messages, and so that another process fails at once while that load is alive.
 //!
-//! The kernel keeps such a lock until its last descriptor is closed. A child of the agent has a descriptor between its
-//! fork and its exec. So if an agent is killed while it starts a keeper or any other program, the lock can outlive it,
-//! by some milliseconds on a busy machine. An agent that finds the lock of one that has ended waits for its release.
+//! A lock without such a pid is released soon, so it is waited for. Its holder checks or cleans the directory, as a keeper or a
+//! watchdog does after a kill. Or it is the child of a killed agent, which has a descriptor between its fork and its exec.
 
 use std::fs::{self, File};
 use std::io;
@@ -21,6 +20,7 @@ use super::access::TEAM_FILE_MODE;
 use super::{FILE_MODE, remove_if_exists};
 use crate::error::Error;
 use crate::model_dir::unless_dictated;
+use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
 use ossc_sys::file::{self, FileStat};
 
@@ -32,6 +32,8 @@ const LOCK_TABLE: &str = "/proc/locks";
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// Stands for the pid of a holder that is not a load. An empty file would be that of a killed creator.
+const NO_PID: u32 = 0;
 /// Bytes that are read from the lock file, which has a pid and a line end.
 const MAX_PID_BYTES: usize = 16;
 
@@ -52,12 +54,11 @@ impl Drop for Lock {
 }
 
 impl Lock {
-    /// Locks the state directory at `path` and writes the pid of this process into the lock file. Waits up to `timeout`
-    /// for the lock of an agent that has ended. Unless the directory `has_other_users`, the lock of another user does not count.
+    /// Locks the state directory at `path`, without a pid. Unless the directory `has_other_users`, the lock of another user does
+    /// not count.
     pub(super) fn acquire(
         dir: &Arc<File>,
         path: &Path,
-        timeout: Duration,
         has_other_users: bool,
         rollback: &mut Rollback,
     ) -> Result<Arc<Self>, Error> {
@@ -83,8 +84,7 @@ impl Lock {
             Ok::<_, Error>(lock)
         };
         let stat = |file: &File| FileStat::of(file).map_err(failed);
-        let deadline = Instant::now() + timeout;
-        let (mut lock, mut is_logged) = (open()?, false);
+        let mut lock = open()?;
         loop {
             match lock.try_lock() {
                 Ok(()) => {}
@@ -93,26 +93,7 @@ impl Lock {
                     lock = open()?;
                     continue;
                 }
-                Err(fs::TryLockError::WouldBlock) => {
-                    let owner = owner_pid(&lock);
-                    let live_owner = owner.filter(|pid| has_open(*pid, &lock));
-                    if live_owner.is_some() || Instant::now() >= deadline {
-                        let path = path.parent().unwrap_or(path).to_owned();
-                        return Err(Error::Busy { path, pid: live_owner });
-                    }
-                    if !is_logged {
-                        tracing::info!(
-                            event = "state_dir_lock_wait_started",
-                            lock = %path.join(LOCK_FILE).display(),
-                            ?owner,
-                            patience = ?timeout,
-                            "waiting for the lock of an agent that has ended"
-                        );
-                        is_logged = true;
-                    }
-                    thread::sleep(RETRY_INTERVAL);
-                    continue;
-                }
+                Err(fs::TryLockError::WouldBlock) => return Err(busy(&lock, path)),
                 Err(fs::TryLockError::Error(error)) => return Err(failed(error)),
             }
             // An agent whose start failed may have removed the file between our open and our lock.
@@ -123,9 +104,8 @@ impl Lock {
             lock = now;
         }
         let is_new = stat(&lock)?.size == 0;
-        lock.set_len(0).map_err(failed)?;
-        lock.write_all_at(format!("{}\n", std::process::id()).as_bytes(), 0).map_err(failed)?;
         let lock = Arc::new(Self(lock));
+        lock.write_pid(NO_PID).map_err(failed)?;
         // The step holds the lock, so that no other agent starts during the rollback.
         let (dir, held) = (Arc::clone(dir), Arc::clone(&lock));
         rollback.push(move || {
@@ -133,6 +113,39 @@ impl Lock {
             if is_new { remove_if_exists(&dir, LOCK_FILE) } else { Ok(()) }
         });
         Ok(lock)
+    }
+
+    /// Replaces the pid in the file.
+    pub(super) fn write_pid(&self, pid: u32) -> io::Result<()> {
+        self.0.set_len(0)?;
+        self.0.write_all_at(format!("{pid}\n").as_bytes(), 0)
+    }
+}
+
+/// The error for a locked file in the state directory at `path`. It has the pid of a load that is alive.
+pub(super) fn busy(lock: &File, path: &Path) -> Error {
+    let pid = owner_pid(lock).filter(|pid| *pid != NO_PID && has_open(*pid, lock));
+    Error::Busy { path: path.parent().unwrap_or(path).to_owned(), pid }
+}
+
+/// Repeats `acquire` for up to `timeout`, while it finds a lock without the pid of a load that is alive.
+pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+    let (deadline, mut is_logged) = (Instant::now() + timeout, false);
+    loop {
+        match acquire() {
+            Err(Error::Busy { path, pid: None }) if Instant::now() < deadline => {
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::info!(
+                        event = "state_dir_lock_wait_started",
+                        lock = %path.join(STATE_DIR).join(LOCK_FILE).display(),
+                        patience = ?timeout,
+                        "waiting for the lock of an agent that has ended, or of a process that cleans the model directory"
+                    );
+                }
+                thread::sleep(RETRY_INTERVAL);
+            }
+            result => return result,
+        }
     }
 }
 
@@ -251,19 +264,19 @@ mod tests {
     #[test]
     fn a_lock_that_outlives_its_agent_is_waited_for() {
         // The second one is alive, and has no lock: as in a container, where each agent has the same pid.
-        for owner in [dead_pid(), std::process::id()] {
+        for owner in [dead_pid(), std::process::id(), NO_PID] {
             let (scratch, dir, child) = held_by(owner);
             let mut rollback = Rollback::default();
-            let busy = Lock::acquire(&dir, scratch.path(), Duration::ZERO, false, &mut rollback).unwrap_err();
+            let busy = Lock::acquire(&dir, scratch.path(), false, &mut rollback).unwrap_err();
             assert!(matches!(busy, Error::Busy { pid: None, .. }), "{busy}");
             let state = Arc::new(Mutex::new((child, 0)));
             let subscriber = tracing_subscriber::registry().with(KillLockHolder(Arc::clone(&state)));
             let taken = tracing::subscriber::with_default(subscriber, || {
-                Lock::acquire(&dir, scratch.path(), Duration::from_secs(60), false, &mut rollback)
+                retry(Duration::from_secs(60), || Lock::acquire(&dir, scratch.path(), false, &mut rollback))
             });
             let lock = taken.unwrap();
             assert_eq!(state.lock().unwrap().1, 1, "the wait is logged once");
-            assert_eq!(owner_of(&scratch), Some(std::process::id()));
+            assert_eq!(owner_of(&scratch), Some(NO_PID));
             rollback.disarm();
             drop(lock);
         }
@@ -275,7 +288,7 @@ mod tests {
         fs::write(scratch.path().join(LOCK_FILE), format!("{}\n", child.id())).unwrap();
         // With a timeout that is longer than the whole test may take.
         let busy =
-            Lock::acquire(&dir, scratch.path(), Duration::from_hours(24), false, &mut Rollback::default());
+            retry(Duration::from_hours(24), || Lock::acquire(&dir, scratch.path(), false, &mut Rollback::default()));
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(matches!(busy, Err(Error::Busy { pid, .. }) if pid == Some(child.id())), "{busy:?}");
@@ -294,7 +307,7 @@ mod tests {
         stranger.stdin.as_mut().unwrap().write_all(b"?").unwrap();
         stranger.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let dir = Arc::new(File::open(scratch.path()).unwrap());
-        let lock = Lock::acquire(&dir, scratch.path(), Duration::ZERO, false, &mut Rollback::default());
+        let lock = Lock::acquire(&dir, scratch.path(), false, &mut Rollback::default());
         drop(stranger.stdin.take());
         stranger.wait().unwrap();
         lock.unwrap();
