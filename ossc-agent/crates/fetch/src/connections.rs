@@ -4,7 +4,7 @@
 mod request_meter;
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
@@ -50,6 +50,8 @@ pub(super) struct Connections {
     max: u32,
     /// Open connections that have a request.
     busy: AtomicU32,
+    /// Bytes that TCP has received on a far path, in order or not.
+    arrived: AtomicU64,
     /// Signals that a request has reported to the controller.
     measured: Notify,
 }
@@ -77,7 +79,15 @@ impl Connections {
             unreserved,
         });
         let (busy, measured) = (AtomicU32::new(0), Notify::new());
-        Self { controller: Lock::new(controller), limit, initial, max, busy, measured }
+        Self {
+            controller: Lock::new(controller),
+            limit,
+            initial,
+            max,
+            busy,
+            arrived: AtomicU64::new(0),
+            measured,
+        }
     }
 
     /// Reads the controller, or reports to it.

@@ -78,7 +78,8 @@ pub(super) struct Transfer<'a> {
     contention: Duration,
     /// How long the last request waited for its response; zero if none came.
     latency: Duration,
-    /// Stalled requests since the last chunk arrived.
+    /// All stalled requests, and those since the last chunk arrived.
+    stalls: u32,
     consecutive_stalls: u32,
     /// No byte has arrived since the last request failed, which may have been that of another transfer.
     is_failing: bool,
@@ -103,6 +104,7 @@ impl<'a> Transfer<'a> {
             allowed: 0,
             contention: Duration::ZERO,
             latency: Duration::ZERO,
+            stalls: 0,
             consecutive_stalls: 0,
             is_failing: true,
             connection: None,
@@ -387,6 +389,9 @@ impl<'a> Transfer<'a> {
         let mut wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
         let (mut buffered, mut last_progress) = (body.received().len(), Instant::now());
         loop {
+            if self.may_replace_straggler() && request.meter.is_straggler() {
+                return Err(TransferError::Stalled { silent: false });
+            }
             let arrived = request.meter.arrived();
             if let Some(received) = request.meter.wait(body, &mut receive, request.timeout.duration).await {
                 let received = received?;
@@ -444,6 +449,7 @@ impl<'a> Transfer<'a> {
 
     /// Counts a stalled request. False if `MAX_CONSECUTIVE_STALLS` is reached, which is a failure.
     pub(super) fn count_stall(&mut self) -> bool {
+        self.stalls += 1;
         self.consecutive_stalls += 1;
         self.consecutive_stalls < MAX_CONSECUTIVE_STALLS
     }

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, REQUEST_STALLED, TIMEOUT, exit};
 use e2e::cluster::Cluster;
 use e2e::events::{Event, named, text};
 use e2e::eventually::eventually;
@@ -13,7 +13,7 @@ use e2e::scratch::{Scratch, run};
 use e2e::test_node::TestNode;
 use e2e::traffic::repeat_after_stalls;
 use nix::sched::{CloneFlags, unshare};
-use oss_server::{Config, Dialect, Distance};
+use oss_server::{Config, Dialect, Distance, Fault, Operation, Rule};
 use test_network::path::CongestionControl::{Bbr, Cubic};
 use test_network::path::Shape;
 
@@ -86,6 +86,19 @@ fn idle_connections_take_over_the_rest_of_a_slow_block_slow() -> anyhow::Result<
         let traffic = check();
         Ok((vec![ended], traffic))
     })
+}
+
+/// Its block would take ten minutes, and a chunk of it longer than the warning waits.
+#[test]
+fn a_connection_that_only_trickles_is_replaced_slow() -> anyhow::Result<()> {
+    let node = DistantNode::new(Shape::new(40, 200, 50), Config::default(), shards(1, 40 * MIB))?;
+    let trickle = Rule::new(Fault::Drip { rate: 3000 }).operation(Operation::Get).skip(2).times(1);
+    let trickle = node.site.origin().server().faults().add(trickle);
+    let ended = node.download().option("--log-level", "debug").run()?;
+    ended.expect_status(exit::OK)?;
+    let is_replaced = named(&ended.log, REQUEST_STALLED).chain(named(&ended.log, "part_failed")).count() > 0;
+    ensure!(trickle.hits() == 1 && is_replaced, "{}", ended.log_text());
+    node.site.verify_files()
 }
 
 fn enter_own_network() -> anyhow::Result<()> {

@@ -13,6 +13,22 @@ use crate::connection::Body;
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// Limits of the time between two samples of a connection that waits, which is a third of the round trip.
 const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(100));
+/// A straggler gets fewer bytes than this, ...
+const STRAGGLER_BYTES: u64 = 256 << 10;
+/// ... in this time of waiting and in this many round trips, ...
+const STRAGGLER_TIME: (Duration, u32) = (Duration::from_secs(3), 15);
+/// ... and other connections get this many times as much.
+const STRAGGLER_RATIO: u64 = 8;
+
+/// The time in which a connection is compared with the others.
+#[derive(Clone, Copy, Default)]
+struct Comparison {
+    /// How long the request has waited for bytes, which leaves out rate limits and writes.
+    waited: Duration,
+    /// The arrived bytes of this request, and of all, at the beginning.
+    own_before: u64,
+    all_before: u64,
+}
 
 /// Measures one request for the controller.
 pub(crate) struct RequestMeter<'a> {
@@ -25,6 +41,7 @@ pub(crate) struct RequestMeter<'a> {
     sampled_at: Cell<Instant>,
     /// The sum of the bytes of all samples.
     arrived: Cell<u64>,
+    comparison: Cell<Comparison>,
 }
 
 impl<'a> RequestMeter<'a> {
@@ -39,6 +56,7 @@ impl<'a> RequestMeter<'a> {
             sample_interval: None,
             sampled_at: Cell::new(now),
             arrived: Cell::new(0),
+            comparison: Cell::default(),
         }
     }
 
@@ -49,6 +67,7 @@ impl<'a> RequestMeter<'a> {
         let is_new_connection = !std::mem::replace(&mut self.is_open, true);
         self.connections.busy.fetch_add(u32::from(is_new_connection), Ordering::Relaxed);
         self.sample(body, now);
+        self.restart_comparison();
         let rtt = self.connections.with(|controller| {
             controller.on_response(now - sent_at, is_new_connection);
             controller.rtt()
@@ -82,9 +101,44 @@ impl<'a> RequestMeter<'a> {
                 self.sample(body, now);
             }
             if received.is_some() || now - began >= limit {
+                self.comparison
+                    .update(|it| Comparison { waited: it.waited + (now - began).min(limit), ..it });
                 return received;
             }
         }
+    }
+
+    /// Whether the connection only trickles on a far path, although a new one would be fast. After heavy loss, BBR can take the
+    /// path for a policer and send a few segments in each round trip for many seconds.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+    pub(crate) fn is_straggler(&self) -> bool {
+        let Comparison { waited, own_before, all_before } = self.comparison.get();
+        let own = self.arrived() - own_before;
+        if own >= STRAGGLER_BYTES {
+            self.restart_comparison();
+            return false;
+        }
+        if waited < STRAGGLER_TIME.0 {
+            return false;
+        }
+        let (rtt, speed, limit) =
+            self.connections.with(|path| (path.loaded_rtt(), path.speed(), path.limit()));
+        if waited < rtt.saturating_mul(STRAGGLER_TIME.1) {
+            return false;
+        }
+        self.restart_comparison();
+        let busy = self.connections.busy.load(Ordering::Relaxed).max(1);
+        let mean = (self.comparison.get().all_before - all_before) / u64::from(busy);
+        // At the end of a load, too few are left to compare it with.
+        let earlier =
+            speed.filter(|_| busy <= limit / 2).map_or(0, |speed| (speed * waited.as_secs_f64()) as u64);
+        // Silence is for the stall detector to judge.
+        own > 0 && own * STRAGGLER_RATIO < mean.max(earlier)
+    }
+
+    fn restart_comparison(&self) {
+        let all_before = self.connections.arrived.load(Ordering::Relaxed);
+        self.comparison.set(Comparison { waited: Duration::ZERO, own_before: self.arrived(), all_before });
     }
 
     /// A number that grows while segments arrive on a far path, in order or not.
@@ -101,6 +155,7 @@ impl<'a> RequestMeter<'a> {
         self.sampled_at.set(now);
         let Some(sample) = body.tcp_sample() else { return };
         self.arrived.set(self.arrived.get() + sample.bytes);
+        self.connections.arrived.fetch_add(sample.bytes, Ordering::Relaxed);
         let busy = self.connections.busy.load(Ordering::Relaxed);
         body.limit_window(self.connections.with(|controller| {
             controller.on_tcp_sample(sample, busy, now);

@@ -1,4 +1,4 @@
-//! Fetches a part of a block (`parts`). It has one try, or a few on a lossy path or if a hedge times out. After that, the whole block is fetched as any other, with all
+//! Fetches a part of a block (`parts`). It has one try, or a few on a lossy path, if a hedge times out or if its connection only trickles. After that, the whole block is fetched as any other, with all
 //! retries and reports.
 
 use std::error::Error;
@@ -19,6 +19,10 @@ use ossc_modeldir::File;
 
 /// The timeout of a part, in stall timeouts. Nothing shows whether others overtake it.
 const STALL_TIMEOUTS: u32 = 2;
+
+#[derive(Debug, thiserror::Error)]
+#[error("the connection is far slower than the others")]
+struct StragglerError;
 
 impl<C: Connection + 'static> Worker<C> {
     /// Connects as soon as the load takes more connections than it began with, as it does for a distant store. The first reader
@@ -62,6 +66,7 @@ impl<C: Connection + 'static> Worker<C> {
         let is_retried = result.as_ref().is_err_and(|error| {
             let is_lossy = || shared.connections.with(|path| path.is_lossy());
             let may_retry = part.is_awaited && error.cause.is::<Elapsed>()
+                || error.cause.is::<StragglerError>()
                 || error.action == RetryAction::TryAgain && is_lossy();
             may_retry && shared.queue.retry_part(&part)
         });
@@ -131,6 +136,9 @@ async fn wait<B: Body>(
                 received => return received.map_err(failed)?,
             }
         };
+        if meter.is_straggler() {
+            return Err(failed(StragglerError));
+        }
         let arrived = meter.arrived();
         match meter.wait(body, &mut receive, limit).await {
             Some(received) => return received,
