@@ -143,7 +143,7 @@ fn per_second(bytes: u64, time: Duration) -> ByteSize {
 /// The time for the rest at the mean rate since the start, which was `elapsed` ago with `initial` ready bytes.
 fn time_left(progress: &LoadProgress, initial: u64, elapsed: Duration) -> Option<Duration> {
     let rate = per_second(progress.present().saturating_sub(initial), elapsed).0;
-    progress.total.saturating_sub(progress.present()).checked_div(rate).map(Duration::from_secs)
+    (rate > 0).then(|| Duration::from_secs(progress.total.saturating_sub(progress.present()).div_ceil(rate)))
 }
 
 #[cfg(test)]
@@ -154,6 +154,7 @@ mod tests {
     fn the_time_left_counts_only_what_this_load_has_added() {
         let progress = LoadProgress { ready: 550, in_flight: 50, total: 1000, ..LoadProgress::default() };
         assert_eq!(time_left(&progress, 500, Duration::from_secs(10)), Some(Duration::from_secs(40)));
+        assert_eq!(time_left(&progress, 0, Duration::from_secs(1)), Some(Duration::from_secs(1)));
         assert_eq!(time_left(&progress, 600, Duration::from_secs(10)), None);
     }
 }
