@@ -237,6 +237,13 @@ impl ReaderProtection {
         self.keeper.detach(deadline);
     }
 
+    /// Leaves the readers held until this process has executed itself anew, for up to `deadline`.
+    pub(super) fn leave_for_restart(self, deadline: Duration) {
+        self.keeper.announce_exit(deadline);
+        // Dropping the gate would fail the held readers.
+        std::mem::forget(self);
+    }
+
     /// Fails the waiting readers, and has the keeper fail later ones. Incomplete files must be hidden already.
     pub(super) fn shut_down(mut self, model: &ModelFiles) {
         self.release_complete(model);

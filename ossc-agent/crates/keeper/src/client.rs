@@ -198,6 +198,11 @@ impl Keeper {
     /// until another agent takes over or `deadline` has passed. A keeper of an earlier version does not know the
     /// message, and keeps the deadline it was started with.
     pub fn detach(self, deadline: Duration) {
+        self.announce_exit(deadline);
+    }
+
+    /// The same for an agent whose connection stays open until it executes itself anew.
+    pub fn announce_exit(&self, deadline: Duration) {
         self.send_last(Message::Leave(deadline)).unwrap_or_else(|error| log_unreachable(&error));
     }
 

@@ -37,8 +37,9 @@ impl<'a> Load<'a> {
             peers.shutdown();
         }
         tracing::info!(event = "agent_restarting", "restarting the agent to load the changed objects");
-        // Dropping the gate would fail the held readers.
-        std::mem::forget(self.parts.protection.take());
+        if let Some(protection) = self.parts.protection.take() {
+            protection.leave_for_restart(self.config.takeover_deadline);
+        }
     }
 
     /// Shuts the load down. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an

@@ -5,8 +5,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, AgentCommand, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
+use e2e::agent::{AGENT_DIED, ALL_COMPLETE, AgentCommand, FILES_VISIBLE, READER_HELD, TIMEOUT, exit};
 use e2e::content::Content;
+use e2e::events::named;
 use e2e::origin::{ModelFile, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
@@ -50,6 +51,8 @@ pub(crate) fn changed_object_is_reloaded_without_disturbing_other_readers_slow()
     let before = agent.log().snapshot().len();
     agent.wait_for(ALL_COMPLETE)?;
     ensure!(agent.log().snapshot().len() > before, "the load was complete before the restart");
+    agent.wait_for("agent_detached")?;
+    ensure!(named(&agent.log().snapshot(), AGENT_DIED).count() == 0, "a planned restart is no death");
     reader.expect_correct(TIMEOUT)?;
     new.target(&site.model_dir()).verify_file(SHARD)?;
     for (file, target) in site.origin().files().iter().zip(site.targets()).skip(1) {

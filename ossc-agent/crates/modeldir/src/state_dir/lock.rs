@@ -287,8 +287,9 @@ mod tests {
         let (scratch, dir, mut child) = held_by(0);
         fs::write(scratch.path().join(LOCK_FILE), format!("{}\n", child.id())).unwrap();
         // With a timeout that is longer than the whole test may take.
-        let busy =
-            retry(Duration::from_hours(24), || Lock::acquire(&dir, scratch.path(), false, &mut Rollback::default()));
+        let busy = retry(Duration::from_hours(24), || {
+            Lock::acquire(&dir, scratch.path(), false, &mut Rollback::default())
+        });
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(matches!(busy, Err(Error::Busy { pid, .. }) if pid == Some(child.id())), "{busy:?}");
