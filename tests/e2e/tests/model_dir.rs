@@ -3,6 +3,7 @@
 
 mod comparison;
 mod evict;
+mod full_disk;
 mod hostile;
 pub(crate) mod in_memory;
 pub(crate) mod verify;

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::buffers::Buffers;
 use super::checksums::Checksums;
@@ -70,6 +70,8 @@ pub(super) struct FetchContext {
     pub(super) last_failure: Lock<LastFailure>,
     /// The errno of the first write that has failed.
     pub(super) write_error: OnceLock<Errno>,
+    /// A write has failed for lack of space.
+    pub(super) disk_full: Notify,
     pub(super) refusals: Lock<Refusals>,
     /// One permit, so that the ready files of complete files are written one by one.
     pub(super) ready_file_permit: Semaphore,
@@ -148,6 +150,7 @@ impl FetchContext {
             completion_waiters: Lock::new(Vec::new()),
             retry_policy: retry,
             write_error: OnceLock::new(),
+            disk_full: Notify::new(),
             last_failure: Lock::new(LastFailure::default()),
             refusals: Lock::new(Refusals::new(config.refusal_timeout)),
             peers,

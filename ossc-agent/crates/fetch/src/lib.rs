@@ -16,6 +16,7 @@ mod context;
 mod copy;
 mod error;
 mod file_sink;
+mod full_disk;
 mod hashers;
 mod introspect;
 mod nic_balancer;

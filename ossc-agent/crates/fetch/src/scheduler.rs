@@ -282,6 +282,10 @@ impl BlockScheduler {
         files.flat_map(|(id, file)| file.in_flight().map(move |block| (id, block))).collect()
     }
 
+    pub(super) fn end_backoffs(&mut self) {
+        self.files.iter_mut().for_each(FileBlocks::end_backoff);
+    }
+
     /// When the next backoff of a file with missing blocks ends.
     pub(super) fn next_retry_at(&self, now: Instant) -> Option<Instant> {
         let files = self.files.iter().filter(|file| file.missing() > 0);

@@ -5,7 +5,9 @@
 
 mod error;
 mod preemption;
+mod stragglers;
 
+use std::cell::Cell;
 use std::error::Error;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -24,7 +26,6 @@ use super::error::LastFailure;
 use super::file_sink::FileSink;
 use super::nic_balancer::RxSnapshot;
 use super::queue::AfterBlock;
-use super::request_size::{ENDGAME, SLOW_NIC};
 use super::stall_detector::{Timeout, WaitKind};
 use super::write_slots::WritePermit;
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
@@ -72,6 +73,8 @@ pub(super) struct Transfer<'a> {
     generation: u32,
     /// Checksum of the first block of `remaining`, up to `position`.
     crc64: Crc64,
+    /// Bytes that the store has sent for that block.
+    uncommitted: Cell<u64>,
     /// Bytes of the current body that the rate limits have allowed and that have not arrived yet.
     allowed: usize,
     /// How long chunks have waited for write slots.
@@ -101,6 +104,7 @@ impl<'a> Transfer<'a> {
             end: range.end(),
             generation: file.generation(),
             crc64: Crc64::new(file.object().polynomial),
+            uncommitted: Cell::new(0),
             allowed: 0,
             contention: Duration::ZERO,
             latency: Duration::ZERO,
@@ -218,42 +222,12 @@ impl<'a> Transfer<'a> {
         Ok(AfterBlock::Continue)
     }
 
-    /// Fails if a request, whose bytes have arrived up to `offset`, should continue through another NIC.
-    fn check_speed(&self, request: &OriginRequest<'_>, offset: u64) -> Result<(), TransferError> {
-        let (received, left) = (offset - request.start, self.end.saturating_sub(offset));
-        let elapsed = request.sent_at.elapsed();
-        // Every candidate of `SLOW_NIC` is one of `ENDGAME` too.
-        if !ENDGAME.is_candidate(received, left, elapsed) {
-            return Ok(());
-        }
-        // No new request may begin for many seconds.
-        if SLOW_NIC.is_candidate(received, left, elapsed)
-            && let Some(nic) = self.shared.nics.begin_trial(request.nic, Instant::now())
-        {
-            return Err(TransferError::Moved { nic });
-        }
-        let Some((fastest, others)) = self.shared.nics.fastest_other(request.nic, &request.rx_before) else {
-            return Ok(());
-        };
-        if SLOW_NIC.is_straggler(received, left, elapsed, others) {
-            return Err(TransferError::Straggler);
-        }
-        // Among many connections some are slow by chance. If they all moved, they would leave an equal NIC idle.
-        if ENDGAME.is_straggler(received, left, elapsed, others)
-            && self.shared.nics.is_faster(fastest, request.nic, &request.rx_before)
-            && self.shared.queue.is_endgame()
-        {
-            self.shared.nics.move_to(request.nic, fastest);
-            return Err(TransferError::Moved { nic: fastest });
-        }
-        Ok(())
-    }
-
     /// Counts received bytes for the NIC of a request.
     fn count_bytes(&self, sender: &Sender<'_>, bytes: usize) {
         if let Sender::Origin(request) = sender {
             let now = Instant::now();
             self.shared.bytes_arrived.fetch_add(bytes as u64, Ordering::Relaxed);
+            self.uncommitted.update(|before| before + bytes as u64);
             self.shared.nics.on_bytes(request.nic, bytes as u64, now);
             request.meter.on_bytes(bytes as u64, now);
             if let Some(peers) = &self.shared.peers {
@@ -425,6 +399,7 @@ impl<'a> Transfer<'a> {
             self.shared.queue.record_peer_block(self.remaining.file, block);
         }
         self.crc64 = Crc64::new(self.file.object().polynomial);
+        self.uncommitted.set(0);
         self.remaining.blocks.start += 1;
         let flow = self.shared.queue.block_ready(self.remaining.file, block);
         self.shared.release_readers_of_parts(self.file);
@@ -435,6 +410,11 @@ impl<'a> Transfer<'a> {
     /// Blocks that are not committed yet.
     pub(super) fn remaining(&self) -> &Extent {
         &self.remaining
+    }
+
+    /// Bytes that the store has sent for the first of them.
+    pub(super) fn uncommitted_bytes(&self) -> u64 {
+        self.uncommitted.get()
     }
 
     /// Offset of the next missing byte.

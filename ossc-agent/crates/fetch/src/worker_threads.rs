@@ -20,8 +20,8 @@ use super::StartError;
 use super::connection::Connection;
 use super::context::{FetchContext, ShutdownPhase};
 use super::queue::Queue;
-use super::reader_timeout;
 use super::worker::{Connector, Position, SharedConnections, Worker};
+use super::{full_disk, reader_timeout};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
@@ -144,6 +144,7 @@ impl<C: Connection + 'static> WorkerThread<C> {
         }
         if self.number == 0 {
             spawn_local(Arc::clone(shared).hedge_for_earlier_readers());
+            spawn_local(full_disk::watch(Arc::clone(shared)));
         }
         let (mut tasks, mut nth, mut limit) = (JoinSet::new(), 0, 0);
         let idle = SharedConnections::default();

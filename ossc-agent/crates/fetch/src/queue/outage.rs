@@ -39,6 +39,12 @@ impl Queue {
         self.signal.notify_one();
     }
 
+    /// Lets all files be fetched again at once.
+    pub(crate) fn end_backoffs(&self) {
+        self.state.with(|state| state.scheduler.end_backoffs());
+        self.signal.notify_one();
+    }
+
     /// Exchanges an extent for the rest of its file, whose server sends no ranges. `None` if another request has that, and
     /// with it the blocks of the extent.
     pub(crate) fn claim_stream(&self, file: FileId) -> Option<Extent> {

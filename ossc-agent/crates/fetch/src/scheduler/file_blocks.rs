@@ -131,6 +131,10 @@ impl FileBlocks {
         until.is_some_and(|until| now < until)
     }
 
+    pub(super) fn end_backoff(&mut self) {
+        (self.retry_at, self.demand_retry_at) = (None, None);
+    }
+
     pub(super) fn is_in_flight(&self, block: BlockIndex) -> bool {
         self.states.get(block.0 as usize) == Some(&State::InFlight)
     }
@@ -209,7 +213,7 @@ impl FileBlocks {
         *state = State::Idle;
         self.pending -= 1;
         self.has_stream &= self.pending > 0;
-        (self.retry_at, self.demand_retry_at) = (None, None);
+        self.end_backoff();
         self.failed_blocks.remove(&block.0);
         self.failing_since.remove(&block.0);
         Some(self.pending)

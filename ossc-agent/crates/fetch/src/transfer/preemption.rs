@@ -22,18 +22,11 @@ const SHED_PART_TIME: (Duration, u32) = (Duration::from_secs(2), 20);
 const MIN_LOAD_LEFT: u32 = 50;
 /// Time by which a lost SYN has been sent again and answered: the first timeout is 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
-/// After this many stalls of a transfer, the store is slow for its object, and not one connection.
-const MAX_STALLS_OF_STRAGGLER: u32 = 3;
 
 impl Transfer<'_> {
     /// Allows the preemption of the requests, which are those of the connection with this number.
     pub(crate) fn preemptible(self, connection: u32) -> Self {
         Self { connection: Some(connection), ..self }
-    }
-
-    /// Whether a new connection may help a request that only trickles. A stream would begin at its first byte again.
-    pub(super) fn may_replace_straggler(&self) -> bool {
-        self.connection.is_some() && self.stalls < MAX_STALLS_OF_STRAGGLER
     }
 
     /// Reports a new connection that has no response after a timeout, while so many dials have no answer. Fails if the controller

@@ -1,5 +1,9 @@
 //! Fails the readers of a block or a file that cannot be fetched.
 
+use std::sync::atomic::Ordering;
+
+use nix::errno::Errno;
+
 use crate::Event;
 use crate::context::FetchContext;
 use crate::error::{Cause, FetchError};
@@ -19,6 +23,10 @@ impl FetchContext {
         let (is_of_write, failure) = (matches!(cause, Cause::Write { .. }), FetchError::new(cause));
         if is_of_write {
             self.write_error.get_or_init(|| failure.os_errno().unwrap_or(failure.errno()));
+            self.bytes_arrived.fetch_sub(transfer.uncommitted_bytes(), Ordering::Relaxed);
+        }
+        if is_of_write && failure.os_errno() == Some(Errno::ENOSPC) {
+            self.disk_full.notify_one();
         }
         self.checksums.unavailable.with(|files| files.insert(file.id()));
         // Each new demand retries the block, and only its first failure is logged as an error.
