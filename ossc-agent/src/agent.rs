@@ -26,7 +26,6 @@ mod load_parts;
 pub mod manifest;
 mod model_dirs;
 mod observe;
-mod other_clients;
 mod protection;
 mod reexec;
 mod remaining_programs;

@@ -7,7 +7,6 @@ mod downloader;
 mod other_load;
 pub(crate) mod readahead;
 pub(crate) mod sudo;
-mod watchdog;
 
 use std::ffi::{CString, OsString};
 use std::io;
@@ -15,9 +14,8 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::{Command, Stdio};
 
 pub(crate) use self::abandoned_load::withdraw_abandoned_load;
-pub(crate) use self::downloader::{clean_up_after_program, download_behind_locks, start_downloader};
+pub(crate) use self::downloader::{download_behind_locks, start_downloader};
 pub(crate) use self::other_load::download_or_join;
-pub(crate) use self::watchdog::{Watchdog, watch_load};
 use ossc_config::{Config, OnChange, Process, Targets};
 use ossc_load::download::DownloadOptions;
 use ossc_load::other_users::is_loaded_by_other_user;
@@ -33,8 +31,6 @@ pub(crate) enum Strategy {
     Locks,
     /// It is that downloader, for the program with this process id.
     Downloader(u32),
-    /// It cleans up if the load for the program with this process id is killed.
-    Watchdog(u32),
     /// It downloads the model, or waits for another load, and then becomes the program.
     DownloadFirst,
     /// It becomes the program, whose files another user is loading.
@@ -116,7 +112,6 @@ impl Reader {
 pub(crate) fn choose(facts: Facts) -> Strategy {
     match facts {
         Facts { process: Process::RunDownloader(program), .. } => Strategy::Downloader(program),
-        Facts { process: Process::RunWatchdog(program), .. } => Strategy::Watchdog(program),
         Facts { process: Process::RunElevated(_), .. } => Strategy::Gate,
         // Also with privileges: a path that the client returns is a whole file then, whichever process ends first.
         Facts {
@@ -178,7 +173,6 @@ mod tests {
             (Run, P::Sudo, LockingClient, false, true, Sudo),
             (RunElevated(1), P::Sudo, Files, false, false, Gate),
             (RunDownloader(7), P::Own, LockingClient, false, false, Downloader(7)),
-            (RunWatchdog(7), P::Own, Client, false, false, Strategy::Watchdog(7)),
             (Run, P::None, LockingClient, false, false, Locks),
             (Run, P::None, LockingClient, false, true, Join),
             (Run, P::None, LockingClient, true, true, Offline),

@@ -14,7 +14,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::joined_programs::has_joined_program;
-use super::other_clients::OtherClients;
 use super::reexec::{self, StartKind};
 use super::remaining_programs::{self, Remaining, RemainingPrograms};
 use super::start_mode::{READY_LINE, RUN_TARGET, StartMode};
@@ -42,7 +41,6 @@ pub(super) struct LoadCommand<'a> {
     ended: Option<(ExitStatus, RemainingPrograms)>,
     /// Whether the log has said that the load continues for the program of another `run`.
     is_join_logged: bool,
-    other_clients: Option<OtherClients>,
 }
 
 impl<'a> LoadCommand<'a> {
@@ -67,7 +65,6 @@ impl<'a> LoadCommand<'a> {
             is_stopped,
             ended,
             is_join_logged,
-            other_clients: OtherClients::watch(config, launcher.unwrap_or_else(std::process::id)),
         }
     }
 
@@ -197,9 +194,8 @@ impl<'a> LoadCommand<'a> {
     }
 
     /// The status of a program that has exited, and what remains of it. After a signal that ended the program, that is
-    /// only the program of another `run`, or another client of a model in memory. `is_awaited`: the load is incomplete and continues for programs that remain.
+    /// only the program of another `run`. `is_awaited`: the load is incomplete and continues for programs that remain.
     pub(super) fn ended(&mut self, readers: &[u32], is_awaited: bool) -> Option<(ExitStatus, Remaining)> {
-        let has_other_clients = self.other_clients.as_mut().is_some_and(OtherClients::is_any_alive);
         let (status, programs) = self.ended.as_mut()?;
         let may_be_needed = (is_awaited || self.config.in_memory) && self.config.process.is_run();
         if may_be_needed && has_joined_program(&self.config.files.model_dir) {
@@ -212,11 +208,7 @@ impl<'a> LoadCommand<'a> {
             }
             return Some((*status, Remaining::Programs));
         }
-        let remaining = match (has_other_clients, self.is_stopped) {
-            (true, _) => Remaining::Programs,
-            (false, true) => Remaining::Nothing,
-            (false, false) => programs.find(readers, is_awaited),
-        };
+        let remaining = if self.is_stopped { Remaining::Nothing } else { programs.find(readers, is_awaited) };
         Some((*status, remaining))
     }
 

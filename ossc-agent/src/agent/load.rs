@@ -30,7 +30,6 @@ use super::warmup::Warmup;
 use super::{Error, Outcome};
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
-use ossc_hub_cache::PartialFileWriter;
 use ossc_load::IdleTimeouts;
 use ossc_load::download::IDLE_TIMEOUT;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
@@ -93,7 +92,6 @@ struct Load<'a> {
     /// The disk copy of a model in memory.
     copy: Option<DiskCopy>,
     checkpointer: Checkpointer,
-    partial_files: PartialFileWriter,
     disk: DiskBottleneckDetector,
     view: Arc<StatusCollector>,
     reporter: ProgressReporter,
@@ -209,7 +207,6 @@ impl<'a> Load<'a> {
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
-            partial_files: PartialFileWriter::default(),
             complete_at: None,
             known_readers: BTreeSet::new(),
             missing_shards: None,

@@ -18,12 +18,12 @@ use super::agent_options::agent_options;
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::print_message;
-use crate::agent::{self, Error, Outcome, RUN_TARGET, StartMode};
-use crate::run::{self, Facts, Privileges, Strategy, Watchdog, readahead, sudo};
-use ossc_base::{ByteSize, error_chain};
+use crate::agent::{self, Error, Outcome, StartMode};
+use crate::run::{self, Facts, Privileges, Strategy, readahead, sudo};
+use ossc_base::error_chain;
 use ossc_config::{AccessFlags, Config, Environment, Flags, Process};
+use ossc_load::Error as LoadError;
 use ossc_load::download::DownloadOptions;
-use ossc_load::{Error as LoadError, unverified_note};
 use ossc_modeldir::UsageLock;
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
@@ -161,10 +161,7 @@ impl Launch {
     fn start(&self, privileges: Privileges, advice: &str) -> Exit {
         let config = &self.config;
         let strategy = run::choose(Facts::of(config, privileges));
-        if !matches!(
-            strategy,
-            Strategy::Gate | Strategy::Sudo | Strategy::Downloader(_) | Strategy::Watchdog(_)
-        ) {
+        if !matches!(strategy, Strategy::Gate | Strategy::Sudo | Strategy::Downloader(_)) {
             if config.in_memory {
                 tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
             }
@@ -184,10 +181,6 @@ impl Launch {
             Strategy::Gate => return self.with_gate(),
             Strategy::Sudo => return self.with_sudo(),
             Strategy::Downloader(program) => return self.download_beside(program),
-            Strategy::Watchdog(program) => {
-                return run::watch_load(config, program)
-                    .map_or_else(|error| self.report(&error), |()| Exit::SUCCESS);
-            }
             Strategy::Offline => {
                 if let Err(error) = ossc_load::Destination::of(config).check_offline(config) {
                     return self.report(&error.into());
@@ -202,7 +195,7 @@ impl Launch {
             }
             Strategy::DownloadFirst => {
                 Terminal::set_shared(false);
-                match self.watched(|| run::download_or_join(config, self.options, advice)) {
+                match run::download_or_join(config, self.options, advice) {
                     Ok(Outcome::Interrupted(signal)) => return end_like(ExitStatus::from_raw(signal as i32)),
                     Ok(_) => {}
                     Err(error) => return self.fail(&error),
@@ -213,15 +206,9 @@ impl Launch {
         execute(&config.command, self.log.is_none())
     }
 
-    fn watched<T>(&self, load: impl FnOnce() -> T) -> T {
-        let _watchdog = Watchdog::start(&self.config);
-        load()
-    }
-
     fn with_gate(&self) -> Exit {
         let mut has_started = false;
-        let load = || agent::run(&self.config, agent::ListenFds::none(), self.log.clone(), &mut has_started);
-        match self.watched(load) {
+        match agent::run(&self.config, agent::ListenFds::none(), self.log.clone(), &mut has_started) {
             Ok(Outcome::CommandExited(status)) => end_like(status),
             Ok(outcome) => Exit::from(outcome),
             // The launcher joins the other load, or reports this error.
@@ -262,17 +249,7 @@ impl Launch {
     fn download_beside(&self, program: u32) -> Exit {
         let Some(cache) = &self.config.hub_cache else { return Exit::USAGE };
         match run::download_behind_locks(&self.config, self.options, cache, program) {
-            Ok((download, leftovers)) => {
-                if download.is_complete && download.progress.fetched > 0 {
-                    let (size, note) =
-                        (ByteSize(download.progress.fetched), unverified_note(download.unverified));
-                    tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
-                }
-                if let Some(Err(error)) = leftovers.map(|it| run::clean_up_after_program(cache, it, program))
-                {
-                    return self.report(&error);
-                }
-            }
+            Ok(()) => {}
             Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) => {
                 StartMode::announce_other_load(&self.config.url())
             }

@@ -8,23 +8,20 @@ use std::time::Duration;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::Watchdog;
 use crate::agent::download::with_progress;
 use crate::agent::download::{StopSignals, block_on};
-use crate::agent::{StartMode, has_joined_program};
+use crate::agent::{RUN_TARGET, StartMode, has_joined_program};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object};
-use ossc_config::{Config, Environment, HubCache, Process, Weights};
-use ossc_hub_cache::{BlobLocks, SpeculativeBlobs};
-use ossc_load::MIN_WEIGHT_BYTES;
-use ossc_load::download::{Download, DownloadObserver, DownloadOptions};
+use ossc_config::{Config, Environment, HubCache, Process};
+use ossc_hub_cache::BlobLocks;
+use ossc_load::download::{DownloadObserver, DownloadOptions};
+use ossc_load::unverified_note;
 use ossc_sys::procfs;
 
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The same after the download.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
 const FIRST_DESCRIPTOR: RawFd = 10;
@@ -49,8 +46,7 @@ fn has_clients(program: u32) -> bool {
 }
 
 /// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes and the programs of
-/// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends. Also returns
-/// what to remove after the program, unless a signal has ended the download.
+/// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends.
 ///
 /// # Errors
 /// Those of a download, and [`ossc_modeldir::Error::Busy`] if an agent or `download` loads this model.
@@ -59,7 +55,7 @@ pub(crate) fn download_behind_locks(
     options: DownloadOptions,
     cache: &HubCache,
     program: u32,
-) -> Result<(Download, Option<Leftovers>), Error> {
+) -> Result<(), Error> {
     let locks = BlobLocks::new(cache);
     // Two downloads would share the blobs among them, but only one can have the model directory.
     let is_taken = || !locks.try_reserve();
@@ -69,7 +65,7 @@ pub(crate) fn download_behind_locks(
     }
     while is_taken() {
         if !has_clients(program) {
-            return Ok(Default::default());
+            return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -77,52 +73,24 @@ pub(crate) fn download_behind_locks(
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     block_on(async {
         let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let mut downloader =
-            Downloader { cache, locks, program, stop, is_announced, watchdog: None, speculative: None };
+        let mut downloader = Downloader { cache, locks, program, stop, is_announced };
         let download = with_progress(config, options, &mut downloader).await?;
-        while download.is_complete && !downloader.locks.is_empty() && downloader.next_demand().await.is_some()
-        {
+        if download.is_complete && download.progress.fetched > 0 {
+            let (size, note) = (ByteSize(download.progress.fetched), unverified_note(download.unverified));
+            tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
         }
-        // The next start continues a load that was cut short.
-        let speculative = downloader.speculative.take().filter(|_| !downloader.locks.has_unmet_demand());
-        let leftovers = Leftovers(speculative.map(SpeculativeBlobs::after_load));
-        Ok((download, downloader.stop.received.is_none().then_some(leftovers)))
-    })
-}
-
-/// The weights of a download that its program may not need.
-pub(crate) struct Leftovers(Option<SpeculativeBlobs>);
-
-/// Waits until the process `program` and its background processes have ended, and removes the blobs that their clients would not have left.
-///
-/// # Errors
-/// If the cache cannot be changed.
-pub(crate) fn clean_up_after_program(
-    cache: &HubCache,
-    Leftovers(mut speculative): Leftovers,
-    program: u32,
-) -> Result<(), Error> {
-    // The caller of a start script may read this output up to its end.
-    if let Ok(null) = File::options().write(true).open("/dev/null") {
-        nix::unistd::dup2_stderr(null).ok();
-    }
-    block_on(async {
-        let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let mut is_stopped = false;
-        loop {
-            let has_ended = !has_clients(program) && !has_joined_program(&cache.model_dir());
-            if has_ended || is_stopped {
-                ossc_hub_cache::remove_moved_blobs(cache);
-            }
-            speculative.take_if(|it| it.are_all_used());
-            if let Some(blobs) = speculative.take_if(|it| has_ended || it.is_space_needed()) {
-                blobs.remove_unused().map_err(LoadError::from)?;
-            }
-            if has_ended || is_stopped || speculative.is_none() && !cache.has_no_symlinks {
-                return Ok(());
-            }
-            is_stopped = tokio::time::timeout(IDLE_POLL_INTERVAL, stop.next_demand()).await.is_ok();
+        if cache.has_no_symlinks && downloader.stop.received.is_none() {
+            // The caller of a start script may read this output up to its end.
+            File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
+            while download.is_complete
+                && !downloader.locks.is_empty()
+                && downloader.next_demand().await.is_some()
+            {}
+            downloader.locks = BlobLocks::new(cache);
+            while downloader.stop.received.is_none() && downloader.next_demand().await.is_some() {}
+            ossc_hub_cache::remove_moved_blobs(cache);
         }
+        Ok(())
     })
 }
 
@@ -134,10 +102,6 @@ struct Downloader<'a> {
     stop: StopSignals,
     /// Whether the line of the way is printed.
     is_announced: bool,
-    /// Has duplicates of all locks, once there is a file to fetch.
-    watchdog: Option<Watchdog>,
-    /// The weights that are fetched for an unknown program.
-    speculative: Option<SpeculativeBlobs>,
 }
 
 impl DownloadObserver for Downloader<'_> {
@@ -154,14 +118,6 @@ impl DownloadObserver for Downloader<'_> {
                 self.completed(&object);
             }
         }
-        if config.weights == Some(Weights::Unknown) {
-            let weights = objects.iter().filter(|object| object.size >= MIN_WEIGHT_BYTES);
-            self.speculative = Some(SpeculativeBlobs::new(self.cache, &self.locks.commit, weights));
-        }
-        self.watchdog = if objects.is_empty() { None } else { Watchdog::start(config) };
-        if let Some(watchdog) = &self.watchdog {
-            self.locks.descriptors().for_each(|lock| watchdog.hold(lock));
-        }
         if self.is_announced {
             return Ok(());
         }
@@ -172,17 +128,12 @@ impl DownloadObserver for Downloader<'_> {
         } else if objects.is_empty() {
             StartMode::Present.announce(format_args!("nothing to download of {url}"));
         } else {
-            // An unknown program may get only the files that it asks for.
-            let (limit, size) = (if self.speculative.is_some() { "up to " } else { "" }, ByteSize(bytes));
+            let size = ByteSize(bytes);
             StartMode::Locks.announce(format_args!(
-                "downloading {limit}{size} of {url} while the program starts; it waits for each file that it needs"
+                "downloading {size} of {url} while the program starts; it waits for each file that it needs"
             ));
         }
         Ok(())
-    }
-
-    fn sees_demands(&self) -> bool {
-        self.locks.sees_demands()
     }
 
     fn completed(&mut self, object: &Object) {

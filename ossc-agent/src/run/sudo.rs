@@ -27,7 +27,6 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use super::Watchdog;
 use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
 use crate::agent::{READY_LINE, has_joined_program, join_load};
 use crate::error::Error;
@@ -139,15 +138,10 @@ impl ElevatedAgent {
         let program =
             config.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
         let (is_killed, shown) = (Arc::new(AtomicBool::new(false)), ShownFiles::of(config));
-        let watchdog = Watchdog::start(config);
         let status = runtime
             .and_then(|runtime| runtime.block_on(self.supervise(config, &is_killed, &shown)))
             .map_err(|source| Error::Command { program, source })?;
-        let are_lost = is_killed.load(Ordering::Relaxed) && shown.are_lost();
-        if let Some(watchdog) = watchdog.filter(|_| is_killed.load(Ordering::Relaxed) && !are_lost) {
-            watchdog.report_kill();
-        }
-        if are_lost {
+        if is_killed.load(Ordering::Relaxed) && shown.are_lost() {
             if let Err(error) = withdraw_abandoned_load(config) {
                 tracing::warn!(event = "incomplete_hide_failed", "{}", ossc_base::error_chain(&error));
             }

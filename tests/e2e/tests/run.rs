@@ -5,7 +5,6 @@ mod agent_locks;
 mod conda;
 mod differential;
 mod engines;
-mod few_files;
 mod first_minute;
 mod lifetime;
 mod llama;

@@ -22,8 +22,6 @@ pub enum Process {
     /// The agent that sudo has started for the launcher with this process id. Its standard input and output are pipes to the
     /// launcher.
     RunElevated(u32),
-    /// Cleans up if the load of the launcher with this process id is killed. Its standard input is a socket to that load.
-    RunWatchdog(u32),
     /// Reads ahead the own files of the program with this process id, and records them.
     RunReadahead(u32),
 }
@@ -36,7 +34,6 @@ impl Process {
         match given.and_then(|(role, pid)| Some((role, pid.parse().ok()?))) {
             Some(("downloader", pid)) => Self::RunDownloader(pid),
             Some(("elevated", pid)) => Self::RunElevated(pid),
-            Some(("watchdog", pid)) => Self::RunWatchdog(pid),
             Some(("readahead", pid)) => Self::RunReadahead(pid),
             _ => Self::Run,
         }
@@ -55,7 +52,6 @@ impl Process {
             Self::Service | Self::Download | Self::Run => String::new(),
             Self::RunDownloader(pid) => format!("downloader:{pid}"),
             Self::RunElevated(pid) => format!("elevated:{pid}"),
-            Self::RunWatchdog(pid) => format!("watchdog:{pid}"),
             Self::RunReadahead(pid) => format!("readahead:{pid}"),
         };
         (VARIABLE, value)

@@ -7,7 +7,6 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use super::locks::LockWatch;
@@ -33,18 +32,11 @@ pub struct BlobLocks {
 }
 
 struct Lock {
-    file: File,
+    _file: File,
     /// Name of the model's file, until the client has asked for it.
     undemanded: Option<String>,
     /// The complete file, if the lock stays until the client asks for it. Without symbolic links, the client would copy the blob.
     unlinked: Option<Object>,
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // Otherwise a duplicate of the descriptor would keep it.
-        self.file.unlock().ok();
-    }
 }
 
 impl BlobLocks {
@@ -92,7 +84,7 @@ impl BlobLocks {
         if fs::symlink_metadata(&blob).is_ok_and(|blob| blob.is_file()) {
             return Ok(false);
         }
-        self.held.insert(name, Lock { file, undemanded: Some(object.name.clone()), unlinked: None });
+        self.held.insert(name, Lock { _file: file, undemanded: Some(object.name.clone()), unlinked: None });
         Ok(true)
     }
 
@@ -131,28 +123,13 @@ impl BlobLocks {
         names.filter_map(demand).collect()
     }
 
-    /// Whether [`Self::new_demands`] works.
-    pub fn sees_demands(&self) -> bool {
-        self.demands.is_some()
-    }
-
     /// Whether a client waits at a lock, as far as [`Self::new_demands`] has seen.
     pub fn is_awaited(&self) -> bool {
         self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT)
     }
 
-    /// Whether a client has asked for a file that it has not got.
-    pub fn has_unmet_demand(&self) -> bool {
-        self.held.values().any(|lock| lock.undemanded.is_none())
-    }
-
     /// Whether no lock of a blob is held.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
-    }
-
-    /// The descriptors that have the reservation and the locks.
-    pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.folder.iter().map(AsFd::as_fd).chain(self.held.values().map(|lock| lock.file.as_fd()))
     }
 }

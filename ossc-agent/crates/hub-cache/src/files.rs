@@ -11,8 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::previous_snapshot::{self, Update};
-use super::stale_files::LoadedFiles;
+use super::stale_files::{self, LoadedFiles};
 use super::{BlobLocks, Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
@@ -121,7 +120,7 @@ impl HubFiles {
     ) -> Option<(Self, bool)> {
         let (has_records, mut hub) = (!objects.is_empty(), Self::new(cache, super::cached_commit(cache)?));
         hub.leave_out_downloaded(objects, excluded);
-        if Update::read(cache).is_some() {
+        if stale_files::has_version_before_update(cache) {
             return Some((hub, false));
         }
         let loaded = super::loaded_commit(cache);
@@ -232,11 +231,8 @@ impl HubFiles {
         if missing.is_empty() {
             return self.remove_from_snapshot(&in_order_of_removal(self.stale.iter()));
         }
-        previous_snapshot::begin(
-            cache,
-            !super::is_mounted(cache) && self.replaces_version(missing, excluded),
-        )?;
-        loaded.add(missing.iter().chain(&self.downloaded), Update::read(cache).is_some())
+        stale_files::begin_update(cache, self.replaces_version(missing, excluded))?;
+        loaded.add(missing.iter().chain(&self.downloaded))
     }
 
     /// Opens the files that the cache has. Returns them with their names and sizes.
@@ -301,13 +297,7 @@ impl HubFiles {
     /// locks that this returns.
     pub fn show_all(&self, model: &ModelFiles) -> Result<Option<BlobLocks>, Error> {
         let is_complete = model.files().iter().all(|file| file.is_complete());
-        match Update::read(&self.cache).filter(|_| !is_complete) {
-            Some(update) => {
-                let names: Vec<_> = model.files().iter().map(|file| file.object().name.as_str()).collect();
-                update.save(&self.cache, &self.outdated(model), &names)?;
-            }
-            None => self.remove_outdated(model)?,
-        }
+        self.remove_outdated(model)?;
         if !is_complete {
             if self.reference == Reference::Move {
                 super::reference::remember(&self.cache, &self.commit)?;

@@ -18,9 +18,7 @@ mod locks;
 mod partial_files;
 mod paths;
 mod placement;
-mod previous_snapshot;
 mod reference;
-mod speculative_blobs;
 mod stale_files;
 
 use std::collections::HashMap;
@@ -43,27 +41,18 @@ pub use self::links::remove_moved_blobs;
 use self::links::{link_without_symlink, remove_broken_links, remove_links};
 use self::locks::LockFolder;
 pub use self::partial_files::{
-    PartialFileWriter, discard_hidden_files, finalize_late_files, has_timed_out_copy, leave_incomplete_files,
-    leave_killed_load, remove_partial_files, resume_partial_files,
+    discard_hidden_files, leave_incomplete_files, remove_partial_files, resume_partial_files,
 };
 pub use self::paths::blob_of;
 use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
 pub use self::placement::{place_file, release_cache, take_back, unstage};
-pub use self::previous_snapshot::{has_previous_snapshot, roll_back_snapshot};
 pub use self::reference::{confirm_update, restore_reference};
-pub use self::speculative_blobs::SpeculativeBlobs;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
-
-/// The folders in which a client opens a file when it looks the model up: those of the branches, of the lists of files, and of the locks.
-#[must_use]
-pub fn lookup_folders(cache: &HubCache) -> [PathBuf; 3] {
-    [cache.folder.join(REFS), cache.folder.join("trees"), LockFolder::path_in(cache)]
-}
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
 /// writers use the descriptor.
@@ -179,11 +168,11 @@ fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Er
     withdraw().map_err(failed(cache))
 }
 
-/// Removes files from the snapshot of a commit, in this order. No rollback is possible afterwards.
+/// Removes files from the snapshot of a commit, in this order.
 fn remove_from_snapshot(cache: &HubCache, commit: &str, names: &[&str]) -> Result<(), Error> {
     let snapshot = paths::snapshot(cache, commit);
     let remove = |folder: Folder| {
-        previous_snapshot::remove(&folder)?;
+        stale_files::end_update(&folder)?;
         names.iter().try_for_each(|name| {
             folder.remove(&snapshot.join(name)).map(|()| folder.remove_empty_parents(&snapshot, name))
         })

@@ -37,7 +37,7 @@ pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) ->
 }
 
 /// The entries to which the symbolic links of the snapshots lead.
-pub(super) fn linked_blobs(folder: &Folder) -> io::Result<HashSet<PathBuf>> {
+fn linked_blobs(folder: &Folder) -> io::Result<HashSet<PathBuf>> {
     let mut linked = HashSet::new();
     folder.find(SNAPSHOTS.as_ref())?.walk(Path::new(""), &mut |parent, name, _| {
         linked.extend(paths::target_of(&parent.path().join(name.file_name().unwrap_or_default())));

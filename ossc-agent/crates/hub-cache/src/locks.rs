@@ -4,7 +4,6 @@
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 
@@ -84,20 +83,6 @@ impl LockWatch {
     pub(crate) fn opened(&self) -> impl Iterator<Item = String> {
         let events = std::iter::from_fn(|| self.0.read_events().ok()).flatten();
         events.filter_map(|event| event.name?.into_string().ok())
-    }
-}
-
-impl Drop for LockFolder {
-    fn drop(&mut self) {
-        // Otherwise a duplicate of the descriptor would keep the reservation.
-        self.handle.unlock().ok();
-    }
-}
-
-/// The descriptor that has the reservation.
-impl AsFd for LockFolder {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.handle.as_fd()
     }
 }
 

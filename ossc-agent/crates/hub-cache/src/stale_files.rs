@@ -4,23 +4,28 @@
 //! later commit. A ready file describes only the last version of its name, so a list has all files that loads may have put there.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
+use std::io;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use super::folder::Folder;
+use super::folder::{Folder, ignore_missing};
 use super::paths::{self, failed};
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache};
-use ossc_modeldir::{Condition, FileRecord};
+use ossc_modeldir::{Condition, FileRecord, STATE_DIR};
 
 /// The list, in the folder of the model.
 const LIST: &str = ".ossc-files";
 /// ModelScope lists at most 3,000 files, and a cache has a few revisions.
 const MAX_LIST_BYTES: u64 = 64 << 20;
+/// The folder of an update. Version 0.3.0 keeps the replaced files of a gated update there.
+const UPDATE: &str = ".ossc-previous";
+/// Exists from the start of an update until its switch, if the snapshot was whole.
+const UPDATE_MARK: &str = ".ossc-previous/update.json";
 
 /// A file as a load leaves it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -97,7 +102,7 @@ impl<'a> LoadedFiles<'a> {
     }
 
     /// Names of the unedited ones in the snapshot.
-    pub(crate) fn present(&self) -> BTreeSet<String> {
+    fn present(&self) -> BTreeSet<String> {
         let snapshot = paths::snapshot(self.cache, &self.cache.revision);
         let name = |file: &LoadedFile| Some(file.path.strip_prefix(&snapshot).ok()?.to_str()?.to_owned());
         self.files
@@ -115,17 +120,37 @@ impl<'a> LoadedFiles<'a> {
         names
     }
 
-    /// Stores the list with these objects. Files that are gone leave it, unless a rollback may return them.
-    pub(crate) fn add<'b>(
-        &self,
-        objects: impl Iterator<Item = &'b Object>,
-        may_return: bool,
-    ) -> Result<(), Error> {
-        let known = self.files.iter().filter(|file| may_return || self.is_there(file)).cloned();
+    /// Stores the list with these objects, and without the files that are gone.
+    pub(crate) fn add<'b>(&self, objects: impl Iterator<Item = &'b Object>) -> Result<(), Error> {
+        let known = self.files.iter().filter(|file| self.is_there(file)).cloned();
         let files: BTreeSet<_> = known.chain(objects.map(|object| self.of(object))).collect();
         let write = |folder: Folder| folder.write(LIST.as_ref(), &serde_json::to_vec(&files)?);
         Folder::create(self.cache).and_then(write).map_err(failed(self.cache))
     }
+}
+
+/// Whether the snapshot still has the whole version that an interrupted download was to replace. The ready files describe the new one.
+pub(crate) fn has_version_before_update(cache: &HubCache) -> bool {
+    cache.folder.join(UPDATE_MARK).exists() && paths::loaded_commit(cache).is_none()
+}
+
+/// Records whether the snapshot has a whole version that a load is about to replace.
+pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<(), Error> {
+    let is_loaded = || {
+        let records = ossc_modeldir::file_records(&cache.model_dir());
+        paths::loaded_commit(cache).is_some()
+            && records.is_ok_and(|all| all.iter().all(FileRecord::is_complete))
+    };
+    let is_of_client = !cache.model_dir().join(STATE_DIR).exists();
+    let is_whole = is_update && (has_version_before_update(cache) || is_of_client || is_loaded());
+    let mark = UPDATE_MARK.as_ref();
+    let record = |folder: Folder| if is_whole { folder.write(mark, b"") } else { folder.remove(mark) };
+    Folder::create(cache).and_then(record).map_err(failed(cache))
+}
+
+/// Removes the record of an update.
+pub(crate) fn end_update(folder: &Folder) -> io::Result<()> {
+    fs::remove_dir_all(folder.path().join(UPDATE)).or_else(ignore_missing)
 }
 
 /// Whether a file has the size of its object, and its time to the second.

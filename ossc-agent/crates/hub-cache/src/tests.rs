@@ -193,16 +193,3 @@ fn files_that_modelscope_lists_with_one_commit_stay_apart() {
     let read = |name| fs::read_to_string(snapshot_dir(&cache, "master").join(name)).unwrap();
     assert_eq!(["a", "b"].map(read), ["x", "y"]);
 }
-
-#[test]
-fn an_update_does_not_begin_while_another_load_has_the_cache() {
-    let scratch = tempfile::tempdir().unwrap();
-    let cache = HubCache::new(Hub::ModelScope, scratch.path().join("a--b"), "master".to_owned());
-    let root = open_model_dir(&cache).unwrap();
-    let _other = ossc_modeldir::Staging::lock(&cache.model_dir(), root, Duration::ZERO).unwrap();
-    let saved = cache.folder.join(".ossc-previous/files");
-    fs::create_dir_all(&saved).unwrap();
-    let begun = previous_snapshot::begin(&cache, true);
-    assert!(matches!(begun, Err(Error::ModelDir(ossc_modeldir::Error::Busy { .. }))), "{begun:?}");
-    assert!(saved.exists());
-}

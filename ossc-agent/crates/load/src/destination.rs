@@ -153,16 +153,6 @@ impl Destination {
         Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
     }
 
-    /// Completes the files that have all their blocks, for [`Self::leave_to_client`]. To be called before a keeper is told of the end.
-    pub fn finalize_late_files(
-        &self,
-        config: &Config,
-        model: &ModelFiles,
-        is_next: bool,
-    ) -> Result<(), Error> {
-        Ok(self.target().map_or(Ok(()), |_| ossc_hub_cache::finalize_late_files(config, model, is_next))?)
-    }
-
     /// After [`Self::finish`], leaves the incomplete files to the client of the program, if it has one. `is_next`: it starts now.
     pub fn leave_to_client(&self, config: &Config, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
         Ok(self

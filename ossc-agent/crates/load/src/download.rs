@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::on_demand::Demands;
 use super::publisher::Publisher;
 use super::shards::{self, ShardCheck};
 use super::{Destination, FetchOptions, IdleTimeouts, Listing, Load, PeerUse, listing, other_users, target};
@@ -19,7 +18,7 @@ use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::{Config, Process};
 use ossc_fetch::FileCounts;
-use ossc_hub_cache::{HubFiles, PartialFileWriter};
+use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, Condition, File, InspectedFile, LoadedFile, StartOptions};
 use ossc_origin::{Client, Observers};
 use ossc_status::LoadProgress;
@@ -64,10 +63,6 @@ pub trait DownloadObserver {
     fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error>;
     /// Before that, in the cache of a hub's clients: the commit that is loaded.
     fn listed_commit(&mut self, _commit: &str) {}
-    /// Whether [`Self::next_demand`] names each file that a program waits for.
-    fn sees_demands(&self) -> bool {
-        false
-    }
     /// The file is complete, and clients find it.
     fn completed(&mut self, object: &Object);
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
@@ -255,7 +250,7 @@ async fn start(
     // Files that a cache had are otherwise compared again after each boot.
     let sync = config.sync_at_exit || lacks_nothing;
     let timeouts = of_client.unwrap_or(IdleTimeouts::all(reader_timeout.unwrap_or(IDLE_TIMEOUT)));
-    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, timeouts, demands: None })))
+    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, timeouts })))
 }
 
 /// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
@@ -322,7 +317,6 @@ struct RunningDownload {
     /// End when the disk has stored all files.
     sync: bool,
     timeouts: IdleTimeouts,
-    demands: Option<Demands>,
 }
 
 impl RunningDownload {
@@ -335,14 +329,12 @@ impl RunningDownload {
         config: &Config,
     ) -> Result<Download, Error> {
         on_progress(Some(&self.progress()));
-        self.demands = observer.sees_demands().then(|| Demands::of(config, &self.load)).flatten();
         self.fetch_next(demanded);
-        let result = self.fetch(observer, on_progress, config).await.map_err(|error| {
-            match self.load.model.is_overtaken() {
+        let result =
+            self.fetch(observer, on_progress).await.map_err(|error| match self.load.model.is_overtaken() {
                 true => Error::Overtaken { model_dir: self.load.destination.model_dir().to_owned() },
                 false => error,
-            }
-        });
+            });
         on_progress(None);
         if let Some(peers) = &self.load.peers {
             peers.drain();
@@ -364,7 +356,6 @@ impl RunningDownload {
             self.load.destination.roll_back(&self.load.model, &[]);
         }
         self.load.destination.finish(Some(&self.load.model));
-        self.load.destination.finalize_late_files(config, &self.load.model, result.is_err())?;
         self.load.destination.leave_to_client(config, &self.load.model, result.is_err())?;
         let is_complete = result?;
         saved?;
@@ -392,7 +383,6 @@ impl RunningDownload {
         &mut self,
         observer: &mut impl DownloadObserver,
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
-        config: &Config,
     ) -> Result<bool, Error> {
         let mut publisher = Publisher::new(&self.load);
         for file in self.load.pending.others() {
@@ -401,7 +391,6 @@ impl RunningDownload {
         self.load.fetcher.start_background();
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut partial_files = PartialFileWriter::default();
         while self.load.pending.count() > 0 {
             if let Some(error) = self.load.pending.completion_error() {
                 return Err(error);
@@ -419,10 +408,6 @@ impl RunningDownload {
                 }
                 _ = tick.tick() => {
                     self.load.pending.check(&self.load.fetcher, self.timeouts)?;
-                    partial_files.tick(config, &self.load.model);
-                    if self.demands.as_mut().is_some_and(|demands| !demands.tick(&self.load)) {
-                        return Ok(false);
-                    }
                     on_progress(Some(&self.progress()).filter(|progress| !progress.files.is_load_complete()));
                 }
             }
@@ -446,9 +431,6 @@ impl RunningDownload {
             names.iter().rev().filter_map(|name| self.load.model.find(name).or_else(|| identical(name)))
         {
             self.load.fetcher.plan_first(file.id());
-            if let Some(demands) = &mut self.demands {
-                demands.add(file);
-            }
         }
     }
 

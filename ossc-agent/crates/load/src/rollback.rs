@@ -1,8 +1,8 @@
 //! Shows the previous version again when an update stays incomplete.
 //!
 //! An agent shows a new version before it has its bytes. A branch of Hugging Face returns to its earlier commit after any end
-//! ([`Destination::finish`]). A directory and a snapshot of ModelScope have both versions under the same names, so a program that is still
-//! reading the new one would get a mixture.
+//! ([`Destination::finish`]). A directory has both versions under the same names, so a program that is still reading the new one would get
+//! a mixture. A snapshot of ModelScope has no rollback.
 
 use std::collections::HashSet;
 
@@ -15,7 +15,7 @@ use super::{Destination, Error};
 impl Destination {
     /// Whether a load has a version to return to.
     pub fn has_previous_version(&self, model: &ModelFiles) -> bool {
-        self.cache().map_or_else(|| model.has_previous_version(), ossc_hub_cache::has_previous_snapshot)
+        self.cache().is_none() && model.has_previous_version()
     }
 
     /// A living process among these, or among those that have read an earlier attempt at the update.
@@ -48,12 +48,7 @@ impl Destination {
             self.add_readers(model, readers);
             return log_reader(pid);
         }
-        log_failure(match self.cache() {
-            Some(cache) => {
-                ossc_hub_cache::roll_back_snapshot(cache, Some(model.staging())).map_err(Error::from)
-            }
-            None => model.roll_back_update().map_err(Error::from),
-        });
+        log_failure(model.roll_back_update().map_err(Error::from));
     }
 
     /// Rolls back the update of an earlier load, for a start that uses what is there. Only `--offline` does that while a program that has
@@ -70,11 +65,6 @@ impl Destination {
         match self {
             Self::Directory(path) => {
                 Ok(ossc_modeldir::roll_back_update(path, config.key_prefix(), new_files)?)
-            }
-            Self::HubCache { cache, .. } if ossc_hub_cache::has_previous_snapshot(cache) => {
-                let result = ossc_hub_cache::roll_back_snapshot(cache, None);
-                self.finish(None);
-                Ok(result.map(|()| false)?)
             }
             _ => Ok(false),
         }

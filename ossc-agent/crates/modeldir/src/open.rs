@@ -69,8 +69,6 @@ pub struct StartOptions {
     pub other_copies: Vec<PathBuf>,
     /// New files reserve no space, because another program needs it if this load ends early.
     pub is_sparse: bool,
-    /// The files of a killed load are only put in order, so another start waits for the lock.
-    pub is_cleanup: bool,
 }
 
 /// Creates or resumes the files of `objects`, in the boot `boot_id`.
@@ -89,7 +87,6 @@ pub(super) fn open(
         locations,
         is_download,
         is_sparse,
-        is_cleanup,
         may_compare_later,
         is_staging,
         descriptors,
@@ -109,9 +106,7 @@ pub(super) fn open(
     let model = if is_download { model.shared_with_team() } else { model };
     let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
-    if !is_cleanup {
-        state.record_load()?;
-    }
+    state.record_load()?;
     let mut records = state.read_records(model.path_len())?;
     if is_download && has_held_files(&model, &records) {
         return Err(Error::HeldByKeeper { path: model.path().to_owned() });

@@ -12,7 +12,6 @@ use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid, getpgrp};
 use tokio::sync::oneshot;
 
-use super::group_signals::GroupSignals;
 use super::privileges;
 use super::signals::{OtherSignals, Signals, is_from_terminal};
 use super::spawn::{kill_with_parent, spawn_paused};
@@ -53,8 +52,6 @@ impl OnParentDeath {
 pub struct ChildProcess {
     pid: Pid,
     exit_status: oneshot::Receiver<io::Result<ExitStatus>>,
-    /// `None` for a process that is not a child.
-    group_signals: Option<GroupSignals>,
     other_signals: Option<OtherSignals>,
 }
 
@@ -90,8 +87,7 @@ impl ChildProcess {
     /// # Errors
     /// Those of starting a thread.
     pub fn from_pid(pid: u32, on_parent_death: OnParentDeath) -> io::Result<Self> {
-        let (group_signals, other_signals) = (Some(GroupSignals::watch()), on_parent_death.listen()?);
-        Ok(Self { group_signals, other_signals, ..Self::with_waiter(pid, wait_for_pid)? })
+        Ok(Self { other_signals: on_parent_death.listen()?, ..Self::with_waiter(pid, wait_for_pid)? })
     }
 
     /// A process whose end `wait` reports. It is called on a thread of its own.
@@ -105,7 +101,7 @@ impl ChildProcess {
             // The receiver is gone only when the agent is ending anyway.
             drop(sender.send(wait(pid)));
         })?;
-        Ok(Self { pid, exit_status, group_signals: None, other_signals: None })
+        Ok(Self { pid, exit_status, other_signals: None })
     }
 
     /// Its process id.
@@ -116,16 +112,13 @@ impl ChildProcess {
     /// Waits until the program exits. Cancel safe.
     pub async fn wait(&mut self) -> ExitStatus {
         let waited = loop {
-            let Self { exit_status, group_signals, other_signals, .. } = self;
+            let Self { exit_status, other_signals, .. } = self;
             tokio::select! {
                 biased;
                 Some(number) = async { Some(other_signals.as_mut()?.next().await) } => self.forward(number),
                 waited = exit_status => break waited,
-                Some(()) = async { group_signals.as_mut()?.expire().await } => {}
             }
         };
-        // Its process would count as one that the program has left behind.
-        self.group_signals = None;
         let status = match waited {
             Ok(Ok(status)) => status,
             Ok(Err(error)) => {
@@ -157,14 +150,13 @@ impl ChildProcess {
         }
     }
 
-    /// Forwards a signal to the program, unless it has got that signal as a member of the same process group.
+    /// Forwards a signal to the program, unless the terminal has sent it to the process group of both.
     pub fn forward_signal(&mut self, signal: Signal) {
         self.forward(signal as libc::c_int);
     }
 
     fn forward(&mut self, signal: libc::c_int) {
-        let is_to_group = self.group_signals.as_mut().is_some_and(|signals| signals.take(signal));
-        if (is_to_group || is_from_terminal(signal)) && getpgid(Some(self.pid)) == Ok(getpgrp()) {
+        if is_from_terminal(signal) && getpgid(Some(self.pid)) == Ok(getpgrp()) {
             return;
         }
         // SAFETY: the call takes only numbers. That of nix knows no real-time signals.

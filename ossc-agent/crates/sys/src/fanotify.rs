@@ -184,11 +184,6 @@ impl Group {
         self.change_mark(libc::FAN_MARK_ADD | libc::FAN_MARK_MOUNT, libc::FAN_OPEN, file)
     }
 
-    /// Requests a notification for each open(2) of a file in `folder`.
-    pub fn watch_folder(&self, folder: BorrowedFd<'_>) -> io::Result<()> {
-        self.change_mark(libc::FAN_MARK_ADD, libc::FAN_OPEN | libc::FAN_EVENT_ON_CHILD, folder)
-    }
-
     /// Ends [`Self::watch_mount`].
     pub fn unwatch_mount(&self, file: BorrowedFd<'_>) -> io::Result<()> {
         self.change_mark(libc::FAN_MARK_REMOVE | libc::FAN_MARK_MOUNT, libc::FAN_OPEN, file)

@@ -11,7 +11,6 @@ mod error;
 pub mod fanotify;
 pub mod file;
 pub mod file_tree;
-mod group_signals;
 pub mod io_priority;
 pub mod kernel_lock;
 pub mod lease;

@@ -26,7 +26,6 @@ impl Load<'_> {
         {
             parts.fetcher.plan_first(file.id());
         }
-        self.partial_files.tick(self.config, &parts.model);
         parts.pending.check(&parts.fetcher, IdleTimeouts::for_client(self.config)).err().map(Error::from)
     }
 }

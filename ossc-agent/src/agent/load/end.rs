@@ -81,16 +81,13 @@ impl<'a> Load<'a> {
         }
         let incomplete = self.progress().files.incomplete();
         if !(is_handed_over && self.hand_over_readers().await) {
-            let LoadParts { model, destination, .. } = &self.parts;
-            let finalized = (shutdown == Shutdown::Process)
-                .then(|| destination.finalize_late_files(self.config, model, self.is_client_next));
             let protection = self.parts.protection.take();
             self.release_readers(protection)?;
             self.finish_peers().await;
             let saved = self.parts.model.persist();
             self.roll_back_update();
             self.parts.destination.finish(Some(&self.parts.model));
-            if finalized.transpose()?.is_some() {
+            if shutdown == Shutdown::Process {
                 self.parts.destination.leave_to_client(
                     self.config,
                     &self.parts.model,
@@ -140,10 +137,7 @@ impl<'a> Load<'a> {
         if model.files().iter().all(|file| file.is_complete()) || !destination.has_previous_version(model) {
             return;
         }
-        if self.config.has_online_client() && !has_failed {
-            // The client continues an interrupted update with the files that are complete, and would never remove the old ones.
-            destination.confirm(model);
-        } else if has_failed || !self.command.has_succeeded() {
+        if has_failed || !self.command.has_succeeded() {
             destination.roll_back(model, &learner.positions().readers());
         }
     }

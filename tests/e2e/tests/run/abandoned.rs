@@ -114,7 +114,7 @@ fn run_and_all_readers_fail_at_once_if_only_the_agent_of_sudo_is_killed() -> any
 }
 
 #[test]
-fn a_killed_agent_of_sudo_leaves_no_hidden_bytes() -> anyhow::Result<()> {
+fn the_client_fetches_the_files_of_a_killed_agent_of_sudo() -> anyhow::Result<()> {
     let (machine, go) = (Machine::with_hub(&[])?, "go");
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let running = run_as_sudoer(&machine)?
@@ -127,11 +127,7 @@ fn a_killed_agent_of_sudo_leaves_no_hidden_bytes() -> anyhow::Result<()> {
     wait_keeper_exit_of(&machine.model().join("ossc"))?;
     stall.remove();
     fs::write(machine.home().join(go), "")?;
-    let ended = running.wait()?;
-    machine.wait_until_idle()?;
-    let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count();
-    ensure!(hidden == 0, "{hidden} files are left: {}", ended.log_text());
-    expect_model(&machine, &ended)
+    expect_model(&machine, &running.wait()?)
 }
 
 #[test]

@@ -4,11 +4,10 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use e2e::agent::{ALL_COMPLETE, Build, TIMEOUT, exit};
 use e2e::cluster::Cluster;
 use e2e::eventually::eventually;
-use e2e::python;
 use e2e::scratch::run;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Object};
@@ -218,52 +217,6 @@ fn a_model_that_was_in_memory_leaves_the_branch_as_it_was_slow() -> anyhow::Resu
         );
     }
     Ok(())
-}
-
-#[test]
-fn a_model_stays_in_memory_for_a_client_that_was_started_without_run_slow() -> anyhow::Result<()> {
-    const CLIENT: &str = "
-import os, pathlib, sys, time, huggingface_hub
-folder = pathlib.Path(huggingface_hub.snapshot_download('org/name', revision=sys.argv[1]))
-open('returned', 'w').close()
-while not os.path.exists('ended'):
-    time.sleep(0.01)
-print(sum(len(file.read_bytes()) for file in folder.glob('*.safetensors')))
-";
-    for (is_stopped, is_pinned) in [(false, false), (true, false), (false, true)] {
-        let machine = Machine::with_hub(&[])?;
-        let (go, python) = (machine.home().join("go"), python::interpreter()?);
-        let mut running =
-            run_as_sudoer(&machine)?.arg("--in-memory").env("WAIT_FOR", &go).command(VLLM).spawn()?;
-        running.wait_for(ALL_COMPLETE)?;
-        let revision = if is_pinned { commit(&machine)? } else { "main".to_owned() };
-        let client = std::thread::scope(|scope| {
-            let client = scope.spawn(|| machine.alone(&[&python.to_string_lossy(), "-c", CLIENT, &revision]));
-            let end = || {
-                eventually(|| Ok(fs::metadata(machine.home().join("returned"))?))?;
-                if is_stopped {
-                    running.process().signal(Signal::SIGTERM)?
-                } else {
-                    fs::write(go, "")?
-                }
-                running.wait()
-            };
-            let ended = end();
-            fs::write(machine.home().join("ended"), "")?;
-            ended?.expect_event("model_kept_in_memory", &[])?;
-            client.join().map_err(|_| anyhow::anyhow!("the client's thread has panicked"))?
-        })?;
-        ensure!(client.stdout == format!("{}\n", 2 * WEIGHT_BYTES).as_bytes(), "{client:?}");
-    }
-    Ok(())
-}
-
-/// The commit of the only snapshot.
-fn commit(machine: &Machine) -> anyhow::Result<String> {
-    eventually(|| {
-        let snapshot = fs::read_dir(machine.model().join("snapshots"))?.next().context("no snapshot")??;
-        Ok(snapshot.file_name().to_string_lossy().into_owned())
-    })
 }
 
 #[test]

@@ -1,24 +1,21 @@
 //! Tests of the partial files that loads and clients leave to each other.
 
 use std::fs;
-use std::io::Read as _;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{TIMEOUT, exit};
 use e2e::eventually::eventually;
 use e2e::process::Process;
-use e2e::python;
-use nix::sys::signal::{Signal, kill};
-use oss_server::{Entry, Fault, Log, Object, Operation, Rule, synthetic};
+use nix::sys::signal::Signal;
+use oss_server::{Fault, Log, Object, Operation, Rule, synthetic};
 
-use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, start_partial_load, wait_for_partial_load};
-use super::machine::{
-    Client, Machine, SHARDS, WEIGHT_BYTES, WITH_AGENT, WITH_GATE, wait_for_end_of_load, wait_for_line,
+use super::lifetime::{
+    BLOCK_BYTES, fill_disk, incomplete_bytes, stall_last_byte, start_partial_load, wait_for_partial_load,
 };
-use super::sudo::run_as_sudoer;
+use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load};
 use super::{VLLM, expect_model};
 use crate::MIB;
 
@@ -140,15 +137,12 @@ fn a_partial_file_with_a_wrong_byte_is_not_left_to_the_client_slow() -> anyhow::
     let partial = partial_files(&machine)?.pop().context("no file")?;
     fs::File::options().write(true).open(&partial)?.write_all_at(b"wrong", 5)?;
     // The load asks for the first byte only after the checksum has failed.
-    let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]).at(5));
+    let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]).at(5));
     let running = machine.run().env("WAIT_FOR", "never").command(VLLM).spawn()?;
-    eventually(|| {
-        ensure!(!partial.exists(), "the partial file is there");
-        Ok(())
-    })?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request for the first byte");
     running.terminate()?;
     machine.wait_until_idle()?;
-    ensure!(!partial.exists(), "the partial file is back");
+    ensure!(!partial.exists(), "the partial file is there");
     Ok(())
 }
 
@@ -178,10 +172,10 @@ fn a_tight_disk_frees_no_block_of_a_file_that_a_reader_has_open_slow() -> anyhow
 
 #[test]
 fn the_client_continues_a_file_that_run_has_begun_slow() -> anyhow::Result<()> {
-    for (has_gate, signal) in [(false, Signal::SIGTERM), (true, Signal::SIGTERM), (true, Signal::SIGKILL)] {
+    for has_gate in [false, true] {
         let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
         let (mut running, stall) = start_partial_load(&machine, has_gate)?;
-        running.process().signal(signal)?;
+        running.process().signal(Signal::SIGTERM)?;
         let ended = running.wait()?;
         machine.wait_until_idle()?;
         stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
@@ -217,163 +211,71 @@ fn a_file_that_arrives_while_run_ends_does_not_stay_hidden_slow() -> anyhow::Res
 }
 
 #[test]
-fn a_waiting_client_continues_the_file_of_a_download_that_is_killed_slow() -> anyhow::Result<()> {
-    let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
-    let (running, stall) = start_partial_load(&machine, false)?;
-    fs::write(machine.site.scratch_dir().join("go"), "")?;
-    wait_for_line(&running, SHARDS[0])?;
-    kill(*machine.processes("downloader")?.first().context("no download runs")?, Signal::SIGKILL)?;
-    machine.wait_until_load_is_gone()?;
-    stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
-    let ended = running.wait()?;
-    // Only the client asks for a range without an end.
-    let is_continued = |entry: &Entry| {
-        entry.key == SHARDS[1]
-            && entry.range_header.as_ref().is_some_and(|range| range.ends_with('-'))
-            && entry.range.as_ref().is_some_and(|range| range.start >= BLOCK_BYTES)
-    };
-    ensure!(!machine.site.origin().server().log().select(is_continued).is_empty(), "{}", ended.log_text());
-    let hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count();
-    ensure!(hidden == 0 && partial_files(&machine)?.is_empty(), "incomplete files are left");
-    expect_model(&machine, &ended)
-}
-
-#[test]
-fn the_client_continues_a_file_after_a_kill_of_all_processes_slow() -> anyhow::Result<()> {
-    for options in [&[][..], &[WITH_AGENT]] {
-        let machine = Machine::with_hub(&[])?.with_client(Client::Oldest);
-        let stall = stall_last_byte(&machine, SHARDS[1]);
-        let start = options.iter().fold(run_as_sudoer(&machine)?, |start, option| start.arg(option));
-        let start = start.option("--block-size", BLOCK_BYTES.to_string()).option("--reader-timeout", "3600");
-        let mut running = start.env("WAIT_FOR", "never").command(VLLM).spawn()?;
-        let whole_blocks = WEIGHT_BYTES - WEIGHT_BYTES % BLOCK_BYTES;
-        eventually(|| {
-            let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
-            let is_shown = !partial.to_string_lossy().contains(".ossc.");
-            ensure!(is_shown && fs::metadata(partial)?.len() == whole_blocks, "blocks are missing");
-            Ok(())
-        })?;
-        machine.kill_all(&mut running)?;
-        running.wait()?;
-        stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
-        idle_log(&machine)?.clear();
-        let continued = machine.alone(&VLLM)?;
-        let first = first_sent_byte(&machine)?;
-        ensure!(first == Some(whole_blocks), "from {first:?}: {continued:?}");
-        fs::remove_dir_all(machine.cache())?;
-        ensure!(
-            continued.status.success() && continued.stdout == machine.alone(&VLLM)?.stdout,
-            "{continued:?}"
-        );
-    }
-    Ok(())
-}
-
-#[test]
 fn llama_cpp_and_run_continue_a_download_that_was_interrupted_slow() -> anyhow::Result<()> {
-    [Signal::SIGINT, Signal::SIGKILL].into_iter().try_for_each(|signal| continue_after(signal, false))
-}
-
-#[test]
-fn a_tight_disk_keeps_as_much_progress_as_leaves_room_for_the_client_slow() -> anyhow::Result<()> {
-    // Only llama.cpp always continues. The last of the 40 blocks never arrives.
-    for (is_llama, free_blocks, kept_blocks) in [(true, 2, 39..=39), (false, 21, 15..=20)] {
-        let (name, size) = (if is_llama { "m-Q8_0.gguf" } else { "model.safetensors" }, BLOCK_BYTES * 40);
-        let machine = Machine::with_weights(&[name])?;
-        machine.put_object(name, Object::synthetic(1, size));
-        machine.install("llama-server", "#!/bin/sh\n")?;
-        // Too little for a partial file during the load.
-        fill_disk(&machine, size * 5 / 2)?;
-        let stall = |after| {
-            Rule::new(Fault::Stall { after, time: None }).operation(Operation::Get).key(name).at(size - 1)
-        };
-        let _stalls = [stall(Some(size - 1)).times(1), stall(None)]
-            .map(|rule| machine.site.origin().server().faults().add(rule));
-        let start = machine.run().option("--block-size", BLOCK_BYTES.to_string()).env("WAIT_FOR", "never");
-        let running =
-            start.command(if is_llama { ["llama-server", "-hf", "org/name"] } else { VLLM }).spawn()?;
-        let mut expected = vec![0; usize::try_from(BLOCK_BYTES * 39)?];
-        synthetic::fill(1, 0, &mut expected);
-        eventually(|| {
-            let mut hidden = fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.flatten();
-            ensure!(
-                hidden.any(|file| fs::read(file.path()).is_ok_and(|bytes| bytes.starts_with(&expected))),
-                "blocks are missing"
-            );
-            Ok(())
-        })?;
-        // While the first filler was replaced, the load would have room for a partial file.
-        fs::rename(machine.home().join("filler"), machine.home().join("first-filler"))?;
-        fill_disk(&machine, BLOCK_BYTES * free_blocks)?;
-        running.terminate()?;
-        machine.wait_until_idle()?;
-        let found = fs::read(partial_files(&machine)?.first().context("no partial file")?)?;
-        ensure!(
-            expected.starts_with(&found) && kept_blocks.contains(&(found.len() as u64 / BLOCK_BYTES)),
-            "{} bytes",
-            found.len()
-        );
-    }
-    Ok(())
-}
-
-#[test]
-fn a_partial_file_that_takes_too_long_for_the_end_of_run_is_written_afterwards_slow() -> anyhow::Result<()> {
-    continue_after(Signal::SIGINT, true)
-}
-
-/// Creates an empty partial file, and stops the process that opens it for longer than `run` may copy. A lease tells of the open(2).
-const SLOW_PARTIAL_FILE: &str = "
-import fcntl, os, signal, sys, time
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
-path, pid = sys.argv[1], int(sys.argv[2])
-with open(path, 'w') as partial:
-    os.chown(path, os.stat(os.path.dirname(path)).st_uid, -1)
-    fcntl.fcntl(partial, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-    print(flush=True)
-    assert signal.sigtimedwait([signal.SIGIO], 60)
-    os.kill(pid, signal.SIGSTOP)
-    time.sleep(3.1)
-os.kill(pid, signal.SIGCONT)
-";
-
-fn continue_after(signal: Signal, is_copy_slow: bool) -> anyhow::Result<()> {
     let name = "m-Q8_0.gguf";
     let machine = Machine::with_weights(&[name])?;
     machine.install("llama-server", "#!/bin/sh\n")?;
     let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
     let start = start.command(["llama-server", "-hf", "org/name"]);
-    let interrupt = |before: &mut dyn FnMut(&str) -> anyhow::Result<()>| {
-        let (stall, mut running) = (stall_last_byte(&machine, name), start.spawn()?);
-        wait_for_partial_load(&machine)?;
-        before(&running.process().pid()?.to_string())?;
-        running.process().signal(signal)?;
-        running.wait()?;
-        machine.wait_until_idle()?;
-        stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
-        let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
-        Ok(partial.clone())
-    };
-    let partial = interrupt(&mut |_| Ok(()))?;
-    if is_copy_slow {
-        fs::remove_file(&partial)?;
-        let (mut hold, mut lease) = (Command::new(python::interpreter()?), None);
-        hold.args(["-c", SLOW_PARTIAL_FILE]).arg(&partial).stdout(Stdio::piped());
-        interrupt(&mut |pid| {
-            Ok(lease
-                .insert(hold.arg(pid).spawn()?)
-                .stdout
-                .as_mut()
-                .context("no output")?
-                .read_exact(&mut [0])?)
-        })?;
-        ensure!(lease.context("no lease")?.wait()?.success(), "no copy was held");
-    }
-    let (found, mut expected) = (fs::read(&partial)?, vec![0; usize::try_from(WEIGHT_BYTES)?]);
+    let (stall, running) = (stall_last_byte(&machine, name), start.spawn()?);
+    wait_for_partial_load(&machine)?;
+    running.interrupt()?;
+    machine.wait_until_idle()?;
+    stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+    let [partial] = &partial_files(&machine)?[..] else { anyhow::bail!("not one partial file") };
+    let (found, mut expected) = (fs::read(partial)?, vec![0; usize::try_from(WEIGHT_BYTES)?]);
     synthetic::fill(synthetic::seed_of(name), 0, &mut expected);
     ensure!(partial.extension().is_some_and(|it| it == "downloadInProgress"), "{}", partial.display());
     ensure!(!found.is_empty() && expected.starts_with(&found), "{} other bytes", found.len());
     start.run()?.expect_event("partial_file_resumed", &[name])?;
     ensure!(partial_files(&machine)?.is_empty(), "a partial file is left");
     Ok(())
+}
+
+#[test]
+fn the_next_run_continues_the_hidden_file_of_a_killed_one_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let (mut running, stall) = start_partial_load(&machine, false)?;
+    machine.kill_all(&mut running)?;
+    running.wait()?;
+    stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
+    idle_log(&machine)?.clear();
+    let go = machine.home().join("go");
+    let start = machine.run().option("--block-size", BLOCK_BYTES.to_string());
+    let running = start.env("WAIT_FOR", &go).command(VLLM).spawn()?;
+    wait_for_end_of_load(&running)?;
+    fs::write(go, "")?;
+    let (ended, first) = (running.wait()?, first_sent_byte(&machine)?);
+    ensure!(first >= Some(BLOCK_BYTES), "from {first:?}\n{}", ended.log_text());
+    expect_model(&machine, &ended)
+}
+
+#[test]
+fn a_run_without_space_frees_the_hidden_files_of_a_killed_one_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    for (seed, name) in (1..).zip(SHARDS) {
+        machine.put_object(name, Object::synthetic(seed, 8 * MIB));
+    }
+    let server = machine.site.origin().server();
+    // Without its first block, no byte of the file can be a partial file of the client.
+    let stall = server.faults().add(Machine::stall(SHARDS[1]).at(0));
+    let start = machine.run().option("--block-size", "1M").option("--reader-timeout", "3600").command(VLLM);
+    let mut running = start.clone().env("WAIT_FOR", "never").spawn()?;
+    machine.wait_for_blobs(3)?;
+    eventually(|| {
+        ensure!(incomplete_bytes(&machine)? >= 4 * MIB, "blocks are missing");
+        Ok(())
+    })?;
+    machine.kill_all(&mut running)?;
+    running.wait()?;
+    stall.remove();
+    fill_disk(&machine, MIB / 2)?;
+    let go = machine.site.scratch_dir().join("go");
+    let running = start.clone().env("WAIT_FOR", &go).spawn()?;
+    wait_for_end_of_load(&running)?;
+    fs::write(go, "")?;
+    let ended = running.wait()?;
+    ensure!(fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count() == 0, "{}", ended.log_text());
+    fs::remove_file(machine.home().join("filler"))?;
+    expect_model(&machine, &start.run()?)
 }

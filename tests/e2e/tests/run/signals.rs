@@ -23,7 +23,7 @@ def read(terminal):
     return text
 sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:], read)))
 ";
-/// The beginning of the programs below. Any thread of `run` may handle a signal. When each has slept since, `run` forwards the
+/// The beginning of the program below. Any thread of `run` may handle a signal. When each has slept since, `run` forwards the
 /// next signal after it.
 const WAIT_FOR_HANDLERS: &str = "
 import contextlib, glob, time
@@ -46,29 +46,6 @@ signal.sigwaitinfo([signal.SIGUSR1])
 assert first.si_pid == 0 and signal.SIGINT not in signal.sigpending()
 os.kill(os.getppid(), signal.SIGINT)
 assert signal.sigtimedwait([signal.SIGINT], 60).si_pid == os.getppid()
-sys.exit(7)
-";
-/// Signals its process group and its parent in turn. Exits with 7 if each signal has arrived once.
-const SIGNALLED: &str = "
-import os, signal, sys
-from signal import SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
-numbers, run, group = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2], os.getppid(), os.getpgrp()
-signal.pthread_sigmask(signal.SIG_BLOCK, [*numbers, SIGALRM])
-def expect_once(number, sender):
-    assert signal.sigtimedwait([number], 60).si_pid == sender, number
-    wait_for_handlers(run)
-    os.kill(run, SIGALRM)
-    assert signal.sigtimedwait([SIGALRM], 60) and not signal.sigpending(), signal.sigpending()
-for number in numbers:
-    os.kill(run, number)
-    expect_once(number, run)
-    os.killpg(group, number)
-    expect_once(number, os.getpid())
-    os.kill(run, number)
-    expect_once(number, run)
-os.setpgid(0, 0)
-os.killpg(group, SIGTERM)
-expect_once(SIGTERM, run)
 sys.exit(7)
 ";
 
@@ -164,24 +141,4 @@ fn an_interrupt_reaches_the_program_once_from_the_terminal_and_from_a_process() 
     wait_for_line(&running, "press")?;
     let ended = running.wait()?;
     ended.expect_status(7).context(ended.output.clone())
-}
-
-#[test]
-fn a_signal_reaches_the_program_once_through_its_group_and_through_run() -> anyhow::Result<()> {
-    let (machine, python) = (Machine::with_bucket()?, python::interpreter()?);
-    let terminal = [python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref()];
-    let sudoer_in_terminal = [&terminal[..], &user::SETPRIV.map(OsStr::new)].concat();
-    let program = [WAIT_FOR_HANDLERS, SIGNALLED].concat();
-    for start in [
-        run_as_sudoer(&machine)?,
-        machine.run_as_root().wrapped_by(sudoer_in_terminal).arg("--sudo"),
-        machine.run_as_root(),
-        machine.run_as_root().wrapped_by(terminal),
-    ] {
-        let ended = start.command([python.as_os_str(), "-c".as_ref(), OsStr::new(&program)]).run()?;
-        ended.expect_status(7).context(ended.output.clone())?;
-        ensure!((ended.log_text() + &ended.output).contains("wait in the kernel"), "{}", ended.log_text());
-        machine.wait_until_idle()?;
-    }
-    Ok(())
 }

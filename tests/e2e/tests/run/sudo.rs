@@ -57,7 +57,7 @@ fn only_the_agent_is_elevated() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_downloader_and_its_watchdog_show_no_token() -> anyhow::Result<()> {
+fn the_downloader_shows_no_token() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let _stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
     let start = machine.run().env("MODELSCOPE_API_TOKEN", "private").option("--reader-timeout", "3600");

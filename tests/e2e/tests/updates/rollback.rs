@@ -50,12 +50,9 @@ impl Update {
         Ok(Self { site, folders, start, download, old, new })
     }
 
-    /// Both places, with a single file, with other names for the shards, and with the same.
-    fn all() -> impl Iterator<Item = anyhow::Result<Self>> {
-        [Dialect::Oss, Dialect::ModelScope]
-            .into_iter()
-            .flat_map(|store| [0, 2, 3].map(|shards| (store, shards)))
-            .map(|(store, shards)| Self::new(store, shards))
+    /// With a single file, with other names for the shards, and with the same.
+    fn all(store: Dialect) -> impl Iterator<Item = anyhow::Result<Self>> {
+        [0, 2, 3].into_iter().map(move |shards| Self::new(store, shards))
     }
 
     fn agent(&self) -> AgentCommand {
@@ -100,7 +97,7 @@ impl Update {
 
 #[test]
 fn a_failed_update_shows_the_old_version_and_keeps_its_progress_slow() -> anyhow::Result<()> {
-    for (update, is_agent_next) in Update::all().zip([true, false].into_iter().cycle()) {
+    for (update, is_agent_next) in Update::all(Dialect::Oss).zip([true, false].into_iter().cycle()) {
         let update = update?;
         update.fail(&update.agent(), MISSING)?;
         update.expect(&update.old)?;
@@ -111,15 +108,13 @@ fn a_failed_update_shows_the_old_version_and_keeps_its_progress_slow() -> anyhow
         update.expect(&update.new)?;
         let fetched = update.site.fetched();
         ensure!(fetched.iter().all(|name| *name == shard(3, 3) || name == INDEX), "fetched: {fetched:?}");
-        let left = update.folders[1].with_file_name(".ossc-previous");
-        ensure!(!left.exists(), "the old files are left");
     }
     Ok(())
 }
 
 #[test]
 fn a_source_may_take_an_update_back_and_repeat_it_slow() -> anyhow::Result<()> {
-    for update in Update::all() {
+    for update in Update::all(Dialect::Oss) {
         let mut update = update?;
         update.fail(&update.agent(), MISSING)?;
         for version in [update.old.clone(), update.new.clone()] {
@@ -133,28 +128,23 @@ fn a_source_may_take_an_update_back_and_repeat_it_slow() -> anyhow::Result<()> {
 
 #[test]
 fn the_old_version_returns_after_a_program_that_has_failed_slow() -> anyhow::Result<()> {
-    for store in [Dialect::Oss, Dialect::ModelScope] {
-        let update = Update::new(store, 2)?;
-        let program =
-            ["env", "HF_HUB_OFFLINE=1", "cat", &update.folders[0].join(shard(3, 3)).to_string_lossy()]
-                .map(str::to_owned);
-        update.fail(&update.start.clone().command(program), 1)?;
-        update.expect(&update.old)?;
-    }
+    let update = Update::new(Dialect::Oss, 2)?;
+    let program = ["env", "HF_HUB_OFFLINE=1", "cat", &update.folders[0].join(shard(3, 3)).to_string_lossy()]
+        .map(str::to_owned);
+    update.fail(&update.start.clone().command(program), 1)?;
+    update.expect(&update.old)?;
     Ok(())
 }
 
 #[test]
 fn a_service_that_is_stopped_in_an_update_shows_the_old_version_slow() -> anyhow::Result<()> {
-    for store in [Dialect::Oss, Dialect::ModelScope] {
-        let update = Update::new(store, 2)?;
-        let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
-        let service = update.start.spawn()?;
-        service.wait_for(e2e::agent::FILES_VISIBLE)?;
-        service.terminate()?.expect_status(exit::OK)?;
-        denied.remove();
-        expect_in(&update.folders[0], &update.old)?;
-    }
+    let update = Update::new(Dialect::Oss, 2)?;
+    let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+    let service = update.start.spawn()?;
+    service.wait_for(e2e::agent::FILES_VISIBLE)?;
+    service.terminate()?.expect_status(exit::OK)?;
+    denied.remove();
+    expect_in(&update.folders[0], &update.old)?;
     Ok(())
 }
 
@@ -187,27 +177,25 @@ fn a_program_that_succeeds_leaves_its_version_and_no_old_files_slow() -> anyhow:
 
 #[test]
 fn a_program_that_has_read_new_shards_gets_no_old_ones_slow() -> anyhow::Result<()> {
-    for store in [Dialect::Oss, Dialect::ModelScope] {
-        let update = Update::new(store, 3)?;
-        let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
-        let service = update.start.clone().option("--restart-deadline", "0").spawn()?;
-        service.wait_for(e2e::agent::FILES_VISIBLE)?;
-        ensure!(fs::read(update.folders[0].join(shard(3, 3))).is_err(), "a refused file was read");
-        service.terminate()?.expect_event("earlier_version_hidden", &["--offline"])?;
-        denied.remove();
-        update.fail(&update.agent(), MISSING)?;
-        update.fail(&update.download, MISSING)?;
-        let found = files_in(&update.folders[0])?;
-        ensure!(found.iter().all(|(name, text)| update.new.get(name) == Some(text)), "{found:?}");
-        update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
-        update.expect(&update.old)?;
-    }
+    let update = Update::new(Dialect::Oss, 3)?;
+    let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+    let service = update.start.clone().option("--restart-deadline", "0").spawn()?;
+    service.wait_for(e2e::agent::FILES_VISIBLE)?;
+    ensure!(fs::read(update.folders[0].join(shard(3, 3))).is_err(), "a refused file was read");
+    service.terminate()?.expect_event("earlier_version_hidden", &["--offline"])?;
+    denied.remove();
+    update.fail(&update.agent(), MISSING)?;
+    update.fail(&update.download, MISSING)?;
+    let found = files_in(&update.folders[0])?;
+    ensure!(found.iter().all(|(name, text)| update.new.get(name) == Some(text)), "{found:?}");
+    update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
+    update.expect(&update.old)?;
     Ok(())
 }
 
 #[test]
 fn the_old_version_outlasts_a_killed_update_and_a_failed_one_slow() -> anyhow::Result<()> {
-    for (update, is_agent_next) in Update::all().zip([false, true].into_iter().cycle()) {
+    for (update, is_agent_next) in Update::all(Dialect::Oss).zip([false, true].into_iter().cycle()) {
         let mut update = update?;
         update.kill(&update.agent())?;
         update.site.upload(&checkpoint("v3", 3));
@@ -221,7 +209,7 @@ fn the_old_version_outlasts_a_killed_update_and_a_failed_one_slow() -> anyhow::R
 
 #[test]
 fn an_offline_start_gets_the_old_version_after_an_interrupted_update_slow() -> anyhow::Result<()> {
-    for (update, is_agent) in Update::all().zip([true, false].into_iter().cycle()) {
+    for (update, is_agent) in Update::all(Dialect::Oss).zip([true, false].into_iter().cycle()) {
         let update = update?;
         update.kill(&if is_agent { update.agent() } else { update.download.clone() })?;
         for _ in 0..2 {
@@ -230,6 +218,42 @@ fn an_offline_start_gets_the_old_version_after_an_interrupted_update_slow() -> a
         }
         update.download.run()?.expect_status(exit::OK)?;
         update.expect(&update.new)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_snapshot_of_modelscope_outlasts_a_download_that_is_killed_or_fails_slow() -> anyhow::Result<()> {
+    for update in Update::all(Dialect::ModelScope) {
+        let update = update?;
+        update.kill(&update.download)?;
+        update.fail(&update.download, MISSING)?;
+        update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
+        update.expect(&update.old)?;
+        update.download.run()?.expect_status(exit::OK)?;
+        update.expect(&update.new)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_gated_update_of_modelscope_that_fails_is_an_error_until_the_next_load_slow() -> anyhow::Result<()> {
+    for (update, is_agent_next) in Update::all(Dialect::ModelScope).zip([true, false, true]) {
+        let update = update?;
+        update.fail(&update.agent(), MISSING)?;
+        // Version 0.3.0 leaves these when it is killed in such an update.
+        let saved = update.folders[1].with_file_name(".ossc-previous");
+        fs::create_dir_all(saved.join("files"))?;
+        fs::write(saved.join("files").join(CONFIG), &update.old[CONFIG])?;
+        let record = r#"{"revision":"master","added":[],"replaced":["config.json"],"new":[],"index":{}}"#;
+        fs::write(saved.join("update.json"), record)?;
+        update.fail(&update.download, MISSING)?;
+        ensure!(!update.agent().arg("--offline").run()?.status.success(), "a part counts as the model");
+        if is_agent_next { update.agent() } else { update.download.clone() }
+            .run()?
+            .expect_status(exit::OK)?;
+        update.expect(&update.new)?;
+        ensure!(!saved.exists(), "the old files are left");
     }
     Ok(())
 }
@@ -280,7 +304,9 @@ fn a_file_becomes_a_folder_and_a_folder_a_file_slow() -> anyhow::Result<()> {
         ] {
             update.site.upload(&with(&checkpoint(version, 3), name, version));
             update.fail(&start, MISSING)?;
-            ensure!(fs::read_to_string(dir.join(before.0))? == before.1, "not {before:?}");
+            if store == Dialect::Oss || version < "v4" {
+                ensure!(fs::read_to_string(dir.join(before.0))? == before.1, "not {before:?}");
+            }
             start.run()?.expect_status(exit::OK)?;
             ensure!(fs::read_to_string(dir.join(name))? == version, "not {version}");
             before = (name, version);
@@ -311,40 +337,38 @@ fn edited_files_return_with_the_old_version_slow() -> anyhow::Result<()> {
 
 #[test]
 fn the_reader_of_a_killed_update_gets_no_old_shards_slow() -> anyhow::Result<()> {
-    for store in [Dialect::Oss, Dialect::ModelScope] {
-        let mut update = Update::new(store, 3)?;
+    let mut update = Update::new(Dialect::Oss, 3)?;
+    let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
+    let mut service = update.start.clone().option("--takeover-deadline", "0").spawn()?;
+    service.wait_for(e2e::agent::FILES_VISIBLE)?;
+    fs::read(update.folders[0].join(shard(1, 3)))?;
+    ensure!(fs::read(update.folders[0].join(shard(3, 3))).is_err(), "a refused file was read");
+    let readers = update.folders[1].join(".ossc/ready/readers.old");
+    eventually(|| Ok(readers.metadata()?))?;
+    service.process().signal(Signal::SIGKILL)?;
+    service.wait()?;
+    denied.remove();
+    wait_keeper_exit_of(&update.folders[1])?;
+
+    let third = checkpoint("v3", 3);
+    let half = without(&checkpoint("v4", 4), &[&shard(4, 4)]);
+    let program = update.start.clone().command(["env", "HF_HUB_OFFLINE=1", "true"]);
+    for (source, start) in [
+        (update.new.clone(), update.download.clone()),
+        (half, program),
+        (third.clone(), update.download.clone()),
+        (third, update.agent()),
+    ] {
+        update.site.upload(&source);
         let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
-        let mut service = update.start.clone().option("--takeover-deadline", "0").spawn()?;
-        service.wait_for(e2e::agent::FILES_VISIBLE)?;
-        fs::read(update.folders[0].join(shard(1, 3)))?;
-        ensure!(fs::read(update.folders[0].join(shard(3, 3))).is_err(), "a refused file was read");
-        let readers = update.folders[1].join(".ossc/ready/readers.old");
-        eventually(|| Ok(readers.metadata()?))?;
-        service.process().signal(Signal::SIGKILL)?;
-        service.wait()?;
+        start.run()?.expect_event("earlier_version_hidden", &["--offline"])?;
         denied.remove();
         wait_keeper_exit_of(&update.folders[1])?;
-
-        let third = checkpoint("v3", 3);
-        let half = without(&checkpoint("v4", 4), &[&shard(4, 4)]);
-        let program = update.start.clone().command(["env", "HF_HUB_OFFLINE=1", "true"]);
-        for (source, start) in [
-            (update.new.clone(), update.download.clone()),
-            (half, program),
-            (third.clone(), update.download.clone()),
-            (third, update.agent()),
-        ] {
-            update.site.upload(&source);
-            let denied = update.site.node.origin().server().faults().add(denial(&shard(3, 3)));
-            start.run()?.expect_event("earlier_version_hidden", &["--offline"])?;
-            denied.remove();
-            wait_keeper_exit_of(&update.folders[1])?;
-            let first = fs::read_to_string(update.folders[0].join(shard(1, 3))).unwrap_or_default();
-            ensure!(!first.ends_with("v1"), "the old version is back");
-        }
-        update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
-        update.expect(&update.old)?;
+        let first = fs::read_to_string(update.folders[0].join(shard(1, 3))).unwrap_or_default();
+        ensure!(!first.ends_with("v1"), "the old version is back");
     }
+    update.agent().arg("--offline").run()?.expect_status(exit::OK)?;
+    update.expect(&update.old)?;
     Ok(())
 }
 

@@ -252,6 +252,8 @@ impl Sequence<'_> {
         }
         self.site.publish(&version)?;
         let statuses = self.load(way, event)?;
+        // A gate shows an update of ModelScope at once, and has no rollback.
+        let is_switched = self.place == Place::ModelScope && way.has_gate();
         if statuses.iter().any(|(_, log)| log.contains("earlier_version_hidden"))
             && self.pick(&[true, event == Event::Denial])
         {
@@ -285,14 +287,13 @@ impl Sequence<'_> {
                 }
                 // The program ignores the error of its read.
                 (Event::Denial, Some(exit::OK)) if way == Way::RunAsRoot && after != version => {
-                    !was_whole || after == before
+                    !was_whole || is_switched || after == before
                 }
                 (_, Some(exit::OK)) => after == version,
-                (Event::Denial, Some(MISSING)) => !was_whole || after == before,
+                (Event::Denial, Some(MISSING)) => !was_whole || is_switched || after == before,
                 (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
                 (Event::Stop(Signal::SIGTERM), None | Some(143)) => {
-                    let is_left_to_client = way == Way::RunAsRoot && self.place == Place::ModelScope;
-                    !was_whole || is_whole || is_left_to_client || log.contains("earlier_version_hidden")
+                    !was_whole || is_whole || is_switched || log.contains("earlier_version_hidden")
                 }
                 (Event::Stop(Signal::SIGKILL), None) => true,
                 _ => false,

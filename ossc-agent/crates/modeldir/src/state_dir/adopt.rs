@@ -215,7 +215,7 @@ mod tests {
         let mut rollback = Rollback::default();
         let holder = StateDir::open(&model, Duration::ZERO, &mut rollback).unwrap();
         rollback.disarm();
-        // As a watchdog does, which returns the cache to its user before it ends.
+        // As a keeper does, which returns the cache to its user before it ends.
         chown(scratch.path().join(STATE_DIR), Some(USER), None).unwrap();
         let (began, timeout) = (Instant::now(), Duration::from_millis(50));
         assert!(matches!(open(timeout), Err(Error::Busy { pid: None, .. })));

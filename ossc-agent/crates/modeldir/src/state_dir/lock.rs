@@ -1,8 +1,8 @@
 //! Lock file that reserves a state directory for one process. It is locked with flock(2). A load writes its pid there, for
 //! messages, and so that another process fails at once while that load is alive.
 //!
-//! A lock without such a pid is released soon, so it is waited for. Its holder checks or cleans the directory, as a keeper or a
-//! watchdog does after a kill. Or it is the child of a killed agent, which has a descriptor between its fork and its exec.
+//! A lock without such a pid is released soon, so it is waited for. Its holder checks or cleans the directory, as a keeper
+//! does after a kill. Or it is the child of a killed agent, which has a descriptor between its fork and its exec.
 
 use std::fs::{self, File};
 use std::io;
