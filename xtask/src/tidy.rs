@@ -1,4 +1,4 @@
-//! Custom lint rules for the project's source tree. They check file headers and sizes, where `unsafe` is allowed,
+//! Custom lint rules for the project's source tree. They check file headers, where `unsafe` is allowed,
 //! comments on dependencies, links in the documentation, the list of supported kernels, and the lists of tests.
 //! `cargo xtask lint` runs them.
 //!

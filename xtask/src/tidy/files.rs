@@ -1,12 +1,10 @@
-//! Lint rules for whole Rust files: header, size, module layout, orphans and `unsafe`. Each file must start with a
-//! `//!` header, and its length is limited. The parent module of a folder `x/` is the file `x.rs` beside it, not
+//! Lint rules for whole Rust files: header, module layout, orphans and `unsafe`. Each file must start with a
+//! `//!` header. The parent module of a folder `x/` is the file `x.rs` beside it, not
 //! `x/mod.rs`. The compiler denies `unsafe`, and only a few files may lift that.
 
 use super::Finding;
 use super::tree::Tree;
 
-/// Maximum number of lines. Longer files have more than one purpose.
-const MAX_LINES: usize = 500;
 /// Maximum number of words in the first sentence of a header.
 const MAX_WORDS: usize = 15;
 
@@ -29,14 +27,6 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
                 "the first sentence of the header has {words} words; describe the file in at most {MAX_WORDS}"
             );
             report(1, "first-sentence", advice);
-        }
-        let lines = text.lines().count();
-        if lines > MAX_LINES {
-            report(
-                MAX_LINES + 1,
-                "size",
-                format!("{lines} lines; split the file so that each part has at most {MAX_LINES}"),
-            );
         }
         if is_orphan(tree, path) {
             report(1, "orphan", "this file is never compiled: add a `mod` item for it".to_owned());

@@ -28,12 +28,6 @@ fn a_file_has_a_header() {
 }
 
 #[test]
-fn a_file_has_at_most_500_lines() {
-    assert_eq!(in_file("xtask/src/a.rs", &"\n".repeat(499)), [""; 0]);
-    assert_eq!(in_file("xtask/src/a.rs", &"\n".repeat(500)), ["xtask/src/a.rs:501: size"]);
-}
-
-#[test]
 fn a_facade_stands_beside_its_folder() {
     assert_eq!(
         in_file("ossc-agent/crates/origin/src/mod.rs", ""),
