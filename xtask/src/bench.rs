@@ -4,7 +4,7 @@
 //! docs/bench/README.md and `quotes` the figures of the READMEs.
 //!
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
-//! (`--loads`), with several NICs (`nics`) or nodes (`nodes`), in memory (`places`) and over TCP with a queue and loss (`tcp`), how long a
+//! (`loads`), with several NICs (`nics`) or nodes (`nodes`) and over TCP with a queue and loss (`tcp`), how long a
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`), and how long
 //! engines take on a cold machine (`starts`).
 //!
@@ -18,13 +18,13 @@ mod columns;
 mod comparison;
 mod contenders;
 mod engines;
+mod loads;
 mod machine;
 mod memory;
 mod mount;
 mod nics;
 mod nodes;
 mod page;
-mod places;
 mod quotes;
 mod reader;
 mod reads;
@@ -37,16 +37,14 @@ mod tcp;
 mod warm;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::server::{Server, Settings};
+use crate::server::Server;
 use crate::{build, cmd, setup};
-use baseline::{Baseline, Mode};
 use memory::MemoryReserve;
-use table::{Row, Sample};
 
 /// Key prefix of the synthetic objects.
 const PREFIX: &str = "synthetic/";
@@ -57,59 +55,54 @@ const STALLS: &str = "stall=10000,op=get,probability=0.01,seed=7";
 /// Rounds of the measurements that no README quotes.
 const ROUNDS: u32 = 3;
 
-/// Buffers of the baseline program in the comparison of loads.
-const BUFFER_KIB: u32 = 256;
-
 /// Options of `cargo xtask bench`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Measure only the columns whose names begin so, such as near, distant or distant-cdn; the others keep their figures
-    #[arg(value_name = "COLUMN", conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
+    #[arg(value_name = "COLUMN", conflicts_with_all = ["loads", "nics", "warm", "reads"])]
     columns: Vec<String>,
     /// Run only these tools, and only print the report
-    #[arg(long, value_delimiter = ',', conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["loads", "nics", "warm", "reads"])]
     tool: Vec<contenders::Tool>,
     /// Measure nothing; write the page and the figures of the READMEs again from docs/bench/results.json
     #[arg(long, exclusive = true)]
     rewrite: bool,
     /// Load small models once, and only print the report
-    #[arg(long, conflicts_with_all = ["nics", "places", "warm", "reads"])]
+    #[arg(long, conflicts_with_all = ["nics", "warm", "reads"])]
     quick: bool,
-    /// Instead, compare loads with a program that only receives and writes, and with these other builds of the agent
-    #[arg(long, value_name = "AGENT", num_args = 0..)]
+    /// Instead, compare loads to a disk and into memory with a program that only receives and writes, and with these other builds
+    /// of the agent; without other builds, writes docs/bench/places.md
+    #[arg(long, visible_alias = "places", value_name = "AGENT", num_args = 0..)]
     loads: Option<Vec<PathBuf>>,
     /// Instead, load over several links of 1 Gbit/s; writes docs/bench/nics.md
     #[arg(long, conflicts_with = "loads")]
     nics: bool,
-    /// Instead, compare a model in memory with one on a disk; writes docs/bench/places.md
-    #[arg(long, conflicts_with_all = ["loads", "nics"])]
-    places: bool,
     /// Instead, read a complete model from an emulated slow disk and from the disk of this machine, with the agent and
     /// without it; installs the emulator; writes docs/bench/warm.md
-    #[arg(long, conflicts_with_all = ["loads", "nics", "places"])]
+    #[arg(long, conflicts_with_all = ["loads", "nics"])]
     warm: bool,
     /// Instead, time reads of 4 KiB while an object of 100 GB loads from a distant store; writes docs/bench/reads.md
-    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm"])]
+    #[arg(long, conflicts_with_all = ["loads", "nics", "warm"])]
     reads: bool,
     /// Instead, download over emulated paths with delay, a queue and loss; a COLUMN is then a path, such as gigabit, slow or
     /// loss-1-short; with all paths and tools, writes docs/bench/tcp.md
-    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "places", "warm", "reads"])]
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads"])]
     tcp: bool,
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
-    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "quick", "columns", "tool"])]
+    #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "quick", "columns", "tool"])]
     share: bool,
     /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
     /// transformers-recorded or first-command; writes docs/bench/starts.md
-    #[arg(long, conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "tcp", "share", "quick", "tool"])]
+    #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "share", "quick", "tool"])]
     starts: bool,
     /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared or own-8; with all
     /// cases, writes docs/bench/nodes.md
-    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "places", "warm", "reads", "share", "starts", "quick", "tool"])]
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
     /// With --tcp or --nodes, measure this build of the agent, and build no release; --tcp takes several
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
-    /// Number of connections of each contender of --loads and --places
+    /// Number of connections of each contender of --loads
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
     /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp, --nodes, --share and --starts, 21 with a near store, else 3]
@@ -174,11 +167,10 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (args.rounds.unwrap_or(ROUNDS) as usize, machine::describe(scratch.path(), &load)?);
     let is_whole = args.columns.is_empty() && args.tool.is_empty() && args.agent.is_empty() && !args.quick;
     let (page, report) = if let Some(others) = &args.loads {
-        (None, loads(args, others, &machine, scratch.path()))
+        let page = (is_whole && others.is_empty()).then_some("docs/bench/places.md");
+        (page, loads::report(args, others, &machine, scratch.path()))
     } else if args.nics {
         (Some("docs/bench/nics.md"), nics::report(rounds, &machine, scratch.path()))
-    } else if args.places {
-        (Some("docs/bench/places.md"), places::report(rounds, args.connections, &machine, scratch.path()))
     } else if args.reads {
         (Some("docs/bench/reads.md"), reads::report(rounds, &machine, scratch.path()))
     } else if args.warm {
@@ -243,60 +235,6 @@ fn compile(source: &str) -> Result<PathBuf> {
     let source = cmd::root().join("xtask/bench").join(source);
     cmd::run(Command::new(compiler).args(arguments).arg(&program).arg(source).args(libraries))?;
     Ok(program)
-}
-
-/// A row of the comparison of loads.
-enum Loader<'a> {
-    Baseline(Mode),
-    /// The agent of this source tree, or another build.
-    Agent(Option<&'a Path>),
-}
-
-/// Measures loads of the baseline program and of the agent. `others` are further builds of the agent.
-fn loads(args: &Args, others: &[PathBuf], machine: &str, scratch: &Path) -> Result<String> {
-    let workload = Workload {
-        files: if args.quick { 2 } else { 8 },
-        file_bytes: 512 << 20,
-        connections: args.connections,
-    };
-    let baseline = Baseline::compile()?;
-    let plain = Settings { synthetic: workload.objects(), public: true, ..Settings::default() };
-    let server = &Server::start(&plain)?;
-    let (tls, stalls);
-    let mut contenders = vec![
-        ("recv + pwrite (baseline)".to_owned(), Loader::Baseline(Mode::Buffers), server),
-        ("recv + pwrite, aligned buffers".to_owned(), Loader::Baseline(Mode::AlignedBuffers), server),
-        ("ossc-agent".to_owned(), Loader::Agent(None), server),
-    ];
-    if others.is_empty() {
-        tls = Server::start(&Settings { tls: Some(scratch.join("ca.pem")), ..plain.clone() })?;
-        stalls = Server::start(&Settings { faults: vec![STALLS.to_owned()], ..plain.clone() })?;
-        contenders.extend([
-            ("ossc-agent, 1 % of the requests stall for 10 s".to_owned(), Loader::Agent(None), &stalls),
-            ("recv + decrypt + pwrite, aligned buffers, https".to_owned(), Loader::Baseline(Mode::Tls), &tls),
-            ("ossc-agent, https".to_owned(), Loader::Agent(None), &tls),
-        ]);
-    }
-    let others = others.iter().map(|other| (other.display().to_string(), Loader::Agent(Some(other)), server));
-    contenders.extend(others);
-
-    let mut samples: Vec<Vec<Sample>> = vec![Vec::new(); contenders.len()];
-    for round in 0..=args.rounds.unwrap_or(ROUNDS) as usize {
-        for contender in turns(round, contenders.len()) {
-            let _memory = reset_page_cache(workload.bytes())?;
-            let (name, loader, server) = &contenders[contender];
-            let sample = match loader {
-                Loader::Baseline(mode) => baseline.run(server, workload, BUFFER_KIB, scratch, *mode)?,
-                Loader::Agent(program) => agent::run(*program, server, workload, scratch)?,
-            };
-            eprintln!("round {round}, {name}: {:.2} s", sample.seconds);
-            // The first round is the warm-up.
-            samples[contender].extend((round > 0).then_some(sample));
-        }
-    }
-    let rows = contenders.into_iter().zip(&samples);
-    let rows: Vec<_> = rows.map(|((name, ..), samples)| Row::new(name, workload.bytes(), samples)).collect();
-    Ok(format!("{machine}\n{}", table::markdown(&rows)))
 }
 
 /// Writes back dirty pages and drops the page cache, so that runs do not influence each other. Returns the memory

@@ -13,11 +13,11 @@ use super::columns::{COLUMNS, Column, Goal, describe_files};
 use super::contenders::{Run, Timing, Tool};
 use super::engines::Engine;
 use super::memory::MemoryReserve;
-use super::mount::Mount;
+use super::mount::{Mount, TMPFS_OPTIONS};
 use super::quotes::{self, MIN_ROUNDS};
 use super::reader::{self, Reader};
 use super::results::{Cell, Measured, Results};
-use super::{Args, PREFIX, Workload, agent, compile, machine, page, places, select, turns};
+use super::{Args, PREFIX, Workload, agent, compile, machine, page, select, turns};
 use crate::server::{Dialect, Server, Settings};
 use crate::{cmd, setup};
 
@@ -58,7 +58,7 @@ pub(super) fn columns(names: &[String]) -> Result<Vec<&'static Column>> {
 pub(super) fn report(args: &Args, load: &str, scratch: &Path) -> Result<String> {
     let packages = setup::contenders()?;
     compile("like_ossutil.go")?;
-    let memory = Mount::tmpfs(scratch.join("memory"), places::OPTIONS)?;
+    let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;
     let comparison = Comparison { args, reader: Reader::compile()?, packages, disk: scratch, memory };
     let mut measured = Results::default();
     for column in columns(&args.columns)? {

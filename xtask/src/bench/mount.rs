@@ -8,6 +8,9 @@ use anyhow::Result;
 
 use crate::cmd;
 
+/// Mount options of a tmpfs, as the agent sets them (`sys::tmpfs`).
+pub(super) const TMPFS_OPTIONS: &str = "huge=within_size,size=60%,mode=755";
+
 /// A mounted file system. Dropping it unmounts it.
 pub(super) struct Mount(PathBuf);
 

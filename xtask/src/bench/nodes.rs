@@ -11,10 +11,10 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 
 use super::memory::MemoryReserve;
-use super::mount::Mount;
+use super::mount::{Mount, TMPFS_OPTIONS};
 use super::quotes::MIN_ROUNDS;
 use super::table::{median, sorted};
-use super::{Args, PREFIX, Workload, agent, page, places, select, turns};
+use super::{Args, PREFIX, Workload, agent, page, select, turns};
 use crate::cmd::{self, ChildGuard};
 use crate::server::{Server, Settings, parse_log};
 
@@ -60,7 +60,7 @@ pub(super) fn cases(names: &[String]) -> Result<Vec<&'static Case>> {
 
 /// Runs the measurement and returns the report.
 pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<String> {
-    let memory = Mount::tmpfs(scratch.join("memory"), places::OPTIONS)?;
+    let memory = Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?;
     let rounds = args.rounds.map_or(MIN_ROUNDS, |rounds| rounds as usize);
     let mut text = format!(
         "# Several nodes and one\n\nWritten by `cargo xtask bench --nodes`.\n\n{machine}\n\

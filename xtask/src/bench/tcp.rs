@@ -17,11 +17,11 @@ use super::columns::describe_files;
 use super::comparison::QUICK_DIVISOR;
 use super::contenders::{Run, Tool};
 use super::memory::MemoryReserve;
-use super::mount::Mount;
+use super::mount::{Mount, TMPFS_OPTIONS};
 use super::quotes::MIN_ROUNDS;
 use super::reader::{self, Reader};
 use super::table::{median, sorted};
-use super::{Args, Workload, agent, page, places, select, turns};
+use super::{Args, Workload, agent, page, select, turns};
 use crate::server::{Server, Settings};
 use crate::setup;
 
@@ -112,7 +112,7 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
     let bench = Bench {
         reader: Reader::compile()?,
         packages: setup::contender_wheels()?,
-        memory: Mount::tmpfs(scratch.join("memory"), places::OPTIONS)?,
+        memory: Mount::tmpfs(scratch.join("memory"), TMPFS_OPTIONS)?,
         server_build: (!args.agent.is_empty()).then_some("debug"),
     };
     let rounds = args.rounds.map_or(if args.quick { 1 } else { MIN_ROUNDS }, |rounds| rounds as usize);
