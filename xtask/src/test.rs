@@ -4,7 +4,7 @@
 //! cargo-nextest runs each test in a process of its own. Its profiles in `.config/nextest.toml` select the tests, and
 //! limit their time and how many run at once.
 //!
-//! The end-to-end tests run the release agent, as users do, except with `--quick` or names. Some tests need a switch
+//! The end-to-end tests run the release agent, as users do, except with `--ci`, `--quick` or names. Some tests need a switch
 //! that release builds do not have, for example one that turns the gate off to prove that a test can fail. These tests
 //! run a debug agent. The paths of both agents, and of the Python with the official SDKs, are in `OSSC_*` variables.
 
@@ -27,7 +27,7 @@ pub(crate) struct Args {
     /// Run all tests that are not marked as slow, with a debug agent
     #[arg(long, group = "scope")]
     quick: bool,
-    /// Also test the kernel lock in an emulated kernel, as continuous integration does
+    /// Test a debug agent and build no release, as continuous integration does
     #[arg(long, group = "scope")]
     ci: bool,
     /// Also run the tests that are marked as long, other S3 servers as `stores` does, and other kernels as `vm` does
@@ -42,13 +42,22 @@ pub(crate) struct Args {
     /// Run only the end-to-end tests whose names contain one of these, with a debug agent
     #[arg(group = "scope")]
     names: Vec<String>,
+    /// Run the named tests with the release agent
+    #[arg(long, requires = "names")]
+    release: bool,
     /// Run the named tests this many times, to find a race
     #[arg(long, value_name = "TIMES", requires = "names")]
     repeat: Option<NonZero<u32>>,
 }
 
-/// Kernel of `--ci`. Unlike the running kernel, Linux 6.12 holds readers in open(2). It accepts the kernel lock.
-const CI_KERNEL: KernelChoice = KernelChoice::V6_12;
+/// Tests that `--ci` skips. One examines the release agent. The others bound the bytes in flight at a stop, or the time between
+/// bytes, which a debug agent exceeds on a busy machine.
+const NEED_THE_RELEASE_AGENT: [&str; 4] = [
+    "readers::release_build_has_no_switch_to_disable_the_gate",
+    "network::nics::stalled_requests_alone_do_not_disable_a_nic",
+    "recovery::restart::restart_fails_no_reader_and_refetches_nothing",
+    "recovery::resume::after_a_stop_only_what_is_missing_is_fetched",
+];
 /// Parallel end-to-end tests per processor. Most of the time they wait for limited links, or for timeouts of the agent.
 const THREADS: usize = 3;
 
@@ -59,10 +68,11 @@ pub(crate) fn test(args: &Args) -> Result<()> {
     cmd::require_root("test")?;
     let is_named = !args.names.is_empty();
     let (count, profile, agent) = match args {
+        _ if is_named && args.release => (3, "all", "release"),
         _ if is_named => (3, "all", "debug"),
         Args { quick: true, .. } => (4, "quick", "debug"),
         Args { all: true, .. } => (6, "all", "release"),
-        Args { ci: true, .. } => (3, "default", "release"),
+        Args { ci: true, .. } => (4, "default", "debug"),
         Args { .. } => (4, "default", "release"),
     };
     let (mut steps, mut runner) = (Steps::new(count), Runner { profile, agent, reports: String::new() });
@@ -79,30 +89,20 @@ pub(crate) fn test(args: &Args) -> Result<()> {
 fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     let prepare = || {
         setup::setup()?;
-        if args.ci || args.all {
+        if args.all {
             setup::machines()?;
         }
-        ebpf::check().and_then(|()| build::tests())
+        ebpf::check().and_then(|()| if args.ci { Ok(()) } else { build::tests() })
     };
-    // Neither downloads nor the last crates of a build use all processors. The second release build has something to do only
-    // if this machine's compiler gives other eBPF programs.
-    steps
-        .run("set-up and builds", || setup::alongside(prepare, build::build).and_then(|()| build::build()))?;
-    if !args.ci {
-        steps.run("lint", lint::lint)?;
-    }
-    let unit = if args.ci {
-        // An emulated machine uses only one processor.
-        steps.run("unit tests, lint and emulated kernel", || {
-            setup::alongside(
-                || vm::run_lock_tests(CI_KERNEL, &release_agent()),
-                || runner.unit().and(lint::lint()),
-            )
-        })
-    } else {
-        steps.run("unit tests", || runner.unit())
-    };
-    steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)?;
+    let build_agent = if args.ci { build::tests } else { build::build };
+    // Neither downloads nor the last crates of a build use all processors. The second build has something to do only if this
+    // machine's compiler gives other eBPF programs.
+    steps.run("set-up and builds", || setup::alongside(prepare, build_agent).and_then(|()| build_agent()))?;
+    steps.run("lint", lint::lint)?;
+    let unit = steps.run("unit tests", || runner.unit());
+    let skipped = NEED_THE_RELEASE_AGENT.iter().filter(|_| args.ci).flat_map(|name| ["--skip", name]);
+    let selection: Vec<_> = ["--"].into_iter().chain(skipped).collect();
+    steps.run("end-to-end tests", || runner.end_to_end(&selection)).and(unit)?;
     if args.all {
         steps.run("S3 servers", || stores::stores(&stores::Options::default()))?;
         steps.run("kernels", || vm::run(&KernelChoice::INTEGRATION, &release_agent()))?;
@@ -119,7 +119,8 @@ fn quick(steps: &mut Steps, runner: &mut Runner) -> Result<()> {
 
 fn named(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
     steps.run("set-up", setup::tests)?;
-    steps.run("debug build", || build::debug(&["ossc-agent"]))?;
+    let release = || if args.release { build::build() } else { Ok(()) };
+    steps.run("build", || build::debug(&["ossc-agent"]).and_then(|()| release()))?;
     let repeat = args.repeat.map(|times| format!("--stress-count={times}"));
     let selection: Vec<_> = repeat.iter().chain(&args.names).map(String::as_str).collect();
     steps.run("end-to-end tests", || runner.end_to_end(&selection))

@@ -149,12 +149,6 @@ pub(crate) fn run(kernels: &[KernelChoice], agent: &Path) -> Result<()> {
     end_to_end::run(kernels, &Selection { names: &[KERNEL_TESTS], ..Selection::default() }, agent).map(drop)
 }
 
-/// Like [`run`], for the tests of one model that need the kernel lock. Their time limits hold on a busy machine, too.
-pub(crate) fn run_lock_tests(kernel: KernelChoice, agent: &Path) -> Result<()> {
-    let names = &["kernel::lock::", "kernel::single_reads::"];
-    end_to_end::run(&[kernel], &Selection { names, boot: "", counts_instructions: true }, agent).map(drop)
-}
-
 /// Folder for the output of the machines.
 fn output_folder() -> Result<PathBuf> {
     let folder = cmd::root().join("target/vm");

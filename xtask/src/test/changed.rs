@@ -1,6 +1,7 @@
 //! `cargo xtask test --changed`: selects the checks that the changed files need.
 //!
-//! Each check is a command that a developer can also type. Continuous integration runs only the first one.
+//! Each check is a command that a developer can also type. The first one runs the tests of continuous integration with the
+//! release agent. The others are those that continuous integration omits.
 
 use std::process::Command;
 
@@ -13,16 +14,26 @@ const ALWAYS: &str = "xtask test";
 
 /// A check, and the beginnings of the paths that need it. `:` stands for the folder of the agent's crates.
 const RULES: &[(&str, &[&str])] = &[
-    ("xtask test crash_storm soak", &[":modeldir", ":fetch", ":keeper"]),
+    ("xtask test --release crash_storm soak", &[":modeldir", ":fetch", ":keeper"]),
     ("nextest run -p ossc-modeldir --profile all interleaving", &[":modeldir/src/ready_map"]),
     ("nextest run -p ossc-fetch --profile all simulation", &[":flow", ":fetch"]),
     ("nextest run -p ossc-peer --profile all simulated_cluster", &[":peer", ":flow"]),
-    ("xtask test hub::eight_nodes hub::readers_of_every_kind s3::origin_faults", &[":origin", ":http"]),
-    ("xtask test llama_cpp_answers_from_a_model_on_overlayfs", &[":gate"]),
-    ("xtask test agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
-    ("OSSC_TEST_CASES=60 xtask test a_program_does_the_same", RUN),
-    ("xtask test llama_cpp_does_the_same real_loaders", RUN),
-    ("OSSC_TEST_CASES=200 xtask test updates::sequences", &[":modeldir", ":load"]),
+    ("xtask test --release hub::eight_nodes hub::readers_of_every_kind", &[":origin", ":http"]),
+    (
+        "xtask test --release store::s3::",
+        &[":origin", ":http", ":fetch", "tests/e2e/tests/store/s3", "tests/oss-server"],
+    ),
+    (
+        "xtask test --release readers::reader_itself",
+        &["tests/e2e/src", "tests/e2e/tests/readers/reader_itself"],
+    ),
+    ("xtask test --release recovery::node_week two_hundred_seeded_stops", PROTECTION),
+    ("xtask vm 6.12 --count-instructions --test kernel::lock:: kernel::single_reads::", PROTECTION),
+    ("xtask test --release llama_cpp_answers_from_a_model_on_overlayfs", &[":gate"]),
+    ("xtask test --release agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
+    ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same", RUN),
+    ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
+    ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("xtask stores", &[":origin/src/sources/s3", ":origin/src/sources/bucket"]),
     ("xtask vm local 6.12 6.1", &[":gate", ":bpf", ":sys", "ossc-ebpf", "ossc-common"]),
     ("xtask vm 6.12 --test recovery::keeper readers::", &[":gate", ":keeper", "ossc-ebpf/src/lock"]),
@@ -43,6 +54,21 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask dist --try", &["packaging", "xtask/src/dist"]),
 ];
 const RUN: &[&str] = &["ossc-agent/src/run", "ossc-agent/src/cli/run", ":hub-cache", ":config/src/hub"];
+/// What holds readers, or decides what they find after a stop.
+const PROTECTION: &[&str] = &[
+    ":bpf",
+    ":gate",
+    ":keeper",
+    ":load",
+    ":modeldir",
+    ":sys",
+    "ossc-agent/src/agent",
+    "ossc-common",
+    "ossc-ebpf",
+    "tests/e2e/tests/kernel",
+    "tests/e2e/tests/recovery",
+    "Cargo.lock",
+];
 const DIRECTORY: &[&str] = &[":origin/src/sources/directory"];
 
 /// Runs or prints the checks for the changes since `commit`, also the uncommitted ones.
@@ -103,6 +129,14 @@ mod tests {
             select(&["ossc-agent/crates/warm/src/start.rs"]),
             [ALWAYS, "xtask bench --starts transformers"]
         );
+    }
+
+    #[test]
+    fn a_change_of_the_keeper_gets_the_kernel_lock_and_the_long_tests_of_stops() {
+        let checks = select(&["ossc-agent/crates/keeper/src/lib.rs"]).join("\n");
+        for test in ["kernel::lock::", "kernel::single_reads::", "node_week", "two_hundred_seeded_stops"] {
+            assert!(checks.contains(test), "{test}: {checks}");
+        }
     }
 
     #[test]
