@@ -10,7 +10,8 @@ use ossc_config::Config;
 use ossc_load::listing::{
     add_checksums, complete_listing, initial_connections, list, pinned_listing, recorded_listing,
 };
-use ossc_load::{Destination, Error as LoadError, Listing, shards};
+use ossc_load::update::{self, Loader};
+use ossc_load::{Destination, Error as LoadError, Listing};
 use ossc_sys::systemd;
 
 /// Pause of a service between two attempts to reach the store.
@@ -45,7 +46,7 @@ pub(super) async fn find_objects(
             Err(Error::Load(error @ LoadError::IncompleteUpdate { .. }))
                 if !config.exit_when_complete || !config.command.is_empty() =>
             {
-                return Ok(shards::keep_loaded_version(config, destination, error)?);
+                return Ok(update::keep_loaded_version(config, destination, error)?);
             }
             Err(error) => return Err(error),
         };
@@ -99,10 +100,8 @@ async fn list_for_load(
     let listed = list(config, client, initial_connections(config)).await.map_err(Error::from);
     let mut listing = volume::keep_version(config, listed)?;
     listing.log(destination, started);
-    // An unfinished load has no whole model to lose, and opening its files would wait for a gate.
-    if !is_takeover {
-        shards::check_update(config, destination, client, &listing, false).await?;
-    }
+    let loader = if is_takeover { Loader::Takeover } else { Loader::Agent };
+    update::check(config, destination, client, &listing, loader).await?;
     add_checksums(client, destination.model_dir(), &mut listing.objects).await?;
     Ok(listing)
 }

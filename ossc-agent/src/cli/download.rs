@@ -18,8 +18,16 @@ use ossc_load::unverified_note;
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those for access to the store.
-const SHOWN: [&str; 7] =
-    ["fsync", "keep_edited", "vcpus", "workers", "bandwidth_limit", "request_tries", "log_format"];
+const SHOWN: [&str; 8] = [
+    "fsync",
+    "keep_edited",
+    "force_update",
+    "vcpus",
+    "workers",
+    "bandwidth_limit",
+    "request_tries",
+    "log_format",
+];
 
 /// Arguments of `ossc-agent download`.
 #[derive(Debug, Args)]

@@ -52,9 +52,9 @@ impl Exit {
     /// The program of `run` exists but cannot be executed, as in a shell.
     pub(super) const NOT_EXECUTABLE: Self = Self(126);
 
-    /// Whether the store has refused a request or cannot be reached.
+    /// Whether the store has refused a request, cannot be reached, or has no whole model.
     pub(super) fn is_of_origin(self) -> bool {
-        matches!(self.0, 3 | 6)
+        matches!(self.0, 3 | 6 | 10)
     }
 
     /// The status of a program that this process has run.

@@ -218,9 +218,13 @@ impl Launch {
                 exit::of_error(&error)
             }
             Err(error) if has_started || self.config.process != Process::Run => self.report(&error),
-            Err(error @ Error::Load(LoadError::Origin(_) | LoadError::ListingTimeout { .. })) => {
-                self.fail(&error)
-            }
+            Err(
+                error @ Error::Load(
+                    LoadError::Origin(_)
+                    | LoadError::ListingTimeout { .. }
+                    | LoadError::IncompleteUpdate { .. },
+                ),
+            ) => self.fail(&error),
             Err(error) => {
                 self.start(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
             }
@@ -233,7 +237,7 @@ impl Launch {
             // The agent has reported the cause.
             Err(sudo::Failure::Exited(status)) if Exit::of_program(status).is_of_origin() => {
                 if self.config.is_load_optional() {
-                    self.alone("the agent cannot list the model")
+                    self.alone("the agent cannot get the model")
                 } else {
                     Exit::of_program(status)
                 }

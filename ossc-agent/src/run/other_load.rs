@@ -15,7 +15,7 @@ use ossc_base::{ByteSize, Object};
 use ossc_config::Config;
 use ossc_load::download::{DownloadObserver, DownloadOptions};
 use ossc_load::other_users::is_loaded_by_other_user;
-use ossc_load::{Destination, listing, shards};
+use ossc_load::{Destination, listing, update};
 use ossc_modeldir::Error as DirError;
 use ossc_origin::Observers;
 
@@ -75,7 +75,7 @@ async fn provide(config: &Config, options: DownloadOptions, listed: &mut Listed<
                 return Ok(());
             }
             Err(Error::Load(error @ LoadError::IncompleteUpdate { .. })) => {
-                return Ok(shards::keep_loaded_version(config, &Destination::of(config), error).map(drop)?);
+                return Ok(update::keep_loaded_version(config, &Destination::of(config), error).map(drop)?);
             }
             Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {}
             Err(error) => return Err(error),

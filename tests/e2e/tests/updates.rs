@@ -7,6 +7,7 @@ mod reuse;
 mod rollback;
 mod sequences;
 mod shares;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

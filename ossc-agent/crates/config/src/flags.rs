@@ -190,6 +190,10 @@ pub struct Flags {
     #[arg(long)]
     pub keep_edited: bool,
 
+    /// Replace the loaded model also if the source does not look like a whole new version
+    #[arg(long)]
+    pub force_update: bool,
+
     /// Keep the model in memory instead of on a disk: on the tmpfs at the model directory, or on one that the agent
     /// mounts there while it is needed. Faster if the disk is slower than the network
     #[arg(long)]

@@ -96,6 +96,8 @@ pub struct Config {
     pub cached_copy: Option<HubCache>,
     /// Keep files that were edited after they were loaded, if the bucket still has the same version; else they are renamed.
     pub keep_edited: bool,
+    /// Replace a loaded model without evidence that the source has a whole one.
+    pub force_update: bool,
     /// Keep the model on a tmpfs, which the agent mounts at the model directory if there is none.
     pub in_memory: bool,
     /// Directory on a disk for a copy of a model in memory; None = no copy.

@@ -35,6 +35,7 @@ const VARIABLES: &[(&str, &str)] = &[
     ("OSSC_STATE_DIR", "stateDir"),
     ("HTTP_SOURCE_IP", "sources"),
     ("OSSC_KEEP_EDITED", "keepEdited"),
+    ("OSSC_FORCE_UPDATE", "forceUpdate"),
     ("OSSC_IN_MEMORY", "inMemory"),
     ("OSSC_COPY_DIR", "copyDir"),
     ("OSSC_WARM", "warm"),

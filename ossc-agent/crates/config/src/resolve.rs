@@ -171,6 +171,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             .filter(|_| flags.process == Process::Service)
             .map_or_else(Vec::new, |paths| paths.lines().map(PathBuf::from).collect()),
         keep_edited: settings.keep_edited,
+        force_update: settings.force_update,
         in_memory: settings.in_memory,
         copy_dir: settings.copy_dir.clone(),
         warm_page_cache: !settings.no_warm,

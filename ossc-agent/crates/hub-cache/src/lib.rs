@@ -49,6 +49,7 @@ use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
 pub use self::placement::{place_file, release_cache, take_back, unstage};
 pub use self::reference::{confirm_update, restore_reference};
+pub use self::stale_files::replaceable_files;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 use ossc_sys::crc64::Crc64;

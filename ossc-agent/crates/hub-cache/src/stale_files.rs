@@ -153,6 +153,14 @@ pub(crate) fn end_update(folder: &Folder) -> io::Result<()> {
     fs::remove_dir_all(folder.path().join(UPDATE)).or_else(ignore_missing)
 }
 
+/// Names of the files in a snapshot that programs lose if the next version lacks them.
+pub fn replaceable_files(cache: &HubCache, snapshot: &std::path::Path) -> BTreeSet<String> {
+    match cache.hub {
+        Hub::HuggingFace => ossc_modeldir::all_files(snapshot).collect(),
+        Hub::ModelScope => LoadedFiles::read(cache).present(),
+    }
+}
+
 /// Whether a file has the size of its object, and its time to the second.
 pub(crate) fn is_unedited(file: &File, object: &Object) -> bool {
     file.metadata().is_ok_and(|about| {

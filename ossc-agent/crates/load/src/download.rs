@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::publisher::Publisher;
-use super::shards::{self, ShardCheck};
+use super::shards::ShardCheck;
+use super::update::{self, Loader};
 use super::{Destination, FetchOptions, IdleTimeouts, Listing, Load, PeerUse, listing, other_users, target};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};
@@ -203,7 +204,7 @@ async fn start(
     };
     let is_cache = listing.hub.is_some();
     if is_cache {
-        shards::check_update(config, destination, &client, &listing, true).await?;
+        update::check(config, destination, &client, &listing, Loader::Download).await?;
     }
     let shard_check = ShardCheck::of(config, destination, &listing);
     let is_changed = match destination.prepare(&mut listing, needs_load) {
@@ -231,7 +232,7 @@ async fn start(
         return Ok(Start::Complete(download, listing.objects));
     }
     if !is_cache {
-        shards::check_update(config, destination, &client, &listing, true).await?;
+        update::check(config, destination, &client, &listing, Loader::Download).await?;
         destination.create_for_caller(config);
     }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
@@ -262,10 +263,11 @@ async fn unverified_if_complete(
 ) -> Result<Option<usize>, Error> {
     let listed: HashSet<&str> =
         listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
-    let locations = super::locations(config);
-    let is_gone =
-        |file: &LoadedFile| !listed.contains(file.object().name.as_str()) && file.is_from(&locations);
-    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir) else { return Ok(None) };
+    let is_gone = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
+    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &super::locations(config), &listing.objects)
+    else {
+        return Ok(None);
+    };
     if loaded.iter().any(is_gone) || other_users::has_own_leftovers(model_dir) {
         return Ok(None);
     }
@@ -411,10 +413,6 @@ impl RunningDownload {
                     on_progress(Some(&self.progress()).filter(|progress| !progress.files.is_load_complete()));
                 }
             }
-        }
-        if self.sync && publisher.is_update() {
-            // Otherwise a power loss could leave neither version.
-            self.load.model.persist()?;
         }
         publisher.finish(&self.load)?;
         Ok(true)

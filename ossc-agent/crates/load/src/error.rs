@@ -27,10 +27,10 @@ pub enum Error {
          files loaded so far are kept)"
     )]
     MissingShards { url: String, missing: String },
-    /// The source has a part of a checkpoint, which must not replace the loaded one.
+    /// There is no evidence that the source has a whole model, so it must not replace the loaded one. No other way to load may be tried.
     #[error(
-        "{url} is not a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended. If it has \
-         ended, leave that file out with --exclude, or remove the old version", model_dir.display()
+        "{url} may not be a whole model: {missing}; the files in {} are unchanged. Start again when the upload has ended, or add \
+         --force-update to replace them in any case", model_dir.display()
     )]
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
     /// Only root or the other user can continue the load.

@@ -14,6 +14,7 @@ mod publisher;
 mod rollback;
 pub mod shards;
 mod target;
+pub mod update;
 
 use std::fs;
 use std::sync::Arc;
@@ -80,7 +81,8 @@ pub async fn lay_out(
     let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
     let shards = ShardCheck::of(config, destination, &listing);
     let start = destination.start_options(&listing, start)?;
-    let mixed = shards::mixed_shards(destination.model_dir(), &listing);
+    let mixed = update::mixed_shards(config, destination.model_dir(), &listing);
+    let replaces_commit = update::replaces_commit(config, &listing);
     let Listing { objects, mut excluded, is_recorded, hub } = listing;
     excluded.retain(|object| !mixed.contains(&object.name));
     let keep_edited = start.keep_edited || is_recorded;
@@ -107,6 +109,9 @@ pub async fn lay_out(
         }
     };
     let model = on_thread(move || ModelFiles::open_with(&files, objects, start).inspect(resume)).await??;
+    if replaces_commit {
+        model.require_sync();
+    }
     log_report(model.report(), started);
     Ok(Layout { model: Arc::new(model), destination: destination.clone(), shards, hub, has_descriptors })
 }
@@ -288,7 +293,7 @@ fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
     }
     // Objects that are downloaded one by one belong together.
     let is_model = report.new.files + report.resumed.files + report.complete.files > 1;
-    for name in report.of_other_urls.iter().filter(|name| is_model && shards::is_weights(name)) {
+    for name in report.of_other_urls.iter().filter(|name| is_model && ossc_modeldir::is_weights(name, 0)) {
         tracing::warn!(
             event = "other_file_kept",
             file = %name,

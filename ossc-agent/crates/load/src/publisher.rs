@@ -39,11 +39,6 @@ impl Publisher {
         Self { first, waiting, is_update }
     }
 
-    /// Whether the files replace an earlier version.
-    pub(super) fn is_update(&self) -> bool {
-        self.is_update
-    }
-
     /// Takes a complete file. Returns the files that programs find from now on.
     pub(super) fn add(&mut self, load: &Load, file: &Arc<File>) -> Result<Vec<Arc<File>>, Error> {
         self.waiting.push(Arc::clone(file));
@@ -58,6 +53,7 @@ impl Publisher {
             load.model.flush_records()?;
         }
         if let Some(hub) = load.hub.as_ref().filter(|_| self.is_update) {
+            load.model.sync_update()?;
             hub.remove_outdated(&load.model)?;
             self.show_waiting(load)?;
         }

@@ -17,7 +17,7 @@ pub(super) fn find_foreign(root: &Path, is_listed: impl Fn(&str) -> bool) -> Vec
 }
 
 /// Names of all files below `root`, directory by directory. Unreadable directories are skipped.
-pub(super) fn all_files(root: &Path) -> impl Iterator<Item = String> {
+pub fn all_files(root: &Path) -> impl Iterator<Item = String> {
     let mut directories = vec![String::new()];
     let next_directory = move || {
         let directory = directories.pop()?;

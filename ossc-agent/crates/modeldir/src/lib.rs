@@ -11,7 +11,7 @@
 //! Invariants: a ready bit is set only after the bytes are in the file. A visible file is complete, or was published
 //! behind a gate that has held its readers ever since. The agent changes files only inside the model directory, and
 //! only those that an agent made or that have the bytes of the object. A complete file is removed only when the new
-//! version of the model is complete or needs the space.
+//! version of the model is complete and on the disk, or needs the space.
 //!
 //! Other modules hold readers (`gate`), choose what to fetch (`fetch`), and decide when to persist and how to handle a
 //! lost file (`agent`).
@@ -51,7 +51,6 @@ mod rename;
 mod report;
 mod reuse;
 mod rollback;
-mod sharding;
 mod space;
 mod staging;
 mod start_plan;
@@ -79,7 +78,8 @@ pub use config::Config;
 pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
 pub use data_file::{EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
 pub use error::Error;
-pub use file_role::FileRole;
+pub use file_role::{FileRole, extension_of, is_weights, series_of, unsharded_name};
+pub use foreign_files::all_files;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use loaded::{LoadedFile, Location, compare_read_only, loaded_files};
 pub use model_dir::check_mount;
@@ -90,7 +90,6 @@ pub use placeholder::enable_placeholders;
 pub use previous_version::{NewFiles, roll_back_update};
 pub use ready_map::ReadyMap;
 pub use report::{FileCount, OpenReport};
-pub use sharding::{Shardings, series_of};
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_plan::objects_needing_checksum;
 pub use state_dir::INCOMING_DIR;
@@ -139,6 +138,8 @@ pub struct ModelFiles {
     /// Hashes of names outside of the load whose earlier version is still the visible one.
     kept_earlier: HashSet<String>,
     is_sync_cancelled: AtomicBool,
+    /// See [`Self::require_sync`].
+    needs_sync: AtomicBool,
     owner: Option<Owner>,
 }
 
@@ -212,7 +213,7 @@ impl ModelFiles {
     /// `flush_records`, and syncs complete files so that they survive a power loss. Blocks for as long as the disk
     /// needs; call it off the data path.
     pub fn persist(&self) -> Result<(), Error> {
-        self.flush_records().and(self.make_durable())?;
+        self.flush_records().and(self.make_durable(&self.is_sync_cancelled))?;
         self.remove_earlier()
     }
 
@@ -222,8 +223,22 @@ impl ModelFiles {
         self.is_sync_cancelled.store(true, Ordering::Relaxed);
     }
 
-    fn make_durable(&self) -> Result<(), Error> {
-        let is_cancelled = &self.is_sync_cancelled;
+    /// Has [`Self::persist`] sync the model when it is complete, also after [`Self::cancel_sync`], because it replaces another version.
+    pub fn require_sync(&self) {
+        self.needs_sync.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until the disk has stored the complete files, all ready files and all names, if the model replaces another version.
+    pub fn sync_update(&self) -> Result<(), Error> {
+        if !self.needs_sync.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.flush_records()?;
+        self.make_durable(&AtomicBool::new(false))?;
+        self.directories.model.sync()
+    }
+
+    fn make_durable(&self, is_cancelled: &AtomicBool) -> Result<(), Error> {
         if is_cancelled.load(Ordering::Relaxed) {
             return Ok(());
         }

@@ -1,13 +1,17 @@
 //! Tells which files a model directory shows, and where they were loaded from.
 //!
-//! A download shares its directory with files of other URLs, so it removes only those of its own.
+//! A download shares its directory with files of other URLs, so it removes only those of its own URL and of an earlier version of its
+//! model ([`Scope`]).
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::path::Path;
 
 use super::error::Error;
+use super::file_role::{FileRole, Shardings, is_weights};
 use super::model_dir::ModelDir;
 use super::object_path::ObjectPath;
+use super::previous_version;
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{Validity, is_same_version, validate};
 use super::state_dir::{self, Records};
@@ -26,7 +30,7 @@ pub struct Location {
 impl Location {
     /// Whether a load from here has made the file of a record. If the record names no bucket, a folder's name is proof enough, but the
     /// top of a bucket is not: all repositories of a hub have that.
-    pub(super) fn has_made(&self, record: &ReadyRecord) -> bool {
+    fn has_made(&self, record: &ReadyRecord) -> bool {
         let folder = self.prefix.trim_end_matches('/');
         let Object { key, name, .. } = &record.object;
         let is_below = if folder.is_empty() { key == name } else { *key == format!("{folder}/{name}") };
@@ -34,55 +38,95 @@ impl Location {
     }
 }
 
-/// A file that a load has completed, and that has its visible name.
+/// The bucket and the folder from which the file of a record was loaded.
+fn folder_of(record: &ReadyRecord) -> Option<(Option<String>, String)> {
+    Some((record.bucket.clone(), record.object.key.strip_suffix(&record.object.name)?.to_owned()))
+}
+
+/// The loaded files that a download removes unless it lists them.
+#[derive(Debug, Default)]
+pub(super) struct Scope {
+    locations: Vec<Location>,
+    shardings: Shardings,
+    /// Folders whose weights or configuration the download replaces. They have another version of the model, which goes as a whole.
+    replaced: HashSet<(Option<String>, String)>,
+}
+
+impl Scope {
+    /// That of a download of these objects. Hidden files count, too, so that a download completes a switch that was interrupted.
+    pub(super) fn new<'a>(
+        records: &Records,
+        locations: &[Location],
+        objects: impl Iterator<Item = &'a Object> + Clone,
+    ) -> Self {
+        let shardings = Shardings::of(objects.clone().map(|object| object.name.as_str()));
+        // A single object is no version of a model.
+        let is_folder = objects.into_iter().any(|object| locations.iter().all(|it| it.prefix != object.key));
+        let is_replaced = |record: &&ReadyRecord| {
+            let Object { name, size, .. } = &record.object;
+            is_folder
+                && (is_weights(name, *size) || FileRole::of(name) == FileRole::Configuration)
+                && shardings.contain(name)
+        };
+        let all = records.by_hash.values().chain(records.earlier.values());
+        let replaced = all.filter(is_replaced).filter_map(folder_of).collect();
+        Self { locations: locations.to_vec(), shardings, replaced }
+    }
+
+    pub(super) fn contains(&self, record: &ReadyRecord) -> bool {
+        self.locations.iter().any(|location| location.has_made(record))
+            || folder_of(record).is_some_and(|folder| self.replaced.contains(&folder))
+            || self.shardings.supersede(record.name.as_str())
+    }
+}
+
+/// A complete file of the version that a model directory has.
 #[derive(Debug)]
 pub struct LoadedFile {
-    record: ReadyRecord,
-    is_intact: bool,
-}
-
-impl LoadedFile {
     /// The object, at the version that was loaded.
-    #[must_use]
-    pub fn object(&self) -> &Object {
-        &self.record.object
-    }
-
-    /// Whether it is known to have the bytes of that object.
-    #[must_use]
-    pub fn is_intact(&self) -> bool {
-        self.is_intact
-    }
-
-    /// Whether a load from one of these places has made it.
-    #[must_use]
-    pub fn is_from(&self, locations: &[Location]) -> bool {
-        locations.iter().any(|location| location.has_made(&self.record))
-    }
+    pub object: Object,
+    /// The visible file is known to have the bytes of that object.
+    pub is_intact: bool,
+    /// A download removes the file unless it lists it.
+    pub is_in_scope: bool,
+    /// An unfinished update would return to this file, which may be hidden.
+    pub is_previous: bool,
 }
 
-/// The complete files that programs see, also those that an update is about to replace. Needs no lock, and opens none of them.
-pub fn loaded_files(model_dir: &Path) -> Result<Vec<LoadedFile>, Error> {
+/// The files that a load of `objects` from `locations` may cost: those of the previous version during an update, else the complete ones
+/// that programs see. Needs no lock, and opens none of them.
+pub fn loaded_files(
+    model_dir: &Path,
+    locations: &[Location],
+    objects: &[Object],
+) -> Result<Vec<LoadedFile>, Error> {
     let model = ModelDir::open_existing(model_dir)?;
     let (cache_epoch, records) = (model.cache_epoch()?, state_dir::read_unlocked(&model)?);
-    let loaded = |records: [Option<ReadyRecord>; 2]| {
-        let complete = records.into_iter().flatten().filter(|record| record.completion.is_some());
-        let complete: Vec<_> = complete.collect();
-        let stat = model.find(&complete.first()?.name).ok()??.stat;
-        let of_inode = complete.iter().find(|record| record.identity == Identity::of(&stat));
-        // A copy of the directory has other inodes.
-        let record = of_inode.or_else(|| complete.iter().find(|record| record.object.size == stat.size))?;
-        let is_intact = validate(record, &stat, &cache_epoch) == Validity::Complete && !record.is_wrong;
-        Some(LoadedFile { record: record.clone(), is_intact })
+    let scope = Scope::new(&records, locations, objects.iter());
+    let previous = previous_version::identities(&model);
+    let loaded = |hash: &String| {
+        let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));
+        let complete = || known.into_iter().flatten().filter(|record| record.completion.is_some());
+        let name = &complete().next()?.name;
+        let stat = model.find(name).ok().flatten().map(|entry| entry.stat);
+        let of_inode = |identity| complete().find(|record| record.identity == identity);
+        let record = if previous.is_empty() {
+            let stat = stat.as_ref()?;
+            // A copy of the directory has other inodes.
+            of_inode(Identity::of(stat)).or_else(|| complete().find(|it| it.object.size == stat.size))?
+        } else {
+            of_inode(*previous.get(name.as_str())?)?
+        };
+        Some(LoadedFile {
+            object: record.object.clone(),
+            is_intact: !record.is_wrong
+                && stat.is_some_and(|stat| validate(record, &stat, &cache_epoch) == Validity::Complete),
+            is_in_scope: scope.contains(record),
+            is_previous: !previous.is_empty(),
+        })
     };
-    let Records { by_hash, mut earlier, .. } = records;
-    let pairs: Vec<_> =
-        by_hash.into_iter().map(|(hash, record)| [earlier.remove(&hash), Some(record)]).collect();
-    Ok(pairs
-        .into_iter()
-        .chain(earlier.into_values().map(|record| [Some(record), None]))
-        .filter_map(loaded)
-        .collect())
+    let hashes: HashSet<_> = records.by_hash.keys().chain(records.earlier.keys()).collect();
+    Ok(hashes.into_iter().filter_map(loaded).collect())
 }
 
 /// Compares the visible files with their objects, without a lock and without a write. Reads those that no ready file proves. Returns

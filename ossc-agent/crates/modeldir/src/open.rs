@@ -17,7 +17,7 @@ use super::config::Config;
 use super::control_socket::{ConnectOutcome, ControlSocket};
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
-use super::loaded::Location;
+use super::loaded::{Location, Scope};
 use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath, STATE_DIR};
 use super::owner::Owner;
@@ -52,8 +52,8 @@ pub struct StartOptions {
     pub is_offline: bool,
     /// Where the objects are, by their `SourceId`. Empty if that is not known.
     pub locations: Vec<Location>,
-    /// Only complete files are published, so no reader waits for bytes. Any user may do that, on any file system. Files that were not
-    /// loaded from `locations` stay as they are.
+    /// Only complete files are published, so no reader waits for bytes. Any user may do that, on any file system. Files from other
+    /// places than `locations` stay as they are, unless they belong to another version of the model.
     pub is_download: bool,
     /// Large files that are most likely complete, but were made or changed by another program, are left to
     /// [`File::compare`](crate::File::compare), so that the start does not wait for that.
@@ -130,6 +130,7 @@ pub(super) fn open(
     let mut inherited = InheritedFds::new(inherited, &model)?;
     let directories = Arc::new(Directories { model, state });
     let excluded: HashMap<String, String> = excluded.into_iter().map(|it| (it.name, it.key)).collect();
+    let mut scope = (is_offline || is_download).then(Scope::default);
     if !is_staging && !is_offline {
         let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
         let changes = |record: &ReadyRecord| match objects.get(&record.name) {
@@ -140,7 +141,8 @@ pub(super) fn open(
         if previous_version::prepare(&directories, &records, &start, &mut rollback)? {
             records = directories.state.read_records(directories.model.path_len())?;
         }
-        let may_go = |record: &ReadyRecord| !is_download || locations.iter().any(|it| it.has_made(record));
+        scope = scope.map(|_| Scope::new(&records, &locations, objects.values().copied()));
+        let may_go = |record: &ReadyRecord| scope.as_ref().is_none_or(|scope| scope.contains(record));
         name_conflicts::resolve(
             &directories,
             objects.keys().copied(),
@@ -157,12 +159,9 @@ pub(super) fn open(
         keep_edited,
         may_compare_later,
         excluded_keys: &excluded,
-        scope: if is_offline || is_download && is_staging {
-            Some(&[])
-        } else {
-            is_download.then_some(&locations)
-        },
+        scope: scope.as_ref(),
     };
+    let has_earlier = !records.earlier.is_empty();
     let mut start_plan = start_plan::plan_start(&directories, tree.files, records, &inherited, options)?;
     if is_staging {
         let names =
@@ -249,7 +248,7 @@ pub(super) fn open(
         undo_steps: rollback.into_steps(),
         is_rolled_back: false,
     });
-    Ok(ModelFiles {
+    let model_files = ModelFiles {
         files,
         report,
         directories,
@@ -257,8 +256,13 @@ pub(super) fn open(
         has_earlier: AtomicBool::new(!is_offline),
         kept_earlier,
         is_sync_cancelled: AtomicBool::new(false),
+        needs_sync: AtomicBool::new(false),
         owner,
-    })
+    };
+    if !is_offline && !is_staging && (has_earlier || model_files.is_update()) {
+        model_files.require_sync();
+    }
+    Ok(model_files)
 }
 
 /// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, with the lock that the keeper needs

@@ -63,6 +63,11 @@ fn read(model: &ModelDir) -> Vec<PreviousFile> {
         .unwrap_or_default()
 }
 
+/// The inodes of the previous version by their names. Empty unless an update is unfinished.
+pub(super) fn identities(model: &ModelDir) -> HashMap<String, Identity> {
+    read(model).into_iter().map(|file| (file.name, file.identity)).collect()
+}
+
 /// What a start does to the files that it finds.
 pub(super) struct Start<'a> {
     /// Whether it replaces or removes the file of a record.
@@ -252,9 +257,12 @@ impl ModelFiles {
         available(&self.directories, &read(&self.directories.model)).is_some()
     }
 
-    /// Rules a rollback out, because each file has been complete.
+    /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
     pub fn confirm_update(&self) -> Result<(), Error> {
         self.pending().undo_steps.clear();
+        if self.files.iter().any(|file| file.is_unsynced()) {
+            return Ok(());
+        }
         self.directories.state.remove_ready(PREVIOUS)
     }
 }

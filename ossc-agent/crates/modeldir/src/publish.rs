@@ -45,12 +45,23 @@ impl ModelFiles {
             std::mem::replace(&mut *pending, PendingStart { undo_steps: steps, ..PendingStart::default() })
         };
         let state = &self.directories.state;
+        for record in unlisted.iter().filter_map(|file| file.record.as_ref()) {
+            state.write_earlier(record)?;
+            let (directories, hash) = (Arc::clone(&self.directories), record.name.hash());
+            let remove = move || directories.state.remove_earlier_record(&hash).map_err(io::Error::other);
+            self.pending().undo_steps.push(Box::new(remove));
+        }
+        // After a power loss, a new name must have its bytes, or the old version its ready files.
+        self.sync_update()?;
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
         hidden.sort_by_cached_key(|file| FileRole::of(&file.object().name));
         let with_role = |role| hidden.iter().filter(move |file| FileRole::of(&file.object().name) == role);
         let withdraw_unlisted = |role| {
-            let mut files = unlisted.iter().filter(|file| FileRole::of(file.name.as_str()) == role);
-            files.try_for_each(|file| self.withdraw_unlisted(file))
+            for file in unlisted.iter().filter(|file| FileRole::of(file.name.as_str()) == role) {
+                let undo = self.directories.withdraw(&file.name, file.former)?;
+                self.pending().undo_steps.extend(undo);
+            }
+            Ok::<_, Error>(())
         };
         // A single file is exchanged, so that its name never is missing.
         let is_single = hidden.len() + unlisted.len() == 1;
@@ -78,18 +89,6 @@ impl ModelFiles {
                 "cannot remove unused files of an earlier load; the next start tries again"
             );
         }
-        Ok(())
-    }
-
-    fn withdraw_unlisted(&self, UnlistedFile { name, former, record }: &UnlistedFile) -> Result<(), Error> {
-        if let Some(record) = record {
-            self.directories.state.write_earlier(record)?;
-            let (directories, hash) = (Arc::clone(&self.directories), name.hash());
-            let remove = move || directories.state.remove_earlier_record(&hash).map_err(io::Error::other);
-            self.pending().undo_steps.push(Box::new(remove));
-        }
-        let undo = self.directories.withdraw(name, *former)?;
-        self.pending().undo_steps.extend(undo);
         Ok(())
     }
 
@@ -134,6 +133,7 @@ impl ModelFiles {
             return Ok(());
         }
         if self.has_earlier.load(Ordering::Acquire) {
+            self.sync_update()?;
             self.has_earlier.store(false, Ordering::Release);
             let files = self.directories.state.remove_all_earlier(&self.kept_earlier)?;
             if files > 0 {

@@ -8,7 +8,7 @@ use std::path::Path;
 use super::compare::{self, CompareOutcome, UnidentifiedFile};
 use super::error::Error;
 use super::inherited_fds::InheritedFds;
-use super::loaded::Location;
+use super::loaded::Scope;
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::ready_file::{Identity, ReadyRecord};
@@ -17,7 +17,6 @@ use super::recover::{
     validate,
 };
 use super::rename::{Directories, VisibleFile};
-use super::sharding::Shardings;
 use super::state_dir::{self, Records};
 use ossc_base::{BlockSize, Object};
 
@@ -58,9 +57,8 @@ pub(super) struct PlanOptions<'a> {
     pub(super) may_compare_later: bool,
     /// Keys of the objects that patterns leave out, by their names.
     pub(super) excluded_keys: &'a HashMap<String, String>,
-    /// Files that are not listed go only if they were loaded from one of these places, or if the listing has their weights in other
-    /// shards; None = all go.
-    pub(super) scope: Option<&'a [Location]>,
+    /// The files that go if they are not listed; None = all.
+    pub(super) scope: Option<&'a Scope>,
 }
 
 /// Examines every name that is listed or has a ready file.
@@ -74,8 +72,6 @@ pub(super) fn plan_start(
     let PlanOptions { block_size, cache_epoch, keep_edited, may_compare_later, excluded_keys, scope } =
         options;
     let compared = std::mem::take(&mut records.compared);
-    let is_listing = scope.is_some_and(|scope| !scope.is_empty());
-    let shardings = Shardings::of(files.iter().filter(|_| is_listing).map(|(name, _)| name.as_str()));
     let mut known = |hash: &str| VersionRecords {
         current: records.by_hash.remove(hash),
         earlier: records.earlier.remove(hash),
@@ -88,8 +84,7 @@ pub(super) fn plan_start(
     for (hash, record) in records.by_hash {
         let (name, earlier) = (record.name.clone(), records.earlier.remove(&hash));
         let is_excluded = excluded_keys.get(name.as_str()) == Some(&record.object.key);
-        let is_in_scope = scope.is_none_or(|scope| scope.iter().any(|location| location.has_made(&record)))
-            || shardings.supersede(name.as_str());
+        let is_in_scope = scope.is_none_or(|scope| scope.contains(&record));
         let known = VersionRecords { current: Some(record), earlier };
         recover::hide_incomplete(directories, &name, &known, cache_epoch, inherited)?;
         let entry = directories.model.find(&name).ok().flatten();

@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
 use super::directories::{give_to_team, member};
-use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
+use super::{Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
 use crate::MIB;
 use crate::download::MISSING;
 use crate::recovery::keeper::wait_keeper_exit;
@@ -256,7 +256,7 @@ fn a_download_with_sudo_leaves_the_directory_to_its_user() -> anyhow::Result<()>
     for path in [dir.join(".ossc"), dir.clone()] {
         chown(path, Some(0), Some(0))?;
     }
-    site.upload(&without(&checkpoint("v3", 2), &[CONFIG]));
+    site.upload(&checkpoint("v3", 0));
     let refused = as_user.run()?;
     refused.expect_status(exit::LOCAL)?;
     ensure!(refused.log_text().contains("may not write in it"), "{}", refused.log_text());

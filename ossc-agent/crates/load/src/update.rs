@@ -1,0 +1,199 @@
+//! Compares a listing with the loaded version, before a load changes anything.
+//!
+//! A bucket has no commits, so a listing may fall into an upload. This module collects the facts from the destination and the source, and
+//! `rules` decides.
+
+mod rules;
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use self::rules::Update;
+use super::shards::{self, MAX_NAMED, Names};
+use super::{Destination, Listing, listing};
+use crate::error::Error;
+use ossc_base::Object;
+use ossc_base::text::escape_control;
+use ossc_config::Config;
+use ossc_modeldir::{LoadedFile, is_weights, series_of};
+use ossc_origin::Client;
+use ossc_sys::file::FreeSpace;
+
+/// Sizes of the text that git has in place of a large file (git-lfs, docs/spec.md): 124 bytes, and the digits of the size.
+const POINTER_BYTES: std::ops::Range<u64> = 125..145;
+
+/// The kind of load, which decides what it may cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Loader {
+    /// Keeps the files of other URLs.
+    Download,
+    /// Removes all loaded files that it does not list.
+    Agent,
+    /// An agent that continues an unfinished load, which has only its previous version to lose.
+    Takeover,
+}
+
+/// An update, and where the loaded version is.
+struct Comparison {
+    update: Update,
+    directory: PathBuf,
+    /// The paths at which this machine has the bytes of listed files.
+    intact: HashMap<String, PathBuf>,
+    /// Files that patterns leave out, and that stay at an earlier version.
+    outdated: Vec<String>,
+}
+
+/// Fails with [`Error::IncompleteUpdate`] if the load would cost loaded weights, and nothing shows that the source has a whole model.
+pub async fn check(
+    config: &Config,
+    destination: &Destination,
+    client: &Client,
+    listing: &Listing,
+    loader: Loader,
+) -> Result<(), Error> {
+    if !shards::applies(config, listing) || listing.hub.is_some() && !replaces_commit(config, listing) {
+        return Ok(());
+    }
+    let directories = [Some(destination.model_dir()), listing::copy_dir(config, destination)];
+    let mut found = directories.into_iter().flatten().map(|dir| compare(config, dir, listing, loader));
+    let Some(Comparison { mut update, directory, intact, outdated }) =
+        found.find(|it| it.update.has_weights())
+    else {
+        return Ok(());
+    };
+    let (is_replacement, has_all_shards) = (update.is_replacement(), !shards::names_objects(config, listing));
+    for object in all_objects(listing).filter(|_| !config.force_update) {
+        let is_fetched = update.fetched.contains(&object.name);
+        let is_index = shards::is_index(object) && has_all_shards && (is_fetched || is_replacement);
+        let may_be_pointer = POINTER_BYTES.contains(&object.size) && is_weights(&object.name, 0);
+        if is_index || may_be_pointer && is_fetched && is_replacement {
+            let bytes = match intact.get(&object.name).map(fs::read) {
+                Some(Ok(bytes)) => bytes,
+                _ => client.read(object).await?,
+            };
+            update.contents.insert(object.name.clone(), bytes);
+        }
+    }
+    if let Some(missing) = update.find_fault().filter(|_| !config.force_update) {
+        let missing = escape_control(&missing);
+        return Err(Error::IncompleteUpdate { url: config.urls(), missing, model_dir: directory });
+    }
+    if !is_replacement || listing.hub.is_some() {
+        return Ok(());
+    }
+    // A listing does not prove the permission to read, and the old version may have to make room.
+    let fetched = listing.objects.iter().filter(|object| update.fetched.contains(&object.name));
+    if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
+        && !FreeSpace::has_room(&directory, fetched.map(|object| object.size).fold(0, u64::saturating_add))
+    {
+        client.check_readable(largest).await?;
+    }
+    for name in outdated.iter().take(MAX_NAMED) {
+        tracing::warn!(
+            event = "excluded_file_outdated",
+            file = %name,
+            "file is left out of this load, and stays at its earlier version; load or remove it, or engines may read two versions"
+        );
+    }
+    Ok(())
+}
+
+/// Whether the load changes the version that programs find in the cache of a hub.
+pub(super) fn replaces_commit(config: &Config, listing: &Listing) -> bool {
+    shards::applies(config, listing)
+        && listing.hub.as_ref().is_some_and(|hub| hub.replaces_version(&listing.objects, &listing.excluded))
+}
+
+/// The objects whose files programs find after the load.
+fn all_objects(listing: &Listing) -> impl Iterator<Item = &Object> {
+    let cached = listing.hub.iter().flat_map(|hub| hub.downloaded.iter().chain(&hub.duplicates));
+    listing.objects.iter().chain(cached)
+}
+
+fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
+    let name = |object: &Object| object.name.clone();
+    let mut update = Update {
+        listed: all_objects(listing).filter(shards::is_uploaded).map(|it| (name(it), it.size)).collect(),
+        excluded: listing.excluded.iter().filter(shards::is_uploaded).map(name).collect(),
+        fetched: all_objects(listing).map(name).collect(),
+        ..Update::default()
+    };
+    let (mut intact, mut outdated) = (HashMap::new(), Vec::new());
+    if let Some(hub) = &listing.hub {
+        let commit = ossc_hub_cache::cached_commit(&hub.cache).filter(|_| loader != Loader::Takeover);
+        if let Some(snapshot) = commit.map(|commit| ossc_hub_cache::snapshot_dir(&hub.cache, &commit)) {
+            let sized = |name: String| snapshot.join(&name).metadata().ok().map(|it| (name, it.len()));
+            let names = ossc_hub_cache::replaceable_files(&hub.cache, &snapshot);
+            update.loaded = names.into_iter().filter_map(sized).collect();
+        }
+        update.kept.clone_from(&update.excluded);
+        intact.extend(
+            hub.downloaded.iter().map(|it| (name(it), ossc_hub_cache::path(&hub.cache, &hub.commit, it))),
+        );
+        update.fetched.retain(|name| !intact.contains_key(name));
+        return Comparison { update, directory: hub.cache.folder.clone(), intact, outdated };
+    }
+    let listed: HashMap<_, _> =
+        listing.excluded.iter().chain(&listing.objects).map(|object| (&object.name, object)).collect();
+    let mut loaded = loaded_files(config, model_dir, listing);
+    loaded.retain(|file| loader != Loader::Takeover || file.is_previous);
+    let mixed = find_mixed_shards(&loaded, listing);
+    for LoadedFile { object, is_intact, is_in_scope, .. } in loaded {
+        let successor = listed.get(&object.name);
+        let is_excluded = update.excluded.contains(&object.name)
+            && successor.is_some_and(|it| it.key == object.key)
+            && !mixed.contains(&object.name);
+        let is_of_other_url = loader == Loader::Download && !is_in_scope;
+        if is_excluded || is_of_other_url && !update.fetched.contains(&object.name) {
+            update.kept.insert(name(&object));
+        }
+        if successor.is_some_and(|it| it.etag == object.etag) {
+            update.fetched.remove(&object.name);
+            intact.extend(is_intact.then(|| (name(&object), model_dir.join(&object.name))));
+        } else if is_excluded {
+            outdated.push(name(&object));
+        }
+        update.loaded.insert(object.name, object.size);
+    }
+    Comparison { update, directory: model_dir.to_owned(), intact, outdated }
+}
+
+fn loaded_files(config: &Config, model_dir: &Path, listing: &Listing) -> Vec<LoadedFile> {
+    ossc_modeldir::loaded_files(model_dir, &super::locations(config), &listing.objects).unwrap_or_default()
+}
+
+/// The outdated shards that patterns leave out of a load which replaces others of their series. They have to go with those.
+pub(super) fn mixed_shards(config: &Config, model_dir: &Path, listing: &Listing) -> Names {
+    if listing.hub.is_some() || !listing.excluded.iter().any(|object| series_of(&object.name).is_some()) {
+        return Names::new();
+    }
+    find_mixed_shards(&loaded_files(config, model_dir, listing), listing)
+}
+
+fn find_mixed_shards(loaded: &[LoadedFile], listing: &Listing) -> Names {
+    let etags: HashMap<_, _> = loaded.iter().map(|file| (&file.object.name, &file.object.etag)).collect();
+    let is_current = |object: &Object| etags.get(&object.name).map(|etag| **etag == object.etag);
+    let fetched =
+        listing.objects.iter().filter(|it| is_current(it) != Some(true) && is_weights(&it.name, it.size));
+    let series: BTreeSet<_> = fetched.filter_map(|object| series_of(&object.name)).collect();
+    let is_mixed = |object: &&Object| {
+        is_current(object) == Some(false) && series_of(&object.name).is_some_and(|own| series.contains(&own))
+    };
+    listing.excluded.iter().filter(is_mixed).map(|object| object.name.clone()).collect()
+}
+
+/// The complete model of an earlier load, for a program that starts although [`check`] has failed with `refusal`.
+pub fn keep_loaded_version(
+    config: &Config,
+    destination: &Destination,
+    refusal: Error,
+) -> Result<Listing, Error> {
+    destination.roll_back_abandoned(config);
+    let Some(complete) = listing::complete_listing(config, destination)? else { return Err(refusal) };
+    tracing::warn!(
+        event = "incomplete_update_skipped",
+        "using the complete model of an earlier load: {refusal}"
+    );
+    Ok(complete)
+}

@@ -1,0 +1,177 @@
+//! Tests that an update never costs the model, and that a directory has one version.
+
+use std::fs::File;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, exit};
+use e2e::scratch::run;
+use oss_server::{Dialect, Object};
+
+use super::{Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
+use crate::download::MISSING;
+use crate::recovery::keeper::{wait_keeper_exit, wait_keeper_exit_of};
+
+/// Files with these names. The word `large` in a name stands for weights of a real size.
+fn named(version: &str, names: &str) -> Files {
+    let text =
+        |name: &str| format!("{name} of {version}").repeat(if name.contains("large") { 1000 } else { 1 });
+    names.split(' ').map(|name| (name.to_owned(), text(name))).collect()
+}
+
+impl Site {
+    /// Uploads a version to a prefix of its own, and returns its URL.
+    fn upload_to(&self, folder: &str, files: &Files) -> String {
+        let origin = self.node.origin();
+        for (name, text) in files {
+            origin.server().put(&format!("models/{folder}/{name}"), Object::bytes(text.clone()));
+        }
+        origin.path().replace("test/", &format!("{folder}/"))
+    }
+
+    /// Each way to load a URL into the model directory: two of the user, and two of root.
+    fn ways(&self, url: &str) -> [AgentCommand; 4] {
+        let read_all = r#"cat "$0"/* >/dev/null"#;
+        let program = ["sh", "-c", read_all, &self.node.model_dir().to_string_lossy()].map(str::to_owned);
+        let agent = self.node.agent().option("--from", url);
+        let run = agent.clone().subcommand("run").command(program);
+        let as_user = run.clone().wrapped_by(e2e::user::SETPRIV);
+        [self.download_from(url), as_user, agent.arg("--exit-when-complete"), run]
+    }
+
+    /// Loses what the disk has not stored. The journal has all changes of names, as some seconds after them.
+    fn lose_power(&self) -> anyhow::Result<()> {
+        let (disk, _device) = (self.node.disk(), self.node.disk().device()?);
+        File::create(disk.path().join("commit"))?.sync_all()?;
+        run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(disk.path()))?;
+        disk.mount_again()
+    }
+}
+
+#[test]
+fn the_beginning_of_an_upload_costs_no_weights() -> anyhow::Result<()> {
+    let flat = "config.json large.safetensors";
+    for (loaded, begun) in [
+        (flat, "README.md"),
+        (flat, "config.json rng_state.pth"),
+        (flat, "adapter_config.json"),
+        (flat, "large-00001-of-00003.gguf large-00002-of-00003.gguf"),
+        (".metadata large_0.distcp", "large_0.distcp"),
+        (
+            "model_index.json unet/large.safetensors vae/large.safetensors",
+            "model_index.json unet/large.safetensors",
+        ),
+    ] {
+        let (old, new) = (named("v1", loaded), named("v2", begun));
+        let mut site = Site::with_download(&old)?;
+        site.upload(&new);
+        let dir = site.node.model_dir();
+        let has = |(name, text): (&String, &String)| {
+            std::fs::read_to_string(dir.join(name)).is_ok_and(|found| found == *text)
+        };
+        let agent = site.node.agent().arg("--exit-when-complete");
+        for start in [site.download(), agent.clone()] {
+            let ended = start.run()?;
+            ensure!(old.iter().all(has), "{begun} has replaced {loaded}");
+            ended.expect_status(MISSING)?;
+            ensure!(ended.log_text().contains("--force-update"), "{}", ended.log_text());
+        }
+        agent.arg("--force-update").run()?.expect_status(exit::OK)?;
+        ensure!(new.iter().all(has) && !old.iter().any(has), "{begun} has not replaced {loaded}");
+        wait_keeper_exit(&site.node)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_cache_of_a_hub_keeps_its_weights_for_a_commit_without_any() -> anyhow::Result<()> {
+    for (store, variable) in
+        [(Dialect::HuggingFace, "HF_HUB_CACHE"), (Dialect::ModelScope, "MODELSCOPE_CACHE")]
+    {
+        let (mut site, old) = (Site::new(store)?, checkpoint("v1", 0));
+        let download = site.node.agent().subcommand("download").arg(site.url());
+        let download = download.env(variable, site.node.model_dir());
+        site.upload(&old);
+        download.run()?.expect_status(exit::OK)?;
+        site.upload(&named("v2", "README.md"));
+        download.run()?.expect_status(MISSING)?;
+        expect_in(&snapshot(&site, store)?, &old)?;
+    }
+    Ok(())
+}
+
+/// The folder in which programs find the model of a hub.
+fn snapshot(site: &Site, store: Dialect) -> anyhow::Result<std::path::PathBuf> {
+    let cache = site.node.model_dir();
+    if store == Dialect::ModelScope {
+        return Ok(cache.join("models/org--name/snapshots/master"));
+    }
+    let model = cache.join("models--org--name");
+    Ok(model.join("snapshots").join(std::fs::read_to_string(model.join("refs/main"))?))
+}
+
+#[test]
+fn half_a_version_under_another_prefix_replaces_nothing_in_any_way() -> anyhow::Result<()> {
+    let old = checkpoint("v1", 3);
+    let site = Site::with_download(&old)?;
+    for start in site.ways(&site.upload_to("v2", &without(&checkpoint("v2", 3), &[&shard(3, 3)]))) {
+        let ended = start.run()?;
+        site.expect(&old)?;
+        ended.expect_status(MISSING)?;
+        ensure!(!ended.log_text().contains("readers cannot wait"), "a fallback: {}", ended.log_text());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_version_under_another_prefix_replaces_the_last_one_as_a_whole() -> anyhow::Result<()> {
+    let extras = named("v1", "adapter_config.json chat_template.jinja");
+    for way in 0..4 {
+        let site = Site::with_download(&checkpoint("v1", 2).into_iter().chain(extras.clone()).collect())?;
+        let new = checkpoint("v2", way % 3);
+        site.ways(&site.upload_to("v2", &new))[way].run()?.expect_status(exit::OK)?;
+        site.expect(&new)?;
+        wait_keeper_exit(&site.node)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_adapter_stays_beside_each_version_of_its_base() -> anyhow::Result<()> {
+    let site = Site::with_download(&with(&checkpoint("v1", 0), "README.md", "base"))?;
+    let adapter = named("adapter", "README.md adapter_config.json adapter_model.safetensors");
+    site.download_from(&site.upload_to("adapter", &adapter)).run()?.expect_status(exit::OK)?;
+    site.expect(&checkpoint("v1", 0).into_iter().chain(adapter.clone()).collect())?;
+    site.download_from(&site.upload_to("v2", &checkpoint("v2", 2))).run()?.expect_status(exit::OK)?;
+    site.expect(&checkpoint("v2", 2).into_iter().chain(adapter).collect())
+}
+
+#[test]
+fn an_update_survives_a_power_loss() -> anyhow::Result<()> {
+    let version = |name: &str| with(&checkpoint(name, 0), SINGLE, &name.repeat(500_000));
+    for (store, variable, is_agent) in [
+        (Dialect::Oss, "MODEL_DIR", false),
+        (Dialect::Oss, "MODEL_DIR", true),
+        (Dialect::HuggingFace, "HF_HUB_CACHE", false),
+        (Dialect::HuggingFace, "HF_HUB_CACHE", true),
+        (Dialect::ModelScope, "MODELSCOPE_CACHE", false),
+    ] {
+        let mut site = Site::new(store)?;
+        let dir = site.node.model_dir();
+        let start = site.node.agent().env_remove("MODEL_DIR").env(variable, &dir);
+        let start = match (is_agent, store.is_hub()) {
+            (true, _) => start.arg("--exit-when-complete"),
+            (false, true) => start.subcommand("download").arg(site.url()),
+            (false, false) => site.download(),
+        };
+        site.upload(&version("v1"));
+        start.clone().arg("--fsync").run()?.expect_status(exit::OK)?;
+        site.upload(&version("v2"));
+        start.run()?.expect_status(exit::OK)?;
+        wait_keeper_exit_of(&if store.is_hub() { dir.join("models--org--name/ossc") } else { dir.clone() })?;
+        site.lose_power()?;
+        let folder = if store.is_hub() { snapshot(&site, store)? } else { dir };
+        expect_in(&folder, &version("v2")).with_context(|| format!("{store:?}, agent: {is_agent}"))?;
+    }
+    Ok(())
+}
