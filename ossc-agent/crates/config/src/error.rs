@@ -30,22 +30,6 @@ pub enum Error {
     /// No setting names a model, and the PROGRAM names none that can be loaded.
     #[error("no model to load: {reason}; {advice}")]
     NoModel { reason: String, advice: &'static str },
-    /// The program of `run` would not use the cache or the hub of the load.
-    #[error(
-        "the program sets {name} itself; to load its model, give ossc-agent the same value: {name}=VALUE ossc-agent run ..."
-    )]
-    SetByProgram { name: &'static str },
-    /// The program of `run` would not look into the cache of the load.
-    #[error(
-        "the program chooses its own folder with {name}; to load its model there: {} ...",
-        if name.contains("local") { "ossc-agent run --model-dir FOLDER" } else { "HF_HUB_CACHE=FOLDER ossc-agent run" }
-    )]
-    FolderOfProgram { name: &'static str },
-    /// The program of `run` would fetch the files of the load a second time.
-    #[error(
-        "the program fetches its files itself, because of force_download; to load its model, remove that argument"
-    )]
-    ForcedDownload,
     /// The name of a model of a hub, without the hub.
     #[error(
         "'{name}' does not name its hub: write hf://{name} for Hugging Face, as in `ossc-agent download hf://{name}` or \
@@ -93,13 +77,7 @@ impl Error {
     pub fn is_no_model(&self) -> bool {
         match self {
             Self::MissingUnderSudo(error) => error.is_no_model(),
-            error => matches!(
-                error,
-                Self::NoModel { .. }
-                    | Self::SetByProgram { .. }
-                    | Self::FolderOfProgram { .. }
-                    | Self::ForcedDownload
-            ),
+            error => matches!(error, Self::NoModel { .. }),
         }
     }
 

@@ -129,26 +129,6 @@ impl Config {
             && !self.eviction.is_limited()
     }
 
-    /// A variable by which the program of `run` gives its client another cache or another hub than `env` does.
-    pub(super) fn variable_of_program(&self, env: &Environment) -> Option<&'static str> {
-        // An offline program has no other way to the files, so the guess must not keep them from it.
-        let names: &[_] = match self.hub_cache.as_ref().filter(|_| self.has_online_client())?.hub {
-            Hub::HuggingFace => &["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "HF_ENDPOINT"],
-            Hub::ModelScope => &["MODELSCOPE_CACHE", "MODELSCOPE_ENDPOINT"],
-        };
-        script::changed(&self.command, names, env)
-    }
-
-    /// An argument by which the program of `run` has huggingface_hub store the model outside of the cache of `env`.
-    pub(super) fn folder_of_program(&self, env: &Environment) -> Option<&'static str> {
-        self.has_locking_client().then(|| script::own_folder(&self.command, env.get("HF_HUB_CACHE")))?
-    }
-
-    /// Whether the program of `run` has huggingface_hub ignore what its cache has.
-    pub(super) fn forces_download(&self) -> bool {
-        self.has_locking_client() && script::sets_any(&self.command, &["force_download"])
-    }
-
     /// The cache in which the clients of the model's hub would have it.
     pub(super) fn find_hub_cache(&self, env: &Environment) -> Option<HubCache> {
         let source = self.sources.first()?;
@@ -182,10 +162,10 @@ impl Config {
         self.files.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
-        self.has_local_files_only = script::reads_only_local_files(&self.command);
+        self.has_local_files_only = script::sets_any(&self.command, &[script::LOCAL_FILES_ONLY]);
         // Programs of `run` often try the cache with that argument before they ask the hub.
         self.is_command_offline = script::sets_any(&self.command, offline_variables)
-            || !self.process.is_run() && script::sets_any(&self.command, &[script::LOCAL_FILES_ONLY]);
+            || !self.process.is_run() && self.has_local_files_only;
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');
         if part.is_empty() {

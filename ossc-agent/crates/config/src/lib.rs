@@ -66,7 +66,7 @@ pub struct Config {
     pub weights: Option<Weights>,
     /// Whether the PROGRAM keeps the client of the hub offline, so that it gets only the files of the load.
     pub is_command_offline: bool,
-    /// Whether the PROGRAM asks the client for `local_files_only`, and does not seem to ask the hub if that fails.
+    /// Whether the PROGRAM asks the client for `local_files_only`.
     pub has_local_files_only: bool,
     /// Threads, connections, source addresses.
     pub fetch: ossc_fetch::Config,

@@ -213,15 +213,6 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         let default = if config.on_change == crate::OnChange::Restart { 10 } else { 0 };
         config.takeover_deadline = seconds(settings.takeover_deadline_sec, default);
     }
-    if let Some(name) = config.variable_of_program(of_engine) {
-        return Err(Error::SetByProgram { name });
-    }
-    if let Some(name) = config.folder_of_program(of_engine) {
-        return Err(Error::FolderOfProgram { name });
-    }
-    if config.forces_download() {
-        return Err(Error::ForcedDownload);
-    }
     if !is_download {
         choose_for_command(&mut config, weights);
     }

@@ -7,7 +7,7 @@ use e2e::agent::{ALL_COMPLETE, exit};
 use e2e::origin::{ModelFile, from_store};
 use oss_server::{Config, Dialect};
 
-use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, expect_way, wait_for_end_of_load};
+use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, wait_for_end_of_load};
 
 const LLAMA: [&str; 3] = ["llama-server", "-hf", "org/name"];
 
@@ -18,61 +18,6 @@ fn with_llama(config: Config) -> anyhow::Result<Machine> {
     machine
         .install("llama-server", "#!/bin/sh\ncat ~/.cache/huggingface/hub/*/snapshots/*/*.gguf | wc -c\n")?;
     Ok(machine)
-}
-
-#[test]
-fn a_script_with_a_cache_of_its_own_gets_no_second_copy_slow() -> anyhow::Result<()> {
-    let machine = Machine::with_hub(&[])?;
-    let (cache, script) = (machine.home().join("scratch"), machine.site.scratch_dir().join("job.sh"));
-    machine.install(
-        "job.sh",
-        &format!("#!/bin/sh\nexport HF_HOME={}\nvllm serve org/name\n", cache.display()),
-    )?;
-    let start = machine.run().option("--from", machine.site.origin().path()).command([script]);
-    let ended = start.run()?;
-    ended.expect_status(exit::OK)?;
-    ensure!(!machine.cache().exists() && ended.log_text().contains("sets HF_HOME"), "{}", ended.log_text());
-    let go = machine.site.scratch_dir().join("go");
-    let running = start.env("HF_HOME", cache).env("WAIT_FOR", &go).spawn()?;
-    expect_way(&running, "present")?;
-    fs::write(go, "")?;
-    running.wait()?.expect_status(exit::OK)?;
-    machine.wait_until_idle()
-}
-
-#[test]
-fn a_program_that_names_a_folder_gets_no_second_copy() -> anyhow::Result<()> {
-    let machine = Machine::with_hub(&[])?;
-    for name in ["cache_dir", "local_dir"] {
-        let folder = machine.home().join(name);
-        let call = format!(
-            "import huggingface_hub as hub; hub.snapshot_download('org/name', {name}='{}')",
-            folder.display()
-        );
-        let start = machine.run().option("--from", machine.site.origin().path());
-        let ended = start.command([e2e::python::interpreter()?, "-c".into(), call.into()]).run()?;
-        ended.expect_status(exit::OK)?;
-        machine.wait_until_idle()?;
-        let log = ended.log_text();
-        ensure!(
-            machine.sent_weights(&[true]).is_empty() && log.contains(&format!("folder with {name}")),
-            "{log}"
-        );
-    }
-    Ok(())
-}
-
-#[test]
-fn a_program_that_forces_its_download_gets_each_file_once() -> anyhow::Result<()> {
-    let machine = Machine::with_hub(&[])?;
-    let call = "import huggingface_hub as hub; hub.snapshot_download('org/name', force_download=True)";
-    let start = machine.run().option("--from", machine.site.origin().path());
-    let ended = start.command([e2e::python::interpreter()?, "-c".into(), call.into()]).run()?;
-    ended.expect_status(exit::OK)?;
-    machine.wait_until_idle()?;
-    let (log, sent) = (ended.log_text(), machine.sent_weights(&[true]));
-    ensure!(sent.is_empty() && log.contains("because of force_download"), "{sent:?}\n{log}");
-    Ok(())
 }
 
 #[test]
