@@ -6,18 +6,9 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::hub_command::script;
+use super::hub_command::{Program, script};
 use super::{Config, Environment, Process};
-use ossc_origin::{MODELSCOPE, Variables as _};
-
-/// A hub.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hub {
-    /// huggingface.co, or a mirror of it.
-    HuggingFace,
-    /// modelscope.cn.
-    ModelScope,
-}
+use ossc_origin::{Hub, Variables as _};
 
 /// Where the clients of a hub keep a model, and engines look for it by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +24,7 @@ pub struct HubCache {
     pub is_flat: bool,
     /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
     pub has_user_umask: bool,
-    /// Whether the client is that of llama.cpp, which takes no locks (`common/download.cpp`).
+    /// Whether the engine has its own client, which ignores the locks of huggingface_hub, as llama.cpp does.
     pub is_for_llama_cpp: bool,
     /// Whether the client keeps the files themselves in its snapshots: `HF_HUB_DISABLE_SYMLINKS`.
     pub has_no_symlinks: bool,
@@ -70,8 +61,6 @@ impl HubCache {
     }
 }
 
-/// Options with which llama.cpp reads from Hugging Face.
-const LLAMA_OPTIONS: [&str; 3] = ["-hf", "-hfr", "--hf-repo"];
 /// Digits of a commit.
 const COMMIT_LEN: usize = 40;
 
@@ -134,21 +123,20 @@ impl Config {
         let source = self.sources.first()?;
         let (clients, home) = (source.kind.hub?, home_dir(env, !self.command.is_empty()));
         let folder = (clients.folder)(&source.bucket, env, home.as_deref())?;
-        let hub = if *source.kind == MODELSCOPE { Hub::ModelScope } else { Hub::HuggingFace };
         let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
-        Some(HubCache::new(hub, folder, revision))
+        Some(HubCache::new(clients.hub, folder, revision))
     }
 
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
-    /// in their folders there. `env` names the cache, and `own_env` may forbid the agent any request.
-    pub(super) fn use_hub_cache(&mut self, env: &Environment, own_env: &Environment) {
+    /// in their folders there. `own_env` may forbid the agent any request.
+    pub(super) fn use_hub_cache(&mut self, program: &Program, own_env: &Environment) {
+        let env = &program.env;
         let (Some(found), Some(source)) = (self.find_hub_cache(env), self.sources.first_mut()) else {
             return;
         };
         let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
         let has_user_umask = matches!(self.process, Process::RunElevated(_));
-        let is_for_llama_cpp =
-            self.command.iter().any(|word| LLAMA_OPTIONS.iter().any(|option| word == option));
+        let is_for_llama_cpp = program.has_own_client;
         let has_no_symlinks = found.hub == Hub::HuggingFace
             && !is_for_llama_cpp
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
@@ -187,18 +175,11 @@ pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf
     caller.map(|user| user.dir).or_else(|| env.home_dir())
 }
 
-/// Whether an engine that this user runs finds the models of the environment's cache. runuser(1) sets `HOME`.
-pub(super) fn has_cache_of(user: &str, env: &Environment) -> bool {
-    let is_named = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"].iter().any(|name| env.get(name).is_some());
-    let home = || User::from_name(user).ok().flatten().map(|user| user.dir);
-    is_named || home().is_some_and(|home| env.home_dir() == Some(home))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{Flags, model_dir, resolve};
-    use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, Secret};
+    use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, MODELSCOPE, Secret};
 
     fn resolved(flags: Flags, pairs: &[(&str, &str)]) -> Config {
         let base = [("HOME", "/home/u"), ("HF_TOKEN", "t"), ("HF_ENDPOINT", "http://127.0.0.1:9/hf/")];

@@ -9,52 +9,37 @@ pub(super) mod script;
 #[cfg(test)]
 mod tests;
 
-use std::ffi::OsString;
 use std::path::Path;
 
-use self::arguments::Arguments;
-use self::engines::{ENGINES, Engine, Family};
-use super::{Environment, hub, source_url};
-use ossc_base::text::{escape_control, parse_bool};
+use nix::unistd::User;
 
-/// The weights that a PROGRAM reads from the repository of a hub.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Weights {
-    /// The program is not a known engine.
-    #[default]
-    Unknown,
-    /// Mistral's `consolidated*.safetensors` if the repository has them, else as [`Self::Indexed`].
-    Consolidated,
-    /// Those in `model.safetensors.index.json`, else all safetensors files, else all `.bin` files.
-    Indexed,
-    /// As [`Self::Indexed`], and all other safetensors files. SGLang downloads them, unless it finds weights in the snapshot.
-    AllSafetensors,
-    /// One GGUF model.
-    Gguf {
-        /// Its quantization, or the name of its file; None = the default of llama.cpp.
-        tag: Option<String>,
-        /// Whether the engine loads the `mmproj` file of the repository.
-        has_projector: bool,
-    },
-    /// Every file of the repository.
-    All,
-    /// Options of the engine choose them by a rule that is not known here.
-    Other,
+use self::arguments::Arguments;
+pub use self::engines::Weights;
+use self::engines::{ENGINES, Engine, LLAMA_CPP};
+use super::{Environment, Flags, source_url};
+use ossc_base::text::{escape_control, parse_bool};
+use ossc_origin::Variables as _;
+
+/// How a PROGRAM reads models of a hub.
+#[derive(Default)]
+pub(super) struct Program {
+    /// Its environment, in the variables of huggingface_hub, which name its cache, its hub and its token.
+    pub(super) env: Environment,
+    pub(super) weights: Weights,
+    /// See [`Engine::has_own_client`].
+    pub(super) has_own_client: bool,
 }
 
 /// The model of a PROGRAM.
-#[derive(Clone)]
 pub(super) struct NamedModel {
     /// As for `--from`.
     pub(super) url: String,
     /// The words that name it, for the log.
     pub(super) argument: String,
-    /// The environment of the engine, which names its cache, its hub and its token.
-    pub(super) env: Environment,
 }
 
 /// Why a PROGRAM has no model to load.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub(super) struct NoModel {
     pub(super) reason: String,
     /// The engine reads a model of a hub, but not from the cache.
@@ -69,139 +54,164 @@ const OTHER_CACHES: [&str; 8] =
 struct Start<'a> {
     /// The programs that start it, with their arguments.
     wrappers: &'a [&'a str],
+    program: &'static str,
     engine: &'static Engine,
     arguments: Arguments,
+    /// As in [`Program`].
+    env: Environment,
 }
 
-/// The model of a hub that the PROGRAM reads from the cache, and the weights that it reads of any model.
-pub(super) fn find(command: &[OsString], env: &Environment) -> (Result<NamedModel, NoModel>, Weights) {
-    let words: Vec<&str> = command.iter().map(|word| word.to_str().unwrap_or_default()).collect();
-    let Some(start) = Start::find(&words) else {
+/// How the PROGRAM reads any model of a hub, and the one that it names.
+pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<NamedModel, NoModel>) {
+    let words: Vec<&str> = flags.command.iter().map(|word| word.to_str().unwrap_or_default()).collect();
+    let Some(start) = Start::find(&words, env) else {
         // An assignment, or a whole command in quotes, may have a secret.
         let word = words.first().and_then(|word| word.split('=').next()).unwrap_or_default();
         let first = word.split(' ').next().filter(|first| !first.contains('/'));
         let program = escape_control(first.unwrap_or_else(|| file_name(word)));
         let reason = format!("{program} is not a known engine, such as `vllm serve` or llama-server");
-        return (Err(NoModel { reason, is_of_hub: false }), Weights::Unknown);
+        // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
+        let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(word));
+        let program = Program { env: env.clone(), weights: Weights::Unknown, has_own_client };
+        return (program, Err(NoModel { reason, is_of_hub: false }));
     };
-    (start.model(env), start.weights())
+    let (model, has_own_client) = (start.model(), start.engine.has_own_client);
+    let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
+    (Program { weights, has_own_client, env: start.env }, model)
 }
 
 fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
+/// The environment after env(1) has changed it.
+fn environment(wrappers: &[&str], env: &Environment) -> Environment {
+    let mut words = wrappers.iter().skip_while(|word| file_name(word) != "env");
+    let mut env = env.clone();
+    while let Some(word) = words.next() {
+        env = match (*word, word.split_once('=')) {
+            ("-u" | "--unset", _) => env.without(words.next().unwrap_or(&"")),
+            (_, Some(("--unset", name))) => env.without(name),
+            // The home directory is that of the user then.
+            ("-i" | "-" | "--ignore-environment", _) => {
+                env.get("HOME").map(|home| ("HOME", home)).into_iter().collect()
+            }
+            (_, Some((name, value))) => env.with(name, value),
+            _ => env,
+        };
+    }
+    env
+}
+
+/// Whether an engine that this user runs finds the models of the environment's cache. runuser(1) sets `HOME`.
+fn has_cache_of(user: &str, env: &Environment) -> bool {
+    let is_named = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"].iter().any(|name| env.get(name).is_some());
+    is_named || User::from_name(user).ok().flatten().is_some_and(|user| env.home_dir() == Some(user.dir))
+}
+
 impl<'a> Start<'a> {
-    fn find(words: &'a [&'a str]) -> Option<Self> {
+    fn find(words: &'a [&'a str], env: &Environment) -> Option<Self> {
         (0..words.len()).find_map(|at| {
             let (wrappers, rest) = words.split_at(at);
-            let (program, rest) = rest.split_first()?;
-            let engine = ENGINES.iter().find(|engine| engine.program == file_name(program))?;
-            let rest =
-                if engine.subcommand.is_empty() { rest } else { rest.strip_prefix(&[engine.subcommand])? };
-            Some(Self { wrappers, engine, arguments: Arguments::with_config_file(rest) })
+            let (first, rest) = rest.split_first()?;
+            ENGINES.iter().find_map(|engine| {
+                let program = engine.programs.iter().find(|program| **program == file_name(first))?;
+                let after = engine
+                    .subcommands
+                    .iter()
+                    .find_map(|it| rest.strip_prefix(&*Vec::from_iter(it.split_whitespace())));
+                let arguments = Arguments::with_config_file(after?);
+                Some(
+                    Self { wrappers, program, engine, arguments, env: environment(wrappers, env) }
+                        .with_variables(),
+                )
+            })
         })
     }
 
+    /// Translates the settings of the engine into the variables of huggingface_hub.
+    fn with_variables(mut self) -> Self {
+        for &(name, variable) in self.engine.variables {
+            // vLLM also takes `--hf-token true`, for the stored token.
+            if let Some((_, value)) =
+                self.setting(&[name]).filter(|(_, it)| !it.is_empty() && parse_bool(it).is_none())
+            {
+                self.env = self.env.clone().with(variable, value);
+            }
+        }
+        if self
+            .engine
+            .offline
+            .iter()
+            .any(|name| self.arguments.has(name) || self.env.get_bool(name) == Some(true))
+        {
+            self.env = self.env.with("HF_HUB_OFFLINE", "1");
+        }
+        self
+    }
+
+    /// The first of these options and variables that is set, and its value.
+    fn setting(&self, names: &[&'static str]) -> Option<(&'static str, &str)> {
+        names
+            .iter()
+            .find_map(|name| Some((*name, self.arguments.value(name).or_else(|| self.env.get(name))?)))
+    }
+
     /// The value that names the model, and the words around it.
-    fn named(&self) -> Result<(&str, String), String> {
-        let Self { engine, arguments, .. } = self;
-        let option = engine.options.iter().find_map(|option| Some((*option, arguments.value(option)?)));
-        let positional = arguments.positional().filter(|_| engine.is_positional);
-        match (positional, option) {
-            (Some(_), Some((option, _))) if arguments.is_given(option) => Err("names two models".to_owned()),
+    fn named(&self) -> Result<(&str, String), &'static str> {
+        let positional = self.arguments.positional().filter(|_| self.engine.is_positional);
+        match (positional, self.setting(self.engine.model)) {
+            (Some(_), Some((option, _))) if self.arguments.is_given(option) => Err("names two models"),
             (Some(name), _) => Ok((name, name.to_owned())),
             (None, Some((option, name))) => Ok((name, format!("{option} {name}"))),
-            (None, None) => Err("names no model of a hub".to_owned()),
+            (None, None) => Err("names no model of a hub"),
         }
     }
 
-    /// Splits `ORG/NAME:QUANTIZATION` of GGUF files.
-    fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Option<&'n str>) {
-        match named.split_once(':').filter(|(_, tag)| !tag.contains('/')) {
-            Some((name, tag)) if matches!(self.engine.family, Family::Vllm | Family::Llama) => {
-                (name, Some(tag))
-            }
-            _ => (named, None),
-        }
+    /// The name in `ORG/NAME[:TAG]`, and its weights. Only GGUF models have tags.
+    fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Weights) {
+        let (name, tag) = named.split_once(':').filter(|(_, tag)| !tag.contains('/')).unzip();
+        let weights = (self.engine.weights)(&self.arguments, tag);
+        (name.filter(|_| matches!(weights, Weights::Gguf { .. })).unwrap_or(named), weights)
     }
 
-    fn model(&self, env: &Environment) -> Result<NamedModel, NoModel> {
-        let Self { engine, arguments, .. } = self;
+    fn model(&self) -> Result<NamedModel, NoModel> {
+        let Self { program, engine, env, .. } = self;
         let fail = |reason: String, is_of_hub| NoModel { reason: escape_control(&reason), is_of_hub };
-        let (named, argument) =
-            self.named().map_err(|reason| fail(format!("{} {reason}", engine.program), false))?;
+        let (named, argument) = self.named().map_err(|reason| fail(format!("{program} {reason}"), false))?;
         let (name, _) = self.split_tag(named);
-        if engine.family != Family::Client && Path::new(name).exists() {
+        if engine.takes_paths && Path::new(name).exists() {
             return Err(fail(format!("{name} is a local path"), false));
         }
         if !source_url::is_repository(name) {
             return Err(fail(format!("{named} is not the name of a model of a hub"), false));
         }
-        let env = self.environment(env);
-        if let Some(reason) = self.other_place(&env) {
+        if let Some(reason) = self.other_place() {
             return Err(fail(reason, true));
         }
-        let is_modelscope = env.get(engine.modelscope).is_some_and(|value| match engine.family {
-            // `vllm/envs.py`.
-            Family::Vllm => value == "1" || value.eq_ignore_ascii_case("true"),
-            _ => parse_bool(value) == Some(true),
-        });
+        let (variable, values) = engine.modelscope;
+        let is_modelscope = env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()));
         let scheme = if is_modelscope { "ms" } else { "hf" };
-        let revision = arguments.value("--revision").map(|revision| format!("@{revision}"));
+        let revision = self.setting(engine.revision).map(|(_, revision)| format!("@{revision}"));
         let url = format!("{scheme}://{name}{}", revision.unwrap_or_default());
         if source_url::parse(&url).is_err() {
             return Err(fail("--revision names no branch, tag or commit".to_owned(), true));
         }
-        Ok(NamedModel { url, argument: format!("{} {argument}", engine.program), env })
-    }
-
-    /// The environment after env(1) has changed it, in the variables of huggingface_hub.
-    fn environment(&self, env: &Environment) -> Environment {
-        let mut words = self.wrappers.iter().skip_while(|word| file_name(word) != "env");
-        let mut env = env.clone();
-        while let Some(word) = words.next() {
-            env = match (*word, word.split_once('=')) {
-                ("-u" | "--unset", _) => env.without(words.next().unwrap_or(&"")),
-                (_, Some(("--unset", name))) => env.without(name),
-                // The home directory is that of the user then.
-                ("-i" | "-" | "--ignore-environment", _) => {
-                    env.get("HOME").map(|home| ("HOME", home)).into_iter().collect()
-                }
-                (_, Some((name, value))) => env.with(name, value),
-                _ => env,
-            };
-        }
-        // vLLM also takes `true`, for the stored token.
-        let token = self.engine.family.token_options().iter().find_map(|option| self.arguments.value(option));
-        if let Some(token) = token.filter(|token| !token.is_empty() && parse_bool(token).is_none()) {
-            env = env.with("HF_TOKEN", token);
-        }
-        if self.engine.family == Family::Llama {
-            // Its own names for the settings of huggingface_hub (`common/arg.cpp`, `common/common.cpp`).
-            if let Some(endpoint) = env.get("MODEL_ENDPOINT").map(str::to_owned) {
-                env = env.with("HF_ENDPOINT", &endpoint);
-            }
-            let is_set = |name| env.get(name).and_then(parse_bool) == Some(true);
-            if self.arguments.has("--offline") || is_set("LLAMA_OFFLINE") || is_set("LLAMA_ARG_OFFLINE") {
-                env = env.with("HF_HUB_OFFLINE", "1");
-            }
-        }
-        env
+        Ok(NamedModel { url, argument: format!("{program} {argument}") })
     }
 
     /// Why the engine does not read the model from the cache.
-    fn other_place(&self, env: &Environment) -> Option<String> {
-        let Self { wrappers, engine, arguments } = self;
-        if let Some(program) =
+    fn other_place(&self) -> Option<String> {
+        let Self { wrappers, program, engine, arguments, env } = self;
+        if let Some(wrapper) =
             wrappers.iter().map(|word| file_name(word)).find(|it| OTHER_CACHES.contains(it))
         {
-            return Some(format!("{program} may start the engine with another cache"));
+            return Some(format!("{wrapper} may start the engine with another cache"));
         }
         if let Some(at) = wrappers.iter().position(|word| file_name(word) == "runuser") {
             let options = Arguments::new(wrappers.get(at..).unwrap_or_default());
             let user = options.value("-u").or_else(|| options.value("--user"));
-            if !hub::has_cache_of(user.unwrap_or_default(), env) {
+            if !has_cache_of(user.unwrap_or_default(), env) {
                 return Some("runuser starts the engine with the cache of another user".to_owned());
             }
         }
@@ -213,38 +223,7 @@ impl<'a> Start<'a> {
         if arguments.value("--load-format") == Some("dummy") {
             return Some("--load-format dummy reads no weights".to_owned());
         }
-        let variable =
-            Some("LLAMA_CACHE").filter(|name| engine.family == Family::Llama && env.get(name).is_some());
-        let setting =
-            engine.other_places.iter().copied().find(|option| arguments.has(option)).or(variable)?;
-        Some(format!("with {setting}, {} does not read the cache of the hub", engine.program))
-    }
-
-    fn weights(&self) -> Weights {
-        let Self { engine, arguments, .. } = self;
-        let tag = self.named().ok().and_then(|(named, _)| self.split_tag(named).1);
-        match engine.family {
-            Family::Llama => Weights::Gguf {
-                tag: arguments
-                    .value("--hf-file")
-                    .or_else(|| arguments.value("-hff"))
-                    .or(tag)
-                    .map(str::to_owned),
-                has_projector: !engines::OTHER_PROJECTORS.iter().any(|option| arguments.has(option)),
-            },
-            Family::Client if arguments.has_only(&["--revision", "--token"]) => Weights::All,
-            Family::Client => Weights::Other,
-            _ if tag.is_some() => Weights::Gguf { tag: tag.map(str::to_owned), has_projector: false },
-            _ if arguments.has("--ignore-patterns") => Weights::Other,
-            // `model_loader/default_loader.py` of vLLM.
-            family => match arguments.value("--load-format").unwrap_or("auto") {
-                "auto" | "safetensors" if family == Family::Sglang => Weights::AllSafetensors,
-                "auto" if family != Family::Vllm => Weights::Indexed,
-                "auto" | "mistral" => Weights::Consolidated,
-                "hf" | "safetensors" | "fastsafetensors" | "instanttensor" | "runai_streamer"
-                | "bitsandbytes" => Weights::Indexed,
-                _ => Weights::Other,
-            },
-        }
+        let (setting, _) = self.setting(engine.other_places)?;
+        Some(format!("with {setting}, {program} does not read the cache of the hub"))
     }
 }

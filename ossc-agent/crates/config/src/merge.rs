@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use super::hub_command::{self, NamedModel, Weights};
+use super::hub_command::{self, Program};
 use super::layer::Layer;
 use super::lenient::{self, is_same_key};
 use super::source_url::{self, SourceUrl};
@@ -74,10 +74,9 @@ pub(super) struct Merged {
     pub(super) further: Vec<Flags>,
     /// Keys of the file that no setting has.
     pub(super) unknown: Vec<String>,
-    /// The model that the PROGRAM names, if no setting does.
-    pub(super) named: Option<NamedModel>,
-    /// The weights that the PROGRAM reads of a model of a hub.
-    pub(super) weights: Weights,
+    /// The words of the PROGRAM that name the model, if no setting does.
+    pub(super) named_by: Option<String>,
+    pub(super) program: Program,
 }
 
 /// The sources in the configuration file.
@@ -92,7 +91,7 @@ struct FileSources {
 pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -> Result<Merged, Error> {
     let mut file = if let Json::Null = file { Json::Object(Vec::new()) } else { file };
     let mut urls = given_urls(flags, env);
-    let (named, weights) = hub_command::find(&flags.command, env);
+    let (program, named) = hub_command::find(flags, env);
     let is_named = named.as_ref().map_or_else(|error| error.is_of_hub, |_| true);
     let is_for_hub = urls.first().map_or(is_named, |url| source_url::is_of_hub(url));
     unused_keys::remove_placeholders(&mut file, is_for_hub);
@@ -104,33 +103,28 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
     urls = urls.over(of_file.clone());
-    let named =
-        if urls.is_empty() && !flags.command.is_empty() {
-            Some(named.map_err(|error| Error::NoModel {
-                reason: error.reason,
-                advice: advice_for(&flags.command),
-            })?)
-        } else {
-            None
-        };
-    urls.extend(named.iter().map(|named| named.url.clone()));
+    let mut merged = Merged { program, ..Merged::default() };
+    if urls.is_empty() && !flags.command.is_empty() {
+        let named = named
+            .map_err(|error| Error::NoModel { reason: error.reason, advice: advice_for(&flags.command) })?;
+        (urls, merged.named_by) = (vec![named.url], Some(named.argument));
+    }
     // An error about a missing URL comes later.
     urls.resize(urls.len().max(1), String::new());
     let parse = |url: &String| source_url::parse(url).unwrap_or_default();
     let of_file = of_file.first().map(parse);
     let layers = Layers { flags, env, file, path, of_file, sources: urls.iter().map(parse).collect() };
-    let mut merged = Merged::default();
     for (index, (url, source)) in urls.into_iter().zip(&layers.sources).enumerate() {
         let (settings, unknown) = layers.merge_for(source, index > 0)?;
         let settings =
             Flags { from: Some(url).filter(|url| !url.is_empty()).into_iter().collect(), ..settings };
         if index == 0 {
-            merged = Merged { settings, unknown, ..Merged::default() };
+            (merged.settings, merged.unknown) = (settings, unknown);
         } else {
             merged.further.push(settings);
         }
     }
-    Ok(Merged { named, weights, ..merged })
+    Ok(merged)
 }
 
 /// What would give a PROGRAM without a model one.

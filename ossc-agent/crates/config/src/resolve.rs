@@ -99,8 +99,9 @@ fn explain_missing(error: Error, env: &Environment) -> Error {
 
 /// Checks the merged settings. Of the flags alone, only the proxy is looked at.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
-    let Merged { settings, further, unknown, named, weights } = merged;
-    let of_engine = named.as_ref().map_or(env, |named| &named.env);
+    let Merged { settings, further, unknown, named_by, program } = merged;
+    // A source that the settings name does not get the keys and tokens of the program.
+    let of_engine = if named_by.is_some() { &program.env } else { env };
     let mut warnings = config_warnings(env, unknown);
     refuse_visible_password(flags)?;
     let is_volume = env.get(Volume::VERSION_VARIABLE).is_some();
@@ -137,7 +138,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         },
         hub_cache: None,
         cached_copy: None,
-        named_by: named.as_ref().map(|named| named.argument.clone()),
+        named_by: named_by.clone(),
         weights: None,
         is_command_offline: false,
         has_local_files_only: false,
@@ -195,10 +196,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         warnings,
     };
     // An engine looks for a name in the cache only.
-    let is_for_engine = (model_dir.is_none() || named.is_some()) && further.is_empty();
+    let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
     if is_for_engine || is_download && flags.model_dir.is_none() {
         // `run` sends no request that its program would not send.
-        config.use_hub_cache(of_engine, if flags.process.is_run() { of_engine } else { env });
+        config.use_hub_cache(program, if flags.process.is_run() { of_engine } else { env });
     } else if config.volume.is_none() {
         config.cached_copy = config.find_hub_cache(env);
     }
@@ -214,7 +215,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         config.takeover_deadline = seconds(settings.takeover_deadline_sec, default);
     }
     if !is_download {
-        choose_for_command(&mut config, weights);
+        choose_for_command(&mut config, &program.weights);
     }
     if config.hub_cache.is_none() {
         required_model_dir(model_dir)?;

@@ -1,5 +1,6 @@
-//! Leaves out the files of a hub's repository that the engine does not read.
+//! Excludes the files of a hub's repository that the engine does not read.
 //!
+//! The engine's row in `config` names its [`Weights`], and this module finds them in the listing.
 //! For a PROGRAM that reads the cache, a load has only the files that the engine surely reads. The hub's client fetches any other
 //! file when the engine asks for it. Other loads have all files, but one GGUF model. `files` calls this.
 
@@ -54,14 +55,14 @@ pub(super) async fn leave_out_unread(
     let Some(weights) = &config.weights else {
         for (id, source) in (0..).map(SourceId).zip(&config.sources) {
             if source.is_hub() && source.include.is_empty() && source.exclude.is_empty() {
-                leave_out_quantizations(listing, id);
+                keep_one_quantization(listing, id);
             }
         }
         return Ok(());
     };
     let chosen =
         Repository { snapshot, ..Repository::new(&listing.objects, client) }.read_by(weights).await?;
-    if let Some((files, bytes)) = leave_out(listing, |object| !chosen.contains(&object.name)) {
+    if let Some((files, bytes)) = exclude(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(
             event = "unread_files_skipped",
             files,
@@ -73,8 +74,8 @@ pub(super) async fn leave_out_unread(
     Ok(())
 }
 
-/// Leaves the GGUF model that llama.cpp takes in a source, with its projector.
-fn leave_out_quantizations(listing: &mut Listing, source: SourceId) {
+/// Excludes the GGUF files of a source but the model that llama.cpp takes, and its projector.
+fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
     let of_source = listing.objects.iter().filter(|object| object.source == source);
     let names: Vec<_> = of_source.map(|object| object.name.as_str()).collect();
     let Some(chosen) = gguf::model(&names, None).map(str::to_owned) else { return };
@@ -84,8 +85,7 @@ fn leave_out_quantizations(listing: &mut Listing, source: SourceId) {
         gguf::is_weights(name) && !parts.contains(name)
             || gguf::is_projector(name) && projector.as_ref().is_some_and(|projector| projector != name)
     };
-    if let Some((files, bytes)) =
-        leave_out(listing, |object| object.source == source && is_other(&object.name))
+    if let Some((files, bytes)) = exclude(listing, |object| object.source == source && is_other(&object.name))
     {
         tracing::info!(
             event = "quantizations_skipped",
@@ -98,7 +98,7 @@ fn leave_out_quantizations(listing: &mut Listing, source: SourceId) {
 }
 
 /// Moves objects to the excluded ones. Returns their number and size, if there are any.
-fn leave_out(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(usize, ByteSize)> {
+fn exclude(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(usize, ByteSize)> {
     let unread: Vec<_> = listing.objects.extract_if(.., |object| is_unread(object)).collect();
     let (files, bytes) = (unread.len(), unread.iter().map(|object| object.size).fold(0, u64::saturating_add));
     listing.excluded.extend(unread);

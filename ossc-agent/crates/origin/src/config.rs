@@ -66,9 +66,20 @@ pub struct Kind {
 /// A source, or what is wrong with its settings.
 type Opened = Result<Source, Error>;
 
+/// A hub, by the layout of its clients' cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hub {
+    /// huggingface.co, or a mirror of it.
+    HuggingFace,
+    /// modelscope.cn.
+    ModelScope,
+}
+
 /// Where the clients of a hub keep models.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientCache {
+    /// The layout of a repository's folder.
+    pub hub: Hub,
     /// The branch of a URL that names none.
     pub default_revision: &'static str,
     /// Variables that forbid the clients any request.

@@ -41,7 +41,7 @@ mod tests;
 
 pub use self::body::Body;
 pub use self::client::{Client, DISTANT_FROM};
-pub use self::config::{ClientCache, Config, DEFAULT_REQUEST_TIMEOUT, Kind};
+pub use self::config::{ClientCache, Config, DEFAULT_REQUEST_TIMEOUT, Hub, Kind};
 pub use self::connection::Connection;
 pub use self::credentials::instance_role::{InstanceRole, MetadataService};
 pub use self::credentials::keys::Credentials;

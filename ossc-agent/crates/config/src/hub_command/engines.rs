@@ -1,101 +1,159 @@
-//! The table of the engines whose arguments are known.
+//! The table of engines: how each one names its model, and which files it reads.
 
-/// Engines that choose their files in the same way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Family {
-    Vllm,
-    Sglang,
-    /// text-generation-inference.
-    Tgi,
-    Llama,
-    /// The command of huggingface_hub.
-    Client,
+use super::arguments::Arguments;
+
+/// The weights that a PROGRAM reads from the repository of a hub. `hub-cache` finds them in the listing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Weights {
+    /// The program is not a known engine.
+    #[default]
+    Unknown,
+    /// Mistral's `consolidated*.safetensors` if the repository has them, else as [`Self::Indexed`].
+    Consolidated,
+    /// Those in `model.safetensors.index.json`, else all safetensors files, else all `.bin` files.
+    Indexed,
+    /// As [`Self::Indexed`], and all other safetensors files, unless the snapshot has the indexed ones already.
+    AllSafetensors,
+    /// One GGUF model.
+    Gguf {
+        /// Its quantization, or the name of its file; None = the default of llama.cpp.
+        tag: Option<String>,
+        /// Whether the engine loads the `mmproj` file of the repository.
+        has_projector: bool,
+    },
+    /// Every file of the repository.
+    All,
+    /// Options of the engine choose them by a rule that is not known here.
+    Other,
 }
 
-/// How an engine is started, and where it expects the name of a model.
+type Names = &'static [&'static str];
+
+/// An engine. Its settings are options or environment variables; of several, the first one that is set counts.
 pub(super) struct Engine {
-    /// File name of the program, or the module after `python -m`.
-    pub(super) program: &'static str,
-    /// Word that must follow the program; empty = none.
-    pub(super) subcommand: &'static str,
-    pub(super) family: Family,
+    /// File names of the program, or modules after `python -m`.
+    pub(super) programs: Names,
+    /// One of these must follow the program.
+    pub(super) subcommands: Names,
     /// Whether the model may be an argument without an option.
     pub(super) is_positional: bool,
-    /// Options that name the model.
-    pub(super) options: &'static [&'static str],
-    /// Options with which it looks for the files elsewhere.
-    pub(super) other_places: &'static [&'static str],
-    /// Variable with which it reads from ModelScope.
-    pub(super) modelscope: &'static str,
+    /// Whether a name that exists as a path means that path.
+    pub(super) takes_paths: bool,
+    /// Settings that name the model, and its revision.
+    pub(super) model: Names,
+    pub(super) revision: Names,
+    /// Its settings that stand for a variable of huggingface_hub, each with that variable.
+    pub(super) variables: &'static [(&'static str, &'static str)],
+    /// Switches that forbid it any request.
+    pub(super) offline: Names,
+    /// Settings with which it does not read the cache.
+    pub(super) other_places: Names,
+    /// The variable with which it reads from ModelScope, and the values that turn it on.
+    pub(super) modelscope: (&'static str, Names),
+    /// Whether it downloads without huggingface_hub, and so ignores the locks of that client.
+    pub(super) has_own_client: bool,
+    /// Its choice of files, from its options and the TAG of `ORG/NAME:TAG`.
+    pub(super) weights: fn(&Arguments, Option<&str>) -> Weights,
 }
 
-const VLLM: Engine = Engine {
-    program: "vllm",
-    subcommand: "serve",
-    family: Family::Vllm,
-    is_positional: true,
-    options: &["--model"],
-    other_places: &["--download-dir"],
-    modelscope: "VLLM_USE_MODELSCOPE",
-};
-const SGLANG: Engine = Engine {
-    program: "sglang.launch_server",
-    subcommand: "",
-    family: Family::Sglang,
+/// What a row has unless it says otherwise.
+const USUAL: Engine = Engine {
+    programs: &[],
+    subcommands: &[""],
     is_positional: false,
-    options: &["--model-path", "--model"],
-    modelscope: "SGLANG_USE_MODELSCOPE",
-    ..VLLM
+    takes_paths: true,
+    model: &[],
+    revision: &["--revision"],
+    variables: &[],
+    offline: &[],
+    other_places: &[],
+    modelscope: ("", &[]),
+    has_own_client: false,
+    weights: |_, _| Weights::Indexed,
 };
-const LLAMA: Engine = Engine {
-    program: "llama-server",
-    family: Family::Llama,
-    options: &["-hf", "-hfr", "--hf-repo"],
-    other_places: &["-m", "--model"],
-    modelscope: "",
-    ..SGLANG
+/// `engine/arg_utils.py` and `envs.py` of vLLM.
+const VLLM: Engine = Engine {
+    model: &["--model"],
+    variables: &[("--hf-token", "HF_TOKEN")],
+    other_places: &["--download-dir"],
+    modelscope: ("VLLM_USE_MODELSCOPE", &["1", "true"]),
+    weights: |arguments, tag| {
+        gguf(tag).unwrap_or_else(|| by_load_format(arguments, &["auto"], Weights::Consolidated))
+    },
+    ..USUAL
 };
-const CLIENT: Engine = Engine {
-    program: "hf",
-    subcommand: "download",
-    family: Family::Client,
-    is_positional: true,
-    options: &[],
-    other_places: &["--local-dir", "--cache-dir", "--repo-type", "--type", "--force-download", "--dry-run"],
-    modelscope: "",
+/// `srt/arg_groups` and `srt/environ.py` of SGLang.
+const SGLANG: Engine = Engine {
+    model: &["--model-path", "--model"],
+    other_places: &["--download-dir"],
+    modelscope: ("SGLANG_USE_MODELSCOPE", &["1", "true", "yes", "y", "on"]),
+    weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
+    ..USUAL
+};
+/// `common/arg.cpp` and `common/common.cpp` of llama.cpp.
+pub(super) const LLAMA_CPP: Engine = Engine {
+    programs: &["llama-server", "llama-cli"],
+    model: &["-hf", "-hfr", "--hf-repo"],
+    variables: &[("-hft", "HF_TOKEN"), ("--hf-token", "HF_TOKEN"), ("MODEL_ENDPOINT", "HF_ENDPOINT")],
+    offline: &["--offline", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"],
+    other_places: &["-m", "--model", "LLAMA_CACHE"],
+    has_own_client: true,
+    weights: |arguments, tag| Weights::Gguf {
+        tag: arguments.value("--hf-file").or_else(|| arguments.value("-hff")).or(tag).map(str::to_owned),
+        has_projector: !["--no-mmproj", "--no-mmproj-auto", "-mm", "--mmproj", "-mmu", "--mmproj-url"]
+            .iter()
+            .any(|option| arguments.has(option)),
+    },
+    ..USUAL
 };
 
-pub(super) static ENGINES: [Engine; 9] = [
-    VLLM,
-    Engine { program: "vllm.entrypoints.openai.api_server", subcommand: "", is_positional: false, ..VLLM },
-    SGLANG,
-    Engine { program: "sglang", subcommand: "serve", ..SGLANG },
-    LLAMA,
-    Engine { program: "llama-cli", ..LLAMA },
+pub(super) static ENGINES: &[Engine] = &[
+    Engine { programs: &["vllm"], subcommands: &["serve"], is_positional: true, ..VLLM },
+    Engine { programs: &["vllm.entrypoints.openai.api_server"], ..VLLM },
+    Engine { programs: &["sglang"], subcommands: &["serve"], ..SGLANG },
+    Engine { programs: &["sglang.launch_server"], ..SGLANG },
+    LLAMA_CPP,
     Engine {
-        program: "text-generation-launcher",
-        family: Family::Tgi,
-        options: &["--model-id"],
+        programs: &["text-generation-launcher"],
+        model: &["--model-id"],
         other_places: &["--huggingface-hub-cache"],
-        modelscope: "",
-        ..SGLANG
+        ..USUAL
     },
-    CLIENT,
-    Engine { program: "huggingface-cli", ..CLIENT },
+    Engine {
+        programs: &["hf", "huggingface-cli"],
+        subcommands: &["download"],
+        is_positional: true,
+        takes_paths: false,
+        variables: &[("--token", "HF_TOKEN")],
+        other_places: &[
+            "--local-dir",
+            "--cache-dir",
+            "--repo-type",
+            "--type",
+            "--force-download",
+            "--dry-run",
+        ],
+        weights: |arguments, _| {
+            if arguments.has_only(&["--revision", "--token"]) { Weights::All } else { Weights::Other }
+        },
+        ..USUAL
+    },
 ];
 
-/// Options with which llama.cpp does not load the projector of the repository (`common/arg.cpp`).
-pub(super) const OTHER_PROJECTORS: [&str; 6] =
-    ["--no-mmproj", "--no-mmproj-auto", "-mm", "--mmproj", "-mmu", "--mmproj-url"];
+/// The GGUF model that a tag names, without a projector.
+fn gguf(tag: Option<&str>) -> Option<Weights> {
+    Some(Weights::Gguf { tag: Some(tag?.to_owned()), has_projector: false })
+}
 
-impl Family {
-    /// The options that replace `HF_TOKEN`.
-    pub(super) fn token_options(self) -> &'static [&'static str] {
-        match self {
-            Self::Client => &["--token"],
-            Self::Vllm => &["--hf-token"],
-            Self::Llama => &["--hf-token", "-hft"],
-            Self::Sglang | Self::Tgi => &[],
+/// The weights of `--load-format` (`model_loader/default_loader.py` of vLLM). Those of the formats `own` depend on the engine.
+fn by_load_format(arguments: &Arguments, own: Names, of_own: Weights) -> Weights {
+    match arguments.value("--load-format").unwrap_or("auto") {
+        _ if arguments.has("--ignore-patterns") => Weights::Other,
+        format if own.contains(&format) => of_own,
+        "mistral" => Weights::Consolidated,
+        "hf" | "safetensors" | "fastsafetensors" | "instanttensor" | "runai_streamer" | "bitsandbytes" => {
+            Weights::Indexed
         }
+        _ => Weights::Other,
     }
 }

@@ -2,13 +2,13 @@
 
 use super::*;
 
-fn parse(line: &str, env: &[(&str, &str)]) -> (Result<NamedModel, NoModel>, Weights) {
-    let words: Vec<OsString> = line.split_whitespace().map(Into::into).collect();
-    find(&words, &env.iter().copied().collect())
+fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<NamedModel, NoModel>) {
+    let flags = Flags { command: line.split_whitespace().map(Into::into).collect(), ..Flags::default() };
+    find(&flags, &env.iter().copied().collect())
 }
 
 fn url(line: &str, env: &[(&str, &str)]) -> String {
-    parse(line, env).0.map_or_else(|error| error.reason, |named| named.url)
+    parse(line, env).1.map_or_else(|error| error.reason, |named| named.url)
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_command_without_a_model_has_a_reason() {
         ("runuser -u nobody -- vllm serve a/b", "another user", true),
         ("runuser vllm serve a/b", "another user", true),
     ] {
-        let found = parse(line, &[]).0.err().unwrap_or_default();
+        let found = parse(line, &[]).1.err().unwrap_or_default();
         assert!(found.reason.contains(reason) && found.is_of_hub == is_of_hub, "{line}: {found:?}");
     }
 }
@@ -116,6 +116,6 @@ fn options_choose_the_weights() {
         ("hf download a/b config.json", Weights::Other),
         ("hf download a/b --include *.json", Weights::Other),
     ] {
-        assert_eq!(parse(line, &[]).1, wanted, "{line}");
+        assert_eq!(parse(line, &[]).0.weights, wanted, "{line}");
     }
 }

@@ -46,9 +46,9 @@ pub(super) async fn files<R: Reader>(
         Weights::Consolidated if has_consolidated(repository) => {
             in_root(repository, |name| is_consolidated(name) || name == "consolidated.safetensors.index.json")
         }
-        Weights::AllSafetensors => of_sglang(repository).await?,
+        Weights::AllSafetensors => all_safetensors(repository).await?,
         Weights::Unknown => of_any_program(repository).await?,
-        _ => of_engine(repository).await?,
+        _ => indexed(repository).await?,
     });
     Ok(chosen)
 }
@@ -91,20 +91,20 @@ async fn of_index<R: Reader>(repository: &Repository<'_, R>, weights: &str) -> R
     Ok(Some(weight_map.values().map(|name| format!("{folder}{name}")).chain([path]).collect()))
 }
 
-/// The weights that vLLM and SGLang read.
-async fn of_engine<R: Reader>(repository: &Repository<'_, R>) -> Result<Names, Error> {
-    if let Some(indexed) = of_index(repository, "model.safetensors").await? {
-        return Ok(indexed);
+/// [`Weights::Indexed`].
+async fn indexed<R: Reader>(repository: &Repository<'_, R>) -> Result<Names, Error> {
+    if let Some(names) = of_index(repository, "model.safetensors").await? {
+        return Ok(names);
     }
     let mut formats =
         [".safetensors", ".bin"].into_iter().map(|end| in_root(repository, |name| name.ends_with(end)));
     Ok(formats.find(|names| !names.is_empty()).unwrap_or_default())
 }
 
-/// The weights that SGLang downloads. It skips its download if the snapshot has the shards of the index, and then reads only the other
+/// [`Weights::AllSafetensors`]. SGLang skips its download if the snapshot has the shards of the index, and then reads only the other
 /// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
-async fn of_sglang<R: Reader>(repository: &Repository<'_, R>) -> Result<Names, Error> {
-    let needed = of_engine(repository).await?;
+async fn all_safetensors<R: Reader>(repository: &Repository<'_, R>) -> Result<Names, Error> {
+    let needed = indexed(repository).await?;
     let is_skipped = !needed.is_empty()
         && needed.iter().all(|name| name.ends_with(INDEX) || repository.is_in_snapshot(name));
     let is_read =

@@ -116,7 +116,7 @@ fn a_download_has_all_files_but_one_gguf_model() {
     let names =
         ["README.md", "imatrix.gguf", "m-Q4_0.gguf", "m-Q8_0.gguf", "mmproj-F16.gguf", "mmproj-F32.gguf"];
     let mut listing = Listing { objects: names.map(object).to_vec(), ..Listing::default() };
-    leave_out_quantizations(&mut listing, SourceId::default());
+    keep_one_quantization(&mut listing, SourceId::default());
     let left_out: Vec<_> = listing.excluded.iter().map(|object| object.name.as_str()).collect();
     assert_eq!(left_out, ["m-Q4_0.gguf", "mmproj-F32.gguf"]);
 }

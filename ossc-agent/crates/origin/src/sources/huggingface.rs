@@ -23,6 +23,7 @@ pub static HUGGING_FACE: Kind = Kind {
     secret_variables: &[c"HF_TOKEN", c"HUGGING_FACE_HUB_TOKEN"],
     has_global_keys: false,
     hub: Some(ClientCache {
+        hub: crate::Hub::HuggingFace,
         default_revision: "main",
         offline_variables: &["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"],
         folder,

@@ -27,7 +27,12 @@ pub static MODELSCOPE: Kind = Kind {
     ignores: |_, _, _| false,
     secret_variables: &[c"MODELSCOPE_API_TOKEN"],
     has_global_keys: false,
-    hub: Some(ClientCache { default_revision: "master", offline_variables: &[], folder }),
+    hub: Some(ClientCache {
+        hub: crate::Hub::ModelScope,
+        default_revision: "master",
+        offline_variables: &[],
+        folder,
+    }),
     configure,
     advice: |error, config, _| advice::advice(error, config, "MODELSCOPE_API_TOKEN", "MODELSCOPE_ENDPOINT"),
     parse_url,
