@@ -267,6 +267,11 @@ pub struct Flags {
     #[arg(skip)]
     #[serde(skip)]
     pub process: super::Process,
+
+    /// Which of the models of `run` to load, below `Config::model_count`.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub model_index: usize,
 }
 }
 

@@ -1,4 +1,4 @@
-//! Finds the model that a PROGRAM names, and the weights that it reads.
+//! Finds the models that a PROGRAM names, and the weights that it reads.
 //!
 //! So `ossc-agent run vllm serve ORG/NAME` needs no `--from`. Takes only what needs no guess: the known argument of a known
 //! engine, with the name of a model of a hub. Otherwise it gives the reason. `merge` calls it.
@@ -30,12 +30,13 @@ pub(super) struct Program {
     pub(super) has_own_client: bool,
 }
 
-/// The model of a PROGRAM.
+/// A model that a PROGRAM names.
 pub(super) struct NamedModel {
     /// As for `--from`.
     pub(super) url: String,
     /// The words that name it, for the log.
     pub(super) argument: String,
+    pub(super) weights: Weights,
 }
 
 /// Why a PROGRAM has no model to load.
@@ -61,8 +62,8 @@ struct Start<'a> {
     env: Environment,
 }
 
-/// How the PROGRAM reads any model of a hub, and the one that it names.
-pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<NamedModel, NoModel>) {
+/// How the PROGRAM reads any model of a hub, and those that it names, the main model first.
+pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<NamedModel>, NoModel>) {
     let words: Vec<&str> = flags.command.iter().map(|word| word.to_str().unwrap_or_default()).collect();
     let Some(start) = Start::find(&words, env) else {
         // An assignment, or a whole command in quotes, may have a secret.
@@ -75,9 +76,9 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<NamedMo
         let program = Program { env: env.clone(), weights: Weights::Unknown, has_own_client };
         return (program, Err(NoModel { reason, is_of_hub: false }));
     };
-    let (model, has_own_client) = (start.model(), start.engine.has_own_client);
+    let (models, has_own_client) = (start.models(), start.engine.has_own_client);
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
-    (Program { weights, has_own_client, env: start.env }, model)
+    (Program { weights, has_own_client, env: start.env }, models)
 }
 
 fn file_name(path: &str) -> &str {
@@ -175,11 +176,32 @@ impl<'a> Start<'a> {
         (name.filter(|_| matches!(weights, Weights::Gguf { .. })).unwrap_or(named), weights)
     }
 
-    fn model(&self) -> Result<NamedModel, NoModel> {
+    fn models(&self) -> Result<Vec<NamedModel>, NoModel> {
+        let Self { program, engine, .. } = self;
+        let no_name = |reason| NoModel { reason: format!("{program} {reason}"), is_of_hub: false };
+        let (named, argument) = self.named().map_err(no_name)?;
+        let main = self.model(named, &argument, engine.revision)?;
+        // A name without an organization is a method, such as vLLM's `ngram`.
+        let draft = self.setting(engine.draft).filter(|(_, name)| name.contains('/') && *name != named);
+        let draft = draft.and_then(|(option, name)| {
+            let model = self.model(name, &format!("{option} {name}"), engine.draft_revision).ok()?;
+            // The options that name a GGUF file or a projector are for the main model.
+            let weights = match model.weights {
+                Weights::Gguf { .. } => {
+                    Weights::Gguf { tag: name.split(':').nth(1).map(str::to_owned), has_projector: false }
+                }
+                weights => weights,
+            };
+            Some(NamedModel { weights, ..model })
+        });
+        Ok([main].into_iter().chain(draft).collect())
+    }
+
+    /// The model with this name, at the revision that one of these settings has.
+    fn model(&self, named: &str, argument: &str, revision: &[&'static str]) -> Result<NamedModel, NoModel> {
         let Self { program, engine, env, .. } = self;
         let fail = |reason: String, is_of_hub| NoModel { reason: escape_control(&reason), is_of_hub };
-        let (named, argument) = self.named().map_err(|reason| fail(format!("{program} {reason}"), false))?;
-        let (name, _) = self.split_tag(named);
+        let (name, weights) = self.split_tag(named);
         if engine.takes_paths && Path::new(name).exists() {
             return Err(fail(format!("{name} is a local path"), false));
         }
@@ -192,12 +214,12 @@ impl<'a> Start<'a> {
         let (variable, values) = engine.modelscope;
         let is_modelscope = env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()));
         let scheme = if is_modelscope { "ms" } else { "hf" };
-        let revision = self.setting(engine.revision).map(|(_, revision)| format!("@{revision}"));
+        let revision = self.setting(revision).map(|(_, revision)| format!("@{revision}"));
         let url = format!("{scheme}://{name}{}", revision.unwrap_or_default());
         if source_url::parse(&url).is_err() {
             return Err(fail("--revision names no branch, tag or commit".to_owned(), true));
         }
-        Ok(NamedModel { url, argument: format!("{program} {argument}") })
+        Ok(NamedModel { url, argument: format!("{program} {argument}"), weights })
     }
 
     /// Why the engine does not read the model from the cache.

@@ -62,3 +62,14 @@ impl Layer for bool {
         self.then(|| name.to_owned()).into_iter().collect()
     }
 }
+
+/// An index, which only the caller of `resolve` gives.
+impl Layer for usize {
+    fn over(self, _: Self) -> Self {
+        self
+    }
+
+    fn given(&self, _: &str) -> Vec<String> {
+        Vec::new()
+    }
+}

@@ -61,6 +61,8 @@ pub struct Config {
     pub files: ossc_modeldir::Config,
     /// Where engines look for the model by its name, if the model directory is there.
     pub hub_cache: Option<HubCache>,
+    /// Number of the models of a hub that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`] selects one.
+    pub model_count: usize,
     /// The words of the PROGRAM that name the model, if no setting does.
     pub named_by: Option<String>,
     /// The weights that the PROGRAM reads from the cache of a hub; None = the choice of files does not depend on a PROGRAM.

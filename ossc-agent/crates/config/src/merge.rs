@@ -74,6 +74,8 @@ pub(super) struct Merged {
     pub(super) further: Vec<Flags>,
     /// Keys of the file that no setting has.
     pub(super) unknown: Vec<String>,
+    /// Number of the models of which these settings have one.
+    pub(super) model_count: usize,
     /// The words of the PROGRAM that name the model, if no setting does.
     pub(super) named_by: Option<String>,
     pub(super) program: Program,
@@ -103,11 +105,25 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
     urls = urls.over(of_file.clone());
-    let mut merged = Merged { program, ..Merged::default() };
+    let mut merged = Merged { program, model_count: 1, ..Merged::default() };
+    let has_model_dir = flags.model_dir.is_some()
+        || env.get("MODEL_DIR").is_some()
+        || value_of(&mut file, "modelDir").is_some_and(|dir| !lenient::is_unset(dir));
     if urls.is_empty() && !flags.command.is_empty() {
         let named = named
             .map_err(|error| Error::NoModel { reason: error.reason, advice: advice_for(&flags.command) })?;
-        (urls, merged.named_by) = (vec![named.url], Some(named.argument));
+        merged.model_count = named.len();
+        let model = selected(named, flags)?;
+        (urls, merged.named_by, merged.program.weights) =
+            (vec![model.url], Some(model.argument), model.weights);
+    } else if flags.process.is_run()
+        && urls.len() > 1
+        && !has_model_dir
+        && urls.iter().all(|url| source_url::is_of_hub(url))
+    {
+        // Each has its own folder in the cache. In a model directory they would be the sources of one model.
+        merged.model_count = urls.len();
+        urls = vec![selected(urls, flags)?];
     }
     // An error about a missing URL comes later.
     urls.resize(urls.len().max(1), String::new());
@@ -125,6 +141,14 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         }
     }
     Ok(merged)
+}
+
+/// The model with the index of the flags. The `--config` file of an engine may have changed since its models were counted.
+fn selected<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
+    models.into_iter().nth(flags.model_index).ok_or(Error::NoModel {
+        reason: "the command names fewer models than at its start".to_owned(),
+        advice: "start it again",
+    })
 }
 
 /// What would give a PROGRAM without a model one.

@@ -99,7 +99,7 @@ fn explain_missing(error: Error, env: &Environment) -> Error {
 
 /// Checks the merged settings. Of the flags alone, only the proxy is looked at.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
-    let Merged { settings, further, unknown, named_by, program } = merged;
+    let Merged { settings, further, unknown, model_count, named_by, program } = merged;
     // A source that the settings name does not get the keys and tokens of the program.
     let of_engine = if named_by.is_some() { &program.env } else { env };
     let mut warnings = config_warnings(env, unknown);
@@ -138,6 +138,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         },
         hub_cache: None,
         cached_copy: None,
+        model_count: *model_count,
         named_by: named_by.clone(),
         weights: None,
         is_command_offline: false,

@@ -47,7 +47,8 @@ fn option_name(word: &str) -> String {
 }
 
 impl Arguments {
-    /// Takes `--option VALUE` and `--option=VALUE`. An unknown option has a value if one follows.
+    /// Takes `--option VALUE` and `--option=VALUE`. An unknown option has a value if one follows. The texts in a JSON object also
+    /// count as `--option.KEY`, which vLLM takes for the same.
     pub(super) fn new(words: &[&str]) -> Self {
         let mut parsed = Self::default();
         let is_value = |word: &&str| !word.starts_with('-');
@@ -63,7 +64,14 @@ impl Arguments {
             let is_one_of = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
             let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_one_of(&SWITCHES)));
             while is_one_of(&LISTS) && !word.contains('=') && words.next_if(is_value).is_some() {}
-            parsed.options.push((name, value.unwrap_or_default().to_owned()));
+            let value = value.unwrap_or_default();
+            if let Ok(serde_json::Value::Object(object)) = value.parse() {
+                let text = |(key, value): (&String, &serde_json::Value)| {
+                    Some((format!("{name}.{key}"), value.as_str()?.to_owned()))
+                };
+                parsed.options.extend(object.iter().filter_map(text));
+            }
+            parsed.options.push((name, value.to_owned()));
         }
         parsed
     }

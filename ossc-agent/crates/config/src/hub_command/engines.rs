@@ -42,6 +42,9 @@ pub(super) struct Engine {
     /// Settings that name the model, and its revision.
     pub(super) model: Names,
     pub(super) revision: Names,
+    /// The same for the draft model of speculative decoding.
+    pub(super) draft: Names,
+    pub(super) draft_revision: Names,
     /// Its settings that stand for a variable of huggingface_hub, each with that variable.
     pub(super) variables: &'static [(&'static str, &'static str)],
     /// Switches that forbid it any request.
@@ -64,6 +67,8 @@ const USUAL: Engine = Engine {
     takes_paths: true,
     model: &[],
     revision: &["--revision"],
+    draft: &[],
+    draft_revision: &[],
     variables: &[],
     offline: &[],
     other_places: &[],
@@ -74,6 +79,8 @@ const USUAL: Engine = Engine {
 /// `engine/arg_utils.py` and `envs.py` of vLLM.
 const VLLM: Engine = Engine {
     model: &["--model"],
+    draft: &["--speculative-config.model", "-sc.model", "--spec-model"],
+    draft_revision: &["--speculative-config.revision", "-sc.revision"],
     variables: &[("--hf-token", "HF_TOKEN")],
     other_places: &["--download-dir"],
     modelscope: ("VLLM_USE_MODELSCOPE", &["1", "true"]),
@@ -85,6 +92,8 @@ const VLLM: Engine = Engine {
 /// `srt/arg_groups` and `srt/environ.py` of SGLang.
 const SGLANG: Engine = Engine {
     model: &["--model-path", "--model"],
+    draft: &["--speculative-draft-model-path", "--speculative-draft-model"],
+    draft_revision: &["--speculative-draft-model-revision"],
     other_places: &["--download-dir"],
     modelscope: ("SGLANG_USE_MODELSCOPE", &["1", "true", "yes", "y", "on"]),
     weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
@@ -94,6 +103,7 @@ const SGLANG: Engine = Engine {
 pub(super) const LLAMA_CPP: Engine = Engine {
     programs: &["llama-server", "llama-cli"],
     model: &["-hf", "-hfr", "--hf-repo"],
+    draft: &["-hfd", "-hfrd", "--hf-repo-draft", "--spec-draft-hf"],
     variables: &[("-hft", "HF_TOKEN"), ("--hf-token", "HF_TOKEN"), ("MODEL_ENDPOINT", "HF_ENDPOINT")],
     offline: &["--offline", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"],
     other_places: &["-m", "--model", "LLAMA_CACHE"],

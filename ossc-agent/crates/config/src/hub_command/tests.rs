@@ -2,13 +2,14 @@
 
 use super::*;
 
-fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<NamedModel, NoModel>) {
+fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<Vec<NamedModel>, NoModel>) {
     let flags = Flags { command: line.split_whitespace().map(Into::into).collect(), ..Flags::default() };
     find(&flags, &env.iter().copied().collect())
 }
 
 fn url(line: &str, env: &[(&str, &str)]) -> String {
-    parse(line, env).1.map_or_else(|error| error.reason, |named| named.url)
+    let urls = |models: Vec<NamedModel>| Vec::from_iter(models.into_iter().map(|model| model.url)).join(" ");
+    parse(line, env).1.map_or_else(|error| error.reason, urls)
 }
 
 #[test]
@@ -30,10 +31,8 @@ fn known_arguments_of_engines_name_the_model() {
         ("env VLLM_USE_MODELSCOPE=yes vllm serve a/b", "hf://a/b"),
         ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", "hf://a/b"),
         ("./llama-server -hf a/b --port 1", "hf://a/b"),
-        // Draft models, adapters and tokenizers are other models, which the engine loads itself.
-        ("llama-server -hf a/b:Q8_0 -hfd c/d:Q4_0 --lora x.gguf", "hf://a/b"),
+        // The engine itself loads adapters and tokenizers.
         ("vllm serve a/b --tokenizer c/d --enable-lora --lora-modules sql=e/f", "hf://a/b"),
-        (r#"vllm serve a/b --speculative-config {"model":"c/d"}"#, "hf://a/b"),
         ("text-generation-launcher --model-id a/b", "hf://a/b"),
         ("hf download a/b --revision v1", "hf://a/b@v1"),
     ] {
@@ -44,6 +43,52 @@ fn known_arguments_of_engines_name_the_model() {
     for options in ["-u VLLM_USE_MODELSCOPE", "--unset=VLLM_USE_MODELSCOPE", "-i"] {
         assert_eq!(url(&format!("env {options} vllm serve a/b"), &on_modelscope), "hf://a/b");
     }
+}
+
+#[test]
+fn a_draft_model_follows_the_main_one() {
+    for (line, wanted) in [
+        (
+            r#"vllm serve a/b --revision v1 --speculative-config {"model":"c/d","n":5}"#,
+            "hf://a/b@v1 hf://c/d",
+        ),
+        (r#"vllm serve a/b -sc={"model":"c/d","revision":"v2"}"#, "hf://a/b hf://c/d@v2"),
+        ("vllm serve --speculative_config.model c/d a/b", "hf://a/b hf://c/d"),
+        ("env VLLM_USE_MODELSCOPE=1 vllm serve a/b --spec-model c/d", "ms://a/b ms://c/d"),
+        (r#"vllm serve a/b --speculative-config {"model":"ngram"}"#, "hf://a/b"),
+        ("vllm serve a/b --spec-model a/b", "hf://a/b"),
+        ("vllm serve a/b --spec-model /models/c", "hf://a/b"),
+        (
+            "sglang serve --model a/b --speculative-draft-model-path c/d --speculative-draft-model-revision v2",
+            "hf://a/b hf://c/d@v2",
+        ),
+        ("llama-server -hf a/b:Q8_0 -hfd c/d:Q4_0 --lora x.gguf", "hf://a/b hf://c/d"),
+    ] {
+        assert_eq!(url(line, &[]), wanted, "{line}");
+    }
+    let models = parse("llama-server -hf a/b -hff m.gguf -hfd c/d:Q4_0", &[]).1.unwrap();
+    let gguf = |tag: &str, has_projector| Weights::Gguf { tag: Some(tag.to_owned()), has_projector };
+    assert_eq!([&models[0].weights, &models[1].weights], [&gguf("m.gguf", true), &gguf("Q4_0", false)]);
+}
+
+#[test]
+fn each_model_of_run_has_its_own_configuration() {
+    let resolve = |from: &str, line: &str, model_index, model_dir: &str| {
+        let (from, command) = (vec![from.to_owned()], line.split(' ').map(Into::into).collect());
+        let flags = Flags { from, command, model_index, process: crate::Process::Run, ..Flags::default() };
+        crate::resolve(&flags, &[("HOME", "/h"), ("MODEL_DIR", model_dir)].into_iter().collect())
+    };
+    for (from, line) in [("hf://a/b hf://c/d", "python x.py"), ("", "vllm serve a/b --spec-model c/d")] {
+        for (index, folder) in ["models--a--b", "models--c--d"].into_iter().enumerate() {
+            let config = resolve(from, line, index, "").unwrap();
+            assert_eq!((config.model_count, config.sources.len()), (2, 1));
+            assert!(config.hub_cache.unwrap().folder.ends_with(folder));
+        }
+        assert!(resolve(from, line, 2, "").unwrap_err().is_no_model());
+    }
+    let merged = resolve("hf://a/b hf://c/d", "python x.py", 0, "/m").unwrap();
+    assert_eq!((merged.model_count, merged.sources.len()), (1, 2));
+    assert_eq!(resolve("hf://a/b", "vllm serve a/b --spec-model c/d", 0, "").unwrap().model_count, 1);
 }
 
 #[test]
