@@ -137,7 +137,7 @@ pub fn run() -> Exit {
     let mut arguments: Vec<_> = std::env::args_os().collect();
     // No `--` tells where the arguments of its program begin, which must stay as they are.
     if arguments.get(1).is_none_or(|first| first != "run") {
-        arguments = ossc_config::arguments::unquote_values(arguments);
+        arguments = ossc_config::unquote_values(arguments);
     }
     let matches = help::abridged(command()).try_get_matches_from(&arguments);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {

@@ -1,9 +1,10 @@
-//! Reads the JSON configuration file, if it can be trusted.
+//! Reads the JSON configuration file, if it can be trusted, and edits its keys.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::Error;
+use super::lenient::is_same_key;
 use nix::unistd::geteuid;
 use ossc_base::{Json, text};
 use ossc_sys::small_file;
@@ -12,6 +13,12 @@ use ossc_sys::small_file;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Write permission of others (inode(7)).
 const WORLD_WRITABLE: u32 = 0o002;
+/// Placeholders of `packaging/examples/config.json`, which packages have installed as the default file.
+const EXAMPLE_SOURCE: &str = "oss://BUCKET/PREFIX/";
+const EXAMPLE_ENDPOINT: &str = "https://oss-REGION-internal.aliyuncs.com";
+const EXAMPLE_MODEL_DIR: &str = "/srv/model";
+/// Keys that describe the machine and its network, and no model.
+const MACHINE_KEYS: [&str; 5] = ["originProxy", "caFile", "sources", "bandwidthLimit", "stateDir"];
 
 /// Reads and parses the file. It decides where root writes files and connects to, so no other user may be able to
 /// change it.
@@ -41,4 +48,54 @@ pub(super) fn parse(text: &str) -> Result<Json, String> {
         return Ok(Json::Null);
     }
     Json::parse(text).map_err(|error| format!("it is not valid JSON: {error}"))
+}
+
+/// Removes the placeholders of the example. Its model directory stays for a bucket, which has no default directory.
+pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
+    let Json::Object(entries) = file else { return };
+    let mut remove = |key, value| {
+        let is_placeholder = |(known, found): &mut (String, Json)| {
+            is_same_key("", known, key) && found.as_str() == Some(value)
+        };
+        entries.extract_if(.., is_placeholder).count() > 0
+    };
+    remove("endpoint", EXAMPLE_ENDPOINT);
+    if remove("ossPath", EXAMPLE_SOURCE) && is_for_hub {
+        remove("modelDir", EXAMPLE_MODEL_DIR);
+    }
+}
+
+/// Removes all that belongs to the load of the file's own model, such as its directory, patterns, ports and log.
+pub(super) fn keep_machine_keys(file: &mut Json) {
+    if let Json::Object(entries) = file {
+        entries.retain(|(key, _)| MACHINE_KEYS.iter().any(|known| is_same_key("", key, known)));
+    }
+}
+
+/// Removes a key, which may be `section.key`, however it is spelled.
+pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
+    let (section, key) = name.split_once('.').unwrap_or(("", name));
+    let Json::Object(entries) = (if section.is_empty() { object } else { value_of(object, section)? }) else {
+        return None;
+    };
+    let at = entries.iter().position(|(known, _)| is_same_key(section, known, key))?;
+    Some(entries.swap_remove(at).1)
+}
+
+/// Sets a key, which may be `section.key`.
+pub(super) fn set(object: &mut Json, name: &str, value: Json) {
+    take(object, name);
+    let (section, key) = name.split_once('.').unwrap_or(("", name));
+    if !section.is_empty() && !matches!(value_of(object, section), Some(Json::Object(_))) {
+        set(object, section, Json::Object(Vec::new()));
+    }
+    let inside = if section.is_empty() { Some(object) } else { value_of(object, section) };
+    if let Some(Json::Object(entries)) = inside {
+        entries.push((key.to_owned(), value));
+    }
+}
+
+pub(super) fn value_of<'a>(object: &'a mut Json, key: &str) -> Option<&'a mut Json> {
+    let Json::Object(entries) = object else { return None };
+    entries.iter_mut().find(|(known, _)| is_same_key("", known, key)).map(|(_, value)| value)
 }

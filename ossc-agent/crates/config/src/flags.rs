@@ -3,14 +3,51 @@
 //! `cli` flattens this struct into its parser, and `merge` fills it from the other two. The names of the keys are those
 //! of the fields, without `no_`. Only the types of the values are checked here.
 
+use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use super::layer::settings;
 use super::lenient::{self, patterns, size};
-use super::merge::describe;
 use super::{Addressing, LogFormat, LogLevel, OnChange};
+use ossc_base::text::{normalize_key, unquote};
 use ossc_base::{ByteSize, Nic};
+use ossc_origin::KINDS;
+
+/// Variables, and the keys of the JSON file that they replace. Of several for one key, the last one counts. Those of a kind of
+/// source come before these.
+pub(super) const VARIABLES: &[(&str, &str)] = &[
+    ("OSS_PATH", "from"),
+    ("OSSC_FROM", "from"),
+    ("OSSC_ENDPOINT", "endpoint"),
+    ("OSSC_REGION", "region"),
+    ("OSSC_SIGNATURE_VERSION", "signatureVersion"),
+    ("OSSC_PATH_STYLE", "pathStyle"),
+    ("OSSC_ADDRESSING", "addressing"),
+    ("OSSC_REQUEST_PAYER", "requestPayer"),
+    ("OSSC_INCLUDE", "include"),
+    ("OSSC_EXCLUDE", "exclude"),
+    ("OSSC_ORIGIN_PROXY", "originProxy"),
+    ("MODEL_DIR", "modelDir"),
+    ("OSSC_STATE_DIR", "stateDir"),
+    ("HTTP_SOURCE_IP", "sources"),
+    ("OSSC_KEEP_EDITED", "keepEdited"),
+    ("OSSC_FORCE_UPDATE", "forceUpdate"),
+    ("OSSC_IN_MEMORY", "inMemory"),
+    ("OSSC_COPY_DIR", "copyDir"),
+    ("OSSC_WARM", "warm"),
+    ("OSSC_FSYNC", "fsync"),
+    ("OSSC_HTTP", "http"),
+    ("OSSC_HTTP_HOST", "httpHost"),
+    ("OSSC_PEERS_LISTEN", "peers.listen"),
+    ("OSSC_PEERS", "peers.seeds"),
+    ("OSSC_PEERS_ADVERTISE", "peers.advertise"),
+    ("OSSC_PEERS_CLUSTER", "peers.cluster"),
+    ("OSSC_PEERS_NODE", "peers.node"),
+    ("OSSC_PEERS_ZONE", "peers.zone"),
+    ("OSSC_PEERS_PSK_FILE", "peers.pskFile"),
+];
 
 settings! {
 /// Settings of `ossc-agent`. A flag overrides its environment variable, and this the key in the JSON file.
@@ -288,4 +325,111 @@ pub struct PrefetchFlags {
     #[arg(long = "connections", value_name = "N")]
     pub workers: Option<u32>,
 }
+}
+
+/// Variables for the help texts, by the name of the flag. Each command has all flags, and is built at each start.
+static VARIABLES_OF_FLAGS: LazyLock<HashMap<String, Vec<&str>>> = LazyLock::new(|| {
+    let mut variables = HashMap::<_, Vec<_>>::new();
+    for &(variable, key) in KINDS.iter().flat_map(|kind| kind.variables).chain(VARIABLES).rev() {
+        variables.entry(normalize_key(&key.replace('.', ""))).or_default().push(variable);
+    }
+    variables
+});
+
+/// Adds the variables of a flag to its help text, before the default.
+fn describe(flag: clap::Arg) -> clap::Arg {
+    let Some(variables) = VARIABLES_OF_FLAGS.get(&normalize_key(flag.get_id().as_str())) else { return flag };
+    let mut help = flag.get_help().map(ToString::to_string).unwrap_or_default();
+    let at = help.find(" [default: ").unwrap_or(help.len());
+    help.insert_str(at, &format!(" [env: {}]", variables.join(", ")));
+    flag.help(help)
+}
+
+/// Ids of the flags that the help texts of [`AccessFlags`] show. The others are accepted, too, as for a load.
+const SHOWN: [&str; 21] = [
+    "config",
+    "from",
+    "endpoint",
+    "region",
+    "signature_version",
+    "cname",
+    "path_style",
+    "addressing",
+    "request_payer",
+    "include",
+    "exclude",
+    "origin_proxy",
+    "ca_file",
+    "credentials",
+    "credentials_file",
+    "profile",
+    "ecs_role",
+    "sources",
+    "request_timeout_sec",
+    "model_dir",
+    "log_level",
+];
+
+/// The flags of a load for commands such as `verify` and `download`. The help text shows only those for access to the store.
+#[derive(Debug)]
+pub struct AccessFlags(pub Flags);
+
+impl clap::Args for AccessFlags {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        let flags = Flags::augment_args(clap::Command::new(""));
+        let select = |flag: &clap::Arg| flag.clone().hide(!SHOWN.contains(&flag.get_id().as_str()));
+        let log_level = "Lowest level that is logged, to standard error";
+        command.args(flags.get_arguments().map(select)).mut_arg("log_level", |flag| flag.help(log_level))
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for AccessFlags {
+    fn from_arg_matches(matches: &clap::ArgMatches) -> Result<Self, clap::Error> {
+        Flags::from_arg_matches(matches).map(Self)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &clap::ArgMatches) -> Result<(), clap::Error> {
+        self.0.update_from_arg_matches(matches)
+    }
+}
+
+/// The arguments without the quotes around values that files of arguments keep, up to `--`: behind it is another program's command line.
+pub fn unquote_values(given: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut is_own = true;
+    let mut follows_flag = false;
+    let mut arguments = Vec::new();
+    for argument in given {
+        is_own &= argument != "--";
+        let cleaned = match argument.to_str().filter(|_| is_own) {
+            Some(text) if text.starts_with("--") => {
+                let value = text.split_once('=');
+                follows_flag = value.is_none();
+                value.map(|(name, value)| format!("{name}={}", unquote(value)).into())
+            }
+            Some(text) if follows_flag => {
+                follows_flag = false;
+                Some(unquote(text).into())
+            }
+            _ => None,
+        };
+        arguments.push(cleaned.unwrap_or(argument));
+    }
+    arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_unquoted_up_to_the_command() {
+        let typed =
+            ["ossc-agent", "--model-dir=\"/m x\"", "--threads", " '4'", "\"a\"", "--", "--x=\"y\"", "'z'"];
+        let wanted = ["ossc-agent", "--model-dir=/m x", "--threads", "4", "\"a\"", "--", "--x=\"y\"", "'z'"];
+        assert_eq!(unquote_values(typed.map(OsString::from)), wanted);
+    }
 }

@@ -10,7 +10,6 @@ use serde::de::value::{Error, MapDeserializer, SeqDeserializer};
 use serde::de::{Deserialize, Deserializer, Error as _, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 
-use super::file_patterns::split_commas;
 use super::source_url;
 use ossc_base::text::{escape_control, normalize_key, parse_bool, unquote};
 use ossc_base::{ByteSize, Json};
@@ -65,6 +64,20 @@ pub(super) fn requester<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bo
 /// A list of patterns, or a string with commas between them.
 pub(super) fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     list(deserializer, split_commas)
+}
+
+/// The patterns in a text. Commas outside of braces separate them.
+pub(super) fn split_commas(text: &str) -> Vec<String> {
+    let mut depth = 0_u32;
+    let separates = |c: char| {
+        match c {
+            '{' => depth += 1,
+            '}' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        c == ',' && depth == 0
+    };
+    text.split(separates).map(str::to_owned).collect()
 }
 
 /// A list of URLs, or a string with them.

@@ -3,12 +3,9 @@
 //! the start, and nothing is bound or created until it has succeeded. Every part defines its own settings struct; only
 //! this crate knows the names of JSON keys, and of variables but those of each kind of source.
 
-mod access_flags;
-pub mod arguments;
 mod config_file;
 mod env;
 mod error;
-mod file_patterns;
 mod flags;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/config.rs"]
@@ -17,7 +14,6 @@ mod hub;
 mod hub_command;
 mod layer;
 mod lenient;
-mod limits;
 mod merge;
 mod paths;
 mod peers;
@@ -25,8 +21,6 @@ mod process;
 mod resolve;
 mod source;
 mod source_url;
-mod status_page;
-mod unused_keys;
 
 use std::ffi::OsString;
 use std::fmt;
@@ -37,10 +31,9 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
-pub use access_flags::AccessFlags;
 pub use env::Environment;
 pub use error::Error;
-pub use flags::{Flags, PrefetchFlags};
+pub use flags::{AccessFlags, Flags, PrefetchFlags, unquote_values};
 pub use hub::{HubCache, is_commit};
 pub use hub_command::Weights;
 pub use ossc_origin::Hub;

@@ -1,55 +1,20 @@
 //! Merges flags, environment variables and the configuration file into one set of settings.
 //!
 //! A variable replaces the key of the file, and a flag replaces both. What is replaced, or belongs to something that is
-//! off, need not be valid. The help texts get the names of the variables from the table here.
+//! off, need not be valid.
 
-use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::Path;
-use std::sync::LazyLock;
 
+use super::config_file::{keep_machine_keys, remove_placeholders, set, take, value_of};
+use super::flags::VARIABLES;
 use super::hub_command::{self, Program};
 use super::layer::Layer;
-use super::lenient::{self, is_same_key};
 use super::source_url::{self, SourceUrl};
-use super::{Environment, Error, Flags, unused_keys};
+use super::{Environment, Error, Flags, lenient};
 use ossc_base::Json;
-use ossc_base::text::{escape_control, normalize_key};
-use ossc_origin::{KINDS, OSS};
-
-/// Variables, and the keys of the JSON file that they replace. Of several for one key, the last one counts. Those of a kind of
-/// source come before these.
-const VARIABLES: &[(&str, &str)] = &[
-    ("OSS_PATH", "from"),
-    ("OSSC_FROM", "from"),
-    ("OSSC_ENDPOINT", "endpoint"),
-    ("OSSC_REGION", "region"),
-    ("OSSC_SIGNATURE_VERSION", "signatureVersion"),
-    ("OSSC_PATH_STYLE", "pathStyle"),
-    ("OSSC_ADDRESSING", "addressing"),
-    ("OSSC_REQUEST_PAYER", "requestPayer"),
-    ("OSSC_INCLUDE", "include"),
-    ("OSSC_EXCLUDE", "exclude"),
-    ("OSSC_ORIGIN_PROXY", "originProxy"),
-    ("MODEL_DIR", "modelDir"),
-    ("OSSC_STATE_DIR", "stateDir"),
-    ("HTTP_SOURCE_IP", "sources"),
-    ("OSSC_KEEP_EDITED", "keepEdited"),
-    ("OSSC_FORCE_UPDATE", "forceUpdate"),
-    ("OSSC_IN_MEMORY", "inMemory"),
-    ("OSSC_COPY_DIR", "copyDir"),
-    ("OSSC_WARM", "warm"),
-    ("OSSC_FSYNC", "fsync"),
-    ("OSSC_HTTP", "http"),
-    ("OSSC_HTTP_HOST", "httpHost"),
-    ("OSSC_PEERS_LISTEN", "peers.listen"),
-    ("OSSC_PEERS", "peers.seeds"),
-    ("OSSC_PEERS_ADVERTISE", "peers.advertise"),
-    ("OSSC_PEERS_CLUSTER", "peers.cluster"),
-    ("OSSC_PEERS_NODE", "peers.node"),
-    ("OSSC_PEERS_ZONE", "peers.zone"),
-    ("OSSC_PEERS_PSK_FILE", "peers.pskFile"),
-];
+use ossc_base::text::escape_control;
+use ossc_origin::OSS;
 
 /// Keys of settings that belong to one store.
 const STORE_KEYS: [&str; 10] = [
@@ -96,12 +61,12 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     let (program, named) = hub_command::find(flags, env);
     let is_named = named.as_ref().map_or_else(|error| error.is_of_hub, |_| true);
     let is_for_hub = urls.first().map_or(is_named, |url| source_url::is_of_hub(url));
-    unused_keys::remove_placeholders(&mut file, is_for_hub);
+    remove_placeholders(&mut file, is_for_hub);
     if let Some(old) = take(&mut file, "ossPath").filter(|url| !lenient::is_unset(url)) {
         set(&mut file, "from", old);
     }
     if flags.process.is_run() && flags.config.is_none() && is_for_hub {
-        unused_keys::keep_machine_keys(&mut file);
+        keep_machine_keys(&mut file);
     }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
     urls = urls.over(of_file.clone());
@@ -287,50 +252,4 @@ fn check_alone(variable: &'static str, key: &str, text: &str) -> Option<Error> {
     let value = escape_control(text);
     let wanted = problem.strip_prefix(&format!("{key} = '{value}': ")).unwrap_or(&problem).to_owned();
     Some(Error::invalid_value(variable, value, wanted))
-}
-
-/// Removes a key, which may be `section.key`, however it is spelled.
-pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
-    let (section, key) = name.split_once('.').unwrap_or(("", name));
-    let Json::Object(entries) = (if section.is_empty() { object } else { value_of(object, section)? }) else {
-        return None;
-    };
-    let at = entries.iter().position(|(known, _)| is_same_key(section, known, key))?;
-    Some(entries.swap_remove(at).1)
-}
-
-/// Sets a key, which may be `section.key`.
-fn set(object: &mut Json, name: &str, value: Json) {
-    take(object, name);
-    let (section, key) = name.split_once('.').unwrap_or(("", name));
-    if !section.is_empty() && !matches!(value_of(object, section), Some(Json::Object(_))) {
-        set(object, section, Json::Object(Vec::new()));
-    }
-    let inside = if section.is_empty() { Some(object) } else { value_of(object, section) };
-    if let Some(Json::Object(entries)) = inside {
-        entries.push((key.to_owned(), value));
-    }
-}
-
-fn value_of<'a>(object: &'a mut Json, key: &str) -> Option<&'a mut Json> {
-    let Json::Object(entries) = object else { return None };
-    entries.iter_mut().find(|(known, _)| is_same_key("", known, key)).map(|(_, value)| value)
-}
-
-/// Variables for the help texts, by the name of the flag. Each command has all flags, and is built at each start.
-static VARIABLES_OF_FLAGS: LazyLock<HashMap<String, Vec<&str>>> = LazyLock::new(|| {
-    let mut variables = HashMap::<_, Vec<_>>::new();
-    for &(variable, key) in KINDS.iter().flat_map(|kind| kind.variables).chain(VARIABLES).rev() {
-        variables.entry(normalize_key(&key.replace('.', ""))).or_default().push(variable);
-    }
-    variables
-});
-
-/// Adds the variables of a flag to its help text, before the default.
-pub(crate) fn describe(flag: clap::Arg) -> clap::Arg {
-    let Some(variables) = VARIABLES_OF_FLAGS.get(&normalize_key(flag.get_id().as_str())) else { return flag };
-    let mut help = flag.get_help().map(ToString::to_string).unwrap_or_default();
-    let at = help.find(" [default: ").unwrap_or(help.len());
-    help.insert_str(at, &format!(" [env: {}]", variables.join(", ")));
-    flag.help(help)
 }

@@ -4,12 +4,12 @@
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::Deserialize;
 
 use super::layer::settings;
 use super::lenient::size;
-use super::limits::seconds;
 use super::{Environment, Error};
 use ossc_base::{ByteSize, Nic};
 use ossc_peer::{Config, ManifestFiles, Name, Security, TestHooks, TlsFiles};
@@ -147,7 +147,7 @@ pub(super) fn resolve(
         serve_slots: settings.peers_serve_slots.unwrap_or(DEFAULT_SERVE_SLOTS),
         manifest: manifest(settings)?,
         // Longer than the starts of a deployment's nodes are usually apart.
-        linger: seconds(settings.peers_linger_sec, 600),
+        linger: Duration::from_secs(settings.peers_linger_sec.unwrap_or(600).into()),
         sources: sources.to_vec(),
         security: security(settings)?.ok_or(Error::InsecurePeers { listen })?,
         test_hooks: test_hooks(env),
@@ -193,7 +193,7 @@ fn test_hooks(env: &Environment) -> TestHooks {
     let start = env.get("OSSC_TEST_PEERS_START").and_then(|text| text.parse().ok());
     let what = env.get("OSSC_TEST_PEERS");
     TestHooks {
-        start: start.map(|millis| std::time::UNIX_EPOCH + std::time::Duration::from_millis(millis)),
+        start: start.map(|millis| std::time::UNIX_EPOCH + Duration::from_millis(millis)),
         owners_only: what == Some("owners-only"),
         corrupt_checksums: what == Some("lies"),
     }

@@ -2,6 +2,7 @@
 //!
 //! Reads the configuration file and, for S3, the shared files of AWS's clients; creates nothing.
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::num::{NonZeroU32, NonZeroU64};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,15 +10,12 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
-use super::limits::{MAX_TIMEOUT_SECONDS, bounded_count, duration, seconds};
-use super::merge::{Merged, given_urls, merge, take};
+use super::merge::{Merged, given_urls, merge};
 use super::{
     Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, Log, LogFormat, LogLevel,
     Process, SecretVariables, Targets, Volume, Weights, config_file, hub, paths, source, source_url,
-    status_page, unused_keys,
 };
-use ossc_base::text::escape_control;
-use ossc_base::text::{self, normalize_key};
+use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
 use ossc_origin::CredentialSource;
 use ossc_telemetry::spans;
@@ -31,6 +29,8 @@ const MAX_ATTEMPTS: u32 = 1000;
 /// Tries and longest wait of [`retry_soon`]. These tries last for about a minute.
 const CLIENT_TRIES: NonZeroU32 = NonZeroU32::MIN.saturating_add(31);
 const CLIENT_RETRY_PAUSE: Duration = Duration::from_secs(4);
+/// An hour.
+const MAX_TIMEOUT_SECONDS: u32 = 3600;
 /// A year.
 const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
@@ -120,8 +120,13 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
                 .to_owned(),
         );
     }
-    let source =
-        |settings| source::check(settings, of_engine, &fetch.nics, flags.profile.is_some(), &mut warnings);
+    let timeout = match settings.request_timeout_sec {
+        Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
+        None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,
+    };
+    let source = |settings| {
+        source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), &mut warnings)
+    };
     let sources = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
     let is_download = flags.process == Process::Download;
     // A download takes no directory of the node's service.
@@ -188,8 +193,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             .sudo_caller()
             .filter(|_| matches!(flags.process, Process::RunElevated(_) | Process::Download)),
         log: log(settings),
-        status_address: status_page::address(settings)?,
-        status_hosts: status_page::hosts(settings)?,
+        status_address: status_address(settings)?,
+        status_hosts: status_hosts(settings)?,
         audit_path: settings.audit_path.as_deref().map(audit_path),
         otlp_endpoint: settings.otlp.as_deref().map(otlp_endpoint).transpose()?,
         #[cfg(debug_assertions)]
@@ -319,9 +324,9 @@ fn directory(
     }
     let (mut file, _) = read_file(flags, env)?;
     let is_for_hub = given_urls(flags, env).first().is_some_and(|url| source_url::is_of_hub(url));
-    unused_keys::remove_placeholders(&mut file, is_for_hub);
-    let text = take(&mut file, key);
-    let text = text.as_ref().and_then(Json::as_str).map(text::unquote).filter(|text| !text.is_empty());
+    config_file::remove_placeholders(&mut file, is_for_hub);
+    let text = config_file::take(&mut file, key);
+    let text = text.as_ref().and_then(Json::as_str).map(unquote).filter(|text| !text.is_empty());
     Ok(text.map(PathBuf::from))
 }
 
@@ -360,13 +365,13 @@ fn config_warnings(env: &Environment, unknown: &[String]) -> Vec<String> {
         if let Some(value) = env.get_raw(name).filter(|value| value.contains(" #")) {
             warnings.push(format!(
                 "{name} = '{}' contains ' #': if a comment begins there, write it on a line of its own",
-                text::escape_control(value)
+                escape_control(value)
             ));
         }
     }
     warnings.extend(unknown.iter().map(|key| match &*normalize_key(key) {
         "fastlist" => "fastList has no effect: one listing is enough for the whole load".to_owned(),
-        _ => format!("unknown configuration key '{}' ignored; check its spelling", text::escape_control(key)),
+        _ => format!("unknown configuration key '{}' ignored; check its spelling", escape_control(key)),
     }));
     warnings
 }
@@ -460,5 +465,60 @@ fn log(settings: &Flags) -> Log {
         level: settings.log_level.unwrap_or(LogLevel::Info),
         format: settings.log_format.unwrap_or(LogFormat::Human),
         path: settings.log_path.as_ref().filter(|path| !is_stderr(path)).cloned(),
+    }
+}
+
+fn seconds(given: Option<u32>, default: u32) -> Duration {
+    Duration::from_secs(given.unwrap_or(default).into())
+}
+
+fn duration(name: &'static str, seconds: u32, max: u32) -> Result<Duration, Error> {
+    Ok(Duration::from_secs(bounded_count(name, seconds, max)?.get().into()))
+}
+
+fn bounded_count(name: &'static str, given: u32, max: u32) -> Result<NonZeroU32, Error> {
+    NonZeroU32::new(given).filter(|n| n.get() <= max).ok_or_else(|| {
+        Error::invalid_value(name, given.to_string(), format!("write a number from 1 to {max}"))
+    })
+}
+
+/// Address of the status page. It must be a loopback address unless `--http-remote` is set.
+fn status_address(settings: &Flags) -> Result<Option<SocketAddr>, Error> {
+    let fail = |value: &str, wanted: &str| Error::invalid_value("http", value, wanted);
+    let Some(text) = settings.http.as_deref() else { return Ok(None) };
+    let is_remote = settings.http_remote;
+    let address = listen_address(text, is_remote)
+        .ok_or_else(|| fail(text, "write a port, or an IP address and a port, such as 127.0.0.1:9464"))?;
+    if !address.ip().is_loopback() && !is_remote {
+        let wanted =
+            "other machines can reach it: use a loopback address such as 127.0.0.1, or set --http-remote";
+        return Err(fail(&address.to_string(), wanted));
+    }
+    Ok(Some(address))
+}
+
+/// Host names under which programs may ask for the status page. A port is left out, because the names are for any.
+fn status_hosts(settings: &Flags) -> Result<Vec<String>, Error> {
+    let hosts = source::patterns("OSSC_HTTP_HOST", &settings.http_host)?;
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let check = |host: &String| match host.split_once(':').map_or(&**host, |(name, _)| name) {
+        name if !name.is_empty() && name.chars().all(is_plain) => Ok(name.trim_end_matches('.').to_owned()),
+        _ => Err(Error::invalid_value(
+            "http host",
+            host,
+            "write a host name such as node7.example.com, without https:// and without *",
+        )),
+    };
+    hosts.iter().map(check).collect()
+}
+
+/// Parses an address to listen on. A port alone means the loopback address, or every address if others may connect.
+fn listen_address(text: &str, is_remote: bool) -> Option<SocketAddr> {
+    let text = text.trim_start_matches("http://").trim_end_matches('/');
+    let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
+    match host {
+        "" | "*" if is_remote => Some((Ipv4Addr::UNSPECIFIED, port.parse().ok()?).into()),
+        "" | "localhost" => Some((Ipv4Addr::LOCALHOST, port.parse().ok()?).into()),
+        _ => text.parse().ok(),
     }
 }

@@ -1,12 +1,12 @@
 //! Checks the settings of one source of the model. Its kind completes them.
 
 use std::ffi::CStr;
+use std::time::Duration;
 
-use super::file_patterns::patterns;
-use super::limits::{MAX_TIMEOUT_SECONDS, duration};
 use super::source_url::{self, SourceUrl};
 use super::{Addressing, Config, Environment, Error, Flags, hub};
 use ossc_base::Nic;
+use ossc_base::text::{escape_control, unquote};
 use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, Settings};
 
 /// `is_profile_flag`: the command line names the profile.
@@ -14,6 +14,7 @@ pub(super) fn check(
     settings: &Flags,
     env: &Environment,
     nics: &[Nic],
+    request_timeout: Duration,
     is_profile_flag: bool,
     warnings: &mut Vec<String>,
 ) -> Result<ossc_origin::Config, Error> {
@@ -48,10 +49,7 @@ pub(super) fn check(
         ca_file: settings.ca_file.clone(),
         credentials: CredentialSource::Anonymous,
         access: Default::default(),
-        request_timeout: match settings.request_timeout_sec {
-            Some(seconds) => duration("request timeout", seconds, MAX_TIMEOUT_SECONDS)?,
-            None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,
-        },
+        request_timeout,
         nics: nics.to_vec(),
     };
     let mut of_kind = Settings {
@@ -74,6 +72,20 @@ pub(super) fn check(
             .push(format!("the signature in the address of {url} is not used; the credentials are: {keys}"));
     }
     Ok(config)
+}
+
+/// The patterns without quotes; `name` is the setting's.
+pub(super) fn patterns(name: &'static str, given: &[String]) -> Result<Vec<String>, Error> {
+    let cleaned = given.iter().map(|pattern| unquote(pattern).to_owned());
+    let patterns: Vec<String> = cleaned.filter(|pattern| !pattern.is_empty()).collect();
+    match patterns.iter().find(|pattern| pattern.contains(char::is_control)) {
+        Some(pattern) => Err(Error::invalid_value(
+            name,
+            escape_control(pattern),
+            "write patterns such as *.safetensors, separated by commas",
+        )),
+        None => Ok(patterns),
+    }
 }
 
 /// Whether signature V1 is requested.
@@ -103,4 +115,17 @@ pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
 fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {
     let of_kinds = KINDS.iter().filter(|kind| is_selected(kind)).flat_map(|kind| kind.secret_variables);
     of_kinds.copied().chain([c"OSSC_ORIGIN_PROXY"]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lenient::split_commas;
+
+    #[test]
+    fn commas_outside_of_braces_separate_patterns() {
+        let of = |text| patterns("OSSC_INCLUDE", &split_commas(text));
+        assert_eq!(of("*.{json,txt}, '*.bin',").unwrap(), ["*.{json,txt}", "*.bin"]);
+        assert!(of("a\nb").unwrap_err().to_string().contains("OSSC_INCLUDE"));
+    }
 }

@@ -15,11 +15,12 @@ use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
-const READERS: [&str; 8] = [
+const READERS: [&str; 9] = [
     include_str!("../../../origin/src/sources/oss.rs"),
     include_str!("../../../origin/src/sources/oss/settings.rs"),
     include_str!("../../../origin/src/sources/s3.rs"),
     include_str!("../../../origin/src/sources/s3/settings.rs"),
+    include_str!("../flags.rs"),
     include_str!("../merge.rs"),
     include_str!("../resolve.rs"),
     include_str!("../source.rs"),
