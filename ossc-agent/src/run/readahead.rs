@@ -6,7 +6,8 @@ use std::fs::File;
 use crate::agent::RUN_TARGET;
 use ossc_config::Environment;
 use ossc_order::{Error, PlanStore, StartRecord};
-use ossc_warm::start::{StartReport, find_program, observe};
+use ossc_sys::process::find_program;
+use ossc_warm::start::{StartReport, observe};
 
 /// The start records of this user.
 pub(crate) fn start_records() -> Option<PlanStore> {

@@ -16,7 +16,7 @@ pub struct Environment(HashMap<String, String>);
 impl Environment {
     /// The folder for the state of this user's programs (XDG Base Directory Specification).
     #[must_use]
-    pub fn state_home(&self) -> Option<std::path::PathBuf> {
+    pub fn state_home(&self) -> Option<PathBuf> {
         let named = self.get("XDG_STATE_HOME").filter(|path| path.starts_with('/'));
         named.map(Into::into).or_else(|| Some(self.home_dir()?.join(".local/state")))
     }
@@ -103,19 +103,13 @@ impl Variables for Environment {
         };
         let text = unquote(text);
         let text = text.strip_prefix("file://").unwrap_or(text);
-        if let Some(below) = text.strip_prefix('~') {
-            return match below.strip_prefix('/') {
-                None if !below.is_empty() => refuse("the home directory of another user is not supported"),
-                below => {
-                    match self.home_dir() {
-                        Some(home) => Ok(below
-                            .map_or_else(|| home.clone(), |below| home.join(below.trim_start_matches('/')))),
-                        None => refuse("HOME is not set"),
-                    }
-                }
-            };
-        }
-        if text.is_empty() {
+        if text == "~" || text.starts_with("~/") {
+            let Some(mut home) = self.home_dir() else { return refuse("HOME is not set") };
+            home.extend(Path::new(text).iter().skip(1));
+            Ok(home)
+        } else if text.starts_with('~') {
+            refuse("the home directory of another user is not supported")
+        } else if text.is_empty() {
             refuse("it is empty")
         } else if text.contains(char::is_control) {
             refuse("it contains a line break or another control character")
@@ -145,7 +139,7 @@ fn strip_comment(value: &str) -> &str {
 
 impl<const N: usize> From<[(&str, &str); N]> for Environment {
     fn from(pairs: [(&str, &str); N]) -> Self {
-        Self(pairs.into_iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect())
+        Self::from_iter(pairs)
     }
 }
 

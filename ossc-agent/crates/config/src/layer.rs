@@ -33,43 +33,41 @@ pub(crate) trait Layer {
     fn given(&self, name: &str) -> Vec<String>;
 }
 
-impl<T> Layer for Option<T> {
+/// A single setting, which a place gives as a whole or not at all.
+pub(crate) trait Value {
+    fn is_given(&self) -> bool;
+}
+
+impl<T: Value> Layer for T {
     fn over(self, below: Self) -> Self {
-        self.or(below)
+        if self.is_given() { self } else { below }
     }
 
     fn given(&self, name: &str) -> Vec<String> {
-        self.iter().map(|_| name.to_owned()).collect()
+        self.is_given().then(|| name.to_owned()).into_iter().collect()
     }
 }
 
-impl<T> Layer for Vec<T> {
-    fn over(self, below: Self) -> Self {
-        if self.is_empty() { below } else { self }
-    }
-
-    fn given(&self, name: &str) -> Vec<String> {
-        self.first().map(|_| name.to_owned()).into_iter().collect()
+impl<T> Value for Option<T> {
+    fn is_given(&self) -> bool {
+        self.is_some()
     }
 }
 
-impl Layer for bool {
-    fn over(self, below: Self) -> Self {
-        self || below
-    }
-
-    fn given(&self, name: &str) -> Vec<String> {
-        self.then(|| name.to_owned()).into_iter().collect()
+impl<T> Value for Vec<T> {
+    fn is_given(&self) -> bool {
+        !self.is_empty()
     }
 }
 
-/// An index, which only the caller of `resolve` gives.
-impl Layer for usize {
-    fn over(self, _: Self) -> Self {
-        self
+impl Value for bool {
+    fn is_given(&self) -> bool {
+        *self
     }
+}
 
-    fn given(&self, _: &str) -> Vec<String> {
-        Vec::new()
+impl Value for usize {
+    fn is_given(&self) -> bool {
+        *self > 0
     }
 }

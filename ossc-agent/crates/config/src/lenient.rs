@@ -48,9 +48,7 @@ pub(super) fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
 
 /// The opposite of a boolean.
 pub(super) fn is_off<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    parse_with(deserializer, |text| {
-        parse_bool(text).map(|is_on| !is_on).ok_or_else(|| "write true or false".to_owned())
-    })
+    bool::deserialize(deserializer).map(|is_on| !is_on)
 }
 
 /// Whether the requester pays. The value may be `requester`, as in OSS's header.
@@ -210,7 +208,7 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.named(self.text(visitor))
+        self.deserialize_str(visitor)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

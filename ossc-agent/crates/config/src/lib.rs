@@ -232,9 +232,10 @@ impl Config {
     #[must_use]
     pub fn key_prefix(&self) -> &str {
         let all = self.sources.first().map_or("", |source| source.prefix.as_str());
-        let is_common = |start: &&str| self.sources.iter().all(|source| source.prefix.starts_with(*start));
-        let lengths = (0..=all.len()).rev().filter_map(|length| all.get(..length));
-        lengths.into_iter().find(is_common).unwrap_or_default()
+        let mut starts = (0..=all.len()).rev().filter_map(|length| all.get(..length));
+        starts
+            .find(|start| self.sources.iter().all(|source| source.prefix.starts_with(start)))
+            .unwrap_or_default()
     }
 
     /// Whether accesses of all processes are observed, because no process, cgroup or command is named.

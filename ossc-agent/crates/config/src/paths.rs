@@ -1,15 +1,8 @@
 //! Normalizes the paths of a configuration, which people type with `~`, `file://` or quotes.
 
-use std::path::{Path, PathBuf};
-
 use super::{Config, Environment, Error};
 use ossc_origin::{CredentialSource, Variables as _};
 use ossc_peer::Security;
-
-/// Normalizes the path of the setting `name`.
-pub(super) fn normalize(name: &'static str, given: &Path, env: &Environment) -> Result<PathBuf, Error> {
-    Ok(env.path(name, given)?)
-}
 
 /// Normalizes all paths of a configuration.
 pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<(), Error> {
@@ -41,15 +34,21 @@ pub(super) fn normalize_all(config: &mut Config, env: &Environment) -> Result<()
         }
     }
     for (name, path) in paths {
-        *path = normalize(name, path, env)?;
+        *path = env.path(name, path)?;
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::{Path, PathBuf};
+
     use super::*;
     use ossc_base::text::escape_control;
+
+    fn normalize(name: &'static str, given: &Path, env: &Environment) -> Result<PathBuf, Error> {
+        Ok(env.path(name, given)?)
+    }
 
     #[test]
     fn path_expands_tilde_quotes_and_file_urls() {

@@ -3,7 +3,7 @@
 //! `ossc-agent run` starts its other processes with its own arguments, and tells them their kind in an environment variable.
 
 use super::Environment;
-use super::layer::Layer;
+use super::layer::Value;
 
 const VARIABLE: &str = "OSSC_RUN_ROLE";
 
@@ -59,12 +59,8 @@ impl Process {
 }
 
 /// Only the command line gives it.
-impl Layer for Process {
-    fn over(self, _: Self) -> Self {
-        self
-    }
-
-    fn given(&self, _: &str) -> Vec<String> {
-        Vec::new()
+impl Value for Process {
+    fn is_given(&self) -> bool {
+        *self != Self::default()
     }
 }

@@ -17,7 +17,7 @@ use super::{
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
-use ossc_origin::CredentialSource;
+use ossc_origin::{CredentialSource, Variables as _};
 use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
@@ -242,11 +242,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         );
     }
     let is_anonymous = |settings: &Flags| settings.credentials.as_deref() == Some("anonymous");
-    for (_, source) in
-        further.iter().zip(config.sources.iter().skip(1)).filter(|(settings, _)| is_anonymous(settings))
-    {
-        let url = source.url();
-        if !is_anonymous(settings) {
+    for (other, source) in further.iter().zip(config.sources.iter().skip(1)) {
+        if is_anonymous(other) && !is_anonymous(settings) {
+            let url = source.url();
             config.warnings.push(format!(
                 "requests to {url} are anonymous, because the credentials are for another store: put those of this one \
                  into a profile, and write {}",
@@ -291,7 +289,7 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
 /// The state directory alone, for commands that need no model. Called by `cli`.
 pub fn state_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
     let named = directory(flags.state_dir.as_ref(), "OSSC_STATE_DIR", "stateDir", flags, env)?;
-    paths::normalize("state directory", &named.unwrap_or_else(|| DEFAULT_STATE_DIR.into()), env)
+    Ok(env.path("state directory", &named.unwrap_or_else(|| DEFAULT_STATE_DIR.into()))?)
 }
 
 /// The model directory alone, for commands that talk to the agent of a model. Called by `cli`.
@@ -304,11 +302,7 @@ pub fn model_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
     if let Some(model_dir) = of_hub {
         return Ok(model_dir);
     }
-    paths::normalize(
-        "MODEL_DIR",
-        &required_model_dir(named).map_err(|error| explain_missing(error, env))?,
-        env,
-    )
+    Ok(env.path("MODEL_DIR", &required_model_dir(named).map_err(|error| explain_missing(error, env))?)?)
 }
 
 /// One directory. No other setting need be valid, nor the configuration file, if the directory is named elsewhere.
@@ -343,7 +337,7 @@ fn required_model_dir(named: Option<PathBuf>) -> Result<PathBuf, Error> {
 fn read_file(flags: &Flags, env: &Environment) -> Result<(Json, PathBuf), Error> {
     let default = Path::new(DEFAULT_CONFIG_PATH);
     let path = match &flags.config {
-        Some(path) => Some(paths::normalize("--config", path, env)?),
+        Some(path) => Some(env.path("--config", path)?),
         None => default.exists().then(|| default.to_owned()),
     };
     let file = path.as_deref().map_or(Ok(Json::Null), config_file::read)?;

@@ -6,12 +6,20 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, Signal, signal};
+
+/// The path of a program, as execvp(3) finds it with this `PATH` and working directory.
+pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) -> Option<PathBuf> {
+    let folders = if name.components().count() > 1 { "".as_ref() } else { folders };
+    let mut paths = std::env::split_paths(folders).map(|folder| directory.join(folder).join(name));
+    std::path::absolute(paths.find(|path| path.is_file())?).ok()
+}
 
 /// Most descriptors that the agent ever has open: the kernel's own default limit (`fs.nr_open`), and the number of
 /// slots in the record of unanswered events, which has one for each descriptor.

@@ -8,7 +8,6 @@ mod replay;
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,13 +26,6 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Times without a new file after which the report is due, and the start is over. An engine loads its weights in between.
 const REPORT_AFTER: Duration = Duration::from_secs(30);
 const END_AFTER: Duration = Duration::from_secs(120);
-
-/// The path of a program, as execvp(3) finds it with this `PATH` and working directory.
-pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) -> Option<PathBuf> {
-    let folders = if name.components().count() > 1 { "".as_ref() } else { folders };
-    let mut paths = std::env::split_paths(folders).map(|folder| directory.join(folder).join(name));
-    std::path::absolute(paths.find(|path| path.is_file())?).ok()
-}
 
 /// Serves the start of the process `program` and its descendants, and returns after it. `empty` names their command. Calls `report` once.
 pub fn observe(

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use ossc_base::text::parse_bool;
+use ossc_sys::process::find_program;
 use ossc_sys::{small_file, user_path};
 
 /// Largest script that is searched; a larger file is a compiled program.
@@ -15,32 +16,18 @@ pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
 
 /// Whether a word of the command, or a script that it names, sets one of these names to true.
 pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
-    lines(command).iter().any(|line| names.iter().any(|name| sets(line, name)))
-}
-
-/// The words of the command, and the lines of the scripts that it names.
-fn lines(command: &[OsString]) -> Vec<String> {
-    let mut lines = Vec::new();
-    for (at, word) in command.iter().enumerate() {
+    command.iter().enumerate().any(|(at, word)| {
         let text = word.to_string_lossy();
         let is_script = at == 0 && text.contains('/') || text.ends_with(".sh") || text.ends_with(".py");
-        let find =
-            || if at == 0 && !text.contains('/') { read_from_path(word) } else { read_script(word.as_ref()) };
-        let script = is_script.then(find).flatten().unwrap_or_default();
-        lines.extend(text.lines().chain(script.lines()).map(str::to_owned));
-    }
-    lines
-}
-
-/// The script that execvp(3) finds by this name.
-fn read_from_path(name: &OsString) -> Option<String> {
-    std::env::split_paths(&std::env::var_os("PATH")?).find_map(|folder| read_script(&folder.join(name)))
+        let folders = std::env::var_os("PATH").filter(|_| at == 0).unwrap_or_default();
+        let path = is_script.then(|| find_program(word.as_ref(), &folders, "".as_ref())).flatten();
+        let script = path.as_deref().and_then(read_script).unwrap_or_default();
+        text.lines().chain(script.lines()).any(|line| names.iter().any(|name| sets(line, name)))
+    })
 }
 
 fn read_script(path: &Path) -> Option<String> {
-    // A pipe can be read only once.
-    let file = user_path::open(Some(path).filter(|path| path.is_file())?).ok()?;
-    let bytes = small_file::read_open(&file, MAX_SCRIPT_BYTES).ok()?;
+    let bytes = small_file::read_open(&user_path::open(path).ok()?, MAX_SCRIPT_BYTES).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 

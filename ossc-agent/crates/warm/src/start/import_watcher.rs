@@ -113,7 +113,7 @@ impl ImportWatcher {
         let get = |name| variables.split('\0').find_map(|entry| entry.strip_prefix(name)).unwrap_or_default();
         // In a virtual environment, the interpreter is a link, and only the first word names it.
         let (first, directory) = (words.split('\0').next()?, fs::read_link(format!("/proc/{pid}/cwd")).ok()?);
-        let link = super::find_program(first.as_ref(), get("PATH=").as_ref(), &directory);
+        let link = ossc_sys::process::find_program(first.as_ref(), get("PATH=").as_ref(), &directory);
         let prefixes = link.iter().map(AsRef::as_ref).chain([library]).filter_map(|it| it.ancestors().nth(2));
         let folders =
             prefixes.flat_map(|it| ["lib", "local/lib"].map(|lib| it.join(lib))).flat_map(fs::read_dir);
