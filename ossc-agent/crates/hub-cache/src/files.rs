@@ -53,14 +53,14 @@ impl HubFiles {
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>, Error> {
         let Some(cache) = &config.hub_cache else {
-            return choice::leave_out_unread(config, client, listing, None).await.map(|()| None);
+            return choice::exclude_unread(config, client, listing, None).await.map(|()| None);
         };
         let commit = match cache.hub {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
         let snapshot = config.has_locking_client().then(|| super::snapshot_dir(cache, &commit));
-        choice::leave_out_unread(config, client, listing, snapshot).await?;
+        choice::exclude_unread(config, client, listing, snapshot).await?;
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
         let has_only_blobs = matches!(config.process, Process::RunDownloader(_))
             || config.has_locking_client() && !config.has_local_files_only;

@@ -1,8 +1,7 @@
 //! The GGUF files that llama.cpp takes from a repository (`common/download.cpp`). Pure.
 
 use std::cmp::Reverse;
-
-use super::{Names, split_folder, without_part};
+use std::collections::BTreeSet;
 
 /// Quantizations that llama.cpp prefers if none is named.
 const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q8_0"];
@@ -39,7 +38,7 @@ pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str>
 }
 
 /// All parts of the model that this file is a part of.
-pub(super) fn parts(names: &[&str], model: &str) -> Names {
+pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
     // `00002.gguf`; a repository may have the same model in another number of parts.
     let count = |name: &'_ str| name.rsplit_once("-of-").map(|(_, count)| count.to_owned());
     let is_part = |name: &&&str| {
@@ -58,4 +57,18 @@ pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
     let above =
         names.iter().copied().filter(|name| is_projector(name) && model.starts_with(split_folder(name).0));
     above.min_by_key(|name| (Reverse(split_folder(name).0.len()), bits(name).abs_diff(bits(model))))
+}
+
+/// A path without its suffix, and without the number of its part, as in `model-00001-of-00002.gguf`.
+pub(super) fn without_part(name: &str) -> &str {
+    let name = name.rsplit_once('.').map_or(name, |(name, _)| name);
+    let is_number = |text: &str| text.len() >= 5 && text.bytes().all(|byte| byte.is_ascii_digit());
+    let parts = name.rsplit_once("-of-").filter(|(_, count)| is_number(count));
+    let first = parts.and_then(|(rest, _)| rest.rsplit_once('-')).filter(|(_, part)| is_number(part));
+    first.map_or(name, |(model, _)| model)
+}
+
+/// The folder of a path with its `/`, and the name of the file.
+pub(super) fn split_folder(name: &str) -> (&str, &str) {
+    name.split_at(name.rfind('/').map_or(0, |at| at + 1))
 }

@@ -2,8 +2,10 @@
 
 use std::time::SystemTime;
 
+use super::repository::{MAX_DOCUMENT_BYTES, Reader};
 use super::*;
 use ossc_base::{ETag, Polynomial};
+use ossc_config::Weights;
 
 /// Every document of the repository has this text.
 impl Reader for &str {
@@ -28,7 +30,7 @@ fn object(name: &str) -> Object {
 /// Checks that the files of `read` are chosen from a repository that has those of `unread`, too.
 async fn check(weights: &Weights, document: &str, read: &str, unread: &str) {
     let objects: Vec<_> = read.split_whitespace().chain(unread.split_whitespace()).map(object).collect();
-    let chosen = Repository::new(&objects, document).read_by(weights).await.unwrap();
+    let chosen = Repository::new(&objects, document, None).read_by(weights).await.unwrap();
     assert_eq!(chosen, read.split_whitespace().map(str::to_owned).collect(), "{weights:?} without {unread}");
 }
 

@@ -1,0 +1,252 @@
+//! Finds the weights of an engine among the files of a repository.
+//!
+//! The rules are those of vLLM's `model_loader/default_loader.py`, transformers' `modeling_utils.py` and diffusers'
+//! `pipelines/pipeline_loading_utils.py`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound;
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::gguf::{self, split_folder, without_part};
+use crate::error::Error;
+use ossc_base::{ByteSize, Object};
+use ossc_config::Weights;
+use ossc_origin::Client;
+
+/// Largest index that is read, and largest file without weights that is loaded for a PROGRAM. The index of DeepSeek-V3 has 9 MB,
+/// and the `tokenizer.json` of Gemma 3 has 33 MB.
+pub(super) const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
+/// Ends of the files with settings, vocabularies, templates and code.
+const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", ".py"];
+/// Beginnings of the files that a training leaves beside a model.
+const TRAINING: [&str; 7] =
+    ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
+/// Names of the weights for transformers and diffusers, in the preferred format and in the other one.
+const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
+const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
+/// The name of an index is that of the weights, and this.
+const INDEX: &str = ".index.json";
+/// Most components of a pipeline, each of which may cost a request. Those of diffusers have about ten.
+const MAX_COMPONENTS: usize = 64;
+
+#[derive(Deserialize)]
+struct Index {
+    /// The file of each tensor.
+    weight_map: HashMap<String, String>,
+}
+
+/// Paths in the repository.
+type Names = BTreeSet<String>;
+
+/// The files of a repository, by their paths.
+pub(super) struct Repository<'a, R> {
+    files: BTreeMap<&'a str, &'a Object>,
+    reader: R,
+    /// The folder in which the engine looks before it asks the hub.
+    snapshot: Option<PathBuf>,
+}
+
+/// Reads the small files that name others.
+pub(super) trait Reader {
+    async fn read(&self, object: &Object) -> Result<Vec<u8>, ossc_origin::Error>;
+}
+
+impl Reader for &Client {
+    async fn read(&self, object: &Object) -> Result<Vec<u8>, ossc_origin::Error> {
+        Client::read(self, object).await
+    }
+}
+
+pub(crate) fn is_setting(name: &str) -> bool {
+    SETTINGS.iter().any(|end| name.ends_with(end))
+}
+
+fn is_of_training(name: &str) -> bool {
+    TRAINING.iter().any(|start| name.starts_with(start))
+}
+
+fn is_consolidated(name: &str) -> bool {
+    name.starts_with("consolidated") && name.ends_with(".safetensors")
+}
+
+impl<'a, R: Reader> Repository<'a, R> {
+    pub(super) fn new(objects: &'a [Object], reader: R, snapshot: Option<PathBuf>) -> Self {
+        let files = objects.iter().map(|object| (object.name.as_str(), object)).collect();
+        Self { files, reader, snapshot }
+    }
+
+    /// The files that an engine with these weights surely reads: the weights, and the small files beside them.
+    pub(super) async fn read_by(&self, weights: &Weights) -> Result<Names, Error> {
+        let names: Vec<_> = self.files.keys().copied().collect();
+        let weights = match weights {
+            Weights::All => names.into_iter().map(str::to_owned).collect(),
+            Weights::Gguf { tag, has_projector } => {
+                // With `preset.ini`, llama.cpp reads nothing else, and that file names the models.
+                let model = gguf::model(&names, tag.as_deref()).filter(|_| !self.has("preset.ini"));
+                let Some(model) = model else { return Ok(Names::new()) };
+                let mut files = gguf::parts(&names, model);
+                files.extend(gguf::projector(&names, model).filter(|_| *has_projector).map(str::to_owned));
+                return Ok(files);
+            }
+            Weights::Other => Names::new(),
+            _ if self.has("model_index.json") => self.of_pipeline().await?,
+            Weights::Consolidated if self.has_consolidated() => {
+                self.in_root(|name| is_consolidated(name) || name == "consolidated.safetensors.index.json")
+            }
+            Weights::Consolidated | Weights::Indexed => self.indexed().await?,
+            Weights::AllSafetensors => self.all_safetensors().await?,
+            Weights::Unknown => self.of_any_program().await?,
+        };
+        Ok(&weights | &self.settings(""))
+    }
+
+    fn has(&self, path: &str) -> bool {
+        self.files.contains_key(path)
+    }
+
+    fn is_in_snapshot(&self, path: &str) -> bool {
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.join(path).exists())
+    }
+
+    /// The files directly in a folder, as path and name. Patterns of engines do not match names that begin with a dot.
+    fn in_folder(&self, folder: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let below = self.files.range::<str, _>((Bound::Included(folder), Bound::Unbounded));
+        let names = below.map_while(move |(path, _)| Some((*path, path.strip_prefix(folder)?)));
+        names.filter(|(_, name)| !name.contains('/') && !name.starts_with('.'))
+    }
+
+    /// A JSON file. None if it is missing, too large, or not of this form.
+    async fn document<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {
+        let Some(object) = self.files.get(path) else { return Ok(None) };
+        let parsed = if object.size <= MAX_DOCUMENT_BYTES {
+            serde_json::from_slice(&self.reader.read(object).await?).ok()
+        } else {
+            None
+        };
+        if parsed.is_none() {
+            tracing::warn!(
+                event = "index_unusable",
+                file = path,
+                "the index is not valid, or larger than {}; the client of the hub fetches the files that it names",
+                ByteSize(MAX_DOCUMENT_BYTES)
+            );
+        }
+        Ok(parsed)
+    }
+
+    fn settings(&self, folder: &str) -> Names {
+        let is_read = |(path, name): &(&str, &str)| {
+            is_setting(name)
+                && !name.contains(".index.")
+                && !is_of_training(name)
+                && self.files.get(path).is_some_and(|object| object.size <= MAX_DOCUMENT_BYTES)
+        };
+        self.in_folder(folder).filter(is_read).map(|(path, _)| path.to_owned()).collect()
+    }
+
+    fn in_root(&self, is_wanted: impl Fn(&str) -> bool) -> Names {
+        let names = self.in_folder("").map(|(path, _)| path);
+        names.filter(|name| is_wanted(name) && !is_of_training(name)).map(str::to_owned).collect()
+    }
+
+    fn has_consolidated(&self) -> bool {
+        self.files.keys().any(|path| is_consolidated(split_folder(path).1))
+    }
+
+    /// The index of these weights and the files that it names; None if there is no index.
+    async fn of_index(&self, weights: &str) -> Result<Option<Names>, Error> {
+        let path = format!("{weights}{INDEX}");
+        if !self.has(&path) {
+            return Ok(None);
+        }
+        let Some(Index { weight_map }) = self.document(&path).await? else { return Ok(Some(Names::new())) };
+        let (folder, _) = split_folder(weights);
+        Ok(Some(weight_map.values().map(|name| format!("{folder}{name}")).chain([path]).collect()))
+    }
+
+    /// [`Weights::Indexed`].
+    async fn indexed(&self) -> Result<Names, Error> {
+        if let Some(names) = self.of_index("model.safetensors").await? {
+            return Ok(names);
+        }
+        let mut formats =
+            [".safetensors", ".bin"].into_iter().map(|end| self.in_root(|name| name.ends_with(end)));
+        Ok(formats.find(|names| !names.is_empty()).unwrap_or_default())
+    }
+
+    /// [`Weights::AllSafetensors`]. SGLang skips its download if the snapshot has the shards of the index, and then reads only the other
+    /// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
+    async fn all_safetensors(&self) -> Result<Names, Error> {
+        let needed = self.indexed().await?;
+        let is_skipped = !needed.is_empty()
+            && needed.iter().all(|name| name.ends_with(INDEX) || self.is_in_snapshot(name));
+        let is_read =
+            |name: &str| name.ends_with(".safetensors") && (!is_skipped || self.is_in_snapshot(name));
+        Ok(&needed | &self.in_root(is_read))
+    }
+
+    /// The name of the weights of a folder among these `names`, if it has the file or its index.
+    fn find(&self, folder: &str, names: &[&str]) -> Option<String> {
+        names
+            .iter()
+            .map(|name| format!("{folder}{name}"))
+            .find(|path| self.has(path) || self.has(&format!("{path}{INDEX}")))
+    }
+
+    /// The files of weights that `from_pretrained` reads. Empty if the folder has a variant, such as `model.fp16.safetensors`,
+    /// which the program may ask for instead.
+    async fn of_library(&self, weights: &str) -> Result<Names, Error> {
+        let is_variant = |(_, name): (&str, &str)| {
+            let stem = name.strip_suffix(".safetensors").or_else(|| name.strip_suffix(".bin"));
+            stem.is_some_and(|stem| stem.contains('.'))
+            && ["model", "pytorch_model", "diffusion_pytorch_model"].iter().any(|start| name.starts_with(start))
+            // Shards of Qwen3.5: `model.safetensors-00001-of-00002.safetensors`.
+            && !name.starts_with("model.safetensors")
+        };
+        if self.in_folder(split_folder(weights).0).any(is_variant) {
+            return Ok(Names::new());
+        }
+        if self.has(weights) {
+            return Ok(Names::from([weights.to_owned()]));
+        }
+        Ok(self.of_index(weights).await?.unwrap_or_default())
+    }
+
+    /// The weights on which vLLM and transformers agree, else the only model of the repository.
+    async fn of_any_program(&self) -> Result<Names, Error> {
+        if let Some(weights) = self.find("", &[SAFETENSORS, PICKLES].concat()) {
+            let is_ambiguous =
+                self.has_consolidated() || self.has(&weights) && self.has(&format!("{weights}{INDEX}"));
+            return if is_ambiguous { Ok(Names::new()) } else { self.of_library(&weights).await };
+        }
+        let all = self
+            .in_root(|name| name.ends_with(".safetensors") || name.ends_with(".bin") || gguf::is_model(name));
+        let model =
+            |name: &'_ String| (without_part(name).to_owned(), name.rsplit('.').next().map(str::to_owned));
+        let is_one_model = all.iter().all(|name| Some(model(name)) == all.first().map(model));
+        Ok(if is_one_model { all } else { Names::new() })
+    }
+
+    /// The components that `model_index.json` names. Diffusers takes safetensors only if every component with weights has them.
+    async fn of_pipeline(&self) -> Result<Names, Error> {
+        let index: BTreeMap<String, Value> = self.document("model_index.json").await?.unwrap_or_default();
+        // `"vae": ["diffusers", "AutoencoderKL"]`; one that is not used has `[null, null]`.
+        let components = index.iter().filter(|(_, class)| class.get(1).is_some_and(Value::is_string));
+        let folders: Vec<_> = components.take(MAX_COMPONENTS).map(|(name, _)| format!("{name}/")).collect();
+        let lacks_safetensors = |folder: &String| {
+            self.find(folder, &SAFETENSORS).is_none() && self.find(folder, &PICKLES).is_some()
+        };
+        let format = if folders.iter().any(lacks_safetensors) { PICKLES } else { SAFETENSORS };
+        let mut chosen = Names::new();
+        for folder in &folders {
+            chosen.extend(self.settings(folder));
+            if let Some(weights) = self.find(folder, &format) {
+                chosen.extend(self.of_library(&weights).await?);
+            }
+        }
+        Ok(chosen)
+    }
+}
