@@ -22,52 +22,40 @@ pub(super) struct Piece {
 pub(super) struct Schedule {
     piece_size: u64,
     order: Vec<Piece>,
-    /// Positions in `order` of the pieces of each file.
-    positions: HashMap<FileId, Vec<u32>>,
+    /// Position in `order` of each piece, by its file and its index.
+    positions: HashMap<(FileId, u64), usize>,
     /// Positions in `order` that are not taken yet.
-    free: BTreeSet<u32>,
+    free: BTreeSet<usize>,
     /// Positions of the readers in `order`, served round-robin.
-    readers: Vec<u32>,
+    readers: Vec<usize>,
     next_reader: usize,
 }
 
 impl Schedule {
     /// A schedule of all pieces of these files, first in the order of `plan`, then in the order of the files.
     pub(super) fn new(files: &[(FileId, u64)], plan: &Plan, piece_size: u64) -> Self {
-        let mut order = Vec::new();
-        let mut places: HashMap<FileId, Vec<u32>> = files
-            .iter()
-            .map(|(file, size)| {
-                let pieces = usize::try_from(size.div_ceil(piece_size)).unwrap_or(usize::MAX);
-                (*file, vec![u32::MAX; pieces])
-            })
-            .collect();
+        let (mut order, mut positions) = (Vec::new(), HashMap::new());
         let sources: HashMap<FileId, (usize, u64)> =
             files.iter().enumerate().map(|(source, (file, size))| (*file, (source, *size))).collect();
         let whole = files.iter().map(|(file, size)| (*file, ByteRange::new(0, *size)));
         for (file, range) in plan.iter().copied().chain(whole) {
-            let (Some((source, size)), Some(places)) = (sources.get(&file), places.get_mut(&file)) else {
-                continue;
-            };
-            let range = range.clip(*size);
+            let Some(&(source, size)) = sources.get(&file) else { continue };
+            let range = range.clip(size);
             if range.is_empty() {
                 continue;
             }
             for index in range.start() / piece_size..range.end().div_ceil(piece_size) {
-                let Ok(at) = usize::try_from(index) else { continue };
-                let Ok(place) = u32::try_from(order.len()) else { continue };
-                if let Some(free) = places.get_mut(at).filter(|place| **place == u32::MAX) {
-                    *free = place;
-                    order.push(Piece { source: *source, index });
-                }
+                positions.entry((file, index)).or_insert_with(|| {
+                    order.push(Piece { source, index });
+                    order.len() - 1
+                });
             }
         }
-        let end = u32::try_from(order.len()).unwrap_or(u32::MAX);
         Self {
             piece_size,
+            free: (0..order.len()).collect(),
             order,
-            positions: places,
-            free: (0..end).collect(),
+            positions,
             readers: Vec::new(),
             next_reader: 0,
         }
@@ -79,10 +67,8 @@ impl Schedule {
 
     /// Sets the current positions of the readers, each as file and offset.
     pub(super) fn set_readers(&mut self, readers: &[(FileId, u64)]) {
-        let place = |(file, offset): &(FileId, u64)| {
-            let index = usize::try_from(offset / self.piece_size).ok()?;
-            self.positions.get(file)?.get(index).copied()
-        };
+        let place =
+            |&(file, offset): &(FileId, u64)| self.positions.get(&(file, offset / self.piece_size)).copied();
         self.readers = readers.iter().filter_map(place).collect();
     }
 
@@ -91,23 +77,23 @@ impl Schedule {
         let (place, _) = self.next_position()?;
         self.next_reader = self.next_reader.wrapping_add(1);
         self.free.remove(&place);
-        self.order.get(place as usize).copied()
+        self.order.get(place).copied()
     }
 
     /// Returns the piece that [`Self::next`] would take, and the number of pieces that the readers need before it. This
     /// number is `None` without readers.
     pub(super) fn peek(&self) -> Option<(Piece, Option<u64>)> {
         let (place, ahead) = self.next_position()?;
-        Some((*self.order.get(place as usize)?, ahead))
+        Some((*self.order.get(place)?, ahead))
     }
 
-    fn next_position(&self) -> Option<(u32, Option<u64>)> {
+    fn next_position(&self) -> Option<(usize, Option<u64>)> {
         let readers = self.readers.len();
         for nth in 0..readers {
             let from = self.readers[(self.next_reader + nth) % readers];
             if let Some(place) = self.free.range(from..).next() {
                 // The other readers are assumed to be as far behind.
-                let ahead = u64::from(place - from) * readers as u64;
+                let ahead = ((place - from) * readers) as u64;
                 return Some((*place, Some(ahead.min(self.len()))));
             }
         }

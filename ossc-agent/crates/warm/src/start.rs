@@ -36,7 +36,9 @@ pub fn observe(
 ) -> Result<(), Error> {
     // A damaged record is replaced like a missing one.
     let replay = Arc::new(Replay::new(store.load_start(&empty.id()).ok().flatten().unwrap_or(empty)));
-    let (watcher, mut report) = (ImportWatcher::start(&replay), Some(report));
+    let recorder = Arc::clone(&replay);
+    let (watcher, mut report) =
+        (ImportWatcher::start(Box::new(move |step| recorder.on_access(step))), Some(report));
     replay.start(&watcher);
     let mut processes = ProcessTree { members: [program].into(), ..ProcessTree::default() };
     let (began, mut saved_at) = (Instant::now(), Instant::now());

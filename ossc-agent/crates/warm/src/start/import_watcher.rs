@@ -14,9 +14,8 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags as Mask, InitFlags, Inotify, WatchDescriptor};
 
-use super::Replay;
 use ossc_base::lock;
-use ossc_order::StartRecord;
+use ossc_order::{StartRecord, StartStep};
 
 /// Threads that take events. Most of their time goes to new folders on a cold disk.
 const THREADS: usize = 4;
@@ -29,7 +28,7 @@ const MAX_LIST_BYTES: u64 = 4 << 20;
 const BYTECODE: &str = "__pycache__";
 
 pub(super) struct ImportWatcher {
-    replay: Arc<Replay>,
+    on_access: Box<dyn Fn(StartStep) + Send + Sync>,
     inotify: Option<Inotify>,
     max_watches: usize,
     folders: Mutex<HashMap<WatchDescriptor, PathBuf>>,
@@ -48,11 +47,11 @@ fn share_of(limit: &str) -> usize {
 
 impl ImportWatcher {
     /// Starts the threads that take the events, until the process ends. Without inotify, a record has only libraries.
-    pub(super) fn start(replay: &Arc<Replay>) -> Arc<Self> {
+    pub(super) fn start(on_access: Box<dyn Fn(StartStep) + Send + Sync>) -> Arc<Self> {
         let init = || Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
         let (inotify, max_watches) = ((share_of("instances") > 0).then(init).flatten(), share_of("watches"));
-        let (replay, (folders, entered, own_reads)) = (Arc::clone(replay), Default::default());
-        let watcher = Arc::new(Self { replay, inotify, max_watches, folders, entered, own_reads });
+        let (folders, entered, own_reads) = Default::default();
+        let watcher = Arc::new(Self { on_access, inotify, max_watches, folders, entered, own_reads });
         for watcher in std::iter::repeat_n(Arc::clone(&watcher), THREADS) {
             std::thread::Builder::new().name("ossc-imports".to_owned()).spawn(move || watcher.work()).ok();
         }
@@ -88,7 +87,7 @@ impl ImportWatcher {
             let size =
                 if text.contains(".so") { 1 } else { fs::metadata(text).map_or(0, |about| about.len()) };
             let grains = (0..MAX_GRAINS).take_while(|grain| u64::from(*grain) * StartRecord::GRAIN < size);
-            grains.for_each(|grain| self.replay.on_access((text.to_owned(), grain)));
+            grains.for_each(|grain| (self.on_access)((text.to_owned(), grain)));
         }
         Some(paths)
     }

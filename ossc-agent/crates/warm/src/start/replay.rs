@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::resource::{UsageWho, getrusage};
 
-use super::ImportWatcher;
+use super::import_watcher::ImportWatcher;
 use crate::budget::{MemoryBudget, MemoryUse};
 use ossc_base::{ByteSize, ignore_poison, lock};
 use ossc_order::{StartRecord, StartStep};
