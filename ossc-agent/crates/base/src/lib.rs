@@ -4,6 +4,7 @@
 mod access;
 mod backoff;
 mod blocks;
+pub mod command_line;
 mod digest;
 mod error_chain;
 mod json;

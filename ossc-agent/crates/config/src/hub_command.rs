@@ -17,6 +17,7 @@ use self::arguments::Arguments;
 pub use self::engines::Weights;
 use self::engines::{ENGINES, Engine, LLAMA_CPP};
 use super::{Environment, Flags, source_url};
+use ossc_base::command_line::{self, Wrapper, program_name, strip_command};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_origin::Variables as _;
 
@@ -47,14 +48,12 @@ pub(super) struct NoModel {
     pub(super) is_of_hub: bool,
 }
 
-/// Programs that start the engine where it does not see this cache: in a container, on another machine, with another `HOME`.
-const OTHER_CACHES: [&str; 8] =
-    ["docker", "podman", "nerdctl", "crictl", "kubectl", "ssh", "sudo", "setpriv"];
-
 /// A PROGRAM that starts a known engine.
 struct Start<'a> {
     /// The programs that start it, with their arguments.
-    wrappers: &'a [&'a str],
+    wrappers: &'a [String],
+    /// Whether `ossc-agent run` starts it.
+    is_of_run: bool,
     program: &'static str,
     engine: &'static Engine,
     arguments: Arguments,
@@ -64,69 +63,79 @@ struct Start<'a> {
 
 /// How the PROGRAM reads any model of a hub, and those that it names, the main model first.
 pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<NamedModel>, NoModel>) {
-    let words: Vec<&str> = flags.command.iter().map(|word| word.to_str().unwrap_or_default()).collect();
-    let Some(start) = Start::find(&words, env) else {
-        // An assignment, or a whole command in quotes, may have a secret.
-        let word = words.first().and_then(|word| word.split('=').next()).unwrap_or_default();
-        let first = word.split(' ').next().filter(|first| !first.contains('/'));
-        let program = escape_control(first.unwrap_or_else(|| file_name(word)));
-        let reason = format!("{program} is not a known engine, such as `vllm serve` or llama-server");
+    let words = command_line::words(&flags.command);
+    let Some(start) = Start::find(&words, flags.process.is_run(), env) else {
+        let (wrappers, rest) = command_line::split_wrappers(&words);
+        // A whole command in quotes may have a secret.
+        let word = rest.first().map_or("", String::as_str);
+        let name =
+            word.split(' ').next().filter(|first| !first.contains('/')).unwrap_or_else(|| program_name(word));
+        let name = escape_control(if name.is_empty() { "the command" } else { name });
+        let reason = format!("{name} is not a known engine, such as `vllm serve` or llama-server");
         // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
-        let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(word));
-        let program = Program { env: env.clone(), weights: Weights::Unknown, has_own_client };
+        let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
+        let program = Program { env: environment(wrappers, env), weights: Weights::Unknown, has_own_client };
         return (program, Err(NoModel { reason, is_of_hub: false }));
     };
-    let (models, has_own_client) = (start.models(), start.engine.has_own_client);
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
-    (Program { weights, has_own_client, env: start.env }, models)
+    // The folders that an engine names elsewhere are not those of this machine and this user.
+    let env = if start.foreign_wrapper().is_some() { env } else { &start.env };
+    (Program { env: env.clone(), weights, has_own_client: start.engine.has_own_client }, start.models())
 }
 
-fn file_name(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
-}
-
-/// The environment after env(1) has changed it.
-fn environment(wrappers: &[&str], env: &Environment) -> Environment {
-    let mut words = wrappers.iter().skip_while(|word| file_name(word) != "env");
-    let mut env = env.clone();
+/// The environment after each env(1) among the wrappers has changed it.
+fn environment(wrappers: &[String], env: &Environment) -> Environment {
+    let (mut words, mut env, mut is_of_env) = (wrappers.iter().map(String::as_str), env.clone(), false);
     while let Some(word) = words.next() {
-        env = match (*word, word.split_once('=')) {
-            ("-u" | "--unset", _) => env.without(words.next().unwrap_or(&"")),
-            (_, Some(("--unset", name))) => env.without(name),
+        match (word, word.split_once('=')) {
+            ("-u" | "--unset", _) if is_of_env => env = env.without(words.next().unwrap_or_default()),
+            (_, Some(("--unset", name))) if is_of_env => env = env.without(name),
+            ("-C" | "--chdir", _) if is_of_env => _ = words.next(),
             // The home directory is that of the user then.
-            ("-i" | "-" | "--ignore-environment", _) => {
-                env.get("HOME").map(|home| ("HOME", home)).into_iter().collect()
+            ("-i" | "-" | "--ignore-environment", _) if is_of_env => {
+                env = env.get("HOME").map(|home| ("HOME", home)).into_iter().collect();
             }
-            (_, Some((name, value))) => env.with(name, value),
-            _ => env,
-        };
+            (_, Some((name, value))) if is_of_env => env = env.with(name, value),
+            _ => is_of_env = program_name(word) == "env" || is_of_env && word.starts_with('-'),
+        }
     }
     env
 }
 
-/// Whether an engine that this user runs finds the models of the environment's cache. runuser(1) sets `HOME`.
+/// Whether an engine that this user runs finds the models of the environment's cache.
 fn has_cache_of(user: &str, env: &Environment) -> bool {
     let is_named = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"].iter().any(|name| env.get(name).is_some());
     is_named || User::from_name(user).ok().flatten().is_some_and(|user| env.home_dir() == Some(user.dir))
 }
 
 impl<'a> Start<'a> {
-    fn find(words: &'a [&'a str], env: &Environment) -> Option<Self> {
+    /// Finds the engine behind any programs, because an unknown one, such as `uv run`, usually starts it here.
+    fn find(words: &'a [String], is_of_run: bool, env: &Environment) -> Option<Self> {
         (0..words.len()).find_map(|at| {
             let (wrappers, rest) = words.split_at(at);
-            let (first, rest) = rest.split_first()?;
             ENGINES.iter().find_map(|engine| {
-                let program = engine.programs.iter().find(|program| **program == file_name(first))?;
-                let after = engine
-                    .subcommands
-                    .iter()
-                    .find_map(|it| rest.strip_prefix(&*Vec::from_iter(it.split_whitespace())));
-                let arguments = Arguments::with_config_file(after?);
-                Some(
-                    Self { wrappers, program, engine, arguments, env: environment(wrappers, env) }
-                        .with_variables(),
-                )
+                let (program, rest) =
+                    engine.programs.iter().find_map(|it| Some((*it, strip_command(rest, it)?)))?;
+                let rest = engine.subcommands.iter().find_map(|it| strip_command(rest, it))?;
+                let (arguments, env) = (Arguments::with_config_file(rest), environment(wrappers, env));
+                Some(Self { wrappers, is_of_run, program, engine, arguments, env }.with_variables())
             })
+        })
+    }
+
+    /// The wrapper after which the engine may not find, or not own, the files of the load. Those of a service are root's anyway.
+    fn foreign_wrapper(&self) -> Option<&'static str> {
+        (0..self.wrappers.len()).find_map(|at| match command_line::wrapper(&self.wrappers[at..])? {
+            (Wrapper::Local(_), _) => None,
+            (Wrapper::OtherUser, name) if !self.is_of_run => {
+                let options = Arguments::new(&self.wrappers[at + 1..]);
+                let user = options
+                    .value("-u")
+                    .or_else(|| options.value("--user"))
+                    .or_else(|| options.positional(false));
+                (!has_cache_of(user.unwrap_or_default(), &self.env)).then_some(name)
+            }
+            (Wrapper::OtherUser | Wrapper::Elsewhere, name) => Some(name),
         })
     }
 
@@ -160,9 +169,11 @@ impl<'a> Start<'a> {
 
     /// The value that names the model, and the words around it.
     fn named(&self) -> Result<(&str, String), &'static str> {
-        let positional = self.arguments.positional().filter(|_| self.engine.is_positional);
+        // Beside that option, a later word is one of several values of an unknown option.
+        let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
+        let positional = self.arguments.positional(has_option).filter(|_| self.engine.is_positional);
         match (positional, self.setting(self.engine.model)) {
-            (Some(_), Some((option, _))) if self.arguments.is_given(option) => Err("names two models"),
+            (Some(_), _) if has_option => Err("names two models"),
             (Some(name), _) => Ok((name, name.to_owned())),
             (None, Some((option, name))) => Ok((name, format!("{option} {name}"))),
             (None, None) => Err("names no model of a hub"),
@@ -224,18 +235,9 @@ impl<'a> Start<'a> {
 
     /// Why the engine does not read the model from the cache.
     fn other_place(&self) -> Option<String> {
-        let Self { wrappers, program, engine, arguments, env } = self;
-        if let Some(wrapper) =
-            wrappers.iter().map(|word| file_name(word)).find(|it| OTHER_CACHES.contains(it))
-        {
-            return Some(format!("{wrapper} may start the engine with another cache"));
-        }
-        if let Some(at) = wrappers.iter().position(|word| file_name(word) == "runuser") {
-            let options = Arguments::new(wrappers.get(at..).unwrap_or_default());
-            let user = options.value("-u").or_else(|| options.value("--user"));
-            if !has_cache_of(user.unwrap_or_default(), env) {
-                return Some("runuser starts the engine with the cache of another user".to_owned());
-            }
+        let Self { program, engine, arguments, .. } = self;
+        if let Some(wrapper) = self.foreign_wrapper() {
+            return Some(format!("{wrapper} may start the engine as another user, or with another cache"));
         }
         if let Some(option) =
             ["--help", "-h", "--version"].into_iter().find(|option| arguments.is_given(option))

@@ -49,10 +49,10 @@ fn option_name(word: &str) -> String {
 impl Arguments {
     /// Takes `--option VALUE` and `--option=VALUE`. An unknown option has a value if one follows. The texts in a JSON object also
     /// count as `--option.KEY`, which vLLM takes for the same.
-    pub(super) fn new(words: &[&str]) -> Self {
+    pub(super) fn new(words: &[String]) -> Self {
         let mut parsed = Self::default();
         let is_value = |word: &&str| !word.starts_with('-');
-        let mut words = words.iter().copied().peekable();
+        let mut words = words.iter().map(String::as_str).peekable();
         while let Some(word) = words.next() {
             if is_value(&word) {
                 parsed.others.push((word.to_owned(), parsed.options.is_empty()));
@@ -77,7 +77,7 @@ impl Arguments {
     }
 
     /// Adds the lines `KEY: VALUE` of the YAML file after `--config`. The engine reports a file that cannot be read.
-    pub(super) fn with_config_file(words: &[&str]) -> Self {
+    pub(super) fn with_config_file(words: &[String]) -> Self {
         let parsed = Self::new(words);
         // A pipe can be read only once.
         let path = parsed.value("--config").map(Path::new).filter(|path| path.is_file());
@@ -111,11 +111,11 @@ impl Arguments {
             && self.options.iter().all(|(name, value)| value.is_empty() || options.contains(&name.as_str()))
     }
 
-    /// The positional argument: the first word, or the only one among the options that can be a name.
-    pub(super) fn positional(&self) -> Option<&str> {
+    /// The positional argument: the first word, or without `is_first_only` the only one among the options that can be a name.
+    pub(super) fn positional(&self, is_first_only: bool) -> Option<&str> {
         let mut names =
             self.others.iter().filter(|(word, is_first)| *is_first || word.contains(char::is_alphabetic));
         let (word, is_first) = names.next()?;
-        (*is_first || names.next().is_none()).then_some(word)
+        (*is_first || !is_first_only && names.next().is_none()).then_some(word)
     }
 }

@@ -2,8 +2,13 @@
 
 use super::*;
 
+/// A part of the line in backticks is one word.
 fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<Vec<NamedModel>, NoModel>) {
-    let flags = Flags { command: line.split_whitespace().map(Into::into).collect(), ..Flags::default() };
+    let words = |(at, part): (usize, &str)| -> Vec<_> {
+        if at % 2 == 1 { vec![part.into()] } else { part.split_whitespace().map(Into::into).collect() }
+    };
+    let command = line.split('`').enumerate().flat_map(words).collect();
+    let flags = Flags { command, process: crate::Process::Run, ..Flags::default() };
     find(&flags, &env.iter().copied().collect())
 }
 
@@ -29,7 +34,15 @@ fn known_arguments_of_engines_name_the_model() {
         ("env VLLM_USE_MODELSCOPE=1 vllm serve a/b", "ms://a/b"),
         ("env VLLM_USE_MODELSCOPE=True vllm serve a/b", "ms://a/b"),
         ("env VLLM_USE_MODELSCOPE=yes vllm serve a/b", "hf://a/b"),
-        ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", "hf://a/b"),
+        ("uvx vllm@latest serve a/b", "hf://a/b"),
+        ("conda run -n ray vllm serve a/b", "hf://a/b"),
+        ("/bin/sh -c `vllm serve a/b --port 1`", "hf://a/b"),
+        (
+            "tini -- bash -c `\n VLLM_USE_MODELSCOPE=1 exec vllm serve \\\n 'a/b' --revision \"v1\"\n`",
+            "ms://a/b@v1",
+        ),
+        (r#"sh -c `vllm serve a/b -sc '{"model": "c/d"}'`"#, "hf://a/b hf://c/d"),
+        ("env VLLM_USE_MODELSCOPE=1 numactl -i all vllm serve a/b", "ms://a/b"),
         ("./llama-server -hf a/b --port 1", "hf://a/b"),
         // The engine itself loads adapters and tokenizers.
         ("vllm serve a/b --tokenizer c/d --enable-lora --lora-modules sql=e/f", "hf://a/b"),
@@ -111,7 +124,13 @@ fn a_command_without_a_model_has_a_reason() {
         ("/bin/cat a/b", "cat is not a known engine", false),
         ("python serve.py --model a/b", "python is not a known engine", false),
         ("vllm bench a/b", "vllm is not a known engine", false),
-        ("sh -c 'vllm serve a/b'", "sh is not a known engine", false),
+        ("timeout 30 python serve.py", "python is not a known engine", false),
+        ("sh -c `vllm serve $MODEL`", "sh is not a known engine", false),
+        ("sh -c `HF_HOME=~/h vllm serve a/b`", "sh is not a known engine", false),
+        ("sh -c `cd /models && vllm serve a/b`", "sh is not a known engine", false),
+        ("sh -c `. ./settings\nvllm serve a/b`", "sh is not a known engine", false),
+        ("sh -c `vllm serve 'a/b`", "sh is not a known engine", false),
+        ("bash -lc `vllm serve a/b`", "bash is not a known engine", false),
         ("vllm serve", "vllm names no model", false),
         ("vllm serve --unknown a/b", "vllm names no model", false),
         ("vllm serve --unknown x a/b c/d", "vllm names no model", false),
@@ -134,10 +153,43 @@ fn a_command_without_a_model_has_a_reason() {
         ("docker run --gpus all image vllm serve a/b", "docker may start", true),
         ("sudo -u me vllm serve a/b", "sudo may start", true),
         ("runuser -u nobody -- vllm serve a/b", "another user", true),
-        ("runuser vllm serve a/b", "another user", true),
+        ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", "runuser may start", true),
+        ("env HF_HOME=/h gosu nobody vllm serve a/b", "gosu may start", true),
+        ("su-exec nobody sh -c `vllm serve a/b`", "su-exec may start", true),
+        ("setpriv --reuid 1 vllm serve a/b", "setpriv may start", true),
+        ("srun -N 1 vllm serve a/b", "srun may start", true),
+        ("ray job submit -- vllm serve a/b", "ray job submit may start", true),
+        ("systemd-run --user vllm serve a/b", "systemd-run may start", true),
     ] {
         let found = parse(line, &[]).1.err().unwrap_or_default();
         assert!(found.reason.contains(reason) && found.is_of_hub == is_of_hub, "{line}: {found:?}");
+    }
+}
+
+#[test]
+fn a_service_loads_for_another_user_who_has_its_cache() {
+    for (line, has_model) in [
+        ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", true),
+        ("env HF_HOME=/h gosu nobody vllm serve a/b", true),
+        ("runuser -u nobody -- vllm serve a/b", false),
+        ("runuser vllm serve a/b", false),
+        ("gosu nobody vllm serve a/b", false),
+    ] {
+        let flags = Flags { command: line.split(' ').map(Into::into).collect(), ..Flags::default() };
+        assert_eq!(find(&flags, &[("HOME", "/root")].into()).1.is_ok(), has_model, "{line}");
+    }
+}
+
+#[test]
+fn the_command_names_the_cache() {
+    for (line, cache) in [
+        ("env HF_HUB_CACHE=/c python serve.py", Some("/c")),
+        ("env -C /tmp A=1 nice env HF_HUB_CACHE=/c vllm serve a/b", Some("/c")),
+        ("sh -c `HF_HUB_CACHE=/c python serve.py`", Some("/c")),
+        ("python serve.py HF_HUB_CACHE=/c", None),
+        ("docker run image env HF_HUB_CACHE=/c vllm serve a/b", None),
+    ] {
+        assert_eq!(parse(line, &[]).0.env.get("HF_HUB_CACHE"), cache, "{line}");
     }
 }
 

@@ -1,0 +1,115 @@
+//! Looks through the wrappers of a command line, such as env(1) and `sh -c`.
+//!
+//! `config` finds the engine behind them, and `order` the program that a start record is named after.
+
+use std::ffi::OsString;
+
+/// Where a wrapper starts its program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wrapper {
+    /// Here, as the same user. These of its options have a value that need not be a number.
+    Local(&'static [&'static str]),
+    /// Here, as another user, with the same variables but `HOME`.
+    OtherUser,
+    /// In a container, on another machine, or with another environment.
+    Elsewhere,
+}
+
+const WRAPPERS: &[(Wrapper, &[&str])] = &[
+    (Wrapper::Local(&["-u", "--unset", "-C", "--chdir"]), &["env"]),
+    (Wrapper::Local(&["-s", "--signal"]), &["timeout"]),
+    (Wrapper::Local(&["-i", "--interleave", "-o", "-e"]), &["numactl", "stdbuf"]),
+    (
+        Wrapper::Local(&[]),
+        &["exec", "nice", "ionice", "nohup", "setsid", "taskset", "time", "tini", "dumb-init"],
+    ),
+    (Wrapper::OtherUser, &["runuser", "gosu", "su-exec"]),
+    (Wrapper::Elsewhere, &["sudo", "setpriv", "systemd-run", "ssh", "srun", "ray job submit"]),
+    (Wrapper::Elsewhere, &["docker", "podman", "nerdctl", "crictl", "kubectl"]),
+];
+/// With these, a line of a shell may have several commands, or words that only the shell knows.
+const SHELL_SYNTAX: &str = "$`;&|<>()~*?\n";
+
+/// The name of a program, without its folder, and without the version in `uvx vllm@latest`.
+#[must_use]
+pub fn program_name(word: &str) -> &str {
+    word.rsplit('/').next().and_then(|name| name.split('@').next()).unwrap_or(word)
+}
+
+/// Whether a word names a POSIX shell.
+#[must_use]
+pub fn is_shell(word: &str) -> bool {
+    ["sh", "bash", "dash"].contains(&program_name(word))
+}
+
+/// The words after `command`, such as `vllm serve`, if they begin with it.
+#[must_use]
+pub fn strip_command<'a>(words: &'a [String], command: &str) -> Option<&'a [String]> {
+    command.split_whitespace().try_fold(words, |words, name| {
+        words.split_first().filter(|(first, _)| program_name(first) == name).map(|(_, rest)| rest)
+    })
+}
+
+/// The wrapper with which the words begin, with its name.
+#[must_use]
+pub fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
+    WRAPPERS.iter().find_map(|(wrapper, names)| {
+        Some((*wrapper, *names.iter().find(|name| strip_command(words, name).is_some())?))
+    })
+}
+
+/// The words of a command. `sh -c LINE` becomes `env` and the words of LINE, if that is one command without expansions.
+#[must_use]
+pub fn words(command: &[OsString]) -> Vec<String> {
+    let words: Vec<String> = command.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    let expanded = words.windows(3).enumerate().find_map(|(at, call)| {
+        let [shell, option, line] = call else { return None };
+        let line = line.replace("\\\n", "");
+        let is_simple = is_shell(shell)
+            && option == "-c"
+            && !line.trim().contains(|letter| SHELL_SYNTAX.contains(letter));
+        Some([&words[..at], &["env".to_owned()], &shlex::split(&line).filter(|_| is_simple)?].concat())
+    });
+    expanded.unwrap_or(words)
+}
+
+/// Splits off the assignments and the local wrappers in front of the program, with their options and numbers.
+#[must_use]
+pub fn split_wrappers(words: &[String]) -> (&[String], &[String]) {
+    let (mut at, mut options_with_value) = (0, &[][..]);
+    while let Some(word) = words.get(at) {
+        let is_number = word.starts_with(|letter: char| letter.is_ascii_digit()) && !word.contains('/');
+        if options_with_value.contains(&word.as_str()) {
+            at += 1;
+        } else if let Some((Wrapper::Local(options), _)) = wrapper(&words[at..]) {
+            options_with_value = options;
+        } else if !(word.contains('=') || at > 0 && (is_number || word.starts_with('-'))) {
+            break;
+        }
+        at += 1;
+    }
+    words.split_at(at.min(words.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_program_follows_its_local_wrappers() {
+        for (line, program) in [
+            ("timeout 30 a 1", "a 1"),
+            ("/usr/bin/timeout -s KILL -k 5 1.5m nice -n 5 a -s", "a -s"),
+            ("env -u X -i A=/bin/env a", "a"),
+            ("numactl -i all taskset -c 0-3,7 stdbuf -o L ./1.py", "./1.py"),
+            ("tini -s -- sh -c 'A=1 exec a \"b c\"'", "a b c"),
+            ("sh -c 'a && b'", "sh -c a && b"),
+            ("srun a", "srun a"),
+            ("7z x", "7z x"),
+            ("env -u", ""),
+        ] {
+            let command: Vec<_> = shlex::split(line).unwrap().into_iter().map(OsString::from).collect();
+            assert_eq!(split_wrappers(&words(&command)).1.join(" "), program, "{line}");
+        }
+    }
+}
