@@ -172,6 +172,9 @@ impl<'a> Start<'a> {
         // Beside that option, a later word is one of several values of an unknown option.
         let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
         let positional = self.arguments.positional(has_option).filter(|_| self.engine.is_positional);
+        // Where the subcommand is optional, a name without an organization may be another one.
+        let positional =
+            positional.filter(|name| name.contains('/') || !self.engine.subcommands.contains(&""));
         match (positional, self.setting(self.engine.model)) {
             (Some(_), _) if has_option => Err("names two models"),
             (Some(name), _) => Ok((name, name.to_owned())),
@@ -216,7 +219,7 @@ impl<'a> Start<'a> {
         if engine.takes_paths && Path::new(name).exists() {
             return Err(fail(format!("{name} is a local path"), false));
         }
-        if !source_url::is_repository(name) {
+        if !source_url::is_repository(name.split('@').next().unwrap_or(name)) {
             return Err(fail(format!("{named} is not the name of a model of a hub"), false));
         }
         if let Some(reason) = self.other_place() {
@@ -224,6 +227,12 @@ impl<'a> Start<'a> {
         }
         let (variable, values) = engine.modelscope;
         let is_modelscope = env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()));
+        if is_modelscope && self.arguments.has("--download-dir") {
+            return Err(fail(
+                "with --download-dir, the client of ModelScope does not read its cache".to_owned(),
+                true,
+            ));
+        }
         let scheme = if is_modelscope { "ms" } else { "hf" };
         let revision = self.setting(revision).map(|(_, revision)| format!("@{revision}"));
         let url = format!("{scheme}://{name}{}", revision.unwrap_or_default());

@@ -161,7 +161,7 @@ fn a_command_without_a_model_gets_the_reason() -> anyhow::Result<()> {
     let site = Site::new(Dialect::HuggingFace, "org/name", "")?;
     for (command, reason) in [
         ("./script", "script is not a known engine"),
-        ("./vllm serve org/name --download-dir d", "--download-dir"),
+        ("./vllm serve org/name --load-format dummy", "--load-format"),
     ] {
         let log = site.agent(command)?.run()?.log_text();
         ensure!(log.contains(reason) && log.contains("--from"), "{log}");

@@ -7,8 +7,9 @@ use ossc_sys::small_file;
 
 /// Largest file of an engine's options; a larger one is something else.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
-/// Beginnings of the options without a value, of vLLM and of `hf download`.
-const SWITCHES: [&str; 9] = [
+/// Beginnings of the options without a value, of vLLM, transformers and `hf download`.
+const SWITCHES: [&str; 10] = [
+    "--continuous-batching",
     "--enable-",
     "--disable-",
     "--no-",

@@ -81,8 +81,7 @@ const VLLM: Engine = Engine {
     model: &["--model"],
     draft: &["--speculative-config.model", "-sc.model", "--spec-model"],
     draft_revision: &["--speculative-config.revision", "-sc.revision"],
-    variables: &[("--hf-token", "HF_TOKEN")],
-    other_places: &["--download-dir"],
+    variables: &[("--hf-token", "HF_TOKEN"), ("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("VLLM_USE_MODELSCOPE", &["1", "true"]),
     weights: |arguments, tag| {
         gguf(tag).unwrap_or_else(|| by_load_format(arguments, &["auto"], Weights::Consolidated))
@@ -94,7 +93,7 @@ const SGLANG: Engine = Engine {
     model: &["--model-path", "--model"],
     draft: &["--speculative-draft-model-path", "--speculative-draft-model"],
     draft_revision: &["--speculative-draft-model-revision"],
-    other_places: &["--download-dir"],
+    variables: &[("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("SGLANG_USE_MODELSCOPE", &["1", "true", "yes", "y", "on"]),
     weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
     ..USUAL
@@ -118,15 +117,57 @@ pub(super) const LLAMA_CPP: Engine = Engine {
 };
 
 pub(super) static ENGINES: &[Engine] = &[
-    Engine { programs: &["vllm"], subcommands: &["serve"], is_positional: true, ..VLLM },
-    Engine { programs: &["vllm.entrypoints.openai.api_server"], ..VLLM },
-    Engine { programs: &["sglang"], subcommands: &["serve"], ..SGLANG },
+    Engine {
+        programs: &["vllm", "vllm.entrypoints.cli.main"],
+        // `bench serve` is only a client.
+        subcommands: &["serve", "run-batch", "preload", "bench latency", "bench throughput", "bench startup"],
+        is_positional: true,
+        ..VLLM
+    },
+    Engine { programs: &["vllm.entrypoints.openai.api_server", "vllm.entrypoints.openai.run_batch"], ..VLLM },
+    // It downloads the repository with the crate hf-hub before it starts vLLM (`lib/llm/src/hub.rs`).
+    Engine {
+        programs: &["dynamo.vllm"],
+        variables: &[],
+        other_places: &["--download-dir"],
+        has_own_client: true,
+        ..VLLM
+    },
+    Engine { programs: &["sglang"], subcommands: &["serve"], is_positional: true, ..SGLANG },
     Engine { programs: &["sglang.launch_server"], ..SGLANG },
     LLAMA_CPP,
     Engine {
-        programs: &["text-generation-launcher"],
-        model: &["--model-id"],
+        programs: &["text-generation-launcher", "tgi-entrypoint.sh"],
+        model: &["--model-id", "MODEL_ID"],
+        revision: &["--revision", "REVISION"],
         other_places: &["--huggingface-hub-cache"],
+        ..USUAL
+    },
+    // `cli/serve.py`. The name is `ORG/NAME[@REVISION][:FILE.gguf]`.
+    Engine {
+        programs: &["transformers"],
+        subcommands: &["serve"],
+        is_positional: true,
+        weights: |_, tag| gguf(tag).unwrap_or(Weights::Indexed),
+        ..USUAL
+    },
+    // `commands/serve.py` of TensorRT-LLM. Its client fetches all files outside of `original`.
+    Engine {
+        programs: &["trtllm-serve"],
+        subcommands: &["serve", ""],
+        is_positional: true,
+        revision: &["--hf-revision", "--revision"],
+        weights: |_, _| Weights::AllSafetensors,
+        ..USUAL
+    },
+    // `get_model` in `utils.py` fetches all files but `*.pth`.
+    Engine {
+        programs: &["lmdeploy"],
+        subcommands: &["serve api_server"],
+        is_positional: true,
+        other_places: &["--download-dir", "LMDEPLOY_USE_OPENMIND_HUB"],
+        modelscope: ("LMDEPLOY_USE_MODELSCOPE", &["true"]),
+        weights: |_, _| Weights::AllSafetensors,
         ..USUAL
     },
     Engine {

@@ -47,6 +47,25 @@ fn known_arguments_of_engines_name_the_model() {
         // The engine itself loads adapters and tokenizers.
         ("vllm serve a/b --tokenizer c/d --enable-lora --lora-modules sql=e/f", "hf://a/b"),
         ("text-generation-launcher --model-id a/b", "hf://a/b"),
+        ("env MODEL_ID=a/b REVISION=v1 text-generation-launcher --port 80", "hf://a/b@v1"),
+        ("env MODEL_ID=c/d /tgi-entrypoint.sh --model-id a/b", "hf://a/b"),
+        ("vllm run-batch -i in.jsonl -o out.jsonl --model a/b", "hf://a/b"),
+        ("vllm bench latency --model a/b", "hf://a/b"),
+        ("vllm bench throughput --model a/b --input-len 32", "hf://a/b"),
+        ("vllm bench startup --model a/b", "hf://a/b"),
+        ("vllm preload --model a/b --tensor-parallel-size 4", "hf://a/b"),
+        ("python -m vllm.entrypoints.cli.main serve a/b", "hf://a/b"),
+        ("python -m vllm.entrypoints.openai.run_batch --model a/b", "hf://a/b"),
+        ("python -m dynamo.vllm --model a/b", "hf://a/b"),
+        ("vllm serve a/b --download_dir=/models", "hf://a/b"),
+        ("sglang serve a/b --tp 2", "hf://a/b"),
+        ("sglang serve --model-path a/b --lora-paths c d", "hf://a/b"),
+        ("transformers serve --continuous-batching a/b@v1", "hf://a/b@v1"),
+        ("trtllm-serve a/b --hf_revision v1", "hf://a/b@v1"),
+        ("trtllm-serve serve --port 1 a/b", "hf://a/b"),
+        ("lmdeploy serve api_server a/b --revision v1", "hf://a/b@v1"),
+        ("env LMDEPLOY_USE_MODELSCOPE=True lmdeploy serve api_server a/b", "ms://a/b"),
+        ("env LMDEPLOY_USE_MODELSCOPE=1 lmdeploy serve api_server a/b", "hf://a/b"),
         ("hf download a/b --revision v1", "hf://a/b@v1"),
     ] {
         assert_eq!(url(line, &[]), wanted, "{line}");
@@ -114,7 +133,7 @@ fn the_config_file_of_an_engine_has_arguments() {
     let text = "port: 1\nmodel: \"a/b\"  # ours\r\nrevision: v1\ndownload_dir: null\nspeculative-config:\n  model: c/d\n";
     assert_eq!(with(text, ""), "hf://a/b@v1");
     assert_eq!(with(text, "e/f --revision v2"), "hf://e/f@v2");
-    assert!(with("download_dir: /models", "a/b").contains("--download-dir"));
+    assert!(with("load_format: dummy", "a/b").contains("--load-format"));
     assert_eq!(url("vllm serve a/b --config /dev/zero", &[]), "hf://a/b");
 }
 
@@ -142,7 +161,12 @@ fn a_command_without_a_model_has_a_reason() {
         ("vllm serve ./a/b", "not the name", false),
         ("vllm serve a/b/c", "not the name", false),
         ("sglang serve --model-path a/b:Q8_0", "not the name", false),
-        ("vllm serve a/b --download_dir=/models", "with --download-dir", true),
+        ("env VLLM_USE_MODELSCOPE=1 vllm serve a/b --download-dir /d", "with --download-dir", true),
+        ("lmdeploy serve api_server a/b --download-dir /d", "with --download-dir", true),
+        ("vllm bench serve --model a/b", "vllm is not a known engine", false),
+        ("trtllm-serve disaggregated -c d.yaml", "trtllm-serve names no model", false),
+        ("transformers serve", "transformers names no model", false),
+        ("text-generation-launcher", "names no model", false),
         ("vllm serve a/b --load-format dummy", "reads no weights", true),
         ("hf download a/b --help", "--help reads no weights", true),
         ("llama-server -hf a/b -h", "-h reads no weights", true),
@@ -186,6 +210,9 @@ fn the_command_names_the_cache() {
         ("env HF_HUB_CACHE=/c python serve.py", Some("/c")),
         ("env -C /tmp A=1 nice env HF_HUB_CACHE=/c vllm serve a/b", Some("/c")),
         ("sh -c `HF_HUB_CACHE=/c python serve.py`", Some("/c")),
+        ("env HF_HUB_CACHE=/c vllm serve a/b --download-dir /d", Some("/d")),
+        ("sglang serve a/b --download_dir=/d", Some("/d")),
+        ("docker run image vllm serve a/b --download-dir /d", None),
         ("python serve.py HF_HUB_CACHE=/c", None),
         ("docker run image env HF_HUB_CACHE=/c vllm serve a/b", None),
     ] {
@@ -209,6 +236,9 @@ fn options_choose_the_weights() {
         ("llama-server -hf a/b", gguf(None, true)),
         ("llama-server -hf a/b:q8_0 --no-mmproj", gguf(Some("q8_0"), false)),
         ("llama-cli -hf a/b -hff x/m.gguf", gguf(Some("x/m.gguf"), true)),
+        ("transformers serve a/b", Weights::Indexed),
+        ("transformers serve a/b@v1:m.gguf", gguf(Some("m.gguf"), false)),
+        ("trtllm-serve a/b", Weights::AllSafetensors),
         ("hf download --quiet a/b", Weights::All),
         ("hf download a/b config.json", Weights::Other),
         ("hf download a/b --include *.json", Weights::Other),

@@ -51,7 +51,7 @@ fn under_run_a_model_of_a_hub_replaces_that_of_the_node() {
         assert!(config.status_address.is_none() && config.weights.is_some(), "{config:?}");
         assert_eq!(config.sources[0].ca_file.as_deref(), Some(Path::new("/etc/ca.pem")));
     }
-    let error = resolved(OF_SERVICE, true, "vllm serve a/b --download-dir /d", "").unwrap_err();
+    let error = resolved(OF_SERVICE, true, "hf download a/b --cache-dir /d", "").unwrap_err();
     assert!(error.is_no_model() && error.to_string().contains("--from"), "{error}");
     for (is_run, command) in [(false, "vllm serve a/b"), (true, "vllm serve /srv/x"), (true, "python x.py")] {
         assert_eq!(resolved(OF_SERVICE, is_run, command, "").unwrap().url(), "s3://node/x/", "{command}");

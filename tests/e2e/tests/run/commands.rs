@@ -1,0 +1,75 @@
+//! Tests of the forms in which a command names its model.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, exit};
+
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load};
+
+/// Checks that the agent has fetched the shards into this cache while the program waited, and into no other.
+fn expect_load(machine: &Machine, start: AgentCommand, cache: &Path) -> anyhow::Result<()> {
+    let go = machine.site.scratch_dir().join("go");
+    let running = start.env("WAIT_FOR", &go).spawn()?;
+    let waited = wait_for_end_of_load(&running);
+    fs::write(&go, "")?;
+    let ended = running.wait()?;
+    machine.wait_until_idle()?;
+    waited.and(ended.expect_status(exit::OK))?;
+    let sent = machine.sent_weights(&[true]);
+    ensure!(sent == SHARDS, "{sent:?}\n{}", ended.log_text());
+    ensure!(fs::read_dir(cache.join("models--org--name/blobs"))?.count() >= SHARDS.len(), "no blobs");
+    ensure!(cache == machine.cache() || !machine.cache().exists(), "the default cache has a copy");
+    machine.site.origin().server().log().clear();
+    fs::remove_dir_all(cache)?;
+    Ok(fs::remove_file(go)?)
+}
+
+/// A machine on which these programs only wait for the test.
+fn with_programs(names: &[&str]) -> anyhow::Result<Machine> {
+    let machine = Machine::with_hub(&[])?;
+    names.iter().try_for_each(|name| machine.install(name, &format!("#!/bin/sh\n{WAIT_IN_SHELL}\n")))?;
+    Ok(machine)
+}
+
+#[test]
+fn a_shell_line_a_variable_or_another_engine_names_the_model() -> anyhow::Result<()> {
+    let machine = with_programs(&["vllm", "uvx", "text-generation-launcher", "lmdeploy"])?;
+    for words in [
+        &["sh", "-c", "exec vllm serve 'org/name' --port 8000"][..],
+        &["uvx", "vllm@latest", "bench", "latency", "--model", "org/name"],
+        &["env", "MODEL_ID=org/name", "text-generation-launcher"],
+        &["lmdeploy", "serve", "api_server", "org/name"],
+    ] {
+        expect_load(&machine, machine.run().command(words), &machine.cache()).context(words.join(" "))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_model_goes_into_the_cache_that_the_command_names() -> anyhow::Result<()> {
+    let machine = with_programs(&["vllm", "application"])?;
+    let cache = machine.home().join("weights");
+    let path = cache.display().to_string();
+    expect_load(
+        &machine,
+        machine.run().command(["vllm", "serve", "org/name", "--download-dir", &path]),
+        &cache,
+    )?;
+    let start = machine.run().option("--from", machine.site.origin().path());
+    expect_load(&machine, start.command(["env", &format!("HF_HUB_CACHE={path}"), "application"]), &cache)
+}
+
+#[test]
+fn an_engine_on_another_machine_or_of_another_user_gets_no_load() -> anyhow::Result<()> {
+    let machine = with_programs(&["srun", "ray", "systemd-run", "gosu"])?;
+    for wrapper in ["srun", "ray job submit", "systemd-run", "gosu"] {
+        let ended = machine.run().command(wrapper.split(' ').chain(super::VLLM)).run()?;
+        ended.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+        let (log, requests) = (ended.log_text(), machine.site.origin().server().log().select(|_| true));
+        ensure!(requests.is_empty() && log.contains(&format!("{wrapper} may start")), "{wrapper}: {log}");
+    }
+    Ok(())
+}
