@@ -2,12 +2,12 @@
 //!
 //! It has names and ranges, never contents. `plan_store` keeps it as one JSON object.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::{ModelId, PlanFileError, command_name};
+use ossc_base::command_line::split_wrappers;
 
 const FORMAT: &str = "ossc-start-1";
 
@@ -18,7 +18,7 @@ pub type StartStep = (String, u32);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartRecord {
     format: String,
-    /// The path of the program, with its subcommand, script or module.
+    /// The path of the program, with its subcommand, script or module, or `script` and a hash.
     pub command: String,
     /// The grains of the last start.
     pub steps: Vec<StartStep>,
@@ -32,17 +32,29 @@ impl StartRecord {
     /// Most steps of a start, and most bytes of a path. They keep the file below 64 MiB.
     pub const LIMITS: (usize, usize) = (60_000, 512);
 
-    /// The empty record of a command line. `find` returns the path of a program.
-    pub fn new(words: &[OsString], find: impl FnOnce(&Path) -> Option<PathBuf>) -> Option<Self> {
-        let is_env =
-            |word: &OsString| Path::new(word).ends_with("env") || word.to_string_lossy().contains('=');
-        let words = words.get(words.iter().position(|word| !is_env(word))?..)?;
-        let (name, program) = (command_name(words)?, find(words.first()?.as_ref())?);
-        let second = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
-        let is_subcommand = second.len() <= 16 && second.bytes().all(|byte| byte.is_ascii_lowercase());
-        let rest = name.split_once(' ').map_or(if is_subcommand { second } else { "" }, |(_, script)| script);
-        let command = format!("{} {rest}", program.display()).trim_end().to_owned();
-        Some(Self { format: FORMAT.to_owned(), command, ..Self::default() })
+    /// The empty record of a command line without its wrappers. `find` returns the path of a program.
+    pub fn new(words: &[String], find: impl FnOnce(&Path) -> Option<PathBuf>) -> Option<Self> {
+        let (name, program) = (name_of(words)?, find(words.first()?.as_ref())?);
+        let rest = name.split_once(' ').map_or(subcommand(words), |(_, script)| script);
+        Some(Self::named(&format!("{} {rest}", program.display())))
+    }
+
+    /// The empty record of a shell script with this text, which `words` start with. It is named by the programs of its lines, because
+    /// schedulers give each job a new path, and jobs differ in their arguments. The name is a hash, because a line may be a secret.
+    pub fn of_script(text: &str, words: &[String]) -> Self {
+        let program = |line: &str| {
+            let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+            Some((name_of(split_wrappers(&words).1)?, 0))
+        };
+        let text = text.replace("\\\n", " ");
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let programs: Vec<_> =
+            lines.flat_map(|line| line.split([';', '&', '|'])).filter_map(program).collect();
+        Self::named(&format!("script {} {}", ModelId::of(&programs).as_str(), subcommand(words)))
+    }
+
+    fn named(command: &str) -> Self {
+        Self { format: FORMAT.to_owned(), command: command.trim_end().to_owned(), ..Self::default() }
     }
 
     /// The name of its file.
@@ -66,13 +78,24 @@ impl StartRecord {
     }
 }
 
+fn name_of(words: &[String]) -> Option<String> {
+    command_name(&words.iter().map(Into::into).collect::<Vec<_>>())
+}
+
+/// The second word, if it looks like a subcommand and not like a secret.
+fn subcommand(words: &[String]) -> &str {
+    let is_subcommand =
+        |word: &&String| word.len() <= 16 && word.bytes().all(|byte| byte.is_ascii_lowercase());
+    words.get(1).filter(is_subcommand).map_or("", String::as_str)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn record(line: &str) -> Option<StartRecord> {
         let words: Vec<_> = line.split(' ').map(Into::into).collect();
-        StartRecord::new(&words, |name| Some(Path::new("/bin").join(name)))
+        StartRecord::new(split_wrappers(&words).1, |name| Some(Path::new("/bin").join(name)))
     }
 
     #[test]
@@ -81,10 +104,19 @@ mod tests {
             ("/usr/bin/env KEY=secret /v/vllm serve org/name", Some("/v/vllm serve")),
             ("server --key secret", Some("/bin/server")),
             ("python3 -u -m sglang.launch_server secret", Some("/bin/python3 -m sglang.launch_server")),
+            ("timeout 30 env -u KEY python3 /a/b.py", Some("/bin/python3 b.py")),
             ("env A=1", None),
         ] {
             assert_eq!(record(line).map(|record| record.command).as_deref(), name);
         }
+    }
+
+    #[test]
+    fn a_script_is_named_by_its_programs() {
+        let name = |text| StartRecord::of_script(text, &[]).command;
+        let first = name("#SBATCH -J one; a\nKEY=secret\ncd /jobs/1 && timeout 9 python3 train.py \\\n 1\n");
+        assert_eq!(first, name("KEY=other\n\ncd /jobs/2\npython3 /jobs/2/train.py 2"));
+        assert_ne!(first, name("cd /jobs/1 && python3 serve.py"));
     }
 
     #[test]

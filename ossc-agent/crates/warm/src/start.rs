@@ -27,15 +27,14 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_AFTER: Duration = Duration::from_secs(30);
 const END_AFTER: Duration = Duration::from_secs(120);
 
-/// Serves the start of the process `program` and its descendants, and returns after it. `empty` names their command. Calls `report` once.
+/// Serves the start of the process `program` and its descendants, and returns after it. `last` is the record of their command. Calls `report` once.
 pub fn observe(
     store: &PlanStore,
-    empty: StartRecord,
+    last: StartRecord,
     program: u32,
     report: impl FnOnce(StartReport),
 ) -> Result<(), Error> {
-    // A damaged record is replaced like a missing one.
-    let replay = Arc::new(Replay::new(store.load_start(&empty.id()).ok().flatten().unwrap_or(empty)));
+    let replay = Arc::new(Replay::new(last));
     let recorder = Arc::clone(&replay);
     let (watcher, mut report) =
         (ImportWatcher::start(Box::new(move |step| recorder.on_access(step))), Some(report));

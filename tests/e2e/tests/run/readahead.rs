@@ -81,7 +81,16 @@ impl Engine {
 
     /// Lets the program import `count` modules when they are watched and `is_ready` has succeeded.
     fn start(&self, count: usize, is_ready: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<AgentOutput> {
-        let running = self.with_program(self.0.run(), count).spawn()?;
+        self.start_by(&self.with_program(self.0.run(), count), is_ready)
+    }
+
+    /// The same for any command that starts the program.
+    fn start_by(
+        &self,
+        start: &AgentCommand,
+        is_ready: impl Fn() -> anyhow::Result<()>,
+    ) -> anyhow::Result<AgentOutput> {
+        let running = start.spawn()?;
         wait_for_line(&running, "started")?;
         let ready = eventually(|| {
             let process = *self.0.processes("readahead")?.first().context("no process reads ahead")?;
@@ -275,4 +284,43 @@ fn the_process_that_reads_ahead_has_a_low_priority_also_as_a_group() -> anyhow::
         ensure!(group.as_ref().ok().is_none_or(|group| group.ends_with("nice 10\n")), "{group:?}");
         Ok(())
     })
+}
+
+#[test]
+fn the_record_is_that_of_the_program_behind_its_wrappers() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    let folder = engine.0.site.scratch_dir();
+    let names = ["first", "second", "third"];
+    for (name, wrapper) in names.iter().zip(["timeout 300", "timeout 300", "env -u UNUSED"]) {
+        fs::copy(folder.join("engine"), folder.join(name))?;
+        let start = engine.with_program(engine.0.run(), MODULES).command(wrapper.split(' ').chain([*name]));
+        engine.start_by(&start, || Ok(())).context(wrapper)?;
+    }
+    let shown = engine.plan(&["show"])?;
+    ensure!(names.iter().all(|name| shown.contains(&format!("/{name}"))), "{shown}");
+    Ok(())
+}
+
+#[test]
+fn jobs_with_the_same_programs_share_a_record_and_one_under_a_path_stays_in_use() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    let start_job = |words: &[&str], name: &str, lines: &str| {
+        engine.0.install(name, &format!("#!/bin/sh\n# {name}\n{lines}\n"))?;
+        let path = engine.0.site.scratch_dir().join(name).display().to_string();
+        let start = engine.with_program(engine.0.run(), MODULES).command([words, &[path.as_str()]].concat());
+        engine.start_by(&start, || Ok(())).map(|_| engine.records().len())
+    };
+    ensure!(start_job(&[], "job1", "engine 1")? == 1, "no record");
+    ensure!(start_job(&[], "job2", "engine 2")? == 1, "a new path has a new record");
+    ensure!(start_job(&["sh", "-e"], "job3", "engine 3")? == 1, "a shell has a new record");
+    ensure!(start_job(&[], "job4", "true; engine")? == 2, "other programs have the same record");
+
+    engine.plan(&["forget", "--all"])?;
+    let (command, file) = (engine.0.site.scratch_dir().join("job1"), engine.0.home().join("record"));
+    let record = json!({"format": "ossc-start-1", "command": command, "steps": [], "earlier": []});
+    fs::write(&file, record.to_string())?;
+    engine.plan(&["import", &file.display().to_string()])?;
+    ensure!(start_job(&[], "job1", "engine 1")? == 1, "the record under the path is not used");
+    ensure!(fs::read_to_string(&engine.records()[0])?.contains("/package/"), "the record is empty");
+    Ok(())
 }
