@@ -324,3 +324,55 @@ fn jobs_with_the_same_programs_share_a_record_and_one_under_a_path_stays_in_use(
     ensure!(fs::read_to_string(&engine.records()[0])?.contains("/package/"), "the record is empty");
     Ok(())
 }
+
+/// Starts the program with the 8,192 watches of Linux 5.10, of which it has `taken`, after a package with the folders of `transformers/models`.
+fn start_with_few_watches(engine: &Engine, taken: usize) -> anyhow::Result<AgentCommand> {
+    let (models, others) =
+        (engine.0.site.disk().path().join("models"), engine.0.site.disk().path().join("others"));
+    (0..522).try_for_each(|number| fs::create_dir_all(models.join(format!("m{number}/__pycache__"))))?;
+    fs::create_dir(&others)?;
+    (0..taken).try_for_each(|number| fs::write(others.join(number.to_string()), ""))?;
+    let prepare = "
+import ctypes, os, sys
+with open('/proc/sys/user/max_inotify_watches', 'w') as limit: limit.write('8192')
+libc = ctypes.CDLL(None)
+inotify = libc.inotify_init()
+assert all(libc.inotify_add_watch(inotify, file.path.encode(), 2) > 0 for file in os.scandir(sys.argv[1]))
+os.execv(sys.argv[2], sys.argv[2:])";
+    let (interpreter, others) =
+        (python::interpreter()?.into_string().ok().context("path of Python")?, others.display().to_string());
+    let wrapper =
+        [&e2e::user::SETPRIV[..], &["unshare", "--map-root-user", &interpreter, "-c", prepare, &others]]
+            .concat();
+    let folders = std::env::join_paths([models, engine.package().with_file_name("")])?;
+    Ok(engine.with_program(engine.0.run_as_root().wrapped_by(wrapper), MODULES).env("PYTHONPATH", folders))
+}
+
+#[test]
+fn a_record_is_written_with_few_watches_and_many_folders() -> anyhow::Result<()> {
+    let engine = Engine::install()?;
+    engine.start_by(&start_with_few_watches(&engine, 0)?, || Ok(()))?;
+    let text = fs::read_to_string(engine.records().pop().context("no record")?)?;
+    ensure!(text.matches("/package/__pycache__/").count() == MODULES, "{text}");
+    Ok(())
+}
+
+#[test]
+fn watches_go_back_to_a_user_who_has_none_left() -> anyhow::Result<()> {
+    const FREE: usize = 400;
+    let engine = Engine::install()?;
+    let running = start_with_few_watches(&engine, 8192 - FREE)?.spawn()?;
+    wait_for_line(&running, "started")?;
+    let released = eventually(|| {
+        let process = *engine.0.processes("readahead")?.first().context("no process reads ahead")?;
+        let descriptors = fs::read_dir(format!("/proc/{process}/fdinfo"))?.flatten();
+        // The mask is `IN_ACCESS`.
+        let count = |it: fs::DirEntry| {
+            fs::read_to_string(it.path()).map_or(0, |text| text.matches(" mask:1 ").count())
+        };
+        let watches: usize = descriptors.map(count).sum();
+        ensure!((FREE / 2 - 10..=FREE / 2).contains(&watches), "{watches} watches");
+        Ok(())
+    });
+    engine.finish(running, released).map(drop)
+}

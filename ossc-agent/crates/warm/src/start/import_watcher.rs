@@ -3,14 +3,16 @@
 //! An environment has too many folders to walk them on a cold disk. So the watches stay one level ahead of the program: when it uses a
 //! package, the folders in that package get theirs. Events name no process, so the reads of other programs in these folders count, too.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io::Read as _;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags as Mask, InitFlags, Inotify, WatchDescriptor};
 
@@ -30,26 +32,28 @@ const BYTECODE: &str = "__pycache__";
 pub(super) struct ImportWatcher {
     on_access: Box<dyn Fn(StartStep) + Send + Sync>,
     inotify: Option<Inotify>,
-    max_watches: usize,
-    folders: Mutex<HashMap<WatchDescriptor, PathBuf>>,
+    max_watches: AtomicUsize,
+    folders: Mutex<BTreeMap<WatchDescriptor, PathBuf>>,
     /// The packages whose folders are watched.
     entered: Mutex<HashSet<PathBuf>>,
     /// Files whose next event is of this process. Locked from the read of events until they are recorded, which keeps their order.
     own_reads: Mutex<HashSet<PathBuf>>,
 }
 
-/// An eighth of the limit of the user or the user namespace, because the program and other starts need inotify, too.
-fn share_of(limit: &str) -> usize {
+/// The limit of the user or the user namespace.
+fn limit_of(limit: &str) -> usize {
     let read =
         |name| fs::read_to_string(format!("/proc/sys/{name}_{limit}")).ok()?.trim().parse::<usize>().ok();
-    ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0) / 8
+    ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0)
 }
 
 impl ImportWatcher {
     /// Starts the threads that take the events, until the process ends. Without inotify, a record has only libraries.
     pub(super) fn start(on_access: Box<dyn Fn(StartStep) + Send + Sync>) -> Arc<Self> {
         let init = || Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
-        let (inotify, max_watches) = ((share_of("instances") > 0).then(init).flatten(), share_of("watches"));
+        // The program and other starts need inotify, too. Linux 5.10 has 8,192 watches, and transformers alone takes over 1,000.
+        let (inotify, max_watches) =
+            ((limit_of("instances") >= 8).then(init).flatten(), (limit_of("watches") / 2).into());
         let (folders, entered, own_reads) = Default::default();
         let watcher = Arc::new(Self { on_access, inotify, max_watches, folders, entered, own_reads });
         for watcher in std::iter::repeat_n(Arc::clone(&watcher), THREADS) {
@@ -144,22 +148,31 @@ impl ImportWatcher {
         String::from_utf8_lossy(&list).lines().map(|line| Some(root.join(line.split(',').next()?))).collect()
     }
 
-    /// Watches a package and those in it, each with its bytecode. That also reads their directories into memory.
+    /// Watches a package, and the bytecode of those in it, of which an import reads `__init__` first. That also reads their directories into memory.
     fn enter(&self, package: &Path) -> Option<()> {
         if lock(&self.entered).insert(package.to_owned()) {
             self.watch(package.to_owned())?;
             let entries = fs::read_dir(package).ok()?.flatten();
             for folder in entries.filter(|it| it.file_type().is_ok_and(|kind| !kind.is_file())) {
-                self.watch(folder.path()).and_then(|()| self.watch(folder.path().join(BYTECODE)));
+                self.watch(folder.path().join(BYTECODE)).or_else(|| self.watch(folder.path()));
             }
         }
         Some(())
     }
 
     fn watch(&self, folder: PathBuf) -> Option<()> {
-        let inotify = self.inotify.as_ref().filter(|_| lock(&self.folders).len() < self.max_watches)?;
-        let watch = inotify.add_watch(&folder, Mask::IN_ACCESS | Mask::IN_ONLYDIR).ok()?;
-        lock(&self.folders).entry(watch).or_insert(folder);
+        let inotify =
+            self.inotify.as_ref().filter(|_| lock(&self.folders).len() < self.max_watches.load(Relaxed))?;
+        let (added, mut folders) =
+            (inotify.add_watch(&folder, Mask::IN_ACCESS | Mask::IN_ONLYDIR), lock(&self.folders));
+        if added == Err(Errno::ENOSPC) {
+            // The user has no watch left, so the newer half goes back to other programs.
+            self.max_watches.fetch_min(folders.len() / 2, Relaxed);
+            while folders.len() > self.max_watches.load(Relaxed) {
+                inotify.rm_watch(folders.pop_last()?.0).ok();
+            }
+        }
+        folders.entry(added.ok()?).or_insert(folder);
         Some(())
     }
 }
