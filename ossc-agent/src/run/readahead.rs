@@ -63,10 +63,15 @@ fn record_of_script(words: &[String], find: impl Fn(&Path) -> Option<PathBuf>) -
     has_shell.then(|| StartRecord::of_script(&text, words))
 }
 
-/// Logs the report of a cold start, and closes the standard error, for whose end the caller of `run` may wait.
+/// Logs the report of a cold start, and closes the standard error, for whose end the caller of `run` may wait. After the program's
+/// end only a log file gets the line, because a terminal shows the next prompt by then.
 pub(crate) fn log(report: StartReport) {
+    let close_stderr = || File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
+    if report.has_ended {
+        close_stderr();
+    }
     if report.is_cold {
         tracing::info!(target: RUN_TARGET, event = "program_read_ahead", "{}", report.summary);
     }
-    File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
+    close_stderr();
 }

@@ -50,7 +50,7 @@ pub fn observe(
         // The kernel queues 16,384 events, and a call takes some 60.
         (0..if has_program { 0 } else { 256 }).map_while(|_| watcher.next_events()).for_each(drop);
         if let Some(report) = report.take_if(|_| !has_program || replay.quiet_time() >= REPORT_AFTER) {
-            report(replay.report());
+            report(replay.report(!has_program));
         }
         if is_over || saved_at.elapsed() >= SAVE_INTERVAL.max(began.elapsed() / 4) {
             replay.next_record().map_or(Ok(()), |record| store.save_start(&record))?;

@@ -10,6 +10,7 @@ use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, exit};
 use e2e::eventually::eventually;
 use e2e::python;
 use e2e::scratch::run;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
@@ -177,16 +178,6 @@ fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyh
 
     run(Command::new("sync").arg("-f").arg(engine.package()))?;
     let modules = engine.modules()?;
-    // Other tests read the same installation of Python, which adds steps before these.
-    engine.replace_steps(modules.iter().cloned())?;
-    for module in &modules {
-        nix::fcntl::posix_fadvise(
-            fs::File::open(module)?,
-            0,
-            0,
-            nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
-        )?;
-    }
     let cached = || -> anyhow::Result<usize> {
         let pages = Command::new("fincore")
             .args(["--noheadings", "--raw", "--output=PAGES"])
@@ -195,13 +186,27 @@ fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyh
             .stdout;
         Ok(String::from_utf8(pages)?.lines().filter(|line| *line != "0").count())
     };
-    ensure!(cached()? == 0, "modules stay in memory");
-    let ended = engine.start(MODULES, || {
-        // The kernel may evict pages at any time.
-        ensure!(cached()? > MODULES * 9 / 10, "the modules are not read ahead");
-        Ok(())
-    })?;
-    ended.expect_event("program_read_ahead", &["% used"])
+    let start_cold = |start: AgentCommand| {
+        // Other tests read the same installation of Python, which adds steps before these.
+        engine.replace_steps(modules.iter().cloned())?;
+        for module in &modules {
+            posix_fadvise(fs::File::open(module)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+        }
+        ensure!(cached()? == 0, "modules stay in memory");
+        engine.start_by(&engine.with_program(start, MODULES), || {
+            // The kernel may evict pages at any time.
+            ensure!(cached()? > MODULES * 9 / 10, "the modules are not read ahead");
+            Ok(())
+        })
+    };
+    // The report of such a short program is due at its end.
+    let printed = start_cold(engine.0.run())?.log_text();
+    ensure!(!printed.contains("program_read_ahead"), "a line follows the end of the program: {printed}");
+    let log = engine.0.home().join("log");
+    start_cold(engine.0.run().option("--log-path", &log))?;
+    let logged = fs::read_to_string(log)?;
+    ensure!(logged.contains("program_read_ahead") && logged.contains("% used"), "{logged}");
+    Ok(())
 }
 
 #[test]

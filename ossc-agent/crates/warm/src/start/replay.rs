@@ -33,6 +33,8 @@ pub struct StartReport {
     pub summary: String,
     /// Whether more than a tenth came from a disk.
     pub is_cold: bool,
+    /// Whether the program has ended.
+    pub has_ended: bool,
 }
 
 pub(super) struct Replay {
@@ -134,7 +136,7 @@ impl Replay {
         bytes > 0 && disk_bytes() - self.read_before > bytes / 10
     }
 
-    pub(super) fn report(&self) -> StartReport {
+    pub(super) fn report(&self, has_ended: bool) -> StartReport {
         let (is_cold, state, mut files) = (self.is_cold(), lock(&self.state), BTreeMap::new());
         for (step, bytes) in &state.read {
             let [ahead, used] = files.entry(step.0.clone()).or_insert([0; 2]);
@@ -145,7 +147,7 @@ impl Replay {
         let used = files.values().map(|[_, used]| used).sum::<u64>() * 100 / state.bytes.max(1);
         let summary =
             format!("read ahead {size} in {count} files of the program, {disk} from disk; {used} % used");
-        StartReport { files, summary, is_cold }
+        StartReport { files, summary, is_cold, has_ended }
     }
 
     /// The record that should replace the saved one, if any. A start that fails early or only prints its help has few new files. A warm
