@@ -2,12 +2,14 @@
 
 import time
 
-from harness import api, cgroups, nodes, reader
+from harness import api, cgroups, nodes, reader, release
 from harness.case import ClusterTest
 from harness.machine import Machine
 from harness.process import CommandError, run, wait_for
-from harness.release import entry
+from harness.release import DRIVERS, NAMESPACE, Release, entry
 from harness.store import Model
+
+HOOKS = "ossc/clean-up=ossc"
 
 
 class Removal(ClusterTest):
@@ -49,3 +51,28 @@ class Removal(ClusterTest):
         self.assertIn("node3", output)
         self.assertEqual(api.items("jobs"), [])
         self.expect_clean("node1", "node2")
+
+    def test_clean_up_of_a_rendered_chart_deletes_nothing_under_a_pod(self) -> None:
+        model = Model()
+        self.prepare()
+        rendered = Release({"cleanUp": True, "models": [entry(model)]})
+        rendered.apply_rendered()
+        release.wait_for_drivers()
+        self.serve(model)
+        pod = reader.start(reader.claim(model))
+        pod.expect(model)
+
+        def expect_refusal(reason: str) -> None:
+            def has_refused() -> bool:
+                statuses = (each["status"] for each in release.pods(HOOKS, "node1"))
+                return any(reason in str(status.get("containerStatuses")) for status in statuses)
+
+            # A new pod has no back-off.
+            api.delete("pods", NAMESPACE, labelSelector=HOOKS)
+            wait_for(f"the clean-up to say that {reason}", has_refused)
+            pod.expect_again(model)
+
+        api.delete("pods", NAMESPACE, labelSelector=DRIVERS)
+        expect_refusal("the driver is installed")
+        api.delete("daemonsets/ossc-csi-node", NAMESPACE)
+        expect_refusal("a container mounts")

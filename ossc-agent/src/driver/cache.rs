@@ -243,7 +243,7 @@ impl Cache {
         let others = self.copies().into_iter().map(|copy| copy.record());
         let others =
             others.filter(|other| other.dir != own.dir && other.content.origin == own.content.origin);
-        let others = others.flat_map(|other| [Some(other.dir), other.disk_dir]).flatten().collect();
+        let others = others.flat_map(Record::directories).collect();
         let (copy, node) = (Rc::clone(&entry.copy), Rc::clone(&self.node));
         entry.agent.replace(Some(Rc::new(AgentProcess::start(
             copy,

@@ -43,6 +43,13 @@ pub(crate) enum Error {
     Waiting(String),
     #[error("pods still use volumes of the driver, and cannot end without it: delete them first. {0}")]
     InUse(String),
+    #[error(
+        "no model is deleted, because the driver is installed. If the chart is rendered and applied without Helm, set cleanUp to \
+         false, and delete the objects named clean-up"
+    )]
+    Installed,
+    #[error("no model is deleted, because a container mounts {}: delete its pod first", .0.display())]
+    Mounted(PathBuf),
 }
 
 impl Error {

@@ -57,6 +57,11 @@ impl Record {
         self.subfolder().map_or_else(|| self.dir.clone(), |folder| self.dir.join(folder))
     }
 
+    /// Its model directory, and that of its copy on the disk.
+    pub(super) fn directories(self) -> impl Iterator<Item = PathBuf> {
+        [self.dir].into_iter().chain(self.disk_dir)
+    }
+
     /// Whether an agent has laid out the files. A reboot empties a copy in memory.
     pub(super) fn is_laid_out(&self) -> bool {
         self.dir.join(STATE_DIR).exists()
@@ -194,7 +199,7 @@ impl ModelCopy {
     /// Deletes the copy, whose agent has ended.
     pub(super) async fn remove(&self) -> Result<(), Error> {
         let record = self.record();
-        for directory in [Some(record.dir.clone()), record.disk_dir.clone()].into_iter().flatten() {
+        for directory in record.clone().directories() {
             remove_model_dir(directory).await?;
         }
         let folders = [record.folder.clone(), in_run_dir(&record.folder)];

@@ -220,8 +220,10 @@ impl NodeStatus {
         }
     }
 
+    /// An uninstallation also deletes the driver's permissions.
     pub(super) async fn is_uninstalled(&self) -> bool {
-        self.api.is_daemon_set_deleted(&self.daemon_set.0, &self.daemon_set.1).await
+        let is_deleted = self.api.is_daemon_set_deleted(&self.daemon_set.0, &self.daemon_set.1).await;
+        is_deleted.unwrap_or_else(|error| matches!(error.status, Some(401 | 403)))
     }
 
     /// Reports the copies, and the URLs and errors of models that have none.

@@ -10,6 +10,7 @@ use super::Error;
 use super::model_copy::{COPIES, ModelCopy, ignore_missing, in_run_dir, remove_model_dir};
 use super::node_status::{Keys, Labels, node_name, reports_pods};
 use super::settings::{RUN_DIR, STATE_DIR, Settings};
+use super::usage::Usage;
 use ossc_csi::{Api, Node};
 
 /// Pods have 30 s to end by default (`terminationGracePeriodSeconds`).
@@ -37,7 +38,8 @@ pub(crate) async fn await_clean_up(settings: &Settings) -> Result<String, Error>
         return Ok("The models are deleted from all nodes.".to_owned());
     }
     Ok(format!(
-        "The models could not be deleted from these nodes: {}. When they run again, install and uninstall the chart once more.",
+        "The models could not be deleted from these nodes: {}. When they run and no container mounts a model, install and uninstall \
+         the chart once more.",
         names.join(", ")
     ))
 }
@@ -65,8 +67,13 @@ async fn await_none(
 
 /// Deletes the copies, the state and the labels of the driver from this node. Then waits for SIGTERM, because the kubelet would start
 /// the container of a DaemonSet again.
+///
+/// Deletes nothing while the driver is installed or a model is mounted: `kubectl apply` starts the hook of a rendered chart at once.
 pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
+    if !api.is_daemon_set_deleted(&settings.daemon_set.0, &settings.daemon_set.1).await? {
+        return Err(Error::Installed);
+    }
     super::create_folders(settings)?;
     let lock = super::lock(settings, || ()).await?;
     // The keepers hide files and remove kernel locks when their pod ends.
@@ -74,13 +81,22 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
     while ossc_keeper::is_service_running() && Instant::now() < deadline {
         sleep(POLL_INTERVAL / 10).await;
     }
-    for copy in ModelCopy::open_all(settings)? {
+    let copies = ModelCopy::open_all(settings)?;
+    let of_models = settings.models.iter().flat_map(|model| {
+        [model.folder.join(&model.name), model.folder.join(format!("{}.memory", model.name))]
+    });
+    // This pod's own mount table has no volume. Without the driver, no new one appears.
+    let usage = Usage::of_node()?;
+    for directory in copies.iter().flat_map(|copy| copy.record().directories()).chain(of_models.clone()) {
+        if usage.users(&directory)?.pods > 0 {
+            return Err(Error::Mounted(directory));
+        }
+    }
+    for copy in copies {
         copy.remove().await?;
     }
-    for model in &settings.models {
-        for name in [model.name.clone(), format!("{}.memory", model.name)] {
-            remove_model_dir(model.folder.join(name)).await?;
-        }
+    for directory in of_models {
+        remove_model_dir(directory).await?;
     }
     for folder in [settings.state_dir(), settings.run_dir()] {
         ignore_missing(fs::remove_dir_all(&folder)).map_err(Error::io("remove", &folder))?;

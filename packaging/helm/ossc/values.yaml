@@ -65,5 +65,5 @@ metrics:
   namespace: monitoring # of Prometheus. Only its pods reach the port
   labels: {} # by which Prometheus selects monitors and rules, such as {release: kube-prometheus-stack}
 
-# Deletes the models from all nodes when the chart is uninstalled.
+# Deletes the models from all nodes when the chart is uninstalled. It is a hook of Helm: leave it false if the chart is only rendered.
 cleanUp: false

@@ -32,7 +32,8 @@ const BUSY_PAUSES: [u64; 3] = [1, 2, 4];
 pub struct ApiError {
     target: String,
     reason: String,
-    status: Option<u16>,
+    /// That of the server's response.
+    pub status: Option<u16>,
 }
 
 /// The metadata of an object.
@@ -137,12 +138,12 @@ impl Api {
         list("", async |target| self.send(Method::GET, &target, WHOLE, None).await).await
     }
 
-    /// Whether a DaemonSet is being deleted or gone, or this pod's permission to read it is.
-    pub async fn is_daemon_set_deleted(&self, namespace: &str, name: &str) -> bool {
+    /// Whether a DaemonSet is being deleted or gone.
+    pub async fn is_daemon_set_deleted(&self, namespace: &str, name: &str) -> Result<bool, ApiError> {
         let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}");
         match self.send::<Node>(Method::GET, &target, METADATA, None).await {
-            Ok(object) => object.metadata.deletion_timestamp.is_some(),
-            Err(error) => matches!(error.status, Some(401 | 403 | 404)),
+            Err(ApiError { status: Some(404), .. }) => Ok(true),
+            object => Ok(object?.metadata.deletion_timestamp.is_some()),
         }
     }
 

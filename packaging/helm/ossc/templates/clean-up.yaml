@@ -23,6 +23,8 @@ metadata:
   {{- include "ossc.hook" (dict "name" $role) }}
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, patch]}
+  # Nothing is deleted while the driver is installed.
+  - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ include "ossc.name" (list .Release.Name "csi-node") }}], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -53,6 +55,8 @@ spec:
       serviceAccountName: {{ $name }}
       {{- include "ossc.onAllNodes" . | trim | nindent 6 }}
       terminationGracePeriodSeconds: 1
+      # The mount tables of the node's processes show whether a model is in use.
+      hostPID: true
       containers:
         - name: delete
           image: {{ include "ossc.image" . }}
@@ -61,6 +65,7 @@ spec:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext: {runAsUser: 0, privileged: true}
+          terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts: {{- include "ossc.nodeMounts" . | trim | nindent 12 }}
       volumes: {{- include "ossc.nodeVolumes" (list . $name) | trim | nindent 8 }}
 {{- range $hook, $task := dict "pre-delete" "await-unused" "post-delete" "await-clean-up" }}

@@ -153,6 +153,8 @@ def check_object(kind, namespace, name, each, version):
         is_old = (template["metadata"].get("annotations") or {}).get(old) == "unconfined"
         wants_old = version in BEFORE_APPARMOR_PROFILES
         assert (is_old, is_new) == (wants_old, not wants_old), f"{name} cannot pin eBPF programs in {version}"
+    if ["ossc-agent", "csi", "clean-up"] in find(each, "command"):
+        assert any(find(each, "hostPID")), f"{name} cannot see the volumes of its node"
     assert kind == "Secret" or SECRET not in json.dumps(each), f"{kind} {name} has a secret"
 
 
