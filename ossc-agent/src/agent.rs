@@ -37,7 +37,7 @@ mod startup;
 mod status_server;
 mod target_filter;
 mod verify;
-pub(crate) mod volume;
+mod volume;
 mod warmup;
 
 pub use crate::error::{Error, ManifestError};

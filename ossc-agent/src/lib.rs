@@ -1,4 +1,4 @@
-//! ossc-agent as a library: agent, `run`, doctor, CSI driver and command line.
+//! ossc-agent as a library: agent, `run` and command line.
 //! The lower parts are crates of their own, in `ossc-agent/crates` (docs/developers/architecture.md).
 
 // These macros panic if the output cannot be written (`cli::message`).
@@ -6,7 +6,5 @@
 
 pub mod agent;
 pub mod cli;
-pub mod doctor;
-mod driver;
 mod error;
 mod run;

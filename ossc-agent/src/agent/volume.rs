@@ -1,30 +1,12 @@
 //! Keeps the load of a CSI volume at the version that its pods were given.
 //!
-//! The driver lists a source with [`list`], and passes the [`version`] to the agent that it starts. That agent loads these objects or
+//! The driver lists a source and passes the [`version_of`] its objects to the agent that it starts. That agent loads these objects or
 //! none, also after a restart, whatever the source has by then.
 
 use super::Error;
-use ossc_base::{Object, error_chain};
+use ossc_base::{error_chain, version_of};
 use ossc_config::Config;
 use ossc_load::listing::{self, Listing};
-use ossc_origin::Client;
-
-/// The objects that an agent with these settings would load.
-pub(crate) async fn list(config: &Config, client: &Client) -> Result<Vec<Object>, Error> {
-    Ok(listing::list(config, client, 0..=0).await?.objects)
-}
-
-/// Hash of the keys, sizes and ETags of the files. The driver stores it, so it must not change.
-pub(crate) fn version(objects: &[Object]) -> String {
-    let files = objects.iter().filter(|object| !object.name.ends_with('/'));
-    let mut files: Vec<_> = files.map(|file| (&file.key, file.size, file.etag.as_str())).collect();
-    files.sort_unstable();
-    let mut hasher = blake3::Hasher::new();
-    for (key, size, etag) in files {
-        hasher.update(format!("{} {key} {size} {} {etag}", key.len(), etag.len()).as_bytes());
-    }
-    hasher.finalize().to_hex().to_string()
-}
 
 /// The objects of a volume whose files are all complete. Its agent needs neither the store nor valid keys.
 pub(super) fn complete_listing(config: &Config) -> Option<Listing> {
@@ -39,7 +21,7 @@ pub(super) fn complete_listing(config: &Config) -> Option<Listing> {
 fn recorded_listing(config: &Config) -> Option<Listing> {
     let wanted = &config.volume.as_ref()?.version;
     let objects = ossc_modeldir::recorded_objects(&config.files.model_dir).ok()?;
-    (version(&objects) == *wanted).then_some(Listing {
+    (version_of(&objects) == *wanted).then_some(Listing {
         objects,
         excluded: Vec::new(),
         is_recorded: false,
@@ -52,7 +34,7 @@ fn recorded_listing(config: &Config) -> Option<Listing> {
 pub(super) fn keep_version(config: &Config, listed: Result<Listing, Error>) -> Result<Listing, Error> {
     let Some(volume) = &config.volume else { return listed };
     let error = match listed {
-        Ok(mut listing) if version(&listing.objects) == volume.version => {
+        Ok(mut listing) if version_of(&listing.objects) == volume.version => {
             if let Some(folder) = &volume.folder {
                 listing
                     .objects

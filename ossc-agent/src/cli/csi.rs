@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::{print_error, print_result};
-use crate::driver::{self, Settings, uninstall};
 use ossc_base::error_chain;
 use ossc_config::{Log, LogFormat, LogLevel};
+use ossc_driver::{Settings, uninstall};
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
@@ -52,9 +52,9 @@ impl Csi {
         };
         let result = tokio::task::LocalSet::new().block_on(&runtime, async {
             match self.task {
-                Task::Node => driver::run(settings).await,
+                Task::Node => ossc_driver::run(settings).await,
                 // The reader may have closed the pipe.
-                Task::Status => driver::status(&settings)
+                Task::Status => ossc_driver::status(&settings)
                     .await
                     .map(|text| drop(std::io::stdout().write_all(text.as_bytes()))),
                 Task::CleanUp => uninstall::clean_up(&settings).await,
@@ -66,7 +66,7 @@ impl Csi {
     }
 }
 
-fn fail(error: &driver::Error, exit: Exit) -> Exit {
+fn fail(error: &ossc_driver::Error, exit: Exit) -> Exit {
     print_error(error_chain(error));
     exit
 }

@@ -1,13 +1,13 @@
 //! `ossc-agent doctor`: parses the arguments, prints the report and sets the exit status. The checks are in
-//! `crate::doctor`.
+//! `ossc_doctor`.
 
 use std::io::{Write as _, stdout};
 use std::time::Duration;
 
 use super::{Exit, exit, logging};
-use crate::doctor::unit::run_as;
-use crate::doctor::{Options, Verdict, run_checks};
 use ossc_config::{Environment, Flags, Log, LogFormat, LogLevel};
+use ossc_doctor::unit::run_as;
+use ossc_doctor::{Options, Verdict, run_checks};
 
 /// Arguments of `ossc-agent doctor`.
 #[derive(Debug, clap::Args)]

@@ -45,7 +45,7 @@ const RULES: &[(&str, &[&str])] = &[
         &[
             ":csi",
             ":keeper",
-            "ossc-agent/src/driver",
+            ":driver",
             "packaging/helm",
             "docs/guides/kubernetes.md",
             "tests/kubernetes",

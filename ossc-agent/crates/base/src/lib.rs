@@ -30,7 +30,7 @@ pub use json::Json;
 pub use lock::{ignore_poison, lock};
 pub use natural_order::natural_order;
 pub use nic::{Nic, ParseNicError};
-pub use object::{ETag, Object, SourceId};
+pub use object::{ETag, Object, SourceId, version_of};
 pub use object_name::{InvalidObjectName, validate_object_name};
 pub use palette::with_palette;
 pub use polynomial::Polynomial;

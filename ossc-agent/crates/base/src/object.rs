@@ -70,6 +70,19 @@ impl Object {
     }
 }
 
+/// Hash of the keys, sizes and ETags of the files. The CSI driver stores it, so it must not change.
+#[must_use]
+pub fn version_of(objects: &[Object]) -> String {
+    let files = objects.iter().filter(|object| !object.name.ends_with('/'));
+    let mut files: Vec<_> = files.map(|file| (&file.key, file.size, file.etag.as_str())).collect();
+    files.sort_unstable();
+    let mut hasher = blake3::Hasher::new();
+    for (key, size, etag) in files {
+        hasher.update(format!("{} {key} {size} {} {etag}", key.len(), etag.len()).as_bytes());
+    }
+    hasher.finalize().to_hex().to_string()
+}
+
 /// Index of a source among those of a model, which may be in several buckets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SourceId(pub u16);

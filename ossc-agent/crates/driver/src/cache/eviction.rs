@@ -7,9 +7,9 @@ use std::rc::Rc;
 use prometheus_client::metrics::counter::Counter;
 
 use super::{Cache, Entry, LINGER, Wanted};
-use crate::driver::Error;
-use crate::driver::budget::{Space, sum};
-use crate::driver::model_copy::Record;
+use crate::Error;
+use crate::budget::{Space, sum};
+use crate::model_copy::Record;
 use ossc_base::ByteSize;
 
 /// The disk of a folder, or the memory.
@@ -42,22 +42,22 @@ struct Occupancy {
 }
 
 /// The bytes of a place, for the metrics.
-pub(in crate::driver) struct PlaceUsage {
+pub(crate) struct PlaceUsage {
     /// The folder, or `memory`.
-    pub(in crate::driver) name: String,
-    pub(in crate::driver) used: u64,
-    pub(in crate::driver) unused: u64,
-    pub(in crate::driver) budget: u64,
+    pub(crate) name: String,
+    pub(crate) used: u64,
+    pub(crate) unused: u64,
+    pub(crate) budget: u64,
 }
 
 impl Cache {
     /// The number of evicted copies.
-    pub(in crate::driver) fn evictions(&self) -> &Counter {
+    pub(crate) fn evictions(&self) -> &Counter {
         &self.evictions
     }
 
     /// The memory, and each folder of the settings.
-    pub(in crate::driver) fn places(&self) -> Vec<PlaceUsage> {
+    pub(crate) fn places(&self) -> Vec<PlaceUsage> {
         let folders: BTreeSet<_> = self.settings.folders().collect();
         let disks =
             folders.into_iter().map(|folder| (folder.display().to_string(), Place::Disk(folder.to_owned())));

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_DELAY: Duration = Duration::from_secs(8);
 
 /// Fails if pods on running nodes still use volumes after a while. The kubelet could not remove them without the driver.
-pub(crate) async fn await_unused(settings: &Settings) -> Result<(), Error> {
+pub async fn await_unused(settings: &Settings) -> Result<(), Error> {
     let is_in_use = |node: &Node, models: &str| node.is_ready() && reports_pods(models);
     let nodes = await_none(settings, UNUSED_TIMEOUT + REPORT_DELAY, is_in_use).await?;
     let texts = nodes.iter().filter(|(node, models)| is_in_use(node, models));
@@ -31,7 +31,7 @@ pub(crate) async fn await_unused(settings: &Settings) -> Result<(), Error> {
 }
 
 /// Waits until the running nodes have removed their annotation, and returns a sentence about the result.
-pub(crate) async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
+pub async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
     let nodes = await_none(settings, CLEAN_UP_TIMEOUT, |node, _| node.is_ready()).await?;
     let names: Vec<_> = nodes.iter().map(|(node, _)| node.metadata.name.as_str()).collect();
     if names.is_empty() {
@@ -69,7 +69,7 @@ async fn await_none(
 /// the container of a DaemonSet again.
 ///
 /// Deletes nothing while the driver is installed or a model is mounted: `kubectl apply` starts the hook of a rendered chart at once.
-pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
+pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
     if !api.is_daemon_set_deleted(&settings.daemon_set.0, &settings.daemon_set.1).await? {
         return Err(Error::Installed);
@@ -112,7 +112,8 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Error> {
 /// Removes the files and folders that no other agent of the node needs. Each removal fails if one does.
 fn remove_shared_files(settings: &Settings) {
     let state_dir = Path::new(STATE_DIR);
-    for record in crate::agent::recorded_model_dirs(state_dir).unwrap_or_default() {
+    for record in fs::read_dir(state_dir.join("model-dirs")).into_iter().flatten().flatten() {
+        let record = record.path();
         let is_own = |dir: &Path| settings.folders().any(|folder| dir.starts_with(folder)) && !dir.exists();
         fs::read_link(&record).is_ok_and(|dir| is_own(&dir)).then(|| fs::remove_file(record));
     }

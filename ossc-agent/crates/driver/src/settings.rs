@@ -24,16 +24,17 @@ pub(super) type Variables = BTreeMap<String, String>;
 /// The file `driver.json`. packaging/helm/ossc/values.yaml describes the values that it is made of.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Settings {
+pub struct Settings {
     /// Name of the driver.
     pub(super) name: String,
     /// Namespace and name of its DaemonSet.
     pub(super) daemon_set: (String, String),
     pub(super) kubelet_dir: PathBuf,
-    /// Folder, default endpoint of buckets, and configuration of the agents, for the volumes that pods name.
+    /// Folder and default endpoint of buckets, for the volumes that pods name.
     pub(super) folder: PathBuf,
     pub(super) endpoint: String,
-    pub(crate) config: Map<String, Value>,
+    /// Configuration of the agents of these volumes.
+    pub config: Map<String, Value>,
     pub(super) disk_budget: Budget,
     pub(super) memory_budget: Budget,
     /// Share of a disk of the kubelet that no copy may take.
@@ -75,7 +76,8 @@ pub(super) struct Model {
 }
 
 impl Settings {
-    pub(crate) fn read(path: &Path) -> Result<Self, Error> {
+    /// Reads the file at this path.
+    pub fn read(path: &Path) -> Result<Self, Error> {
         let text = fs::read(path).map_err(Error::io("read", path))?;
         serde_json::from_slice(&text).map_err(|source| Error::Settings(path.to_owned(), source))
     }

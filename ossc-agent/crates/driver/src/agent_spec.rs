@@ -1,7 +1,6 @@
 //! Settings and keys with which a model is read, and the check of those keys.
 
 use std::path::Path;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -10,14 +9,12 @@ use tokio::time::{Instant, sleep};
 
 use super::Error;
 use super::budget::sum;
+use super::error::STORE_TIMEOUT;
 use super::settings::{Model, Settings, Variables};
-use crate::agent::{self, volume};
-use ossc_base::{Json, Object};
+use ossc_base::{Json, Object, version_of};
 use ossc_config::{Config, Environment};
 use ossc_origin::{Client, Observers};
 
-/// A store that gives no answer for this long counts as down, if the node has the model. The retries of a listing take up to 3 s.
-pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most concurrent requests of the check.
 const MAX_PARALLEL: usize = 32;
 /// Variables of the driver's pod that all agents get, because they describe the network and grant nothing.
@@ -47,7 +44,7 @@ pub(super) struct Content {
     pub(super) origin: String,
     /// Revision and patterns. Versions of one model have the same.
     pub(super) selection: String,
-    /// See [`volume::version`].
+    /// See [`version_of`].
     pub(super) version: String,
     pub(super) bytes: u64,
     /// URL and endpoint of the commit, if the source has commits.
@@ -115,7 +112,7 @@ impl AgentSpec {
         let variables = self.environment();
         let env: Environment =
             variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        Ok(ossc_config::resolve_json(file, name, &env).map_err(agent::Error::from)?)
+        Ok(ossc_config::resolve_json(file, name, &env)?)
     }
 }
 
@@ -156,7 +153,7 @@ impl Connected {
         Content {
             origin: serde_json::json!(origins.collect::<Vec<_>>()).to_string(),
             selection: serde_json::json!(selections.collect::<Vec<_>>()).to_string(),
-            version: volume::version(objects),
+            version: version_of(objects),
             bytes: sum(&objects.iter().map(|object| object.size).collect::<Vec<_>>()),
             commit: None,
         }
@@ -164,7 +161,7 @@ impl Connected {
 
     /// Lists the source, and reads a byte of its largest file. Also returns the other files.
     pub(super) async fn list(&self) -> Result<(Content, Vec<Object>), Error> {
-        let mut objects = volume::list(&self.config, &self.client).await?;
+        let mut objects = ossc_load::listing::list(&self.config, &self.client, 0..=0).await?.objects;
         let mut content = self.content(&objects);
         if let ([source], Some(commit)) = (&self.config.sources[..], self.client.commit().await?) {
             let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };

@@ -21,12 +21,12 @@ mod pacing;
 mod preload;
 mod publish;
 mod settings;
-pub(crate) mod uninstall;
+pub mod uninstall;
 mod usage;
 mod waiting_pods;
 
-pub(crate) use self::error::Error;
-pub(crate) use self::settings::Settings;
+pub use self::error::Error;
+pub use self::settings::Settings;
 
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, File};
@@ -52,7 +52,7 @@ const TICK: Duration = Duration::from_secs(2);
 const READINESS_PORT: u16 = 9465;
 
 /// Runs the driver until SIGTERM or SIGINT. Its agents then leave their readers to the keeper service.
-pub(crate) async fn run(mut settings: Settings) -> Result<(), Error> {
+pub async fn run(mut settings: Settings) -> Result<(), Error> {
     // The settings of the agents have keys.
     ossc_sys::privileges::set_nondumpable()
         .map_err(Error::io("keep keys out of core files of", "the driver"))?;
@@ -151,7 +151,7 @@ async fn maintain(
 }
 
 /// The status of each copy of this node, as text.
-pub(crate) async fn status(settings: &Settings) -> Result<String, Error> {
+pub async fn status(settings: &Settings) -> Result<String, Error> {
     let mut texts = Vec::new();
     for copy in ModelCopy::open_all(settings)? {
         let record = copy.record();

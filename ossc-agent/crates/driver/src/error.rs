@@ -2,15 +2,18 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use super::agent_spec::STORE_TIMEOUT;
-use crate::agent;
 use ossc_base::{ByteSize, error_chain};
 use ossc_csi::{Code, Status};
 
+/// A store that gives no answer for this long counts as down, if the node has the model. The retries of a listing take up to 3 s.
+pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Why the driver or one of its volumes failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum Error {
     #[error("cannot {action} {}", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is invalid; correct the values of the chart", .0.display())]
@@ -28,7 +31,9 @@ pub(crate) enum Error {
     #[error("{0}")]
     Forbidden(String),
     #[error(transparent)]
-    Source(#[from] agent::Error),
+    Config(#[from] ossc_config::Error),
+    #[error(transparent)]
+    Source(#[from] ossc_load::Error),
     #[error(
         "{url} needs {needed} of {place}, but the driver can make room for only {room}: delete pods that use other models, \
          free space, or {remedy} in the values of the chart"
@@ -61,7 +66,7 @@ impl Error {
     /// Whether the store cannot be reached, rather than refusing a request.
     pub(super) fn is_outage(&self) -> bool {
         match self {
-            Self::Source(agent::Error::Load(ossc_load::Error::Origin(error))) => error.is_outage(),
+            Self::Source(ossc_load::Error::Origin(error)) => error.is_outage(),
             other => matches!(other, Self::NoAnswer { .. }),
         }
     }
@@ -76,7 +81,7 @@ impl From<ossc_origin::Error> for Error {
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         let code = match error {
-            Error::Volume(_) | Error::Source(agent::Error::Config(_)) => Code::InvalidArgument,
+            Error::Volume(_) | Error::Config(_) => Code::InvalidArgument,
             Error::Forbidden(_) => Code::PermissionDenied,
             _ => Code::FailedPrecondition,
         };

@@ -10,7 +10,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Error;
-use super::agent_spec::{AgentSpec, STORE_TIMEOUT};
+use super::agent_spec::AgentSpec;
+use super::error::STORE_TIMEOUT;
 use super::cache::Cache;
 use super::model_copy::{ModelCopy, has_pod};
 use ossc_base::error_chain;
