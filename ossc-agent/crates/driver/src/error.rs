@@ -1,5 +1,7 @@
 //! Errors of the driver. Those of a volume become an event of its pod.
 
+use std::mem::{Discriminant, discriminant};
+use std::sync::Arc;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -44,6 +46,9 @@ pub enum Error {
     /// The error that has ended an agent, or the state of its load.
     #[error("{url}: {reason}")]
     Load { url: String, reason: String },
+    /// The last failure of a model of the chart.
+    #[error("model {0}")]
+    Model(String, #[source] Arc<Self>),
     #[error("the volume waits: {0}")]
     Waiting(String),
     #[error("pods still use volumes of the driver, and cannot end without it: delete them first. {0}")]
@@ -57,16 +62,33 @@ pub enum Error {
     Mounted(PathBuf),
 }
 
+/// Two errors with the same cause need the same remedy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    Outage,
+    Other(Discriminant<Error>),
+}
+
 impl Error {
     /// `action` and `path` complete the sentence "cannot ...".
     pub(super) fn io(action: &'static str, path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.as_ref().to_owned(), source }
     }
 
+    /// The kind of failure, without its details.
+    pub(super) fn cause(&self) -> Cause {
+        match self {
+            Self::Model(_, error) => error.cause(),
+            _ if self.is_outage() => Cause::Outage,
+            _ => Cause::Other(discriminant(self)),
+        }
+    }
+
     /// Whether the store cannot be reached, rather than refusing a request.
     pub(super) fn is_outage(&self) -> bool {
         match self {
             Self::Source(ossc_load::Error::Origin(error)) => error.is_outage(),
+ Self::Model(_, error) => error.is_outage(),
             other => matches!(other, Self::NoAnswer { .. }),
         }
     }

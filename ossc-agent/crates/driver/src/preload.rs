@@ -3,6 +3,7 @@
 //! A driver lists each model once, so that all claims get the version that was loaded ahead. It lists again when the keys change, or
 //! while the load fails.
 
+use std::sync::Arc;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,7 +26,7 @@ const LONGEST_PAUSE_OF_CLAIM: Duration = Duration::from_secs(4);
 #[derive(Clone)]
 struct Failure {
     source: AgentSpec,
-    reason: String,
+    error: Arc<Error>,
     time: Instant,
     pause: Duration,
 }
@@ -69,7 +70,7 @@ impl Preloader {
         self.states.borrow_mut().retain(|name, _| models.iter().any(|model| model.name == *name));
         for model in models {
             if !self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true)) {
-                tokio::task::spawn_local(Rc::clone(self).look_after(model.clone()));
+                tokio::task::spawn_local(Rc::clone(self).keep_loaded(model.clone()));
             }
         }
     }
@@ -80,7 +81,7 @@ impl Preloader {
         let failure = |model: &Model| {
             Some((
                 model.config.get("from")?.as_str()?.to_owned(),
-                states.get(&model.name)?.failure.as_ref()?.reason.clone(),
+                error_chain(&states.get(&model.name)?.failure.as_ref()?.error),
             ))
         };
         self.settings.models.iter().filter_map(failure).collect()
@@ -100,24 +101,24 @@ impl Preloader {
         if let Some(failure) =
             earlier.as_ref().filter(|failure| failure.time.elapsed() < failure.pause.min(longest_pause))
         {
-            return Err(Error::Load { url: format!("model {name}"), reason: failure.reason.clone() });
+            return Err(Error::Model(name.to_owned(), Arc::clone(&failure.error)));
         }
-        let result = self.choose(model, &source).await;
+        let result = self.choose(model, &source).await.map_err(Arc::new);
         let failure = result.as_ref().err().map(|error| {
-            let reason = error_chain(error);
+            
             if earlier.is_none() {
                 tracing::error!(
                     event = "preload_failed",
                     model = name,
-                    error = reason,
+                    error = error_chain(error),
                     "cannot load the model; trying again"
                 );
             }
             let pause = earlier.map_or(FIRST_PAUSE, |earlier| LONGEST_PAUSE.min(earlier.pause * 2));
-            Failure { source, reason, time: Instant::now(), pause }
+            Failure { source, error: Arc::clone(error), time: Instant::now(), pause }
         });
         self.with_state(model, |state| state.failure = failure);
-        result
+ result.map_err(|error| Error::Model(name.to_owned(), error))
     }
 
     /// The copy of the chosen version, or else of the newest. If that cannot be had, the one that the node has.
@@ -174,7 +175,7 @@ impl Preloader {
             .find(|content| content.origin == origin && content.selection == selection && content.bytes > 0)
     }
 
-    async fn look_after(self: Rc<Self>, model: Model) {
+    async fn keep_loaded(self: Rc<Self>, model: Model) {
         let source = AgentSpec::of_model(&model, &self.settings);
         let is_current = self
             .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));

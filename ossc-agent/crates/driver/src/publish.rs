@@ -13,6 +13,7 @@ use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::error::Cause;
 use super::Error;
 use super::admission::{Admission, Admitted, Basis, REFRESH_INTERVAL};
 use super::agent_spec::AgentSpec;
@@ -63,7 +64,7 @@ struct Known {
     /// When its keys were last tried while it was mounted.
     refreshed: Option<Instant>,
     /// Cause of the last failure that the kubelet was told.
-    cause: String,
+    cause: Option<Cause>,
 }
 
 impl NodeService for Publisher {
@@ -140,13 +141,6 @@ impl Publisher {
         access(volumes.entry(target.to_owned()).or_default())
     }
 
-    /// Whether this error differs from the last one of the volume, in more than its numbers and the id of a request.
-    fn is_new_cause(&self, target: &Path, error: &Error) -> bool {
-        // The preloader repeats an earlier error as the reason of a load.
-        let text = if let Error::Load { reason, .. } = error { reason.clone() } else { error_chain(error) };
-        let cause = text.split("(request id").next().unwrap_or_default().replace(char::is_numeric, "");
-        self.with_volume(target, |known| std::mem::replace(&mut known.cause, cause.clone()) != cause)
-    }
 
     async fn mount_with_retries(&self, volume: &Volume, request: &PublishRequest) -> Result<(), Error> {
         let (target, began) = (Path::new(&request.target_path), Instant::now());
@@ -162,7 +156,7 @@ impl Publisher {
             let limit =
                 if request.secrets.is_empty() || error.is_outage() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
             if matches!(error, Error::Volume(_) | Error::Forbidden(_))
-                || self.is_new_cause(target, &error)
+                || self.with_volume(target, |known| known.cause.replace(error.cause()) != Some(error.cause()))
                 || began.elapsed() + pause >= limit
             {
                 return Err(error);
