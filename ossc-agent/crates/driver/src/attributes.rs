@@ -8,7 +8,7 @@ use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
 use super::settings::{Settings, Variables};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
-use ossc_origin::{DirectoryAccess, origin_of};
+use ossc_origin::{DirectoryAccess, KINDS, origin_of};
 
 /// Attributes, and the variables of the agent that they become.
 const ATTRIBUTES: [(&str, &str); 5] = [
@@ -18,11 +18,6 @@ const ATTRIBUTES: [(&str, &str); 5] = [
     ("include", "OSSC_INCLUDE"),
     ("exclude", "OSSC_EXCLUDE"),
 ];
-/// Variables that a secret may have: keys, and the place of their store. Other programs may use further ones.
-const KEYS: &str = "OSS_ACCESS_KEY_ID OSS_ACCESS_KEY_SECRET OSS_SESSION_TOKEN ALIBABA_CLOUD_ACCESS_KEY_ID \
-    ALIBABA_CLOUD_ACCESS_KEY_SECRET ALIBABA_CLOUD_SECURITY_TOKEN AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN HF_TOKEN \
-    HUGGING_FACE_HUB_TOKEN MODELSCOPE_API_TOKEN";
-const PLACES: &str = "OSS_ENDPOINT OSS_REGION AWS_ENDPOINT_URL AWS_ENDPOINT_URL_S3 AWS_REGION AWS_DEFAULT_REGION HF_ENDPOINT MODELSCOPE_ENDPOINT";
 /// Keys of the chart's `config` that choose the files of its own models.
 const OF_MODELS: [&str; 3] = ["include", "exclude", "offline"];
 const PUBLIC_SERVERS: [&str; 4] = [
@@ -122,7 +117,7 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     env.extend(
         settings.credentials().into_iter().filter(|(name, _)| has_identity || name == "OSSC_ORIGIN_PROXY"),
     );
-    if !secret.is_empty() && !secret.keys().any(|name| is_in(KEYS, name)) {
+    if !secret.is_empty() && !secret.keys().any(|name| is_key(name)) {
         return Err(Error::Volume(
             "the volume's secret has no key for a store: name its entries OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, \
              AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, HF_TOKEN or MODELSCOPE_API_TOKEN"
@@ -130,22 +125,24 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
         ));
     }
     if !has_identity {
-        env.retain(|name, _| !is_in(KEYS, name));
+        env.retain(|name, _| !is_key(name));
         config.insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
     }
-    env.extend(secret.clone().into_iter().filter(|(name, _)| is_in(KEYS, name) || is_in(PLACES, name)));
+    // The secret may have further entries for other programs.
+let is_endpoint = |name: &str| KINDS.iter().any(|kind| kind.endpoint_variables.contains(&name));
+env.extend(secret.clone().into_iter().filter(|(name, _)| is_key(name) || is_endpoint(name)));
     Ok(AgentSpec { config, env, has_identity })
 }
 
-fn is_in(names: &str, name: &str) -> bool {
-    names.split_whitespace().any(|known| known == name)
+fn is_key(name: &str) -> bool {
+    KINDS.iter().any(|kind| kind.key_variables.contains(&name))
 }
 
 impl Inline {
     /// A text that differs for other keys; None if the volume has none.
     pub(super) fn keys(&self) -> Option<String> {
         let AgentSpec { env, has_identity, .. } = &self.source;
-        let keys: Vec<_> = env.iter().filter(|(name, _)| is_in(KEYS, name)).collect();
+        let keys: Vec<_> = env.iter().filter(|(name, _)| is_key(name)).collect();
         (*has_identity || !keys.is_empty()).then(|| serde_json::json!([has_identity, keys]).to_string())
     }
 

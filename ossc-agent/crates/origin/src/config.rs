@@ -47,6 +47,10 @@ pub struct Kind {
     pub ignores: fn(variable: &str, &Location, &dyn Variables) -> bool,
     /// Its variables whose values are secret.
     pub secret_variables: &'static [&'static CStr],
+    /// Its variables that hold keys or a token themselves. The secret of a pod may set these, so none may name a file or a program.
+    pub key_variables: &'static [&'static str],
+    /// Its variables that name the endpoint or the region. The secret of a pod may set these, too.
+    pub endpoint_variables: &'static [&'static str],
     /// One account has the buckets at all endpoints.
     pub has_global_keys: bool,
     /// The cache of its clients, if it is a hub.

@@ -54,6 +54,8 @@ pub static DIRECTORY: Kind = Kind {
     variables: &[],
     ignores: |_, _, _| false,
     secret_variables: &[],
+    key_variables: &[],
+    endpoint_variables: &[],
     has_global_keys: true,
     hub: None,
     configure,

@@ -21,6 +21,8 @@ pub static HUGGING_FACE: Kind = Kind {
     variables: &[],
     ignores: |_, _, _| false,
     secret_variables: &[c"HF_TOKEN", c"HUGGING_FACE_HUB_TOKEN"],
+    key_variables: &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"],
+    endpoint_variables: &["HF_ENDPOINT"],
     has_global_keys: false,
     hub: Some(ClientCache {
         hub: crate::Hub::HuggingFace,

@@ -26,6 +26,8 @@ pub static MODELSCOPE: Kind = Kind {
     variables: &[],
     ignores: |_, _, _| false,
     secret_variables: &[c"MODELSCOPE_API_TOKEN"],
+    key_variables: &["MODELSCOPE_API_TOKEN"],
+    endpoint_variables: &["MODELSCOPE_ENDPOINT"],
     has_global_keys: false,
     hub: Some(ClientCache {
         hub: crate::Hub::ModelScope,

@@ -30,6 +30,8 @@ pub static OSS: Kind = Kind {
         c"ALIBABA_CLOUD_ACCESS_KEY_SECRET",
         c"ALIBABA_CLOUD_SECURITY_TOKEN",
     ],
+    key_variables: &["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_SESSION_TOKEN", "ALIBABA_CLOUD_ACCESS_KEY_ID", "ALIBABA_CLOUD_ACCESS_KEY_SECRET", "ALIBABA_CLOUD_SECURITY_TOKEN"],
+    endpoint_variables: &["OSS_ENDPOINT", "OSS_REGION"],
     has_global_keys: true,
     hub: None,
     configure: settings::configure,

@@ -36,6 +36,8 @@ pub static S3: Kind = Kind {
     ],
     ignores: settings::ignores,
     secret_variables: &[c"AWS_SECRET_ACCESS_KEY", c"AWS_SESSION_TOKEN", c"AWS_CONTAINER_AUTHORIZATION_TOKEN"],
+    key_variables: &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"],
+    endpoint_variables: &["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_REGION", "AWS_DEFAULT_REGION"],
     has_global_keys: false,
     hub: None,
     configure: settings::configure,
