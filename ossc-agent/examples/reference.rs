@@ -1,5 +1,5 @@
 //! Prints docs/reference/cli.md.
 
 fn main() {
-    print!("{}", ossc_agent::cli::reference());
+    print!("{}", ossc_agent::cli::reference(ossc_agent::cli::command()));
 }

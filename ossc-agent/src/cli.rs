@@ -165,10 +165,10 @@ pub fn run() -> Exit {
         Some(CliCommand::Evict(evict)) => return evict.run(),
         Some(CliCommand::Hide(hide)) => return hide.run(),
         Some(CliCommand::Warm(warm)) => return warm.run(),
-        Some(CliCommand::Supervise(supervise)) => return supervise.run(),
+        Some(CliCommand::Supervise(supervise)) => return supervise.run(&command()),
         Some(CliCommand::Keeper(keeper)) => return keeper.run(),
         Some(CliCommand::Csi(csi)) => return csi.run(),
-        Some(CliCommand::Manual(manual)) => return manual.run(),
+        Some(CliCommand::Manual(manual)) => return manual.run(command()),
         None => {}
     }
     // Before anything opens descriptors, because the numbers of held readers' descriptors must stay free.

@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn tuning_and_plumbing_are_in_the_reference_only() {
-        let (long, reference) = (shown("--help"), reference());
+        let (long, reference) = (shown("--help"), reference(crate::cli::command()));
         assert_eq!(shown("help"), long);
         for word in ["--pid <", "--cgroup <", "\n  trace ", "\nPeers:", "\nExit status:"] {
             assert!(long.contains(word) && reference.contains(word), "{word}");

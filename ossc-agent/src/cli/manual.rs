@@ -20,21 +20,20 @@ pub(super) struct Manual {
 
 impl Manual {
     /// Writes all files.
-    pub(super) fn run(&self) -> Exit {
-        match write(&self.directory) {
+    pub(super) fn run(&self, command: clap::Command) -> Exit {
+        match write(&self.directory, command) {
             Ok(()) => Exit::SUCCESS,
             Err(source) => exit::of_system("write the manual", source, false),
         }
     }
 }
 
-fn write(directory: &Path) -> io::Result<()> {
-    let mut command = super::command();
+fn write(directory: &Path, command: clap::Command) -> io::Result<()> {
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-        fs::write(directory.join(shell.file_name(PROGRAM)), completions(&mut command, shell)?)?;
+        fs::write(directory.join(shell.file_name(PROGRAM)), completions(&mut command.clone(), shell)?)?;
     }
     // The completions have added the subcommand `help` to the other copy, which needs no pages.
-    clap_mangen::generate_to(super::command(), directory)
+    clap_mangen::generate_to(command, directory)
 }
 
 /// The completions for a shell, without two mistakes of `clap_complete` 4.6 that hide those of all subcommands.

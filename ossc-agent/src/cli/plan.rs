@@ -1,9 +1,7 @@
 //! `ossc-agent plan`: shows, exports, imports and forgets learned orders of reads. It only uses the state directory,
 //! whether an agent is running or not. Results go to standard output, errors to standard error.
 
-mod select;
 mod show;
-mod starts;
 
 use std::fs::File;
 use std::io::{self, Read, Write, stdin, stdout};
@@ -11,11 +9,11 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
-use self::select::select;
 use super::exit::Exit;
 use super::message::print_message;
+use ossc_base::text::printable;
 use ossc_config::{Environment, Flags};
-use ossc_order::{PlanFileError, PlanStore, RecordedRuns};
+use ossc_order::{ModelId, PlanFileError, PlanStore, RecordedRuns, StartRecord};
 
 /// Longest file that can be imported, in bytes; `PlanStore` loads no longer one.
 const MAX_IMPORT: u64 = 64 << 20;
@@ -114,13 +112,13 @@ impl Plan {
 
     fn perform(self, env: &Environment) -> Result<(), Error> {
         if self.starts {
-            return starts::perform(self.task);
+            return perform_on_starts(self.task);
         }
         let flags = Flags { state_dir: self.state_dir, config: self.config, ..Flags::default() };
         let store = PlanStore::new(&ossc_config::state_dir(&flags, env)?);
         match self.task {
             PlanCommand::Show { model, json } => {
-                let text = show::text(&store, model.as_deref(), json)?;
+                let text = show::text(&load(&store, model.as_deref())?, model.is_some(), json);
                 write(Path::new(STANDARD), text.as_bytes())
             }
             PlanCommand::Export { model, file } => {
@@ -181,5 +179,65 @@ fn write(path: &Path, text: &[u8]) -> Result<(), Error> {
     attempt().map_err(|source| Error::Io { what: "write", path: path.to_owned(), source })
 }
 
+/// The one model that `text` refers to. A damaged file is still found by its id, so that it can be deleted.
+fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
+    let is_url = text.contains("://");
+    let is_match = |id: &ModelId| {
+        if is_url {
+            store.load(id).is_ok_and(|orders| orders.is_some_and(|orders| orders.source == text))
+        } else {
+            !text.is_empty() && id.as_str().starts_with(text)
+        }
+    };
+    let mut matches = store.list()?.into_iter().filter(is_match);
+    match (matches.next(), matches.next()) {
+        (Some(id), None) => Ok(id),
+        (Some(_), Some(_)) => Err(Error::Ambiguous(text.to_owned())),
+        (None, _) => Err(Error::Unknown(text.to_owned())),
+    }
+}
+
+fn perform_on_starts(task: PlanCommand) -> Result<(), Error> {
+    let store = crate::run::readahead::start_records().ok_or(Error::NoHome)?;
+    let command =
+        |id: &ModelId| store.load_start(id).ok().flatten().map_or("(damaged)".into(), |it| it.command);
+    // By the id or the end of the command.
+    let select = |text: Option<&String>| {
+        let mut ids = store.list()?;
+        let is_match = |id: &ModelId, text: &str| id.as_str() == text || command(id).ends_with(text);
+        ids.retain(|id| text.is_none_or(|text| !text.is_empty() && is_match(id, text)));
+        text.filter(|_| ids.is_empty()).map_or(Ok(ids), |text| Err(Error::Unknown(text.clone())))
+    };
+    match task {
+        PlanCommand::Show { model, json } => select(model.as_ref())?.iter().try_for_each(|id| {
+            let object = serde_json::json!({"id": id.as_str(), "command": command(id)});
+            let line =
+                if json { format!("{object}\n") } else { format!("{id}  {}\n", printable(&command(id))) };
+            write(STANDARD.as_ref(), line.as_bytes())
+        }),
+        PlanCommand::Export { model, file } => match &select(Some(&model))?[..] {
+            [id] => write(&file, &store.load_start(id)?.ok_or(Error::Unknown(model))?.encode()),
+            _ => Err(Error::Ambiguous(model)),
+        },
+        PlanCommand::Import { file } => {
+            let parsed = StartRecord::parse(&read(&file)?);
+            Ok(store.save_start(&parsed.map_err(|source| Error::Import { path: file, source })?)?)
+        }
+        PlanCommand::Forget { model, command: named, .. } => {
+            let (ids, of_command) = (select(model.as_ref())?, select(named.as_ref())?);
+            ids.iter().filter(|id| of_command.contains(id)).try_for_each(|id| Ok(store.remove(id)?))
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests;
+
+/// The orders of one model, or of all. A damaged file among all is reported and skipped.
+fn load(store: &PlanStore, model: Option<&str>) -> Result<Vec<RecordedRuns>, Error> {
+    if let Some(model) = model {
+        return Ok(store.load(&select(store, model)?)?.into_iter().collect());
+    }
+    let load = |id| store.load(&id).map_err(|error| print_message(ossc_base::error_chain(&error))).ok()?;
+    Ok(store.list()?.into_iter().filter_map(load).collect())
+}

@@ -15,8 +15,7 @@ file are in [configuration](configuration.md).
 
 /// The whole document.
 #[must_use]
-pub fn reference() -> String {
-    let mut command = super::command();
+pub fn reference(mut command: clap::Command) -> String {
     command.build();
     let mut text = HEAD.to_owned();
     describe(&command, &command, "ossc-agent", &mut text);
@@ -55,7 +54,8 @@ mod tests {
 
     #[test]
     fn the_document_is_what_the_program_says() {
-        let (written, generated) = (include_str!("../../../docs/reference/cli.md"), reference());
+        let (written, generated) =
+            (include_str!("../../../docs/reference/cli.md"), reference(crate::cli::command()));
         let line = written.lines().zip(generated.lines()).find(|(written, generated)| written != generated);
         assert!(
             written == generated,

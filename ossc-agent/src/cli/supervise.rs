@@ -15,9 +15,9 @@ pub(super) struct Supervise {
 }
 
 impl Supervise {
-    pub(super) fn run(mut self) -> Exit {
+    pub(super) fn run(mut self, command: &clap::Command) -> Exit {
         // `docker run IMAGE download ...`: nothing is to be restarted, and any user may do it.
-        if self.arguments.first().is_some_and(|first| super::command().find_subcommand(first).is_some()) {
+        if self.arguments.first().is_some_and(|first| command.find_subcommand(first).is_some()) {
             let start = std::env::current_exe().map(|path| Command::new(path).args(&self.arguments).exec());
             return exit::of_system("start the subcommand", start.unwrap_or_else(|error| error), false);
         }

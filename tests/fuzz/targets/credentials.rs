@@ -1,9 +1,7 @@
 //! Fuzz targets for the documents that contain access keys. They panic when keys that cannot be sent pass the check,
 //! when a secret is shown, or when a message would break the line of a log.
 
-use super::document::CredentialsDocument;
-use super::keys::Credentials;
-use super::{file, instance_role, oidc};
+use super::{Credentials, CredentialsDocument, file, instance_role, oidc};
 
 /// The JSON of the metadata service and of the connector, the response of STS, and the file in both its formats.
 pub(crate) fn documents(bytes: &[u8]) {

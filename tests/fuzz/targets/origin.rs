@@ -34,8 +34,8 @@ fn listing(bytes: &[u8]) {
         assert!(object.size <= ossc_base::Object::MAX_SIZE, "{object:?}");
         assert!(object.etag.as_str().bytes().all(|byte| byte.is_ascii_graphic()), "{object:?}");
     };
-    modelscope::api::parse_page(bytes).unwrap_or_default().iter().for_each(check);
-    huggingface::api::parse_page(bytes, SystemTime::UNIX_EPOCH).unwrap_or_default().iter().for_each(check);
+    modelscope::parse_page(bytes).unwrap_or_default().iter().for_each(check);
+    huggingface::parse_page(bytes, SystemTime::UNIX_EPOCH).unwrap_or_default().iter().for_each(check);
     let page = match page::parse(bytes, BASE, Paging::Encoded, Default::default()) {
         Ok(page) => page,
         Err(reason) => {

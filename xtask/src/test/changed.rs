@@ -42,14 +42,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask bench --starts transformers", &[":warm/src/start"]),
     (
         "xtask kubernetes",
-        &[
-            ":csi",
-            ":keeper",
-            ":driver",
-            "packaging/helm",
-            "docs/guides/kubernetes.md",
-            "tests/kubernetes",
-        ],
+        &[":csi", ":keeper", ":driver", "packaging/helm", "docs/guides/kubernetes.md", "tests/kubernetes"],
     ),
     ("xtask dist --try", &["packaging", "xtask/src/dist"]),
 ];

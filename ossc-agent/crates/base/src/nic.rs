@@ -1,9 +1,10 @@
-//! A network interface for outgoing connections, given by IP address or by name. The type is a pure value:
+//! Network interfaces for outgoing connections, and samples of these connections. A `Nic` is a pure value:
 //! `sys::socket` binds sockets to it, and `fetch` spreads connections over several.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::time::Duration;
 
 /// Longest name of an interface, bytes (`IFNAMSIZ` less the NUL, netdevice(7)).
 const MAX_NAME_LEN: usize = 15;
@@ -72,6 +73,19 @@ impl<'de> serde::Deserialize<'de> for Nic {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
     }
+}
+
+/// What has arrived on a connection since its last sample.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TcpSample {
+    /// Shortest round-trip time of the connection.
+    pub min_rtt: Duration,
+    /// How much longer a round trip takes at present. Pauses of the sender add to it.
+    pub queueing_delay: Duration,
+    /// Bytes behind a lost segment count when they arrive. Their number is an estimate.
+    pub bytes: u64,
+    /// Those of `bytes` that arrived behind a missing segment.
+    pub out_of_order_bytes: u64,
 }
 
 #[cfg(test)]

@@ -1,8 +1,11 @@
-//! Decodes text files and cleans typed values: byte-order marks, UTF-16, quotes, blanks.
+//! Text in and out: decodes files, cleans typed values, sorts names, formats errors.
 //!
-//! All files and settings that users write for the agent pass through here, so that every place accepts the same forms.
+//! All files and settings that users write for the agent pass through here, so that every place accepts the same
+//! byte-order marks, encodings, quotes and blanks.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::error::Error;
 
 /// Byte-order mark of UTF-8 (RFC 3629).
 const UTF_8_BOM: &[u8] = b"\xEF\xBB\xBF";
@@ -120,9 +123,62 @@ pub fn normalize_key(name: &str) -> String {
     name.chars().filter(|c| !matches!(c, '_' | '-' | ' ')).flat_map(char::to_lowercase).collect()
 }
 
+/// The messages of the error and of its causes, separated by colons. A cause is left out if the message before it ends
+/// with it already, as with errors of aya (`#[error("map error: {0}")]` on a `#[from]` field).
+#[must_use]
+pub fn error_chain(error: &dyn Error) -> String {
+    let mut line = error.to_string();
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        let text = inner.to_string();
+        if !line.ends_with(&text) {
+            line.push_str(": ");
+            line.push_str(&text);
+        }
+        cause = inner.source();
+    }
+    line
+}
+
+/// Compares two names in natural order. Only equal names are equal.
+///
+/// Engines such as vLLM read the shards of a model in this order. Some models number them without zeros in front, as in
+/// `model-2-of-61.safetensors`.
+#[must_use]
+pub fn natural_order(a: &str, b: &str) -> Ordering {
+    let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
+    while let (Some(first), Some(second)) = (left.first(), right.first()) {
+        let (x, y) = if first.is_ascii_digit() && second.is_ascii_digit() {
+            (take_number(&mut left), take_number(&mut right))
+        } else {
+            (take_byte(&mut left), take_byte(&mut right))
+        };
+        let order = x.len().cmp(&y.len()).then_with(|| x.cmp(y));
+        if order.is_ne() {
+            return order;
+        }
+    }
+    left.len().cmp(&right.len()).then_with(|| a.cmp(b))
+}
+
+/// Takes the digits at the start, and returns them without zeros in front.
+fn take_number<'a>(text: &mut &'a [u8]) -> &'a [u8] {
+    let end = text.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
+    let (digits, rest) = text.split_at(end);
+    *text = rest;
+    let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
+    digits.split_at(zeros).1
+}
+
+fn take_byte<'a>(text: &mut &'a [u8]) -> &'a [u8] {
+    let (byte, rest) = text.split_at(1);
+    *text = rest;
+    byte
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{natural_order, *};
 
     fn utf_16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
@@ -189,5 +245,29 @@ mod tests {
                 .iter()
                 .all(|name| normalize_key(name) == "accesskeyid")
         );
+    }
+
+    #[test]
+    fn numbers_compare_by_their_value() {
+        let sorted = [
+            "",
+            "config.json",
+            "model-01-of-61",
+            "model-1-of-61",
+            "model-2-of-61",
+            "model-10-of-61",
+            "model-18446744073709551616",
+            "model.safetensors",
+            "model/1",
+            "model1",
+            "模型",
+            "模型2",
+            "模型10",
+        ];
+        for (i, a) in sorted.iter().enumerate() {
+            for (j, b) in sorted.iter().enumerate() {
+                assert_eq!(natural_order(a, b), i.cmp(&j), "{a} {b}");
+            }
+        }
     }
 }

@@ -8,12 +8,12 @@ use aya::maps::{CgroupArray, Map, MapError};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use aya_log::EbpfLogger;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
+use ossc_base::error_chain;
 use ossc_common::{CGROUPS_MAX, Offsets, Settings};
 use tracing::level_filters::LevelFilter;
 
 use super::consumer::Logger;
 use super::{Config, Error, ProbeSummary, Targets};
-use ossc_base::error_chain;
 use ossc_sys::pages::page_size;
 use ossc_sys::{procfs, seccomp};
 

@@ -23,23 +23,13 @@ use ossc_common::{
     LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_EXEMPT, LOCK_GUARD, LOCK_HELD_READS,
     LOCK_HOLDS_READS, LOCK_REMOVE, LOCK_WAS_MAPPED,
 };
+pub use shared::HeldCalls;
+use shared::Variant;
 
 pub use error::LockError;
 pub use leftovers::Leftovers;
 use ossc_sys::kernel_lock::{self, PinnedLock};
 use programs::Hooks;
-use shared::Variant;
-
-/// The calls that the gate holds, which decide what other processes may have open.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HeldCalls {
-    /// Only open(2) is held: only agent and keeper have incomplete files open, so no other process may read one.
-    Opens,
-    /// Only open(2) of most files. Others may be open, and their reads are held, but not their mappings.
-    OpensAndReads,
-    /// Each read and each mapping is held, in files that are open.
-    Accesses,
-}
 
 /// The lock of a model directory, as its agent uses it. It stays when this is dropped.
 #[derive(Debug)]

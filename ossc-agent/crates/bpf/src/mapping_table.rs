@@ -1,12 +1,15 @@
-//! Table of the memory mappings of watched files, for each process. Pure: records of the eBPF programs keep it current,
-//! and /proc supplies the mappings that existed before.
+//! Table of the memory mappings of watched files, for each process.
 //!
-//! A process can change its mappings in ways that are not traced: shmat(2), or a child that shares its parent's memory.
-//! That may leave a stale mapping, which causes a wrong record at worst.
+//! Records of the eBPF programs keep it current, and /proc supplies the mappings that existed before. A process can
+//! change its mappings in ways that are not traced: shmat(2), or a child that shares its parent's memory. That may
+//! leave a stale mapping, which causes a wrong record at worst.
 
 use std::collections::{BTreeMap, HashMap};
 
+use super::inode::device_number;
 use ossc_base::{ByteRange, FileId};
+use ossc_common::Inode;
+use ossc_sys::procfs::{FileMapping, file_mappings};
 
 /// A memory range of a process that maps a range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,9 +127,23 @@ fn overlapping(mappings: &BTreeMap<u64, Mapping>, memory: ByteRange) -> Vec<Mapp
     parts
 }
 
+/// The mappings that a process has of these files; empty if the process has ended.
+pub(super) fn read_maps(process: u32, files: &HashMap<Inode, FileId>) -> Vec<Mapping> {
+    let mappings = file_mappings(process).unwrap_or_default();
+    mappings.into_iter().filter_map(|mapping| to_watched(mapping, files)).collect()
+}
+
+/// `None` if the mapped file is not watched.
+fn to_watched(mapping: FileMapping, files: &HashMap<Inode, FileId>) -> Option<Mapping> {
+    let (major, minor) = mapping.device;
+    let inode = Inode::new(device_number(major, minor)?, mapping.inode);
+    Some(Mapping { memory: mapping.memory, file: *files.get(&inode)?, offset: mapping.offset })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ossc_base::ByteRange;
 
     /// Memory, file, offset.
     type Short = (u64, u64, u32, u64);
@@ -217,5 +234,16 @@ mod tests {
         );
         mappings.remove_process(2);
         assert!(mappings.processes.is_empty());
+    }
+
+    #[test]
+    fn only_watched_files_count() {
+        let files = HashMap::from([(Inode::new(254 << 20 | 1, 77), FileId(3))]);
+        let memory = ByteRange::new(0x7f00_0000_0000, 0x7f00_0000_2000);
+        let mapping = FileMapping { memory, offset: 0x2000, device: (254, 1), inode: 77 };
+        let found = to_watched(mapping, &files).map(|found| (found.file.0, found.memory, found.file_range()));
+        assert_eq!(found, Some((3, memory, ByteRange::new(0x2000, 0x4000))));
+        assert_eq!(to_watched(FileMapping { inode: 78, ..mapping }, &files), None);
+        assert_eq!(to_watched(FileMapping { device: (254, 2), ..mapping }, &files), None);
     }
 }

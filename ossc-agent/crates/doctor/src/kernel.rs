@@ -11,8 +11,8 @@ use ossc_base::error_chain;
 use ossc_bpf::lock::{HeldCalls, KernelLock};
 use ossc_bpf::{Lockdown, Probes, Targets};
 use ossc_gate::{HiddenReaders, Mode, RangeAccuracy};
-use ossc_sys::privileges::{self, Capability};
-use ossc_sys::procfs;
+use ossc_sys::privileges::Capability;
+use ossc_sys::{privileges, procfs};
 
 /// Capabilities without which a load has fewer features, and for what the agent uses them.
 const OPTIONAL_CAPABILITIES: [(Capability, &str); 4] = [

@@ -7,13 +7,10 @@
 //! model that are read are discarded. A check that needs a result which an earlier one did not find is left out, not
 //! guessed.
 
-mod disk_speed;
-mod fanotify_groups;
 mod kernel;
-mod leftover_locks;
 mod memory;
 mod origin;
-mod other_users;
+mod other_programs;
 mod peers;
 mod report;
 mod route;
@@ -55,8 +52,7 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
     };
     let model_dir = config.map(|config| nearest_existing_dir(&config.files.model_dir));
     report.add("kernel", kernel::checks(model_dir.as_deref()));
-    let others = [Some(fanotify_groups::check()), other_users::check(), Some(leftover_locks::check())];
-    report.add("other programs", others.into_iter().flatten().collect());
+    report.add("other programs", other_programs::checks());
     let OriginReport { objects, checks: network, speed } = match config {
         Some(config) => check_origin(config, options).await,
         None => OriginReport::default(),
@@ -66,7 +62,7 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
         let is_on_disk = !config.in_memory && storage::is_on_disk(dir);
         if let (Some(objects), Some(speed), true) = (&objects, speed, is_on_disk) {
             let model = objects.iter().map(|object| object.size).sum();
-            checks.push(disk_speed::check(dir, model, speed, options.measure_time));
+            checks.push(storage::disk_speed(dir, model, speed, options.measure_time));
         }
         report.add("storage", checks);
     }

@@ -129,8 +129,8 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
         config.insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
     }
     // The secret may have further entries for other programs.
-let is_endpoint = |name: &str| KINDS.iter().any(|kind| kind.endpoint_variables.contains(&name));
-env.extend(secret.clone().into_iter().filter(|(name, _)| is_key(name) || is_endpoint(name)));
+    let is_endpoint = |name: &str| KINDS.iter().any(|kind| kind.endpoint_variables.contains(&name));
+    env.extend(secret.clone().into_iter().filter(|(name, _)| is_key(name) || is_endpoint(name)));
     Ok(AgentSpec { config, env, has_identity })
 }
 

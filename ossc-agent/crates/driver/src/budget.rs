@@ -2,11 +2,8 @@
 
 use std::path::Path;
 
-use serde::Deserialize;
-
 use super::Error;
-use super::settings::Settings;
-use ossc_base::ByteSize;
+use super::settings::{Budget, Settings};
 use ossc_sys::memory::{MEMINFO, meminfo_field};
 
 /// What no copy may take of a disk that the kubelet watches, unless the settings say otherwise. By default, it evicts pods below
@@ -17,45 +14,6 @@ const DISK_RESERVE: u64 = 20;
 const MEMORY_RESERVE: u64 = 10;
 /// Most unused copies in one place, however small they are.
 const MAX_UNUSED: usize = 100;
-
-/// Most bytes of all copies in one place.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
-pub(super) enum Budget {
-    Bytes(u64),
-    /// Of the file system, or of the node's memory.
-    Percent(u64),
-}
-
-impl Default for Budget {
-    fn default() -> Self {
-        Self::Percent(100)
-    }
-}
-
-impl Budget {
-    fn of(self, total: u64) -> u64 {
-        match self {
-            Self::Bytes(bytes) => bytes,
-            Self::Percent(percent) => total / 100 * percent,
-        }
-    }
-}
-
-impl TryFrom<String> for Budget {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        let budget = match text.trim().strip_suffix('%') {
-            Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
-            // Kubernetes writes `500Gi`.
-            None => text.trim().trim_end_matches('i').parse().ok().map(|ByteSize(bytes)| Self::Bytes(bytes)),
-        };
-        budget.ok_or_else(|| {
-            format!("'{text}' is not a budget: write a size such as 500Gi, or a share such as 80%")
-        })
-    }
-}
 
 /// A disk or the memory, in bytes.
 #[derive(Debug, Clone, Copy)]

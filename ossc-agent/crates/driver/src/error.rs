@@ -1,9 +1,9 @@
 //! Errors of the driver. Those of a volume become an event of its pod.
 
-use std::mem::{Discriminant, discriminant};
-use std::sync::Arc;
 use std::io;
+use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ossc_base::{ByteSize, error_chain};
@@ -88,7 +88,7 @@ impl Error {
     pub(super) fn is_outage(&self) -> bool {
         match self {
             Self::Source(ossc_load::Error::Origin(error)) => error.is_outage(),
- Self::Model(_, error) => error.is_outage(),
+            Self::Model(_, error) => error.is_outage(),
             other => matches!(other, Self::NoAnswer { .. }),
         }
     }

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use super::agent_spec::AgentSpec;
-use super::error::STORE_TIMEOUT;
 use super::cache::Cache;
+use super::error::STORE_TIMEOUT;
 use super::model_copy::{ModelCopy, has_pod};
 use ossc_base::error_chain;
 use ossc_config::Volume;

@@ -25,6 +25,8 @@ const FIRST_PORT: u16 = 7600;
 const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
 /// The same for the number of nodes.
 const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
+/// Pause between two tries to remove the startup taints.
+const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Peers on so many other nodes are enough to join a load, although some of them may have ended.
 const MIN_SEEDS: usize = 3;
 /// Longest name of a label (kubernetes.io/docs/concepts/overview/working-with-objects/labels).
@@ -216,7 +218,7 @@ impl NodeStatus {
     /// Removes the startup taints, with as many tries as that takes.
     pub(super) async fn admit_pods(&self) {
         while self.check(self.api.remove_taints(&self.name, &self.keys.taints).await).is_none() {
-            tokio::time::sleep(super::TICK).await;
+            tokio::time::sleep(TAINT_RETRY_INTERVAL).await;
         }
     }
 

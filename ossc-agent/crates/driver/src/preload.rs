@@ -3,10 +3,10 @@
 //! A driver lists each model once, so that all claims get the version that was loaded ahead. It lists again when the keys change, or
 //! while the load fails.
 
-use std::sync::Arc;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Error;
@@ -105,7 +105,6 @@ impl Preloader {
         }
         let result = self.choose(model, &source).await.map_err(Arc::new);
         let failure = result.as_ref().err().map(|error| {
-            
             if earlier.is_none() {
                 tracing::error!(
                     event = "preload_failed",
@@ -118,7 +117,7 @@ impl Preloader {
             Failure { source, error: Arc::clone(error), time: Instant::now(), pause }
         });
         self.with_state(model, |state| state.failure = failure);
- result.map_err(|error| Error::Model(name.to_owned(), error))
+        result.map_err(|error| Error::Model(name.to_owned(), error))
     }
 
     /// The copy of the chosen version, or else of the newest. If that cannot be had, the one that the node has.

@@ -13,12 +13,12 @@ use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::error::Cause;
 use super::Error;
 use super::admission::{Admission, Admitted, Basis, REFRESH_INTERVAL};
 use super::agent_spec::AgentSpec;
 use super::attributes::Volume;
 use super::cache::{Cache, Lease, Wanted, refusal};
+use super::error::Cause;
 use super::failover::Failover;
 use super::metrics::Mounts;
 use super::model_copy::{Record, has_pod, ignore_missing};
@@ -140,7 +140,6 @@ impl Publisher {
         volumes.retain(|other, _| other == target || has_pod(other));
         access(volumes.entry(target.to_owned()).or_default())
     }
-
 
     async fn mount_with_retries(&self, volume: &Volume, request: &PublishRequest) -> Result<(), Error> {
         let (target, began) = (Path::new(&request.target_path), Instant::now());

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::Error;
-use super::budget::Budget;
+use ossc_base::ByteSize;
 
 /// Folder that a reboot empties, with the links to visible models.
 pub(super) const RUN_DIR: &str = "/run/ossc";
@@ -147,5 +147,44 @@ impl Model {
     /// Whether a node with these labels loads it.
     pub(super) fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
         self.node_selector.iter().all(|(name, value)| labels.get(name) == Some(value))
+    }
+}
+
+/// Most bytes of all copies in one place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) enum Budget {
+    Bytes(u64),
+    /// Of the file system, or of the node's memory.
+    Percent(u64),
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self::Percent(100)
+    }
+}
+
+impl Budget {
+    pub(super) fn of(self, total: u64) -> u64 {
+        match self {
+            Self::Bytes(bytes) => bytes,
+            Self::Percent(percent) => total / 100 * percent,
+        }
+    }
+}
+
+impl TryFrom<String> for Budget {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let budget = match text.trim().strip_suffix('%') {
+            Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
+            // Kubernetes writes `500Gi`.
+            None => text.trim().trim_end_matches('i').parse().ok().map(|ByteSize(bytes)| Self::Bytes(bytes)),
+        };
+        budget.ok_or_else(|| {
+            format!("'{text}' is not a budget: write a size such as 500Gi, or a share such as 80%")
+        })
     }
 }

@@ -1,19 +1,29 @@
-//! Distinguishes mmap(2) from reads, by the system call of the waiting thread. A pre-content event does not say which
-//! of the two it is, and the kernel rounds the range of both to pages. The difference matters because a mapping can
-//! grow with mremap(2), for which the kernel sends no event. So mmap(2) of an incomplete file waits for the whole file,
-//! whatever part it maps, and a read waits for its own bytes only.
+//! Finds out from /proc what a waiting thread asks for, and its pending signals.
 //!
-//! `event_loop` calls this module for each event whose range is not the whole file. If the system call is not visible,
-//! the event counts as a mapping. That happens when a program passes its descriptor to one that `opener` would not let
-//! pass.
+//! A pre-content event does not say whether it is of mmap(2) or of a read, and the kernel rounds the range of both to
+//! pages. The difference matters because a mapping can grow with mremap(2), for which the kernel sends no event. So
+//! mmap(2) of an incomplete file waits for the whole file, whatever part it maps, and a read waits for its own bytes
+//! only. If the system call is not visible, the event counts as a mapping. That happens when a program passes its
+//! descriptor to one that `opener` would not let pass.
+//!
+//! `FAN_ACCESS_PERM` events have no range at all, so it is taken from the system call.
 
 use std::collections::HashMap;
-use std::thread;
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd};
+use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
+use nix::sys::signal::Signal;
+
+use super::Error;
 use super::gated_file::GatedFile;
+use super::mode::{ScratchFile, new_group};
 use ossc_base::ByteRange;
-use ossc_sys::procfs::{self, ThreadState, WaitingCall};
+use ossc_sys::fanotify::{Mark, PermissionEvent, Silencer};
+use ossc_sys::mounts;
+use ossc_sys::procfs::{self, SignalMasks, ThreadState, WaitingCall};
 
 /// mmap(2); for 32-bit programs also mmap2(2) of x86 and ARM (192) and the old call of x86 (90). In 64-bit programs, 90
 /// and 192 are calls that send no events.
@@ -55,5 +65,85 @@ pub(super) fn waiting_call(tid: u32) -> Option<WaitingCall> {
             ThreadState::Running if since.elapsed() < SLEEP_TIMEOUT => thread::yield_now(),
             ThreadState::Running => return None,
         }
+    }
+}
+
+/// Two descriptors of one file in `dir`: reads of the first are held, as in files of the gate, and those of the second are
+/// not. A lock learns from them which reads it must refuse.
+pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
+    let scratch = ScratchFile::create(dir)?;
+    let group = new_group()?;
+    let open = || -> io::Result<_> {
+        let silent = scratch.file().try_clone()?;
+        Silencer::new()?.silence(silent.as_fd())?;
+        group.mark(Mark::Access, silent.as_fd())?;
+        Ok((File::open(format!("/proc/self/fd/{}", silent.as_raw_fd()))?, silent))
+    };
+    open().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
+}
+
+/// Whether an open(2) continues at once. `pid` is the process of the thread that waits.
+///
+/// The kernel cannot hold the mappings of a descriptor where the gate holds opens. So an open(2) passes only if a lock
+/// refuses them (`GatedFile::holds_reads`) and the process is known to read (`GatedFile::lets_open`).
+pub(super) fn passes(event: &PermissionEvent, pid: u32, file: &dyn GatedFile) -> bool {
+    file.holds_reads()
+        && file.lets_open(pid)
+        // execve(2), swapon(2) and others open a file, too, and then use it without a read. The lock cannot end a
+        // reader that bypasses the page cache.
+        && waiting_call(event.pid).is_some_and(WaitingCall::is_buffered_open)
+        // An overlay opens the files below it, too, and its mappings can neither be held nor refused.
+        && mounts::is_in_mount_table(event.fd.as_fd(), pid).unwrap_or(false)
+}
+
+/// The bytes that a read needs: the whole file if its system call does not tell them.
+pub(super) fn range_of_read(event: &PermissionEvent, file: &dyn GatedFile) -> ByteRange {
+    let (size, inode) = (file.layout().size(), file.inode());
+    let range = waiting_call(event.pid).and_then(|call| call.read_range(event.pid, (inode.dev, inode.ino)));
+    match range {
+        Some((offset, length)) => ByteRange::new(offset, offset.saturating_add(length)).clip(size),
+        None => ByteRange::new(0, size),
+    }
+}
+
+/// Whether a read must not wait (`RWF_NOWAIT`).
+pub(super) fn is_nowait(event: &PermissionEvent) -> bool {
+    !event.is_open && waiting_call(event.pid).is_some_and(WaitingCall::is_nowait)
+}
+
+/// Signals that ask a program to end. Others, such as SIGCHLD and SIGALRM, arrive all the time.
+const TERMINATION_SIGNALS: [Signal; 4] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
+
+/// Whether one of these signals is pending for a process that handles it, and at least one thread does not block it.
+///
+/// Only fatal signals interrupt a reader that waits for a permission event. A program that handles SIGINT or SIGTERM,
+/// as Python does, would not run its handler until its bytes are loaded. So the gate fails the call, and the kernel
+/// runs the handler when the call returns.
+pub(super) fn has_pending_termination(pid: u32) -> bool {
+    let pending = procfs::signal_masks(pid).map_or(0, pending_handled_signals);
+    let accepts = |tid| procfs::signal_masks(tid).is_ok_and(|masks| pending & !masks.blocked != 0);
+    pending != 0 && procfs::thread_ids(pid).unwrap_or_default().into_iter().any(accepts)
+}
+
+/// The termination signals that are pending and handled.
+fn pending_handled_signals(masks: SignalMasks) -> u64 {
+    let termination = TERMINATION_SIGNALS.iter().fold(0, |mask, signal| mask | 1 << (*signal as u32 - 1));
+    termination & masks.pending & masks.handled
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_signals_to_end_that_are_handled_count() {
+        let count = |pending, handled| pending_handled_signals(SignalMasks { pending, blocked: 0, handled });
+        let bit = |signal: Signal| 1 << (signal as u32 - 1);
+        let (int, child) = (bit(Signal::SIGINT), bit(Signal::SIGCHLD));
+        assert_eq!(count(int | child, int | child), int);
+        assert_eq!(count(int, child), 0);
+        assert_eq!(count(child, int | child), 0);
+        assert_eq!(count(0, int), 0);
+        assert!(!has_pending_termination(std::process::id()));
     }
 }

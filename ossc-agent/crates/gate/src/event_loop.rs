@@ -26,17 +26,15 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::fstat;
 
-use super::GateContext;
+use super::caller;
 use super::caller::{ProcessCache, widen_for_mmap};
 use super::capacity::Capacity;
 use super::decision::{Verdict, decide, required_range};
-use super::fetch_request::RangeFetcher;
 use super::gated_file::GatedFile;
-use super::held_readers::HeldReaders;
-use super::mailbox::Message;
+use super::held_readers::{GateContext, HeldReaders};
+use super::mailbox::{Message, RangeFetcher};
 use super::mode::Mode;
 use super::opener::OpenPolicy;
-use super::single_reads;
 use ossc_base::{Access, AccessKind, ByteRange};
 use ossc_keeper::{InheritedEvent, PendingRead};
 use ossc_modeldir::Inode;
@@ -361,7 +359,7 @@ impl<D: RangeFetcher> GateThread<D> {
                 return self.held.answer(&event, Ok(()));
             };
             tracing::info!(event = "whole_file_required", %path, pid, %why, "open(2) waits for the whole file");
-        } else if self.shared.reports_threads && single_reads::passes(&event, pid, &*file) {
+        } else if self.shared.reports_threads && caller::passes(&event, pid, &*file) {
             tracing::debug!(event = "open_passed", %path, pid, "open(2) does not wait, but each read does");
             return self.held.answer(&event, Ok(()));
         }
@@ -379,7 +377,7 @@ impl<D: RangeFetcher> GateThread<D> {
     /// A read or a mapping. Most find their bytes, and continue before anything else is done.
     fn on_read(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
         let (requested, range) = if self.mode == Mode::Open && self.shared.reports_threads {
-            let range = single_reads::range_of_read(&event, &*file);
+            let range = caller::range_of_read(&event, &*file);
             (range, range)
         } else {
             let requested = required_range(self.mode, event.range, file.layout());
@@ -402,9 +400,7 @@ impl<D: RangeFetcher> GateThread<D> {
             Verdict::Deny(errno) => self.held.answer(&event, Err(errno)),
             // Older kernels accept no errno.
             Verdict::Hold
-                if self.mode != Mode::Open
-                    && self.shared.reports_threads
-                    && single_reads::is_nowait(&event) =>
+                if self.mode != Mode::Open && self.shared.reports_threads && caller::is_nowait(&event) =>
             {
                 self.held.fetch(&*file, range);
                 self.held.answer(&event, Err(Errno::EAGAIN));

@@ -14,14 +14,13 @@ use std::time::Instant;
 
 use nix::errno::Errno;
 
-use super::GateContext;
-use super::fetch_request::{FetchReply, RangeFetcher};
 use super::gated_file::GatedFile;
-use super::metrics::WaitingReader;
+use super::mailbox::{FetchReply, Mailbox, RangeFetcher};
+use super::metrics::{GateMetrics, WaitingReader};
 use ossc_base::{ByteRange, millis};
-use ossc_keeper::PendingRead;
+use ossc_keeper::{PendingEvents, PendingRead};
 use ossc_modeldir::Inode;
-use ossc_sys::fanotify::PermissionEvent;
+use ossc_sys::fanotify::{Group, PermissionEvent};
 
 /// Logs the first line of its kind at this level, and all others at level debug.
 macro_rules! log_first {
@@ -301,4 +300,16 @@ impl<D: RangeFetcher> HeldReaders<D> {
             ),
         }
     }
+}
+
+/// State that the `Gate` and its thread share.
+#[derive(Debug)]
+pub(super) struct GateContext {
+    pub(super) group: Group,
+    /// Events name the thread that waits, so its system call can be found. Otherwise the group is of version 0.1.0, and
+    /// another thread of the process may be in mmap(2): every access needs the whole file.
+    pub(super) reports_threads: bool,
+    pub(super) record: PendingEvents,
+    pub(super) mailbox: Mailbox,
+    pub(super) metrics: GateMetrics,
 }

@@ -22,38 +22,33 @@ mod capacity;
 mod decision;
 mod error;
 mod event_loop;
-mod fetch_request;
 mod gated_file;
 mod held_readers;
 mod mailbox;
-mod mark_removal;
 mod metrics;
 mod mode;
 mod opener;
-mod signals;
-mod single_reads;
 mod visibility;
 
 #[cfg(test)]
 mod tests;
 
 use std::io;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use nix::errno::Errno;
 
+pub use self::caller::probe_fds;
 pub use self::capacity::Capacity;
 pub use self::error::Error;
 use self::event_loop::GateThread;
-pub use self::fetch_request::{FetchReply, RangeFetcher};
 pub use self::gated_file::GatedFile;
+use self::held_readers::GateContext;
+pub use self::mailbox::{FetchReply, RangeFetcher};
 use self::mailbox::{Mailbox, Message};
-pub use self::mark_removal::drops_events_on_unmark;
 pub use self::metrics::{GateMetrics, GateStats, WaitingReader};
-pub use self::mode::{Mode, RangeAccuracy, new_group, probe, probe_kernel};
-pub use self::single_reads::probe_fds;
+pub use self::mode::{Mode, RangeAccuracy, drops_events_on_unmark, new_group, probe, probe_kernel};
 pub use self::visibility::HiddenReaders;
 use ossc_base::{Access, ByteRange};
 use ossc_keeper::{InheritedEvent, PendingEvents};
@@ -70,18 +65,6 @@ pub struct Gate {
     shared: Arc<GateContext>,
     /// The gate's thread, and that of the observer, which ends after it.
     threads: Vec<JoinHandle<()>>,
-}
-
-/// State that the `Gate` and its thread share.
-#[derive(Debug)]
-struct GateContext {
-    group: Group,
-    /// Events name the thread that waits, so its system call can be found. Otherwise the group is of version 0.1.0, and
-    /// another thread of the process may be in mmap(2): every access needs the whole file.
-    reports_threads: bool,
-    record: PendingEvents,
-    mailbox: Mailbox,
-    metrics: GateMetrics,
 }
 
 impl Gate {
@@ -201,7 +184,7 @@ impl Gate {
     /// Fails the calls of held processes that have a termination signal pending and handle it. Call it several times a
     /// second.
     pub fn interrupt_signalled(&self) {
-        for pid in self.shared.metrics.pids().into_iter().filter(|pid| signals::has_pending_termination(*pid))
+        for pid in self.shared.metrics.pids().into_iter().filter(|pid| caller::has_pending_termination(*pid))
         {
             self.shared.mailbox.send(Message::Interrupt(pid));
         }

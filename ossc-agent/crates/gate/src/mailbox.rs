@@ -1,5 +1,6 @@
-//! Message queue from the rest of the agent to the gate's thread. An eventfd wakes the thread from its poll(2). Sending
-//! never blocks, and has no effect after the thread has ended.
+//! Messages to the gate's thread, among them the replies to its requests for bytes.
+//!
+//! An eventfd wakes the thread from its poll(2). Sending never blocks, and has no effect after the thread has ended.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -10,6 +11,8 @@ use nix::errno::Errno;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use super::gated_file::GatedFile;
+use ossc_base::{ByteRange, FileId};
+use ossc_fetch::{FetchCallback, Fetcher};
 use ossc_keeper::InheritedEvent;
 use ossc_modeldir::Inode;
 
@@ -81,5 +84,55 @@ impl Mailbox {
 impl fmt::Debug for Mailbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Mailbox").finish_non_exhaustive()
+    }
+}
+
+/// Fetches the bytes that readers wait for.
+pub trait RangeFetcher: Send + Sync {
+    /// Fetches `range` before all other work, then answers `reply`, at once or from another thread. Called on the
+    /// gate's thread, so it must not block.
+    fn fetch_range(&self, file: FileId, range: ByteRange, reply: FetchReply);
+
+    /// Answers `reply` when a file that has all its bytes is complete. Must not block either.
+    fn await_completion(&self, file: FileId, reply: FetchReply);
+}
+
+impl RangeFetcher for Fetcher {
+    fn fetch_range(&self, file: FileId, range: ByteRange, reply: FetchReply) {
+        self.demand(file, range, reply.into_callback());
+    }
+
+    fn await_completion(&self, file: FileId, reply: FetchReply) {
+        Self::await_completion(self, file, reply.into_callback());
+    }
+}
+
+/// Returns the result of one fetch request to the gate. If it is dropped without an answer, the reader gets EIO, so
+/// that a lost request causes an error and not an endless wait.
+#[derive(Debug)]
+pub struct FetchReply {
+    ticket: u64,
+    mailbox: Mailbox,
+    outcome: Result<(), Errno>,
+}
+
+impl FetchReply {
+    pub(super) fn new(ticket: u64, mailbox: Mailbox) -> Self {
+        Self { ticket, mailbox, outcome: Err(Errno::EIO) }
+    }
+
+    /// Reports that the range is loaded, or that it can never be loaded and its readers get this errno. Never blocks.
+    pub fn send(mut self, outcome: Result<(), Errno>) {
+        self.outcome = outcome;
+    }
+
+    fn into_callback(self) -> FetchCallback {
+        Box::new(move |outcome| self.send(outcome.map_err(|error| error.errno())))
+    }
+}
+
+impl Drop for FetchReply {
+    fn drop(&mut self) {
+        self.mailbox.send(Message::Fetched { ticket: self.ticket, outcome: self.outcome });
     }
 }

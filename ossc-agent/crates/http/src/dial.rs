@@ -21,15 +21,13 @@ use tokio::net::TcpStream;
 use self::pool::ConnectionPool;
 use self::resolver::Resolver;
 pub use self::stats::DialStats;
-pub use self::stream::Stream;
-use super::address;
+pub use self::stream::{Sink, Stream};
 use super::authority::Authority;
-use super::proxy;
 use super::proxy_variables::ProxyVariables;
 use super::request_observer::RequestObserver;
 use super::stream::MaybeTlsStream;
-use super::timeout::with_timeout;
 use super::tls_stream::TlsStream;
+use super::{address, proxy, with_timeout};
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::{HappyEyeballs, Remote};
 

@@ -24,11 +24,9 @@ use zeroize::Zeroizing;
 
 use super::authority::Authority;
 use super::dial::{Dialer, Stream};
-use super::future::BoxFuture;
 use super::proxy::Proxy;
 use super::request_observer::{ObservedRequest, Operation, RequestInfo};
-use super::timeout::with_timeout;
-use super::user_agent::AGENT;
+use super::{AGENT, BoxFuture, with_timeout};
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::Remote;
 

@@ -18,9 +18,8 @@ use percent_encoding::percent_decode_str;
 use tokio::net::TcpStream;
 use zeroize::Zeroizing;
 
-use super::address;
 use super::secret::Secret;
-use super::user_agent::AGENT;
+use super::{AGENT, address};
 
 /// An HTTP proxy. Displayed without user and password.
 #[derive(Clone, PartialEq, Eq)]

@@ -181,6 +181,16 @@ fn version(first: Option<&[u8; size_of::<u64>()]>) -> Option<u64> {
     (1..=MAX_VERSION).contains(&version).then_some(version)
 }
 
+pub(super) fn answer(socket: BorrowedFd<'_>, message: Message, fds: &[BorrowedFd<'_>]) {
+    if let Err(error) = send(socket, message, fds, true) {
+        tracing::warn!(
+            event = "keeper_answer_failed",
+            %error,
+            "the keeper cannot answer its agent, which will report an error"
+        );
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

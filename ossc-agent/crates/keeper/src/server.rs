@@ -1,34 +1,40 @@
-//! The keeper process: one thread with one poll loop. `cli` calls [`run`] in the process that an agent started.
+//! The keeper process: one thread with one poll loop.
 //!
-//! While its agent lives, the keeper only follows its messages. When the agent dies, readers wait for the next one
-//! (`successor`). If none comes, or if the agent stops with incomplete files, the keeper fails readers with EIO
-//! (`expiry`). It exits when no process has one of these files open, or when another keeper holds the readers
-//! (`hand_over`). Before that, it waits until no mount has a file that it has emptied (`discarded`). No error ends it: it logs them and tries again.
+//! `cli` calls [`run`] in the process that an agent started. While its agent lives, the keeper only follows its
+//! messages. When the agent dies, readers wait for the next one. If none comes, or if the agent stops with incomplete
+//! files, the keeper hides these files and fails their readers with EIO. It exits when no process has one of them open,
+//! or when another keeper holds the readers. Before that, it waits until no mount has a file that it has emptied
+//! (`discarded`). No error ends it: it logs them and tries again.
 
 mod discarded;
-mod expiry;
-mod hand_over;
 mod model_dir;
-mod successor;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::fcntl::AtFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::stat::fstatat;
 use nix::unistd::{dup2_stdin, setsid};
 
-use self::discarded::DiscardedFiles;
-use self::hand_over::Listener;
+use self::discarded::{DiscardedFiles, POLL_INTERVAL, has_signal};
 use self::model_dir::ModelDir;
+use super::connection::Connection;
 use super::files::IncompleteFiles;
-use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
+use super::pending_events::{self, PendingEvents};
+use super::protocol::answer;
+use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET};
+use super::reachability::{Reachability, Way};
+use super::service;
 use super::shutdown::{KEEPER_NAME, OWN_NAME, Shutdown};
+use super::takeover::{Takeover, take_over};
+use ossc_modeldir::unauthorized_uid;
 use ossc_sys::fanotify::Group;
 use ossc_sys::{kernel_lock, privileges, process, unix_socket};
 
@@ -46,9 +52,6 @@ const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::SIGIO,
     Signal::SIGXFSZ,
 ];
-/// Interval between two checks whether a file is still in use or a keeper service has started, and between two attempts to
-/// hide files.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The same when the keeper must exit soon.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -94,7 +97,7 @@ pub fn run(config: &Config) -> io::Result<()> {
 /// Serves the agent at the other end of this socket, and its successors. `terminate` receives SIGTERM.
 pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>) -> io::Result<()> {
     unix_socket::set_timeout(agent.as_fd(), RESPONSE_TIMEOUT)?;
-    let Some(model_dir) = ModelDir::of(config, agent.as_fd())? else { return Ok(()) };
+    let Some(model_dir) = ModelDir::of(config.model_dir.as_deref(), agent.as_fd())? else { return Ok(()) };
     match protocol::receive(agent.as_fd())? {
         Received::Message(Message::Start(deadline), fds) => {
             let Ok([group, record, listener]) = <[OwnedFd; 3]>::try_from(fds) else {
@@ -384,11 +387,284 @@ impl KeeperProcess {
             _ => {}
         }
     }
-}
 
-/// Takes a signal that has arrived.
-fn has_signal(signals: &SignalFd) -> bool {
-    matches!(signals.read_signal(), Ok(Some(_)))
+    /// The deadline has passed: hides the incomplete files, then fails their readers. If hiding fails, readers fail all
+    /// the same, and the keeper stays until it succeeds: as long as it runs, a visible file shows no holes.
+    fn expire(&mut self) {
+        let hidden = match self.model_dir.hide_incomplete() {
+            Ok(()) => true,
+            // A starting agent has the lock: it hides the files, or takes them over.
+            Err(error) if is_busy(&error) => return,
+            Err(error) => {
+                tracing::error!(
+                    event = "incomplete_hide_failed",
+                    %error,
+                    "cannot hide incomplete files; trying again"
+                );
+                false
+            }
+        };
+        tracing::error!(
+            event = "takeover_timed_out",
+            incomplete = self.files.len(),
+            model_dir = %self.model_dir,
+            hidden,
+            "no agent took over in time; readers of incomplete files get EIO"
+        );
+        let listed = self.record.try_clone().and_then(PendingEvents::open).map(|record| record.peek());
+        let highest = match listed {
+            Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(UNLISTED_NUMBERS, RawFd::max),
+            Err(_) => RawFd::MAX,
+        };
+        for number in (0..=highest).take(process::MAX_OPEN_FILES) {
+            match self.group.deny_fd(number, Errno::EIO) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => tracing::error!(
+                    event = "reader_answer_failed",
+                    %error,
+                    "cannot answer a reader, which stays held; end it with SIGKILL"
+                ),
+            }
+        }
+        // For a later agent, these numbers have no meaning.
+        if let Err(error) = pending_events::clear(self.record.as_fd()) {
+            tracing::error!(
+                event = "held_readers_clear_failed",
+                %error,
+                "cannot clear the list of held readers; the next agent will find readers that are gone"
+            );
+        }
+        self.phase = Phase::denying(hidden);
+    }
+
+    /// Fails the readers that have come since, and ends the keeper when the files are hidden and no process can read one.
+    ///
+    /// When its container or machine ends, nothing holds readers afterwards. A file that a program still has open is
+    /// then truncated: a read returns no bytes instead of zeros, and the next agent fetches the file again.
+    fn deny(&mut self) {
+        let Phase::Denying { hidden, since } = &mut self.phase else { return };
+        self.files.deny_readers(&self.group);
+        *hidden = *hidden || self.model_dir.hide_incomplete().is_ok();
+        if *hidden {
+            let is_outer = self.model_dir.is_outer();
+            let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
+            // A hard link may stay for ever. An agent's own keeper stays only for a mount that it sees, because a supervisor
+            // restarts the agent of a keeper that lives.
+            let discard = |file: &OwnedFd, way| {
+                if way == Way::Mounted || is_outer && way != Way::Linked {
+                    self.discarded.add(file, self.model_dir.path());
+                }
+            };
+            self.files.release_unused(&self.group, &Reachability::new(has_outside_readers), discard);
+        }
+        if self.shutdown.is_some() && since.elapsed() >= CLOSE_TIME {
+            self.files.truncate(&self.group);
+            // What could not be truncated is tried again after the same time.
+            *since = Instant::now();
+        }
+        if self.files.is_empty() {
+            tracing::debug!(
+                event = "keeper_finished",
+                "no process has an incomplete file open; the keeper exits"
+            );
+            self.phase = Phase::Done;
+        }
+    }
+
+    /// Accepts a connection. The agent that connects may take over if no other one lives.
+    ///
+    /// The keeper remains responsible until the agent adopts it.
+    fn accept_successor(&mut self) {
+        let socket = match unix_socket::accept(self.listener.socket.as_fd()) {
+            Ok(socket) => socket,
+            Err(error) => {
+                return tracing::warn!(
+                    event = "keeper_accept_failed",
+                    %error,
+                    "the keeper cannot accept a connection; trying again"
+                );
+            }
+        };
+        let is_free =
+            matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
+        let has_proof = SOCKET.authorizer(self.model_dir.path()).is_ok_and(|check| check(socket.as_fd()));
+        match unauthorized_uid(socket.as_fd()) {
+            Ok(None) if self.demands_proof && !has_proof => {
+                return tracing::error!(
+                    event = "keeper_connection_refused",
+                    model_dir = %self.model_dir,
+                    "connection to the keeper refused: the process has the model directory read-only, or is an agent of \
+                     an earlier version in another container, which can start when the keeper's deadline has passed"
+                );
+            }
+            Ok(None) if is_free => {}
+            Ok(None) => return,
+            Ok(Some(uid)) => {
+                return tracing::error!(
+                    event = "keeper_connection_refused",
+                    uid,
+                    "connection to the keeper refused: start the agent as the user of the keeper, or as root"
+                );
+            }
+            Err(error) => {
+                return tracing::error!(
+                    event = "keeper_peer_unknown",
+                    %error,
+                    "connection to the keeper refused, because its user cannot be determined"
+                );
+            }
+        }
+        match self.send_inherited(socket.as_fd()) {
+            Ok(()) => self.successor = Some(socket),
+            Err(error) => tracing::warn!(
+                event = "takeover_failed",
+                %error,
+                "cannot send the held readers to a new agent; waiting for another one"
+            ),
+        }
+    }
+
+    fn send_inherited(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        unix_socket::set_timeout(socket, RESPONSE_TIMEOUT)?;
+        protocol::send(socket, Message::Record, &[self.record.as_fd()], true)?;
+        protocol::send_all(socket, Message::Files, &self.files.descriptors())?;
+        protocol::send(socket, Message::Group, &[self.group.as_fd()], true)
+    }
+
+    fn read_successor(&mut self) {
+        let Some(successor) = self.successor.take() else { return };
+        match protocol::receive(successor.as_fd()) {
+            Ok(Received::Message(Message::Adopt(deadline), _)) => {
+                tracing::info!(
+                    event = "takeover_completed",
+                    model_dir = %self.model_dir,
+                    "another agent has taken over"
+                );
+                self.deadline = deadline;
+                (self.handover_expected, self.has_resigned, self.is_abandoned) = (false, false, false);
+                self.phase = Phase::Guarding(successor, AgentState::Connected);
+            }
+            Ok(Received::Closed) => tracing::warn!(
+                event = "successor_exited",
+                "an agent exited before it had taken over; waiting for another one"
+            ),
+            Ok(Received::Version(version)) => {
+                tracing::error!(
+                    event = "successor_version_mismatched",
+                    version,
+                    "an agent of another version cannot take over; waiting for another one"
+                );
+            }
+            Ok(_) => tracing::error!(
+                event = "successor_message_unexpected",
+                "unexpected message of an agent that takes over; waiting for another one"
+            ),
+            Err(error) => tracing::warn!(
+                event = "successor_connection_failed",
+                %error,
+                "cannot read from an agent that takes over; waiting for another one"
+            ),
+        }
+    }
+
+    /// Asks the agent for another keeper, if this one ends before the agent, or if a service offers one that does not.
+    ///
+    /// The keeper ends its side of the connection, the agent starts another keeper, and this one holds the readers
+    /// until then.
+    fn resign_if_due(&mut self) {
+        let Phase::Guarding(agent, state @ AgentState::Acknowledged) = &mut self.phase else { return };
+        // The agent sends a message for each file, and a search for the service takes five system calls.
+        let now = Instant::now();
+        let seeks_service = self.awaits_service && now >= self.next_service_search;
+        if seeks_service {
+            self.next_service_search = now + POLL_INTERVAL;
+        }
+        if self.shutdown.is_some() && self.model_dir.is_outer() {
+            tracing::info!(
+                event = "keeper_resigned",
+                model_dir = %self.model_dir,
+                "the keeper service stops; this keeper exits when its agent has another one"
+            );
+        } else if seeks_service && service::is_running() {
+            tracing::info!(
+                event = "keeper_service_found",
+                "a keeper service has started; this keeper exits when its agent has one of the service"
+            );
+        } else {
+            return;
+        }
+        // Fails if the agent has closed the socket, which the next read shows.
+        unix_socket::shut_down_writing(agent.as_fd()).ok();
+        (*state, self.has_resigned) = (AgentState::Resigned, true);
+    }
+
+    /// Whether the agent has started another keeper, and that one holds the readers.
+    fn is_replaced(&mut self) -> bool {
+        if !self.listener.is_replaced() {
+            return false;
+        }
+        let model_dir = self.model_dir.path();
+        match take_over(model_dir, &mut None) {
+            Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
+            // The agent was killed before the other keeper had the readers.
+            Ok(Takeover::NoKeeper) => {
+                if let Ok(socket) = SOCKET.listen(model_dir) {
+                    self.listener = Listener::new(socket, model_dir);
+                }
+            }
+            Err(error) => {
+                tracing::debug!(event = "other_keeper_unreachable", %error, "cannot ask the other keeper")
+            }
+        }
+        false
+    }
+
+    /// Passes the readers on, if the container ends and another keeper service runs. Returns whether a keeper of that
+    /// service has acknowledged them.
+    ///
+    /// The keeper speaks to the new one as an agent does that is stopped for a restart.
+    fn hand_over(&mut self) -> bool {
+        let now = Instant::now();
+        if self.shutdown != Some(Shutdown::Container) || self.files.is_empty() || now < self.next_hand_over {
+            return false;
+        }
+        self.next_hand_over = now + POLL_INTERVAL;
+        let (path, name) = (self.model_dir.path(), self.model_dir.name());
+        let next =
+            service::connect().ok().and_then(|socket| service::request_keeper(socket, path, Some(name)));
+        let Some(next) = next else { return false };
+        let deadline = match self.phase {
+            Phase::Waiting { until } => until.saturating_duration_since(now),
+            _ => Duration::ZERO,
+        };
+        let (incomplete, model_dir) = (self.files.len(), &self.model_dir);
+        // Messages have whole seconds.
+        let deadline_s = deadline.as_secs() + u64::from(deadline.subsec_nanos() > 0);
+        match self.send_readers(next, Duration::from_secs(deadline_s)) {
+            Ok(()) => {
+                let message = "a keeper of the next keeper service holds the readers";
+                tracing::info!(event = "keeper_handed_over", incomplete, %model_dir, deadline_s, "{message}");
+                true
+            }
+            Err(error) => {
+                let message = "cannot pass the readers on to the next keeper service; see its log";
+                tracing::warn!(event = "keeper_hand_over_failed", %error, %model_dir, "{message}");
+                false
+            }
+        }
+    }
+
+    fn send_readers(&self, mut next: Connection, deadline: Duration) -> io::Result<()> {
+        let gate_fds = [self.group.as_fd(), self.record.as_fd(), self.listener.socket.as_fd()];
+        next.proves_access = self.demands_proof;
+        next.start(deadline, gate_fds, &self.files.descriptors())?;
+        next.send(Message::Leave(deadline), &[])?;
+        if let Some(agent) = &self.successor {
+            next.send(Message::Successor, &[agent.as_fd()])?;
+        }
+        Ok(())
+    }
 }
 
 /// Whether an agent has the lock of the model directory.
@@ -396,12 +672,31 @@ fn is_busy(error: &ossc_modeldir::Error) -> bool {
     matches!(error, ossc_modeldir::Error::Busy { .. })
 }
 
-fn answer(socket: BorrowedFd<'_>, message: Message, fds: &[BorrowedFd<'_>]) {
-    if let Err(error) = protocol::send(socket, message, fds, true) {
-        tracing::warn!(
-            event = "keeper_answer_failed",
-            %error,
-            "the keeper cannot answer its agent, which will report an error"
-        );
+/// Time that programs get to close their files after the error. A pod that is evicted may have 2 s in all.
+const CLOSE_TIME: Duration = Duration::from_millis(500);
+/// Descriptor numbers whose events are answered even if the list of held readers lacks them. All that a process can have
+/// would take up to a second.
+const UNLISTED_NUMBERS: RawFd = 16_384;
+
+/// The socket at which agents find this keeper.
+struct Listener {
+    socket: OwnedFd,
+    /// The state directory, and the inode number of the socket in it.
+    name: Option<(File, u64)>,
+}
+
+impl Listener {
+    fn new(socket: OwnedFd, model_dir: &Path) -> Self {
+        let with_inode = |state_dir| socket_inode(&state_dir).map(|inode| (state_dir, inode));
+        Self { socket, name: ossc_modeldir::state_dir(model_dir).ok().and_then(with_inode) }
     }
+
+    /// Whether an agent has given the name to the socket of another keeper.
+    fn is_replaced(&self) -> bool {
+        self.name.as_ref().is_some_and(|(dir, own)| socket_inode(dir).is_some_and(|inode| inode != *own))
+    }
+}
+
+fn socket_inode(state_dir: &File) -> Option<u64> {
+    fstatat(state_dir, SOCKET.name(), AtFlags::AT_SYMLINK_NOFOLLOW).ok().map(|stat| stat.st_ino)
 }

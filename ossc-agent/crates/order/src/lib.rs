@@ -20,18 +20,16 @@ mod plan_file;
 mod plan_store;
 mod readahead;
 mod recorder;
-mod shared_runs;
 mod start_record;
 
 pub use command::command_name;
 pub use default_plan::{default_plan, initial_plan, rest_of_header, weights_before_copies, whole_files};
 pub use merge::merge;
 pub use model::{Model, ModelId};
-pub use plan_file::{PlanFileError, RecordedRuns, Run};
+pub use plan_file::{ORDER_OBJECT, PlanFileError, RecordedRuns, Run};
 pub use plan_store::{Error, PlanStore};
 pub use readahead::Readahead;
 pub use recorder::{AccessRecorder, AccessStep};
-pub use shared_runs::ORDER_OBJECT;
 pub use start_record::{StartRecord, StartStep};
 
 use ossc_base::{ByteRange, FileId};

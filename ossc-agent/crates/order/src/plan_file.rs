@@ -13,7 +13,7 @@
 //! Parsing never panics, and allocates in proportion to the length of the text, which `plan_store` bounds. The load
 //! works without a file that is refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,7 @@ use super::command::MAX_NAME;
 use super::merge::MAX_RUNS;
 use super::model::{Model, ModelId};
 use super::recorder::{AccessStep, MAX_STEPS};
+use ossc_base::FileId;
 
 const FORMAT: &str = "ossc-order";
 /// Raised when an older agent would misread the file.
@@ -184,6 +185,28 @@ impl RecordedRuns {
         }
         Ok(recorded)
     }
+
+    /// Adds the newest run of each command that has none here. `text` comes from another node, `now_ms` is the time since
+    /// 1970. Returns whether there was such a run. A single run never outweighs the next one of this node.
+    ///
+    /// The other node may have loaded a copy of the model from another bucket or folder, or only a part of it. Files
+    /// are the same if they have the same name below the folder, and the same size.
+    pub fn add_shared(&mut self, text: &[u8], model: &Model, now_ms: u64) -> Result<bool, PlanFileError> {
+        let shared = Self::parse(text)?;
+        let ids = same_files(&shared, model);
+        let mut is_new = false;
+        for (command, runs) in &shared.commands {
+            let run = runs
+                .first()
+                .map(|run| translated(run, &ids, self.size(), now_ms))
+                .filter(|run| !run.steps.is_empty());
+            if let Some(run) = run.filter(|_| self.has_room_for(command)) {
+                self.add(command, run);
+                is_new = true;
+            }
+        }
+        Ok(is_new)
+    }
 }
 
 /// Parsed first, so that the error for a newer version names the version.
@@ -199,6 +222,42 @@ struct PlanFile<'a> {
     version: u32,
     #[serde(flatten)]
     runs: &'a RecordedRuns,
+}
+
+/// Object beside the model that has the learned orders, as `ossc-agent plan export` writes them. Names with this
+/// beginning are never files of a model.
+pub const ORDER_OBJECT: &str = ".ossc-order.json";
+
+/// The file of `model` for each file of `shared`. No two of them have the same, so that a forged list cannot repeat a file.
+fn same_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> {
+    let mut wanted: HashMap<_, _> = named_files(&model.source, &model.files).collect();
+    let shared = named_files(&shared.source, &shared.files);
+    shared.filter_map(|(file, id)| Some((id, wanted.remove(&file)?))).collect()
+}
+
+/// Name and size of each file, with its id.
+fn named_files<'a>(
+    source: &'a str,
+    files: &'a [(String, u64)],
+) -> impl Iterator<Item = ((&'a str, u64), FileId)> {
+    files.iter().map(|(key, size)| (name_below(source, key), *size)).zip((0..).map(FileId))
+}
+
+/// The name of an object below the folder from which the model was loaded (`oss://bucket/folder/`).
+fn name_below<'a>(source: &str, key: &'a str) -> &'a str {
+    let folder = source.splitn(4, '/').nth(3).unwrap_or_default();
+    key.strip_prefix(folder).unwrap_or(key)
+}
+
+/// The run with the ids of this model's files. It may not have more bytes than the model, which bounds the cost of
+/// merging it.
+fn translated(run: &Run, ids: &HashMap<FileId, FileId>, mut size: u64, now_ms: u64) -> Run {
+    let steps = run.steps.iter().filter_map(|step| {
+        let file = *ids.get(&step.file)?;
+        size = size.checked_sub(step.range.len())?;
+        Some(AccessStep { file, ..*step })
+    });
+    Run { version: run.version.clone(), started_ms: run.started_ms.min(now_ms), steps: steps.collect() }
 }
 
 #[cfg(test)]

@@ -10,9 +10,7 @@
 
 mod stream;
 
-use std::ops::Range;
-
-use self::stream::{ReadPattern, ReadStream};
+use self::stream::{FirstTouch, ReadPattern, ReadStream};
 use super::Plan;
 use super::merge::Block;
 use ossc_base::{ByteRange, FileId, Layout};
@@ -20,22 +18,8 @@ use ossc_telemetry::metrics::PrefetchMetrics;
 
 /// Most streams at once. Loaders read with up to 16 threads; more streams come from random reads.
 const MAX_STREAMS: usize = 48;
-/// Most positions between the expected and the accessed block of the plan: threads overtake each other by this much.
-const MAX_REORDERING: usize = 8;
 /// Position of a block that is not in the plan.
 const NOT_PLANNED: usize = usize::MAX;
-
-/// An access to blocks that were not accessed before.
-#[derive(Debug, Clone)]
-struct FirstTouch {
-    file: FileId,
-    /// The range that the reader accessed.
-    range: ByteRange,
-    /// Its blocks, from the first to the last new one.
-    blocks: Range<u32>,
-    /// The lowest and the highest position of these blocks in the plan.
-    plan_positions: Option<(usize, usize)>,
-}
 
 /// Predicts the accesses of all readers of a load.
 #[derive(Debug)]

@@ -1,21 +1,27 @@
-//! The client of a model: lists all its sources, and makes connections to them.
+//! The client of a model: lists and probes its sources, and makes connections to them.
 
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
+use hyper::Method;
 use tokio::task::JoinSet;
 
+use super::clock;
 use super::config::Config;
 use super::connection::Connection;
 use super::error::{Error, sanitize_for_log};
+use super::http_source::HttpSource;
 use super::list::choose::summarize_names;
 use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
-use super::retry::RetryState;
+use super::session::RetryState;
 use super::source::Source;
 use ossc_base::{ByteRange, Nic, Object, SourceId};
-use ossc_http::request_observer::{Observers, RequestObserver};
+use ossc_http::exchange::{self, Limits};
+use ossc_http::request_observer::{Observers, Operation, RequestInfo, RequestObserver};
 use ossc_telemetry::metrics;
 
 /// A store whose listing takes longer gets its connections ahead, because the controller will take it for distant.
@@ -200,6 +206,55 @@ impl Client {
         );
         Err(Error::Listing { target: url(one)?, reason })
     }
+
+    /// The first source. The probes of the doctor are for a client that has only one.
+    fn source(&self) -> Result<&dyn HttpSource, Error> {
+        let only = self.sources.first().and_then(|located| located.source.http());
+        only.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
+    }
+
+    /// Asks a hub for the repository once: a listing waits while the hub limits requests, and this returns the error.
+    pub async fn probe_rate_limit(&self) -> Result<(), Error> {
+        let Ok(source) = self.source() else { return Ok(()) };
+        source.probe_rate_limit().await
+    }
+
+    /// Addresses of the endpoint's host name, or of the proxy's if one is set.
+    pub async fn resolve_endpoint(&self) -> Result<Vec<SocketAddr>, Error> {
+        let authority = self.source()?.session().endpoint.authority();
+        let lookup = tokio::net::lookup_host(authority.next_hop()).await;
+        let found =
+            lookup.map_err(|error| Error::transport(&authority.host_header(), "name lookup", error))?;
+        Ok(found.collect())
+    }
+
+    /// Region for which requests are signed: the one of the settings, unless the store named another.
+    #[must_use]
+    pub fn region(&self) -> Option<&str> {
+        self.source().ok()?.session().endpoint.region()
+    }
+
+    /// Sends one request to the endpoint. Any response counts as success.
+    pub async fn probe_endpoint(&self) -> Result<EndpointProbe, Error> {
+        let authority = self.source()?.session().endpoint.authority();
+        let host = authority.host_header();
+        let request = exchange::Request {
+            method: Method::HEAD,
+            authority,
+            target: "/",
+            headers: &[],
+            body: Bytes::new(),
+            info: RequestInfo::control(Operation::Probe, "/", 1),
+        };
+        let started_at = Instant::now();
+        let limits = Limits { timeout: TIMEOUT, max_body_bytes: MAX_RESPONSE_BYTES };
+        let response = exchange::send(&self.source()?.session().dialer, request, limits)
+            .await
+            .map_err(|error| Error::transport(&host, "HEAD /", error))?;
+        let date = response.header("date").and_then(|date| httpdate::parse_http_date(date).ok());
+        let clock_offset_seconds = date.map(|date| clock::clock_offset_seconds(date, SystemTime::now()));
+        Ok(EndpointProbe { round_trip_time: started_at.elapsed(), clock_offset_seconds })
+    }
 }
 
 /// Starts to open connections to the endpoint of a source.
@@ -235,4 +290,18 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
     }
     let archived = listed.iter().filter(|one| one.is_archived).map(|one| one.object.clone()).collect();
     Ok(Listing { objects: listed.into_iter().map(|one| one.object).collect(), archived, excluded })
+}
+
+/// Limit for name lookup, connection, TLS and response.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Largest response to an unsigned request, bytes.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+/// Result of the endpoint check.
+#[derive(Debug, Clone)]
+pub struct EndpointProbe {
+    /// From the dial to the end of the response.
+    pub round_trip_time: Duration,
+    /// Seconds by which the server's clock is ahead of this machine's; None without a `Date` header.
+    pub clock_offset_seconds: Option<i64>,
 }

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Response};
-use super::credentials::keys::Credentials;
+use super::credentials::Credentials;
 use super::error::Error;
 use super::http_source::HttpSource;
 use super::located::{Sources, source_of};

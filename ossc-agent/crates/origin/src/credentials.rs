@@ -4,15 +4,96 @@
 //! source and what to check. Secrets are wiped on drop and never printed.
 
 pub(crate) mod cache;
-pub(crate) mod document;
 pub(crate) mod file;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/credentials.rs"]
 pub(crate) mod fuzzing;
 pub(crate) mod instance_role;
-pub(crate) mod keys;
 pub(crate) mod oidc;
 pub(crate) mod source;
+
+use std::time::SystemTime;
+
+use jiff::Timestamp;
+use serde::Deserialize;
+
+use ossc_http::secret::Secret;
+
+/// An access key, permanent or temporary, or a bearer token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Credentials {
+    /// Public key id; empty for a bearer token, which is sent as it is.
+    pub access_key_id: String,
+    /// Signing key, or the bearer token.
+    pub access_key_secret: Secret,
+    /// Token of temporary (STS) keys.
+    pub security_token: Option<Secret>,
+    /// Time at which a temporary key expires.
+    pub expiration: Option<SystemTime>,
+}
+
+impl Credentials {
+    /// A bearer token.
+    pub(crate) fn bearer(token: Secret, expiration: Option<SystemTime>) -> Self {
+        Self { access_key_id: String::new(), access_key_secret: token, security_token: None, expiration }
+    }
+
+    /// The bearer token, unless this is an access key.
+    pub(crate) fn bearer_token(&self) -> Option<&str> {
+        self.access_key_id.is_empty().then(|| self.access_key_secret.expose())
+    }
+
+    /// Refuses keys that cannot be sent in a header, so that no key can add lines to a request.
+    fn check(&self, is_bearer: bool) -> Result<(), &'static str> {
+        let printable = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic());
+        let token = self.security_token.as_ref().is_none_or(|token| printable(token.expose()));
+        if (is_bearer || printable(&self.access_key_id))
+            && printable(self.access_key_secret.expose())
+            && token
+        {
+            Ok(())
+        } else {
+            Err("the access key id, secret or token is empty or has spaces or control characters")
+        }
+    }
+}
+
+/// `{"AccessKeyId", "AccessKeySecret", "SecurityToken", "Expiration"}`, or with AWS's names for the secret and the token.
+///
+/// The metadata service, STS and the programs of `credential_process` send the same four fields. An error names the
+/// field that is wrong and never quotes its value, which may be a secret.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct CredentialsDocument {
+    #[serde(default)]
+    access_key_id: String,
+    #[serde(default, alias = "SecretAccessKey")]
+    access_key_secret: Option<Secret>,
+    #[serde(default, alias = "SessionToken", alias = "Token")]
+    security_token: Option<Secret>,
+    #[serde(default)]
+    expiration: Option<String>,
+    /// Only in responses of the metadata service: `Success` or a reason.
+    #[serde(default)]
+    pub(crate) code: Option<String>,
+}
+
+impl CredentialsDocument {
+    /// The credentials, or which field is wrong.
+    pub(crate) fn into_credentials(self) -> Result<Credentials, &'static str> {
+        let access_key_secret = self.access_key_secret.ok_or("AccessKeySecret is missing")?;
+        let expiration = match self.expiration.as_deref() {
+            None | Some("") => None,
+            Some(text) => {
+                let time: Timestamp =
+                    text.parse().map_err(|_| "Expiration is not a time like 2026-01-02T09:04:05Z")?;
+                Some(SystemTime::from(time))
+            }
+        };
+        let security_token = self.security_token.filter(|token| !token.expose().is_empty());
+        Ok(Credentials { access_key_id: self.access_key_id, access_key_secret, security_token, expiration })
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -1,16 +1,14 @@
 //! Error type of the client, with its classification for retries and readers. Its methods say whether a retry can
-//! help, how long to wait, whether the object was replaced, and which errno a reader gets. The retry loops (`retry`,
+//! help, how long to wait, whether the object was replaced, and which errno a reader gets. The retry loops (`session`,
 //! and those of `fetch`) and the gate branch on these methods only, never on error codes. Messages say what failed,
 //! on which object and why, and for the usual codes what to do.
 
-mod credentials;
 mod service;
 
 use std::io;
 
 use nix::errno::Errno;
 
-pub use self::credentials::CredentialsError;
 pub use self::service::ServiceError;
 pub(super) use self::service::{ErrorResponse, sanitize_for_log};
 use ossc_base::ETag;
@@ -206,6 +204,44 @@ fn hint(target: &str) -> &'static str {
         "check bucket and prefix; write the path without percent-encoding such as %20"
     } else {
         "check bucket and prefix"
+    }
+}
+
+/// The source returned no usable keys. Cheap to clone: all callers that wait get the same failure.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("no credentials from {origin}: {reason}")]
+pub struct CredentialsError {
+    origin: String,
+    reason: String,
+    retryable: bool,
+    throttled: bool,
+}
+
+impl CredentialsError {
+    /// A failure that only a person can fix.
+    pub(crate) fn permanent(origin: String, reason: impl Into<String>) -> Self {
+        Self { origin, reason: reason.into(), retryable: false, throttled: false }
+    }
+
+    /// A failure that may be temporary.
+    pub(crate) fn transient(origin: String, reason: impl Into<String>) -> Self {
+        Self { origin, reason: reason.into(), retryable: true, throttled: false }
+    }
+
+    /// The source limits requests, from this machine or from others of the same account.
+    pub(crate) fn throttled(origin: String, reason: impl Into<String>) -> Self {
+        Self { origin, reason: reason.into(), retryable: true, throttled: true }
+    }
+
+    /// Whether a retry may help.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        self.retryable
+    }
+
+    /// Whether the source asks for fewer requests.
+    fn is_throttled(&self) -> bool {
+        self.throttled
     }
 }
 

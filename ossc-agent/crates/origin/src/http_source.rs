@@ -13,7 +13,7 @@ use super::list::patterns::ObjectFilter;
 use super::route::Route;
 use super::session::{Headers, Session};
 use ossc_base::{Digest, Object};
-use ossc_http::future::BoxFuture;
+use ossc_http::BoxFuture;
 
 /// Finds the value of a response header by its name in lower case.
 pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;

@@ -20,15 +20,12 @@ mod error;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/origin.rs"]
 pub mod fuzzing;
-mod headers;
 mod http_source;
 mod list;
 mod located;
 mod location;
-mod probe;
 mod provider;
 mod response;
-mod retry;
 mod route;
 mod session;
 mod settings;
@@ -40,11 +37,11 @@ mod sources;
 mod tests;
 
 pub use self::body::Body;
-pub use self::client::{Client, DISTANT_FROM};
+pub use self::client::{Client, DISTANT_FROM, EndpointProbe};
 pub use self::config::{ClientCache, Config, DEFAULT_REQUEST_TIMEOUT, Hub, Kind};
 pub use self::connection::Connection;
+pub use self::credentials::Credentials;
 pub use self::credentials::instance_role::{InstanceRole, MetadataService};
-pub use self::credentials::keys::Credentials;
 pub use self::credentials::oidc::Oidc;
 pub use self::credentials::source::{CredentialSource, SharedProvider};
 pub use self::endpoint::AddressingStyle;
@@ -52,7 +49,6 @@ pub use self::error::{CredentialsError, Error, ServiceError};
 pub use self::list::listed::Listing;
 pub use self::list::patterns::{is_default_excluded, is_excluded};
 pub use self::location::Location;
-pub use self::probe::EndpointProbe;
 pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sources::{
     DIRECTORY, DirectoryAccess, HUGGING_FACE, KINDS, MAX_PARALLEL_READS, MODELSCOPE, OSS, S3, parse_url,

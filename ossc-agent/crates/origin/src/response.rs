@@ -5,9 +5,9 @@
 //! place would be silent corruption. Pure.
 
 use std::sync::OnceLock;
+use std::time::SystemTime;
 
 use super::error::{Error, ErrorResponse};
-use super::headers::{self, EC_HEADERS, REGION_HEADER, RETRY_HEADERS};
 use super::provider::Provider;
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::exchange::REQUEST_ID_HEADERS;
@@ -195,7 +195,7 @@ impl ResponseHead {
         if !matches!(self.status, 200 | 206) || is_whole && !is_as_stored {
             return refuse(format!("status {} to a range request instead of 206", self.status));
         }
-        let etag = self.etag.as_deref().and_then(headers::parse_etag);
+        let etag = self.etag.as_deref().and_then(parse_etag);
         if etag.is_none() && pin.is_none() {
             return refuse("no usable ETag".to_owned());
         }
@@ -210,7 +210,7 @@ impl ResponseHead {
                 .map_or(self.content_length, |range| range.rsplit('/').next()?.parse().ok());
             let looks_same = pin.is_none()
                 && size == Some(object.size)
-                && modified.is_some_and(|modified| headers::is_same_second(object.modified, modified));
+                && modified.is_some_and(|modified| is_same_second(object.modified, modified));
             return Err(Error::changed(target, expected, found, looks_same));
         }
         let range = if is_whole { ByteRange::new(0, object.size) } else { range };
@@ -235,4 +235,22 @@ impl ResponseHead {
         }
         fits
     }
+}
+
+/// Headers with a finer code of an error: `EC` of OSS, the only code of Hugging Face.
+pub(crate) const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
+/// Headers with the seconds until a limit ends: `55`, and `"resolvers";r=0;t=55` of Hugging Face.
+pub(crate) const RETRY_HEADERS: [&str; 2] = ["retry-after", "ratelimit"];
+/// Header with the region of the bucket, also on S3's error responses.
+pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
+
+/// Whether the time in a listing is that of a `Last-Modified`, which has no fraction of a second.
+pub(crate) fn is_same_second(listed: SystemTime, header: SystemTime) -> bool {
+    listed.duration_since(header).is_ok_and(|fraction| fraction.as_secs() == 0)
+}
+
+/// The ETag, if it can be sent back in a header.
+pub(crate) fn parse_etag(raw: &str) -> Option<ETag> {
+    let usable = !raw.is_empty() && raw.bytes().all(|byte| byte.is_ascii_graphic());
+    usable.then(|| ETag::new(raw))
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::credentials::keys::Credentials;
+use super::credentials::Credentials;
 use super::credentials::source::CredentialSource;
 use ossc_base::text::{parse_bool, unquote};
 use ossc_http::proxy::Proxy;

@@ -14,7 +14,7 @@ use super::error::Error;
 use super::id::Name;
 use super::protocol::RequestHead;
 use super::refusal::Refusal;
-use super::stream::Stream;
+use ossc_http::MaybeTlsStream as Stream;
 
 use psk::PreSharedKey;
 use tls::Certificates;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::cluster_state::{BlockId, NodeIndex};
 use super::id::Name;
-use super::request::{MAX_HOPS, RequestOutcome, Role};
-use super::scheduler::{FALLBACK_TIMEOUT, PeerScheduler};
+use super::request::{FALLBACK_TIMEOUT, MAX_HOPS, RequestOutcome, Role};
+use super::scheduler::PeerScheduler;
 use super::stats::PeerBytes;
 use ossc_base::{Backoff, BlockIndex, FileId};
 

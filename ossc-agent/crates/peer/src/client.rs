@@ -13,10 +13,11 @@ use tokio::task::JoinSet;
 use super::block_lookup::{BlockLookup, NextStep};
 use super::cluster_state::NodeIndex;
 use super::connection_pool::{OutgoingRequest, RESPONSE_HEAD_TIMEOUT, ResponseBody};
+use super::context::BlockProvenance;
 use super::protocol::{self, ResponseHead};
 use super::request::{HOLD_TIMEOUT, RequestOutcome, Role};
-use super::{BlockProvenance, Name, PeerContext, Peers, lock};
-use ossc_base::{BlockIndex, FileId};
+use super::{Name, PeerContext, Peers};
+use ossc_base::{BlockIndex, FileId, lock};
 use ossc_http::{PeerRequest, Sink};
 
 /// Interval between checks whether to ask a second peer. A peer that has the block answers within some milliseconds.

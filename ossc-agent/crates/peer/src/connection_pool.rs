@@ -14,13 +14,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::auth::Auth;
 use super::id::Name;
-use super::lock;
+use super::protocol::HEAD_ROOM;
 use super::protocol::{self, MAX_BODY, ResponseHead};
 use super::refusal::Refusal;
-use super::stream::HEAD_ROOM;
-use ossc_base::Nic;
-use ossc_http::with_timeout;
-use ossc_http::{PieceBuffer, Sink, Stream};
+use ossc_base::{Nic, lock};
+use ossc_http::{PieceBuffer, Sink, Stream, with_timeout};
 use ossc_sys::socket::HappyEyeballs;
 
 #[cfg(test)]

@@ -8,18 +8,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
+use chitchat::ChitchatMessage;
+use tokio::sync::mpsc;
+
 use super::auth::Auth;
 use super::config::TestHooks;
 use super::connection_pool::ConnectionPool;
 use super::id::{Name, ObjectId};
 use super::origin_limit::MEASURE_INTERVAL;
+use super::protocol;
 use super::refusal::RefusalLog;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
 use super::scheduler::PeerScheduler;
 use super::upload_slots::UploadSlots;
-use super::{BlockProvider, OrderExchange, lock, membership, protocol, smart_ban};
-use ossc_base::{BlockIndex, FileId};
+use ossc_base::{BlockIndex, FileId, lock};
 use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
 
@@ -38,7 +41,7 @@ pub(super) struct PeerContext {
     /// Provenance of each block that came from a peer.
     pub(super) provenance: Mutex<HashMap<(FileId, BlockIndex), BlockProvenance>>,
     /// Suspect blocks of each file with a wrong checksum. A file gets suspects only once.
-    pub(super) suspects: Mutex<HashMap<FileId, Vec<smart_ban::SuspectBlock>>>,
+    pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
     /// Keyed hashes of blocks that were sent, if peers share a key.
     pub(super) hashes: Mutex<HashMap<(FileId, BlockIndex), String>>,
     /// Set when all members have answered once, or the time for discovery is over.
@@ -58,7 +61,7 @@ pub(super) struct PeerContext {
     pub(super) block_provider: Mutex<Option<Arc<dyn BlockProvider>>>,
     pub(super) order_exchange: Mutex<Option<Arc<dyn OrderExchange>>>,
     /// Queue for gossip messages that the server receives.
-    pub(super) gossip: Mutex<Option<membership::gossip::MessageSender>>,
+    pub(super) gossip: Mutex<Option<MessageSender>>,
 }
 
 /// Nodes from which a block came.
@@ -207,14 +210,6 @@ impl PeerContext {
         Some(lines.collect::<String>().into_bytes())
     }
 
-    /// Passes a gossip message on to the membership. False if it is malformed or cannot be queued.
-    pub(super) fn on_gossip_message(&self, from: SocketAddr, message: &[u8]) -> bool {
-        let Some(message) = membership::gossip::parse(message) else { return false };
-        let gossip = lock(&self.gossip).clone();
-        // A full queue drops the message, as a full socket buffer would.
-        gossip.is_some_and(|gossip| gossip.try_send((from, message)).is_ok())
-    }
-
     pub(super) fn wake(&self) {
         let provider = lock(&self.block_provider).clone();
         if let Some(provider) = provider {
@@ -222,3 +217,34 @@ impl PeerContext {
         }
     }
 }
+
+/// Access of the peer exchange to the fetcher. Implemented by `load::peer_bridge`.
+pub trait BlockProvider: Send + Sync {
+    /// Fetches a block for a peer, after all blocks that local readers wait for. `done` gets whether the block is
+    /// ready.
+    fn fetch_block(&self, file: FileId, block: BlockIndex, done: Box<dyn FnOnce(bool) + Send>);
+    /// Wakes an idle connection after news from a peer, because there may be a block to fetch now.
+    fn wake(&self);
+}
+
+/// Access to the learned orders. Implemented by the agent. The methods may wait for the disk.
+pub trait OrderExchange: Send + Sync {
+    /// The learned orders of this node, if it has any.
+    fn order(&self) -> Option<Vec<u8>>;
+    /// Whether this node has learned no order.
+    fn needs_order(&self) -> bool;
+    /// Takes the orders of a peer over. Returns whether they help.
+    fn add_order(&self, text: &[u8]) -> bool;
+}
+
+/// Block that may be wrong.
+#[derive(Debug)]
+pub(super) struct SuspectBlock {
+    pub(super) block: BlockIndex,
+    /// CRC-64 of the bytes that the peer sent.
+    pub(super) crc64: u64,
+    pub(super) provenance: BlockProvenance,
+}
+
+/// Queue for the gossip messages that the server receives.
+type MessageSender = mpsc::Sender<(SocketAddr, ChitchatMessage)>;

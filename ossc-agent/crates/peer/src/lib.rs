@@ -39,7 +39,7 @@ mod slow_sender;
 mod smart_ban;
 mod stats;
 mod straggler;
-mod stream;
+
 #[cfg(test)]
 mod tests;
 mod upload_slots;
@@ -54,24 +54,24 @@ use tokio::runtime::{Builder, Runtime};
 
 pub use client::{BlockBody, BlockFetch, BodyError, FetchSource, OriginLease};
 pub use config::{Config, ManifestFiles, Security, TestHooks, TlsFiles};
+pub use context::{BlockProvider, OrderExchange};
 pub use error::Error;
 pub use id::{BadName, Name, ObjectId};
-pub use membership::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
-pub use order_exchange::OrderExchange;
+pub use request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 pub use stats::{PeerBytes, PeerRequests, PeerState, PeerStats, PeerSummary};
 
-use self::auth::Auth;
-use self::cluster_state::Node;
-use self::connection_pool::ConnectionPool;
-use self::context::{BlockProvenance, PeerContext};
-use self::manifest::Manifest;
-use self::refusal::RefusalLog;
-use self::scheduler::PeerScheduler;
-use self::upload_slots::UploadSlots;
+use auth::Auth;
+use cluster_state::Node;
+use connection_pool::ConnectionPool;
+use context::PeerContext;
+use manifest::Manifest;
 use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
 use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
 use ossc_sys::privileges;
+use refusal::RefusalLog;
+use scheduler::PeerScheduler;
+use upload_slots::UploadSlots;
 
 /// Most threads of the runtime: at 100 Gbit/s, sendfile keeps one or two busy.
 const MAX_THREADS: usize = 4;
@@ -81,15 +81,6 @@ const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Longest wait of a complete download for its peers, and the interval of its checks.
 const LAST_BLOCKS_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(10));
-
-/// Access of the peer exchange to the fetcher. Implemented by `load::peer_bridge`.
-pub trait BlockProvider: Send + Sync {
-    /// Fetches a block for a peer, after all blocks that local readers wait for. `done` gets whether the block is
-    /// ready.
-    fn fetch_block(&self, file: FileId, block: BlockIndex, done: Box<dyn FnOnce(bool) + Send>);
-    /// Wakes an idle connection after news from a peer, because there may be a block to fetch now.
-    fn wake(&self);
-}
 
 /// How planned and background blocks are chosen now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

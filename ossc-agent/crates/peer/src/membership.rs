@@ -3,25 +3,21 @@
 //! changing part of them when they are many.
 
 pub(super) mod gossip;
-mod static_list;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::task::JoinSet;
 
+use super::cluster_state::{NodeIndex, PeerAnnouncement};
 use super::connection_pool::{ConnectionPool, OutgoingRequest};
 use super::refusal::Refusal;
-use super::{PeerContext, lock, protocol};
-use crate::cluster_state::{NodeIndex, PeerAnnouncement};
-use ossc_base::error_chain;
+use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
+use super::{PeerContext, protocol};
+use ossc_base::{error_chain, lock};
 
-/// Interval between two rounds of polls.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Most members polled in a round, unless more are new.
-pub const MAX_POLLS_PER_ROUND: usize = 8;
 /// Time without an answer after which a member is gone, ...
 const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 /// ... if this many polls in a row have failed, too: one answer may be late on a busy node.
@@ -55,7 +51,7 @@ struct MemberState {
 /// Polls the members until the runtime shuts down. With an address at which other nodes reach this one, the seeds tell
 /// further members by gossip. Otherwise the seeds are all members.
 pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_address: Option<SocketAddr>) {
-    let mut listed = static_list::StaticList::new(seeds.clone());
+    let mut listed = StaticList::new(seeds.clone());
     let mut gossip = match gossip_address {
         None => None,
         Some(address) => match gossip::Gossip::start(&inner, seeds, address).await {
@@ -237,4 +233,53 @@ pub(super) async fn poll_member(pool: &Arc<ConnectionPool>, member: SocketAddr) 
     }
     let announcement = protocol::parse_announcement(&reply, &body).map_err(std::io::Error::other)?;
     Ok((announcement, reply.instance))
+}
+
+/// Interval between two look-ups.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval while a name has no address.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Static list of seeds and their addresses.
+///
+/// Names are looked up again periodically, so that one name may stand for all nodes (a headless service).
+#[derive(Debug)]
+struct StaticList {
+    seeds: Vec<String>,
+    found: Vec<SocketAddr>,
+    next: Option<Instant>,
+}
+
+impl StaticList {
+    /// `seeds` are `HOST:PORT`.
+    fn new(seeds: Vec<String>) -> Self {
+        Self { seeds, found: Vec::new(), next: None }
+    }
+
+    /// Addresses of the current members; this node may be among them.
+    async fn members(&mut self) -> Vec<SocketAddr> {
+        let now = Instant::now();
+        if self.next.is_some_and(|next| now < next) {
+            return self.found.clone();
+        }
+        let mut found = BTreeSet::new();
+        let mut all = true;
+        for seed in &self.seeds {
+            match tokio::net::lookup_host(seed).await {
+                Ok(addresses) => found.extend(addresses),
+                Err(error) => {
+                    all = false;
+                    tracing::debug!(
+                        event = "seed_lookup_failed",
+                        %error,
+                        seed,
+                        "cannot look up the address of a seed; trying again"
+                    );
+                }
+            }
+        }
+        self.next = Some(now + if all { RESOLVE_INTERVAL } else { RETRY_INTERVAL });
+        self.found = found.into_iter().collect();
+        self.found.clone()
+    }
 }

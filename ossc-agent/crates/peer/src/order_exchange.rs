@@ -8,8 +8,10 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 
 use super::connection_pool::OutgoingRequest;
+use super::context::OrderExchange;
 use super::protocol::ResponseHead;
-use super::{PeerContext, Peers, lock};
+use super::{PeerContext, Peers};
+use ossc_base::lock;
 
 /// Request line.
 const LINE: &str = "GET /v1/order";
@@ -19,16 +21,6 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const ROUNDS: u32 = 40;
 /// How long a peer may take to read its orders from the disk.
 const WAIT: Duration = Duration::from_secs(1);
-
-/// Access to the learned orders. Implemented by the agent. The methods may wait for the disk.
-pub trait OrderExchange: Send + Sync {
-    /// The learned orders of this node, if it has any.
-    fn order(&self) -> Option<Vec<u8>>;
-    /// Whether this node has learned no order.
-    fn needs_order(&self) -> bool;
-    /// Takes the orders of a peer over. Returns whether they help.
-    fn add_order(&self, text: &[u8]) -> bool;
-}
 
 impl Peers {
     /// Gives this node's learned orders to peers, and asks them for theirs if this node has none. Called once.

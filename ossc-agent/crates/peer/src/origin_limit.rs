@@ -10,16 +10,15 @@
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
-mod meter;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-pub(super) use self::meter::OriginMeter;
-use super::membership::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
+use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 
 /// Interval at which a node measures its load and checks the limit.
 pub const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
@@ -220,7 +219,7 @@ impl OriginLimit {
     /// Time until all nodes have heard of a limit, have measured it, and have been heard.
     fn trial_time(&self) -> Duration {
         let rounds = self.peers.0.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
-        let window = self.read_time(meter::MIN_BYTES).unwrap_or_default().min(meter::WINDOW.1);
+        let window = self.read_time(MIN_BYTES).unwrap_or_default().min(WINDOW.1);
         TRIAL_TIME + POLL_INTERVAL * (rounds + 1) + window
     }
 
@@ -289,4 +288,48 @@ impl OriginReport {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
 fn count(reads: f64) -> u32 {
     (reads.ceil() as u32).max(1)
+}
+
+/// Shortest and longest duration of the window.
+const WINDOW: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(3));
+/// Bytes that the window needs of each read: `fetch` counts them in steps of up to this size.
+const MIN_BYTES: u64 = 256 << 10;
+
+/// State of the node at one moment.
+#[derive(Clone, Copy)]
+struct Point {
+    at: Instant,
+    /// Bytes from the origin so far.
+    bytes: u64,
+    /// Reads in flight.
+    reads: u32,
+}
+
+/// The latest states, the newest first.
+#[derive(Default)]
+pub(crate) struct OriginMeter(VecDeque<Point>);
+
+impl OriginMeter {
+    /// Records that `bytes` have arrived so far and `reads` are in flight. Returns the load, which is zero until a window is full.
+    pub(crate) fn measure(&mut self, bytes: u64, reads: u32, now: Instant) -> OriginLoad {
+        // The time in which the first connections are opened says nothing about the path.
+        if bytes > 0 {
+            self.0.push_front(Point { at: now, bytes, reads });
+        }
+        if let Some(oldest) = self.0.iter().position(|point| now >= point.at + WINDOW.1) {
+            self.0.truncate(oldest + 1);
+        }
+        let mut read_seconds = 0.0;
+        for (later, start) in self.0.iter().zip(self.0.iter().skip(1)) {
+            read_seconds +=
+                (f64::from(later.reads) + f64::from(start.reads)) / 2.0 * (later.at - start.at).as_secs_f64();
+            let (time, arrived) = (now - start.at, bytes.saturating_sub(start.bytes) as f64);
+            let load =
+                OriginLoad { reads: read_seconds / time.as_secs_f64(), rate: arrived / time.as_secs_f64() };
+            if time >= WINDOW.1 || time >= WINDOW.0 && arrived >= load.reads * MIN_BYTES as f64 {
+                return load;
+            }
+        }
+        OriginLoad::default()
+    }
 }

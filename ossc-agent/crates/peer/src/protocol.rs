@@ -336,6 +336,9 @@ pub(super) fn words_for(blocks: u32) -> usize {
     blocks.div_ceil(64) as usize
 }
 
+/// Room for a head; the start of a body may come with it.
+pub(super) const HEAD_ROOM: usize = 4 << 10;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::id::Name;
-use super::lock;
+use ossc_base::lock;
 
 /// Shortest time between two warnings about refused requests. A peer sends several a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);

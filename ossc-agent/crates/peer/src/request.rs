@@ -1,4 +1,4 @@
-//! Request for a block from one node to another, and its possible results.
+//! Requests from one node to another: their results and their timing.
 
 use std::time::Duration;
 
@@ -58,3 +58,13 @@ pub enum RequestOutcome {
     /// The bytes did not match their checksum.
     Corrupt,
 }
+
+/// Interval between two rounds of polls.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Most members polled in a round, unless more are new.
+pub const MAX_POLLS_PER_ROUND: usize = 8;
+
+/// Time after which a block that no peer delivers may be read from the origin, within the budget. It is eight times the
+/// average duration of a block, if that is longer.
+pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);

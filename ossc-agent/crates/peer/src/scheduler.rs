@@ -22,14 +22,11 @@ use super::cluster_state::{
 use super::id::{Name, ObjectId};
 use super::origin_limit::{OriginLimit, OriginMeter, OriginReport};
 use super::placement::{RANKS, Ranks};
+use super::request::FALLBACK_TIMEOUT;
 use super::slow_sender::{AVOID_TIME, Inflow, SlowSenderDetector, Verdict};
 use super::stats::PeerStats;
 use super::straggler::{MIN_SPEEDUP, StragglerDetector};
 use ossc_base::{BlockIndex, FileId, Layout};
-
-/// Time after which a block that no peer delivers may be read from the origin, within the budget. It is eight times the
-/// average duration of a block, if that is longer.
-pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads beyond a node's part of the cluster's limit, which may be small, so that a reader need not wait for one to end.
 const READS_FOR_READERS: u32 = 2;

@@ -8,20 +8,20 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
+use bytes::{Buf as _, BufMut as _, BytesMut};
 use nix::sys::sendfile::sendfile64;
-use tokio::io::{AsyncWriteExt as _, Interest};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::PeerContext;
+use super::protocol::HEAD_ROOM;
 use super::protocol::{self, Headers, RequestKind};
 use super::refusal::Refusal;
 use super::request::BlockRequest;
 use super::request_policy::Decision;
-use super::stream::{HEAD_ROOM, Stream, receive_body};
 use super::upload_slots::UploadPermit;
 use ossc_base::{BlockIndex, ByteRange, FileId};
-use ossc_http::with_timeout;
+use ossc_http::{MaybeTlsStream as Stream, with_timeout};
 use ossc_modeldir::File;
 use ossc_sys::file::AlignedBuffer;
 
@@ -270,4 +270,20 @@ async fn send_all(stream: &mut Stream, message: &[u8]) -> io::Result<()> {
         stream.flush().await
     })
     .await
+}
+
+/// Receives a small body of a known length, which may begin in `received`.
+pub(super) async fn receive_body(
+    stream: &mut Stream,
+    received: &mut BytesMut,
+    length: u64,
+) -> io::Result<Vec<u8>> {
+    let length = usize::try_from(length).map_err(io::Error::other)?;
+    let mut body = Vec::with_capacity(length);
+    body.put(received.take(length));
+    let missing = length - body.len();
+    if stream.take(missing as u64).read_to_end(&mut body).await? < missing {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(body)
 }

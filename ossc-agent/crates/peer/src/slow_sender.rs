@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::cluster_state::NodeIndex;
-use super::scheduler::FALLBACK_TIMEOUT;
+use super::request::FALLBACK_TIMEOUT;
 use super::straggler::{MIN_SPEEDUP, RECOVERY_RATIO};
 
 /// How long a slow sender is avoided. Trying it again costs [`FALLBACK_TIMEOUT`].

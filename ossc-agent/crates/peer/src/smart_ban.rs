@@ -11,23 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection_pool::OutgoingRequest;
+use super::context::{BlockProvenance, SuspectBlock};
 use super::protocol::ResponseHead;
-use super::{BlockProvenance, Name, PeerContext, Peers, lock};
-use ossc_base::{BlockIndex, FileId};
+use super::{Name, PeerContext, Peers};
+use ossc_base::{BlockIndex, FileId, lock};
 
 /// Most peers that are asked for their checksums.
 const MAX_PEERS_ASKED: usize = 3;
 /// Timeout for an answer: 42 000 lines of 40 bytes.
 const CHECKSUMS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Block that may be wrong.
-#[derive(Debug)]
-pub(super) struct SuspectBlock {
-    block: BlockIndex,
-    /// CRC-64 of the bytes that the peer sent.
-    crc64: u64,
-    provenance: BlockProvenance,
-}
 
 impl Peers {
     /// Blocks of a file with a wrong checksum that are to be read again from the origin. None if no block came from a

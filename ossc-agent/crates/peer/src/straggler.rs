@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::cluster_state::NodeIndex;
 use super::origin_limit::OriginLoad;
-use super::scheduler::FALLBACK_TIMEOUT;
+use super::request::FALLBACK_TIMEOUT;
 
 /// This node is at least so many times as fast as a straggler. Equal nodes differ by up to half of that for a while.
 pub(super) const MIN_SPEEDUP: f64 = 3.0;

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::{Name, lock};
+use super::Name;
+use ossc_base::lock;
 use ossc_flow::{TokenBucket, transfer_time};
 
 /// Additional slots for blocks that readers wait for.

@@ -5,7 +5,6 @@
 mod answer;
 mod client;
 mod collect;
-mod host_names;
 mod old_names;
 mod progress;
 mod prometheus;
@@ -14,19 +13,16 @@ mod server;
 pub mod snapshot;
 mod terminal;
 mod text;
-mod window;
 
-pub use answer::{EvictRequest, EvictResult, PrefetchResult, ServerState};
+pub use answer::{EvictRequest, EvictResult, PrefetchResult, ServerState, own_host_names};
 pub use client::{Client, Error};
 pub use collect::{LoadComponents, LoadInfo, StatusCollector};
-pub use host_names::own_host_names;
 pub use progress::{LoadProgress, ProgressReporter};
 pub use reader_positions::PositionTracker;
 pub use server::Server;
 pub use snapshot::{DiskBottleneck, RefusedFile};
 pub use terminal::Terminal;
-pub use text::text;
-pub use window::{WindowSize, text_for_window};
+pub use text::{WindowSize, text, text_for_window};
 
 use ossc_modeldir::ControlSocket;
 

@@ -1,4 +1,4 @@
-//! Formats the status as text for a terminal.
+//! Formats the status as text, and fits it into the window of a terminal.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
@@ -26,12 +26,12 @@ pub fn text(snapshot: &Snapshot, is_whole: bool) -> String {
 }
 
 /// Most files that are shown.
-pub(super) fn max_files(is_whole: bool) -> usize {
+fn max_files(is_whole: bool) -> usize {
     if is_whole { usize::MAX } else { MAX_FILES }
 }
 
 /// The lines of the status with at most this many files.
-pub(super) fn lines(snapshot: &Snapshot, is_whole: bool, max_files: usize) -> Vec<String> {
+fn lines(snapshot: &Snapshot, is_whole: bool, max_files: usize) -> Vec<String> {
     format_status(snapshot, is_whole, max_files).lines().map(str::to_owned).collect()
 }
 
@@ -228,7 +228,7 @@ fn files(snapshot: &Snapshot, is_whole: bool) -> impl Iterator<Item = &FileStatu
 }
 
 /// Number of files that are listed if there is space for all.
-pub(super) fn listed_files(snapshot: &Snapshot, is_whole: bool) -> usize {
+fn listed_files(snapshot: &Snapshot, is_whole: bool) -> usize {
     files(snapshot, is_whole).count()
 }
 
@@ -290,6 +290,33 @@ fn format_duration(seconds: f64) -> String {
         (0, minutes, seconds) => format!("{minutes} min {seconds} s"),
         (hours, minutes, _) => format!("{hours} h {minutes} min"),
     }
+}
+
+/// Size of a window in characters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WindowSize {
+    /// Lines.
+    pub rows: usize,
+    /// Characters of a line.
+    pub columns: usize,
+}
+
+/// The status as text that fits into the window. Where it does not, the list of files is shorter, then the last lines
+/// are missing. Long lines are cut.
+#[must_use]
+pub fn text_for_window(snapshot: &Snapshot, is_whole: bool, size: WindowSize) -> String {
+    // The cursor is in the line after the text.
+    let rows = size.rows.saturating_sub(1).max(1);
+    let most = max_files(is_whole);
+    let mut lines = lines(snapshot, is_whole, most);
+    let excess = lines.len().saturating_sub(rows);
+    if excess > 0 {
+        let listed = listed_files(snapshot, is_whole).min(most);
+        // One more, because a line then says how many files are missing.
+        lines = lines(snapshot, is_whole, listed.saturating_sub(excess + 1));
+    }
+    let cut = |line: String| line.chars().take(size.columns).chain(['\n']).collect::<String>();
+    lines.into_iter().take(rows).map(cut).collect()
 }
 
 #[cfg(test)]
@@ -442,5 +469,23 @@ pub(super) mod tests {
     fn the_json_goes_there_and_back() {
         let there = serde_json::to_string(&snapshot()).unwrap();
         assert_eq!(serde_json::from_str::<Snapshot>(&there).unwrap(), snapshot());
+    }
+
+    #[test]
+    fn the_text_fits_into_every_window() {
+        let mut snapshot = snapshot();
+        let file = snapshot.files[1].clone();
+        snapshot.files = (0..30).map(|_| file.clone()).collect();
+        (snapshot.files_total, snapshot.files_complete) = (30, 0);
+        for (rows, columns) in [(24, 80), (40, 200), (1000, 80), (9, 30), (1, 1)] {
+            for is_whole in [false, true] {
+                let text = text_for_window(&snapshot, is_whole, WindowSize { rows, columns });
+                assert!(text.lines().count() < rows.max(2), "{rows}: {text}");
+                assert!(text.lines().all(|line| line.chars().count() <= columns), "{columns}: {text}");
+            }
+        }
+        let text = text_for_window(&snapshot, false, WindowSize { rows: 40, columns: 200 });
+        let shown = text.lines().filter(|line| line.starts_with("b   ")).count();
+        assert!(shown > 0 && text.ends_with(&format!("and {} more\n", 30 - shown)), "{text}");
     }
 }

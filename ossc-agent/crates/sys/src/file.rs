@@ -1,37 +1,32 @@
-//! File system operations for the store. They open files without ever leaving a directory, report the type and the free
-//! space of a file system, preallocate files, and set the attribute that marks a file as the agent's own.
+//! Operations on files and file systems that the standard library lacks.
 //!
-//! Used by `modeldir`. Every function returns the kernel's error unchanged; the store adds the name of the file and what
-//! to do. No decisions are made here.
+//! They open files without ever leaving a directory, report the type and the free space of a file system, allocate and
+//! free the disk blocks and the page cache of a file, and set the attribute that marks a file as the agent's own. Every
+//! function returns the kernel's error unchanged; the caller adds the name of the file and what to do.
 
-mod aligned_buffer;
 mod device;
-mod direct;
-mod evict;
-mod extents;
 mod write_speed;
 
 use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io;
+use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::SystemTime;
 
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, OFlag, OpenHow, ResolveFlag, fallocate, open, openat2};
+use nix::fcntl::{
+    FallocateFlags, OFlag, OpenHow, PosixFadviseAdvice, ResolveFlag, fallocate, open, openat2, posix_fadvise,
+};
 use nix::sys::stat::{Mode, fchmod};
 use nix::sys::statfs::{self, FsType};
 use nix::unistd::{Whence, geteuid, lseek};
 
-use ossc_base::ByteRange;
-
-pub use aligned_buffer::{ALIGNMENT, AlignedBuffer};
+use super::pages::page_size;
 pub use device::{device_instance, disk_stat_path};
-pub use direct::reopen_direct;
-pub use evict::{cached_bytes, cached_bytes_in_range, drop_page_cache, punch_hole};
-pub use extents::has_shared_extents;
+use ossc_base::ByteRange;
 pub use write_speed::measure_write_speed;
 
 /// Extended attribute of every file that the agent creates. Only a process with CAP_SYS_ADMIN can set or read
@@ -325,11 +320,181 @@ pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string(BOOT_ID)?.trim().to_owned())
 }
 
+/// Opens the file behind a descriptor again, for reads that bypass the page cache.
+///
+/// # Errors
+/// `EINVAL` if the file system does not support O_DIRECT.
+///
+/// The reads bypass the page cache, and need an [`AlignedBuffer`].
+pub fn reopen_direct(file: BorrowedFd<'_>) -> io::Result<File> {
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    File::options().read(true).custom_flags(libc::O_DIRECT).open(path)
+}
+
+/// Alignment in memory, and of offsets and lengths in a file, that every disk accepts for O_DIRECT (open(2)).
+pub const ALIGNMENT: usize = 4096;
+
+/// Memory that begins at a multiple of [`ALIGNMENT`]. Pages that are never used take no memory.
+///
+/// malloc(3) returns large blocks 16 bytes after the start of a page. The kernel copies to such an address with `rep
+/// movsb`, which on AMD's processors is three times as fast if the address is a multiple of 64.
+#[derive(Debug, Default)]
+pub struct AlignedBuffer {
+    bytes: Vec<u8>,
+    start: usize,
+}
+
+impl AlignedBuffer {
+    /// Allocates a buffer of `len` bytes.
+    #[must_use]
+    pub fn new(len: usize) -> Self {
+        let mut bytes = vec![0; len + ALIGNMENT];
+        let start = bytes.as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
+        bytes.truncate(start + len);
+        Self { bytes, start }
+    }
+}
+
+impl Deref for AlignedBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.bytes.get(self.start..).unwrap_or_default()
+    }
+}
+
+impl DerefMut for AlignedBuffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        self.bytes.get_mut(self.start..).unwrap_or_default()
+    }
+}
+
+/// cachestat(2), Linux 6.5. The number is the same on all architectures (include/uapi/asm-generic/unistd.h), but libc
+/// defines it for some of them only.
+const SYS_CACHESTAT: libc::c_long = 451;
+
+/// At least as large as the blocks and pages of every file system.
+const PUNCH_ALIGNMENT: u64 = 1 << 20;
+
+/// `struct cachestat_range` of include/uapi/linux/mman.h; all zeros mean the whole file.
+#[repr(C)]
+struct CacheStatRange {
+    offset: u64,
+    length: u64,
+}
+
+/// `struct cachestat`, in pages.
+#[repr(C)]
+#[derive(Default)]
+struct CacheStat {
+    cached: u64,
+    dirty: u64,
+    writeback: u64,
+    evicted: u64,
+    recently_evicted: u64,
+}
+
+/// Bytes of the file in the page cache; `None` if the kernel does not report them (before 6.5, or in a sandbox).
+#[must_use]
+pub fn cached_bytes(file: &File) -> Option<u64> {
+    cached_bytes_in_range(file.as_fd(), 0, 0)
+}
+
+/// Like [`cached_bytes`], for `length` bytes from `offset` on; a length of 0 means to the end of the file.
+#[must_use]
+pub fn cached_bytes_in_range(file: BorrowedFd<'_>, offset: u64, length: u64) -> Option<u64> {
+    let (range, mut found) = (CacheStatRange { offset, length }, CacheStat::default());
+    // SAFETY: both structs have the kernel's layout and live through the call, which writes only the second one.
+    let outcome =
+        unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), &raw const range, &raw mut found, 0) };
+    Errno::result(outcome).ok()?;
+    Some(found.cached.saturating_mul(page_size() as u64))
+}
+
+/// Drops the file from the page cache, except pages that are mapped or not yet on the disk (posix_fadvise(2)).
+pub fn drop_page_cache(file: &File) -> io::Result<()> {
+    Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
+}
+
+/// Frees all space of the file, on the disk or in memory. The file keeps its size and reads as zeros (fallocate(2),
+/// `FALLOC_FL_PUNCH_HOLE`), also through existing descriptors and mappings.
+pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
+    // Rounded up beyond the end: the kernel frees whole blocks only, and zeroes those that the range covers in part.
+    let size = i64::try_from(size.next_multiple_of(PUNCH_ALIGNMENT)).map_err(|_| Errno::EFBIG)?;
+    let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    if size == 0 {
+        return Ok(());
+    }
+    loop {
+        match fallocate(file, flags, 0, size) {
+            Err(Errno::EINTR) => {}
+            outcome => return Ok(outcome?),
+        }
+    }
+}
+
+/// The layouts and numbers are those of linux/fiemap.h and linux/fs.h.
+const FS_IOC_FIEMAP: u32 = 0xc020_660b;
+const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
+/// Extents that one call returns.
+const BATCH: usize = 64;
+
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct Extent {
+    logical: u64,
+    physical: u64,
+    length: u64,
+    reserved64: [u64; 2],
+    flags: u32,
+    reserved: [u32; 3],
+}
+
+#[repr(C)]
+struct Fiemap {
+    start: u64,
+    length: u64,
+    flags: u32,
+    mapped_extents: u32,
+    extent_count: u32,
+    reserved: u32,
+    extents: [Extent; BATCH],
+}
+
+/// Whether another file has one of its extents, too. False on a file system that does not tell.
+#[must_use]
+pub fn has_shared_extents(file: &File) -> bool {
+    let mut start = 0;
+    loop {
+        let mut map = Fiemap {
+            start,
+            length: u64::MAX - start,
+            flags: 0,
+            mapped_extents: 0,
+            extent_count: u32::try_from(BATCH).unwrap_or(0),
+            reserved: 0,
+            extents: [Extent::default(); BATCH],
+        };
+        // SAFETY: `map` has the kernel's layout and room for `extent_count` extents, and outlives the call.
+        let outcome = unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP as libc::Ioctl, &raw mut map) };
+        let extents =
+            map.extents.get(..map.mapped_extents as usize).filter(|_| outcome == 0).unwrap_or_default();
+        if extents.iter().any(|extent| extent.flags & FIEMAP_EXTENT_SHARED != 0) {
+            return true;
+        }
+        match extents.last().map(|last| last.logical.saturating_add(last.length)) {
+            Some(end) if end > start => start = end,
+            _ => return false,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use super::{ALIGNMENT, AlignedBuffer, *};
+    use std::io::Write as _;
 
-    use super::*;
+    use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 
     #[test]
     fn file_systems_are_told_apart() {
@@ -379,5 +544,46 @@ mod tests {
         assert_eq!(owner_xattr(&look()).unwrap(), Some(b"mine".to_vec()));
         set_owner_xattr(file.as_file(), &[1; OWNER_XATTR_MAX + 1]).unwrap();
         assert_eq!(owner_xattr(&look()).unwrap(), None);
+    }
+
+    #[test]
+    fn the_end_of_a_file_is_read_with_a_whole_buffer() {
+        let mut file = tempfile::tempfile_in("/var/tmp").unwrap();
+        file.write_all(&[7; ALIGNMENT + 5]).unwrap();
+        let mut buffer = AlignedBuffer::new(2 * ALIGNMENT);
+        let read = reopen_direct(file.as_fd()).unwrap().read_at(&mut buffer, 4096).unwrap();
+        assert_eq!(buffer[..read], [7; 5]);
+    }
+
+    #[test]
+    fn begins_at_a_page_and_has_the_wanted_length() {
+        let buffers = [1, 4096, 100_000].map(AlignedBuffer::new);
+        for (buffer, len) in buffers.iter().zip([1, 4096, 100_000]) {
+            assert_eq!((buffer.as_ptr().addr() % ALIGNMENT, buffer.len()), (0, len));
+        }
+    }
+
+    const SIZE: usize = 4 << 20;
+
+    #[test]
+    fn punching_and_dropping_free_disk_and_memory() {
+        for root in ["/var/tmp", "/dev/shm"] {
+            let file = tempfile::tempfile_in(root).unwrap();
+            let is_cached = |_| {
+                file.write_all_at(&[7; SIZE], 0).unwrap();
+                file.sync_all().unwrap();
+                cached_bytes(&file) == Some(SIZE as u64)
+            };
+            // The kernel may evict pages of a disk at any time, such as for DAMON.
+            assert!((0..10).any(is_cached), "{root}");
+            drop_page_cache(&file).unwrap();
+            let left = if root == "/dev/shm" { SIZE as u64 } else { 0 };
+            assert_eq!(cached_bytes(&file), Some(left), "{root}");
+            file.set_len(SIZE as u64 - 5).unwrap();
+            punch_hole(&file, SIZE as u64 - 5).unwrap();
+            let about = file.metadata().unwrap();
+            assert_eq!((about.len(), about.blocks()), (SIZE as u64 - 5, 0), "{root}");
+        }
+        punch_hole(&tempfile::tempfile().unwrap(), 0).unwrap();
     }
 }

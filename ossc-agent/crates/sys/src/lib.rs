@@ -7,7 +7,6 @@ pub mod bpf;
 mod bus_error;
 pub mod command;
 pub mod crc64;
-mod error;
 pub mod fanotify;
 pub mod file;
 pub mod file_tree;
@@ -41,4 +40,19 @@ pub mod tmpfs;
 pub mod unix_socket;
 pub mod user_path;
 
-pub use error::Error;
+use std::io;
+
+/// The operating system refused something that should always work.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {what}")]
+pub struct Error {
+    what: &'static str,
+    source: io::Error,
+}
+
+impl Error {
+    /// For `map_err`: `what` completes the sentence "cannot ...".
+    pub fn context<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> Self {
+        move |source| Self { what, source: source.into() }
+    }
+}

@@ -1,29 +1,22 @@
-//! Reads and parses the files of /proc, each in one module.
+//! Reads and parses the files of /proc (proc(5)).
 //!
 //! Every part of the agent that examines processes, mounts or memory uses these functions. Each result is the state at
 //! one moment: the process may have ended since. The parsers skip text that they do not understand.
 
-mod cgroup;
 mod fanotify_group;
 mod maps;
-mod meminfo;
 mod mountinfo;
-mod status;
 mod syscall;
 
 use std::fmt::Display;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::{fs, io};
 
-pub use cgroup::{CgroupMembership, cgroup_v2_path, own_cgroups, parse_cgroup};
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
 pub(crate) use maps::own_file_mappings;
 pub use maps::{FileMapping, file_mappings, touched_code};
-pub use meminfo::{MEMINFO, meminfo_field};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
-pub use status::{SignalMasks, is_alive, is_local_administrator, parent_pid, process_id_of, signal_masks};
 pub use syscall::{ThreadState, WaitingCall, thread_state};
 
 /// Target of /proc/self/ns/pid in the initial pid namespace (`PROC_PID_INIT_INO`, include/linux/proc_ns.h).
@@ -91,10 +84,114 @@ pub fn name_of(id: u32) -> io::Result<String> {
     Ok(read(id, "comm")?.trim_end().to_owned())
 }
 
+/// The cgroup of a process in one hierarchy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CgroupMembership<'t> {
+    /// Controllers of the hierarchy, separated by commas; empty for cgroup v2.
+    pub controllers: &'t str,
+    /// Path below the root of the hierarchy; starts with `/`.
+    pub path: &'t str,
+}
+
+/// Parses lines `HIERARCHY:CONTROLLERS:PATH`.
+pub fn parse_cgroup(text: &str) -> impl Iterator<Item = CgroupMembership<'_>> {
+    text.lines().filter_map(|line| {
+        let (_, rest) = line.split_once(':')?;
+        let (controllers, path) = rest.split_once(':')?;
+        Some(CgroupMembership { controllers, path })
+    })
+}
+
+/// The text of [`parse_cgroup`] for this process.
+pub fn own_cgroups() -> io::Result<String> {
+    read(OWN, "cgroup")
+}
+
+/// Path of a process's cgroup below the root of the cgroup v2 tree; `None` if cgroup v2 is not in use.
+pub fn cgroup_v2_path(pid: u32) -> io::Result<Option<String>> {
+    let text = read(pid, "cgroup")?;
+    Ok(parse_cgroup(&text).find(|cgroup| cgroup.controllers.is_empty()).map(|cgroup| cgroup.path.to_owned()))
+}
+
+/// The file that [`meminfo_field`] parses.
+pub const MEMINFO: &str = "/proc/meminfo";
+
+/// A field in bytes; the file counts in KiB. `name` includes the colon.
+#[must_use]
+pub fn meminfo_field(table: &str, name: &str) -> Option<u64> {
+    let rest = table.lines().find_map(|line| line.strip_prefix(name))?;
+    rest.trim().trim_end_matches("kB").trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// Signals of a thread. Signal N is bit N - 1.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SignalMasks {
+    /// Pending for the thread or for its process (`SigPnd`, `ShdPnd`).
+    pub pending: u64,
+    /// Blocked by the thread (`SigBlk`).
+    pub blocked: u64,
+    /// Handled by a function of the program (`SigCgt`).
+    pub handled: u64,
+}
+
+/// The process that a thread belongs to (`Tgid`).
+pub fn process_id_of(tid: u32) -> io::Result<u32> {
+    parse_field(tid, &read(tid, "status")?, "Tgid", |value| value.parse().ok())
+}
+
+/// The parent of a process (`PPid`); 0 for the first one of the pid namespace.
+pub fn parent_pid(pid: u32) -> io::Result<u32> {
+    parse_field(pid, &read(pid, "status")?, "PPid", |value| value.parse().ok())
+}
+
+/// Whether a process exists and has not exited (`State`).
+#[must_use]
+pub fn is_alive(pid: u32) -> bool {
+    let is_running = |state: &str| Some(!state.starts_with(['Z', 'X']));
+    read(pid, "status").and_then(|status| parse_field(pid, &status, "State", is_running)).unwrap_or(false)
+}
+
+/// Whether a process has `CAP_SYS_ADMIN`, and is in the pid namespace of this one and not in one below it (`CapEff`, `NSpid`).
+pub fn is_local_administrator(pid: u32) -> io::Result<bool> {
+    let has_one_id = |status: &str| parse_field(pid, status, "NSpid", |ids| Some(!ids.contains('\t')));
+    let status = read(pid, "status")?;
+    let capabilities = parse_field(pid, &status, "CapEff", |value| u64::from_str_radix(value, 16).ok())?;
+    // If this process has several ids, /proc belongs to another namespace, and `pid` is another process there.
+    Ok(has_one_id(&read(OWN, "status")?)?
+        && has_one_id(&status)?
+        && capabilities & caps::Capability::CAP_SYS_ADMIN.bitmask() != 0)
+}
+
+/// The signals of a thread, or of the first thread of a process.
+pub fn signal_masks(id: u32) -> io::Result<SignalMasks> {
+    parse_signal_masks(id, &read(id, "status")?)
+}
+
+fn parse_signal_masks(id: u32, status: &str) -> io::Result<SignalMasks> {
+    let mask = |name| parse_field(id, status, name, |value| u64::from_str_radix(value, 16).ok());
+    Ok(SignalMasks {
+        pending: mask("SigPnd")? | mask("ShdPnd")?,
+        blocked: mask("SigBlk")?,
+        handled: mask("SigCgt")?,
+    })
+}
+
+/// Parses the line `NAME:<tab>VALUE`. The kernel escapes line feeds in the name of the process, so that this name cannot
+/// look like another field.
+fn parse_field<T>(
+    id: impl Display,
+    status: &str,
+    name: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> io::Result<T> {
+    let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    let missing = || io::Error::other(format!("/proc/{id}/status shows no {name}"));
+    value.and_then(|value| parse(value.trim())).ok_or_else(missing)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use std::io::{Read, Write};
     use std::process::{Command, Stdio};
 
@@ -128,5 +225,67 @@ mod tests {
         drop(child.stdin.take());
         child.wait().unwrap();
         assert!(name_of(child.id()).is_err());
+    }
+
+    #[test]
+    fn each_line_is_a_membership() {
+        let text = "9:name=systemd:/\n4:memory:/pods/a:b\n2:cpu,cpuacct:/\n0::/unit.service\n";
+        let found: Vec<_> = parse_cgroup(text).map(|cgroup| (cgroup.controllers, cgroup.path)).collect();
+        assert_eq!(
+            found,
+            [("name=systemd", "/"), ("memory", "/pods/a:b"), ("cpu,cpuacct", "/"), ("", "/unit.service")]
+        );
+        assert_eq!(parse_cgroup("garbage\n\n1:\n\u{fffd}\0").count(), 0);
+    }
+
+    #[test]
+    fn own_cgroup_is_found() {
+        let path = cgroup_v2_path(std::process::id()).unwrap();
+        assert!(path.is_none_or(|path| path.starts_with('/')));
+        assert!(cgroup_v2_path(u32::MAX).is_err());
+    }
+
+    #[test]
+    fn fields_are_in_bytes() {
+        let table = "MemTotal:       24683768 kB\nMemFree:        13696136 kB\nMemAvailable:   23602952 kB\n";
+        assert_eq!(meminfo_field(table, "MemFree:"), Some(13_696_136 << 10));
+        assert_eq!(meminfo_field(table, "MemAvailable:"), Some(23_602_952 << 10));
+        assert_eq!(meminfo_field(table, "Dirty:"), None);
+        assert_eq!(meminfo_field("MemFree: x kB\n", "MemFree:"), None);
+        assert_eq!(meminfo_field(&format!("MemFree: {} kB\n", u64::MAX), "MemFree:"), None);
+        assert!(meminfo_field(&std::fs::read_to_string(MEMINFO).unwrap(), "MemTotal:").is_some());
+    }
+
+    const STATUS: &str = "Name:\tpython3 PPid:\\n\nUmask:\t0022\nState:\tS (sleeping)\nTgid:\t14630\nNgid:\t0\n\
+        Pid:\t14631\nPPid:\t14627\nThreads:\t2\nSigQ:\t0/96356\nSigPnd:\t0000000000000002\n\
+        ShdPnd:\t0000000000004000\nSigBlk:\t0000000000010000\nSigIgn:\t0000000000001000\n\
+        SigCgt:\t0000000100004002\nCapInh:\t0000000000000000\nCapEff:\t000001fffeffffff\n";
+
+    #[test]
+    fn fields_are_found_by_name() {
+        let decimal = |name| parse_field(1, STATUS, name, |value| value.parse::<u32>().ok()).ok();
+        assert_eq!((decimal("Tgid"), decimal("PPid"), decimal("Gid")), (Some(14630), Some(14627), None));
+        let expected = SignalMasks { pending: 0x4002, blocked: 0x1_0000, handled: 0x1_0000_4002 };
+        assert_eq!(parse_signal_masks(1, STATUS).unwrap(), expected);
+    }
+
+    #[test]
+    fn odd_texts_are_errors() {
+        for status in ["", "Tgid", "Tgid:", "Tgid:\t-1\n", "Tgid:\t99999999999\n", "\u{fffd}\0:\n"] {
+            let error = parse_field(7, status, "Tgid", |value| value.parse::<u32>().ok()).unwrap_err();
+            assert_eq!(error.to_string(), "/proc/7/status shows no Tgid", "{status}");
+            assert!(parse_signal_masks(7, status).is_err());
+        }
+    }
+
+    #[test]
+    fn own_status_is_understood() {
+        let own = std::process::id();
+        let tid = nix::unistd::gettid().as_raw().cast_unsigned();
+        assert_eq!(process_id_of(tid).unwrap(), own);
+        assert_eq!(parent_pid(own).unwrap(), std::os::unix::process::parent_id());
+        assert_eq!(parent_pid(1).unwrap(), 0);
+        assert!(parent_pid(u32::MAX).is_err());
+        assert!(signal_masks(tid).is_ok());
     }
 }

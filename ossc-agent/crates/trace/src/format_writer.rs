@@ -7,8 +7,8 @@ use std::io::{self, Write};
 
 use super::coalesce::CoalescedAccess;
 use super::files::TracedFile;
+use super::recorder::{Thread, Threads};
 use super::summary::Summary;
-use super::threads::{Thread, Threads};
 use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, FileId};
 

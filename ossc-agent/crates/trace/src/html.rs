@@ -155,7 +155,7 @@ mod tests {
     use super::*;
     use crate::files::TracedFile;
     use crate::recorder::Recorder;
-    use crate::threads::Thread;
+    use crate::recorder::Thread;
     use ossc_base::{Access, ByteRange, FileId};
 
     fn nobody(pid: u32, tid: u32) -> Thread {

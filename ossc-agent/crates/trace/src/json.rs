@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
+use super::recorder::Thread;
 use super::summary::{FileSummary, Summary};
-use super::threads::Thread;
 
 /// Version of the format.
 const VERSION: u32 = 1;

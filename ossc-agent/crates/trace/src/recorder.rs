@@ -5,14 +5,14 @@
 //! The number of lines that wait to be taken is limited. Further accesses are left out of the lines and counted, so
 //! that a slow reader of the output costs detail, but never memory or the accuracy of the summary.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::coalesce::{CoalescedAccess, Coalescer};
 use super::files::TracedFile;
 use super::summary::{FileCounts, Summary};
-use super::threads::{Thread, Threads};
 use ossc_base::Access;
 use ossc_bpf::Stall;
+use ossc_sys::procfs;
 
 /// Lines that wait to be written: some 100 MB, ten seconds of a machine that does nothing but random reads.
 const MAX_PENDING: usize = 1 << 20;
@@ -119,6 +119,28 @@ impl Recorder {
     }
 }
 
+/// A thread that was seen.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Thread {
+    pub(super) pid: u32,
+    pub(super) tid: u32,
+    /// Name of the process, as ps(1) shows it; empty when it had ended already.
+    pub(super) process: String,
+    /// Name of the thread itself.
+    pub(super) name: String,
+}
+
+/// The threads seen, by thread id. If the kernel reuses an id, it stands for the first thread that had it.
+pub(super) type Threads = BTreeMap<u32, Thread>;
+
+/// Looks a thread up in /proc.
+///
+/// It is called at the first access of a thread, which may have ended by the time its name is needed.
+pub(super) fn resolve_thread(pid: u32, tid: u32) -> Thread {
+    let name = |id| procfs::name_of(id).unwrap_or_default();
+    Thread { pid, tid, process: name(pid), name: name(tid) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -155,5 +177,13 @@ mod tests {
         assert_eq!((counts.accesses, counts.processes, counts.threads), (3, 1, 1));
         assert_eq!((counts.files[0].touched, counts.files[0].reads), (100, 3));
         assert_eq!(recorder.take(2000).accesses, []);
+    }
+
+    #[test]
+    fn a_living_thread_has_names_and_a_dead_one_none() {
+        let own = std::process::id();
+        let found = resolve_thread(own, own);
+        assert!(!found.process.is_empty() && !found.name.is_empty());
+        assert_eq!(resolve_thread(u32::MAX, u32::MAX).process, "");
     }
 }

@@ -13,7 +13,7 @@ use super::files::{self, TracedFile};
 use super::format_writer::{FormatWriter, TraceInfo};
 use super::recorder::{Batch, Recorder};
 use super::summary::Summary;
-use super::{Config, Error, Format, html, json, perfetto, text, threads, top};
+use super::{Config, Error, Format, html, json, perfetto, recorder, text};
 use ossc_base::{error_chain, lock};
 use ossc_bpf::{PermissionMarks, ProbeEvent, Probes};
 use ossc_sys::command::{ChildProcess, shell_status};
@@ -52,7 +52,7 @@ async fn trace<'a>(
         )),
         None => None,
     };
-    let recorder = Arc::new(Mutex::new(Recorder::new(&files, threads::resolve_thread)));
+    let recorder = Arc::new(Mutex::new(Recorder::new(&files, recorder::resolve_thread)));
     let probes = start_probes(config, &files, &recorder)?;
     // Until here, a signal ends the process at once, even if the kernel takes long to attach the probes.
     let mut signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
@@ -131,7 +131,7 @@ async fn trace<'a>(
 /// The writer for a format.
 fn writer_for(format: Format, live: bool) -> Box<dyn FormatWriter> {
     match format {
-        Format::Text if live => Box::new(top::Top::default()),
+        Format::Text if live => Box::new(text::Top::default()),
         Format::Text => Box::new(text::Text),
         Format::Json => Box::new(json::Json),
         Format::Perfetto => Box::new(perfetto::Perfetto::default()),

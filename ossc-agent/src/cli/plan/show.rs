@@ -7,46 +7,29 @@ use std::fmt::Write as _;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::Error;
-use super::select::select;
-use crate::cli::message::print_message;
 use ossc_base::text::printable;
 use ossc_base::{BlockSize, ByteSize, Layout};
-use ossc_order::{AccessStep, PlanStore, RecordedRuns, Run};
+use ossc_order::{AccessStep, RecordedRuns, Run};
 
 const JSON_VERSION: u32 = 1;
 /// Digits of an id that tell models apart in practice.
 const SHORT_ID: usize = 12;
 
-/// Describes the learned orders of one model or of all.
-pub(super) fn text(store: &PlanStore, model: Option<&str>, as_json: bool) -> Result<String, Error> {
-    let ids = match model {
-        Some(model) => vec![select(store, model)?],
-        None => store.list()?,
-    };
-    let mut known = Vec::new();
-    for id in ids {
-        match store.load(&id) {
-            Ok(orders) => known.extend(orders),
-            Err(error) if model.is_some() => return Err(error.into()),
-            // The other models are still shown.
-            Err(error) => print_message(ossc_base::error_chain(&error)),
-        }
-    }
-    let with_order = model.is_some();
+/// Describes the learned orders of these models.
+pub(super) fn text(known: &[RecordedRuns], with_order: bool, as_json: bool) -> String {
     if as_json {
         let models: Vec<Value> = known.iter().map(|orders| model_json(orders, with_order)).collect();
-        return Ok(format!("{:#}\n", json!({ "version": JSON_VERSION, "models": models })));
+        return format!("{:#}\n", json!({ "version": JSON_VERSION, "models": models }));
     }
     let mut text = String::new();
     if known.is_empty() {
         text.push_str("no order has been learned yet\n");
     }
-    for orders in &known {
+    for orders in known {
         // Writing to a string cannot fail.
         model_table(&mut text, orders, with_order).ok();
     }
-    Ok(text)
+    text
 }
 
 fn model_table(out: &mut String, orders: &RecordedRuns, with_order: bool) -> std::fmt::Result {

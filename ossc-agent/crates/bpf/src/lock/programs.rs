@@ -7,6 +7,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
+use crate::{btf, load};
 use aya::Ebpf;
 use aya::maps::{Map, MapData};
 use aya_obj::Object;
@@ -14,11 +15,11 @@ use aya_obj::generated::bpf_insn;
 use ossc_sys::bpf::{self, AttachPoint, LoadError};
 use ossc_sys::kernel_lock::PinnedLock;
 
+use super::LockError;
+use super::shared::HeldCalls;
 use super::shared::{self, Variant};
-use super::{HeldCalls, LockError};
 use crate::attach::verifier_error;
 use crate::lockdown::Lockdown;
-use crate::{btf, load};
 
 /// A program, and the kernel function or tracepoint at which it runs.
 struct Program {

@@ -17,7 +17,7 @@ use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 use ossc_sys::kernel_lock::{self, PinnedLock};
 
-use super::{HeldCalls, LockError};
+use super::LockError;
 use crate::load;
 
 /// The maps that are pinned, by their names in `ossc-ebpf/src/lock/tables.rs`.
@@ -127,4 +127,15 @@ pub(super) fn write_note(lock: &PinnedLock, name: &str, text: impl AsRef<Path>) 
 
 pub(super) fn read_note(lock: &PinnedLock, name: &str) -> Option<PathBuf> {
     fs::read_link(lock.entry(name)).ok()
+}
+
+/// The calls that the gate holds, which decide what other processes may have open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeldCalls {
+    /// Only open(2) is held: only agent and keeper have incomplete files open, so no other process may read one.
+    Opens,
+    /// Only open(2) of most files. Others may be open, and their reads are held, but not their mappings.
+    OpensAndReads,
+    /// Each read and each mapping is held, in files that are open.
+    Accesses,
 }

@@ -1,5 +1,7 @@
 //! Tests of the eBPF probes for direct reads, held calls and searches for holes.
 
+use std::os::fd::AsFd as _;
+
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::*;

@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
@@ -13,7 +13,6 @@ use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::sink::Sink;
 use crate::stream::MaybeTlsStream;
 use ossc_base::TcpSample;
 use ossc_sys::socket::{Remote, TcpSampler};
@@ -214,4 +213,19 @@ async fn wait_low_watermark(socket: &TcpStream, bytes: usize) -> io::Result<()> 
     socket.try_io(Interest::READABLE, clear_readiness).unwrap_or_default();
     ossc_sys::socket::set_low_watermark(socket, bytes)?;
     socket.readable().await
+}
+
+/// Takes the bytes of a body in order.
+pub trait Sink {
+    /// Takes bytes that arrived with the head of the response.
+    ///
+    /// # Errors
+    /// If the bytes cannot be stored.
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
+
+    /// Receives at most `max` bytes from a socket, without waiting. Returns 0 at the end of the connection.
+    ///
+    /// # Errors
+    /// Those of recv(2), or if the bytes cannot be stored.
+    fn receive(&mut self, socket: BorrowedFd<'_>, max: usize) -> io::Result<usize>;
 }

@@ -7,6 +7,7 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
+use std::time::Duration;
 
 use nix::fcntl::{AtFlags, OFlag};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -14,7 +15,6 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::stat::{Mode, fstat, fstatat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-use super::{POLL_INTERVAL, has_signal};
 use crate::files::{answer_events, path_of};
 use crate::shutdown::Shutdown;
 use ossc_modeldir::INCOMING_DIR;
@@ -82,4 +82,13 @@ fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
         return Err(io::ErrorKind::NotFound.into());
     }
     Ok(unlinkat(&folder, name, UnlinkatFlags::NoRemoveDir)?)
+}
+
+/// Interval between two checks whether a file is still in use or a keeper service has started, and between two attempts to
+/// hide files.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Takes a signal that has arrived.
+pub(super) fn has_signal(signals: &SignalFd) -> bool {
+    matches!(signals.read_signal(), Ok(Some(_)))
 }

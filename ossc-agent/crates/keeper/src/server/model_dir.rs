@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 
-use super::{Config, answer};
+use crate::protocol::answer;
 use crate::protocol::{self, Message, Received};
 use ossc_modeldir::{UsageLock, model_link};
 
@@ -33,8 +33,8 @@ pub(super) struct ModelDir {
 
 impl ModelDir {
     /// The configured directory, or else the one that the agent sends first. `None` if the agent has left.
-    pub(super) fn of(config: &Config, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
-        if let Some(path) = &config.model_dir {
+    pub(super) fn of(path: Option<&Path>, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
+        if let Some(path) = path {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
             return Self::new(open(path, flags, Mode::empty())?, None, false).map(Some);
         }

@@ -121,3 +121,58 @@ proptest! {
         }
     }
 }
+
+const B: u64 = 2 << 20;
+
+fn model(source: &str, files: &[(&str, u64)]) -> Model {
+    let files = files.iter().map(|(key, size)| ((*key).to_owned(), *size)).collect();
+    Model { source: source.to_owned(), files, version: "v".to_owned(), ..Model::default() }
+}
+
+fn run_of(files: &[u32], started_ms: u64) -> Run {
+    let range = ByteRange::new(0, B);
+    let steps = files.iter().map(|file| AccessStep { file: FileId(*file), range, at_ms: 0 }).collect();
+    Run { version: "w".to_owned(), started_ms, steps }
+}
+
+fn files_of(recorded: &RecordedRuns, command: &str) -> Vec<u32> {
+    recorded.commands[command][0].steps.iter().map(|step| step.file.0).collect()
+}
+
+#[test]
+fn a_copy_of_the_model_elsewhere_has_the_same_order() {
+    let there = model("oss://a/qwen/", &[("qwen/1", B), ("qwen/2", B), ("qwen/3", B), ("qwen/x", 2 * B)]);
+    let here = model("oss://b/m/q/", &[("m/q/0", B), ("m/q/1", B), ("m/q/3", B), ("m/q/x", B)]);
+    let mut shared = RecordedRuns::new(&there);
+    shared.add("vllm", run_of(&[2, 1, 0, 3], u64::MAX));
+    shared.add("cp", run_of(&[1, 3], 5));
+    let mut recorded = RecordedRuns::new(&here);
+    assert!(recorded.add_shared(&shared.encode(), &here, 100).unwrap());
+    assert_eq!(recorded.commands.keys().collect::<Vec<_>>(), ["vllm"], "cp read no file that is here");
+    let adopted = &recorded.commands["vllm"][0];
+    assert_eq!((files_of(&recorded, "vllm"), adopted.started_ms), (vec![2, 1], 100));
+}
+
+#[test]
+fn own_runs_are_kept_and_outweigh_shared_ones() {
+    let model = model("oss://a/m/", &[("m/1", B), ("m/2", B)]);
+    let mut shared = RecordedRuns::new(&model);
+    (0..5).for_each(|at| shared.add("vllm", run_of(&[1, 0], at)));
+    let mut recorded = RecordedRuns::new(&model);
+    assert!(recorded.add_shared(&shared.encode(), &model, 9).unwrap());
+    assert_eq!(recorded.commands["vllm"].len(), 1);
+    recorded.add("vllm", run_of(&[0, 1], 10));
+    assert!(!recorded.add_shared(&shared.encode(), &model, 11).unwrap());
+    assert_eq!((files_of(&recorded, "vllm"), recorded.commands["vllm"].len()), (vec![0, 1], 2));
+    assert!(recorded.add_shared(b"{}", &model, 11).is_err());
+}
+
+#[test]
+fn a_forged_list_of_files_cannot_repeat_a_file() {
+    let here = model("oss://a/m/", &[("m/1", B)]);
+    let mut forged = RecordedRuns::new(&model("oss://a/m/", &[("m/1", B), ("m/1", B), ("m/1", B)]));
+    forged.add("vllm", run_of(&[0, 1, 2], 0));
+    let mut recorded = RecordedRuns::new(&here);
+    recorded.add_shared(&forged.encode(), &here, 9).unwrap();
+    assert_eq!(files_of(&recorded, "vllm").len(), 1);
+}

@@ -1,9 +1,10 @@
 //! Predicts the next accesses of one reader, and how far ahead to fetch. A stream follows the plan, reads a file
 //! sequentially, or advances by a constant stride. It does no I/O. Driven by [`super::Readahead`].
 
+use std::ops::Range;
+
 use super::super::Plan;
 use super::super::merge::{self, Block};
-use super::{FirstTouch, MAX_REORDERING};
 use ossc_base::{ByteRange, FileId, Layout};
 
 /// Correct predictions that confirm a stream, which is then at its third matching read.
@@ -169,4 +170,19 @@ fn chunks(file: FileId, range: ByteRange) -> impl Iterator<Item = (FileId, ByteR
     let starts = std::iter::successors(Some(range.start()), |start| start.checked_add(CHUNK));
     let ends = move |start: u64| ByteRange::new(start, start.saturating_add(CHUNK).min(range.end()));
     starts.take_while(move |start| *start < range.end()).map(move |start| (file, ends(start)))
+}
+
+/// Most positions between the expected and the accessed block of the plan: threads overtake each other by this much.
+pub(super) const MAX_REORDERING: usize = 8;
+
+/// An access to blocks that were not accessed before.
+#[derive(Debug, Clone)]
+pub(super) struct FirstTouch {
+    pub(super) file: FileId,
+    /// The range that the reader accessed.
+    pub(super) range: ByteRange,
+    /// Its blocks, from the first to the last new one.
+    pub(super) blocks: Range<u32>,
+    /// The lowest and the highest position of these blocks in the plan.
+    pub(super) plan_positions: Option<(usize, usize)>,
 }

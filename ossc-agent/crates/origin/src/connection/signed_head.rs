@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::headers::parse_etag;
+use crate::response::parse_etag;
 use crate::route::Route;
 use crate::session::{Headers, Session};
 use ossc_base::{ByteRange, ETag, Object};
+use ossc_http::AGENT;
 use ossc_http::proxy::Proxy;
-use ossc_http::user_agent::AGENT;
 
 /// How long a signature is reused. OSS and S3 accept one for 15 minutes (`RequestTimeTooSkewed`).
 const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);

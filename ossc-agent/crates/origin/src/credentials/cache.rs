@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::keys::Credentials;
+use super::Credentials;
 use super::source::CredentialSource;
 use crate::clock::ServerClock;
 use crate::error::CredentialsError;

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use jiff::Timestamp;
 use zeroize::Zeroizing;
 
-use super::keys::Credentials;
+use super::Credentials;
 use crate::error::{CredentialsError, sanitize_for_log};
 use ossc_base::Json;
 use ossc_base::text::{self, normalize_key, unquote};

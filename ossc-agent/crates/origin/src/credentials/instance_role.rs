@@ -11,8 +11,7 @@ use bytes::Bytes;
 use hyper::Method;
 use zeroize::Zeroizing;
 
-use super::document::CredentialsDocument;
-use super::keys::Credentials;
+use super::{Credentials, CredentialsDocument};
 use crate::error::{CredentialsError, sanitize_for_log};
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;

@@ -13,8 +13,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use super::document::CredentialsDocument;
-use super::keys::Credentials;
+use super::{Credentials, CredentialsDocument};
 use crate::aws_domains::aws_domain;
 use crate::clock::ServerClock;
 use crate::error::{CredentialsError, sanitize_for_log};

@@ -4,14 +4,13 @@ use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::file;
 use super::instance_role::InstanceRole;
-use super::keys::Credentials;
 use super::oidc::Oidc;
+use super::{Credentials, file};
 use crate::clock::ServerClock;
 use crate::error::CredentialsError;
+use ossc_http::BoxFuture;
 use ossc_http::dial::Dialer;
-use ossc_http::future::BoxFuture;
 use ossc_http::secret::Secret;
 
 /// Keys to sign with; None = requests are anonymous.

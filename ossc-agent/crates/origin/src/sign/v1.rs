@@ -11,7 +11,7 @@ use sha1::Sha1;
 use zeroize::Zeroizing;
 
 use super::{Header, Request, header_lines, mac};
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::error::Error;
 use ossc_http::secret::Secret;
 

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use super::{Header, Request, header_lines, mac};
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::error::Error;
 use ossc_base::text::hex;
 use ossc_http::secret::Secret;

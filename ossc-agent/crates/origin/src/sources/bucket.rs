@@ -1,7 +1,71 @@
 //! What the buckets of OSS and S3 share: listing, metadata, names and advice.
 
-pub(crate) mod advice;
 pub(crate) mod head;
 pub(crate) mod listing;
 pub(crate) mod page;
-pub(crate) mod url;
+
+use crate::config::Config;
+use crate::credentials::source::CredentialSource;
+use crate::error::Error;
+use crate::location::{Location, Parsed};
+
+/// `permission` is the one that the request needs, and `keys` says how to give keys.
+pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &str) -> Option<String> {
+    let service = error.service();
+    Some(match service.map(|service| service.status) {
+        _ if service.is_some_and(|service| service.is_about_keys()) => {
+            "check the access key id and its secret, and that they belong to this store".to_owned()
+        }
+        _ if service.is_some_and(|service| service.is_wrong_region()) => {
+            "the bucket is in another region: correct --region and --endpoint".to_owned()
+        }
+        _ if error.is_foreign() => {
+            "the server does not speak the protocol of the store: check host and port of the endpoint"
+                .to_owned()
+        }
+        Some(401 | 403) if matches!(source.credentials, CredentialSource::Anonymous) => {
+            format!("the request was anonymous, and the bucket is not public: set {keys}")
+        }
+        Some(403) => format!("check that the policy of the credentials grants {permission}"),
+        Some(404) => "check bucket and prefix of the model, and the endpoint".to_owned(),
+        _ => return None,
+    })
+}
+
+/// End of the names of buckets in S3 Express One Zone (docs.aws.amazon.com "Directory bucket naming rules").
+const EXPRESS_SUFFIX: &str = "--x-s3";
+
+/// Says what the name of a bucket must be, if it is not.
+pub(crate) type NameCheck = fn(&str) -> Result<(), &'static str>;
+
+/// The rules for all names.
+pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
+    if name.starts_with('-') || name.ends_with('-') {
+        Err("the bucket name must not begin or end with '-'")
+    } else if name.ends_with(EXPRESS_SUFFIX) {
+        Err("directory buckets of S3 Express are not supported; copy the model to a general purpose bucket")
+    } else {
+        Ok(())
+    }
+}
+
+/// `BUCKET/PREFIX` in what follows the colon of a scheme.
+pub(crate) fn after_scheme(rest: &str) -> Parsed {
+    if rest.starts_with("////") {
+        return Err("there are too many slashes before the bucket");
+    }
+    Ok(Location::in_bucket(rest.trim_start_matches('/')))
+}
+
+/// The location, if its parts can be used.
+pub(crate) fn checked(location: Parsed, check_bucket: NameCheck) -> Parsed {
+    let location = location?;
+    check_bucket(&location.bucket)?;
+    if location.prefix.starts_with('/') {
+        return Err("there is a second slash after the bucket");
+    }
+    if location.prefix.contains(char::is_control) {
+        return Err("it contains a line break or another control character");
+    }
+    Ok(location)
+}

@@ -1,8 +1,143 @@
 //! What the model hubs share: URLs, tokens, listings and the addresses of files.
 
-pub(crate) mod advice;
 pub(crate) mod formats;
 pub(crate) mod repository;
 pub(crate) mod routing;
-pub(crate) mod settings;
 pub(crate) mod url;
+
+use std::path::{Path, PathBuf};
+
+use crate::config::Config;
+use crate::credentials::source::CredentialSource;
+use crate::error::Error;
+use crate::provider::{Provider, Reaction, Row};
+use crate::settings::{SettingError, Settings, Variables};
+use ossc_base::Polynomial;
+use ossc_http::secret::Secret;
+
+/// `X-Error-Code` of Hugging Face (huggingface_hub `hf_raise_for_status`), and the client's own names for a status without
+/// a code.
+const CODES: &[Row] = &[
+    (
+        "GatedRepo",
+        Reaction::Refuse,
+        "accept the terms of the model on its web page, and set the token of that account, such as HF_TOKEN",
+    ),
+    (
+        "RepoNotFound",
+        Reaction::Refuse,
+        "check the name of the model; a private one needs a token, such as HF_TOKEN",
+    ),
+    ("RevisionNotFound", Reaction::Refuse, "the model has no such branch, tag or commit"),
+    ("Unauthorized", Reaction::RenewKeys, "the model is private, or the token is not valid"),
+    ("NotFound", Reaction::ByStatus, "check the names of model, revision and file"),
+    ("Forbidden", Reaction::Refuse, "the account of the token may not read the model"),
+    // Those of the storage: S3's, and the end of OSS's.
+    ("SlowDown", Reaction::SlowDown, ""),
+    ("LimitExceeded", Reaction::SlowDown, ""),
+];
+
+/// The provider for a hub. ModelScope stores its files in OSS, which sends their CRC-64/XZ.
+pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix: &'static str) -> Provider {
+    let status_codes = &[(401, "Unauthorized"), (403, "Forbidden"), (404, "NotFound")];
+    Provider {
+        name,
+        scheme,
+        id_prefix,
+        polynomial: Polynomial::Xz,
+        codes: CODES,
+        finer_codes: &[],
+        status_codes,
+        is_web_api: true,
+    }
+}
+
+/// What to do about an error. `token` and `address` are the variables of the hub's clients.
+pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str) -> Option<String> {
+    let (endpoint, model) = (&source.endpoint, &source.bucket);
+    let answer = error.service().map(|service| (service.status, service.code.as_str()));
+    Some(match answer {
+        _ if error.service().is_some_and(|service| service.is_outage) => return None,
+        _ if error.is_throttled() => {
+            let wait = error.service().and_then(|service| service.retry_after);
+            let wait = wait.map_or("a few minutes".to_owned(), |wait| format!("{} s", wait.as_secs()));
+            let more = match source.credentials {
+                CredentialSource::Token(..) => String::new(),
+                _ => format!("; with a token ({token}), the hub allows more requests"),
+            };
+            format!("wait {wait}{more}")
+        }
+        Some((_, "GatedRepo")) => {
+            format!("accept the terms of the model at {endpoint}/{model}, and set {token} of that account")
+        }
+        Some((_, "RepoNotFound")) => format!(
+            "there is no model {model}, or it is private: check the name, or set {token} of an account that may read it"
+        ),
+        Some((_, "RevisionNotFound")) => {
+            let revision = source.revision.as_deref().unwrap_or_default();
+            format!(
+                "the model has no branch, tag or commit '{revision}': correct it, or leave out '@{revision}'"
+            )
+        }
+        Some((401 | 403, _)) => {
+            format!("check that the token ({token}) is valid and its account may read {model}")
+        }
+        Some((404, _)) => format!("check the name {model}, and that {endpoint} is a hub ({address})"),
+        _ if error.is_foreign() => {
+            format!("{endpoint} does not answer as a hub: correct --endpoint or {address}")
+        }
+        _ => return None,
+    })
+}
+
+/// Sets the `endpoint` unless a setting names one, and the token: that of the first of `variables` that is set, else that in
+/// `token_file`. Models that everybody may read need none.
+pub(crate) fn configure(
+    config: &mut Config,
+    settings: &mut Settings<'_>,
+    endpoint: &str,
+    variables: &[&'static str],
+    token_file: Option<PathBuf>,
+) -> Result<(), SettingError> {
+    if config.endpoint.is_empty() {
+        endpoint.trim_end_matches('/').clone_into(&mut config.endpoint);
+    }
+    config.proxy_variables = settings.proxy_variables();
+    let of_variable =
+        |name: &&'static str| Some(CredentialSource::Token(Secret::new(settings.first_word(name)?), name));
+    config.credentials = match settings.credentials {
+        "anonymous" => None,
+        "auto" | "env" | "file" => (settings.named_file()?.map(CredentialSource::TokenFile))
+            .or_else(|| variables.iter().find_map(of_variable))
+            .or(token_file.map(CredentialSource::TokenFile)),
+        other => {
+            return Err(SettingError::invalid(
+                "credentials",
+                other,
+                "write auto or anonymous; a hub has access tokens",
+            ));
+        }
+    }
+    .unwrap_or(CredentialSource::Anonymous);
+    Ok(())
+}
+
+/// Replaces a `~` and variables, as the hubs' clients do. Unit files and `docker --env-file` leave them as they are.
+pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> PathBuf {
+    let mut parts = path.split('$');
+    let mut path = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let end = part.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+        let in_braces = part.strip_prefix('{').and_then(|part| part.split_once('}'));
+        let (name, rest) = in_braces.unwrap_or_else(|| part.split_at(end.unwrap_or(part.len())));
+        match env.get(name) {
+            Some(value) => path.extend([value, rest]),
+            None => path.extend(["$", part]),
+        }
+    }
+    let below = path.strip_prefix('~').filter(|below| below.is_empty() || below.starts_with('/'));
+    match (below, home) {
+        (Some(below), Some(home)) => home.join(below.trim_start_matches('/')),
+        _ => path.into(),
+    }
+}

@@ -1,17 +1,29 @@
 //! Hugging Face and its mirrors as a kind of source, with the variables of huggingface_hub.
 
-pub(crate) mod api;
-
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
 
-use super::hub::settings::{self, expand};
-use super::hub::{advice, url};
+use jiff::Timestamp;
+use serde::Deserialize;
+use tokio::sync::OnceCell;
+
+use super::hub::repository::{HubHeaders, Repository, file, parse_json};
+use super::hub::routing::{Api, Hub};
+use super::hub::{self, expand, url};
 use crate::config::{ClientCache, Config, Kind};
+use crate::credentials::source::CredentialSource;
+use crate::error::{Error, ErrorResponse, ServiceError};
+use crate::http_source::HttpSource;
 use crate::provider::Provider;
 use crate::settings::{SettingError, Settings, Variables};
 use crate::source::Source;
+use ossc_base::{Algorithm, Digest, Object};
+use ossc_http::exchange::Response;
+use ossc_http::request_observer::RequestObserver;
+use ossc_http::uri;
 
-static PROVIDER: Provider = advice::provider("Hugging Face", "hf", "hf:");
+static PROVIDER: Provider = hub::provider("Hugging Face", "hf", "hf:");
 
 /// `hf://ORG/NAME`.
 pub static HUGGING_FACE: Kind = Kind {
@@ -31,14 +43,14 @@ pub static HUGGING_FACE: Kind = Kind {
         folder,
     }),
     configure,
-    advice: |error, config, _| advice::advice(error, config, "HF_TOKEN", "HF_ENDPOINT"),
+    advice: |error, config, _| hub::advice(error, config, "HF_TOKEN", "HF_ENDPOINT"),
     parse_url: |text| {
         let hosts =
             [("huggingface.co", None), ("hf.co", None), ("hf-mirror.com", Some("https://hf-mirror.com"))];
         url::parse(text, &["hf", "huggingface"], &hosts)
     },
     provider: |_| &PROVIDER,
-    open: |config, observer| api::open(config, observer).map(Source::Http),
+    open: |config, observer| open(config, observer).map(Source::Http),
 };
 
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
@@ -48,7 +60,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let file = file.filter(|_| env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") != Some(true));
     config.region = None;
     let endpoint = env.get("HF_ENDPOINT").unwrap_or("https://huggingface.co");
-    settings::configure(config, settings, endpoint, &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"], file)
+    hub::configure(config, settings, endpoint, &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"], file)
 }
 
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
@@ -65,4 +77,220 @@ fn client_home(env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     }
     let caches = env.get("XDG_CACHE_HOME").map(|path| expand(path, env, home));
     Some(caches.or_else(|| Some(home?.join(".cache")))?.join("huggingface"))
+}
+
+/// Most pages of a listing; one has 1000 files.
+const MAX_PAGES: usize = 200;
+
+/// Protocol: huggingface.co/docs/hub/api, and `file_download.py` of huggingface_hub.
+#[derive(Debug)]
+struct HuggingFace {
+    repository: Repository,
+    commit: OnceCell<Commit>,
+}
+
+/// The version of a repository that is loaded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Commit {
+    /// `ORG/NAME`, as the hub writes it.
+    repository: String,
+    id: String,
+    time: SystemTime,
+}
+
+#[derive(Deserialize)]
+struct RepositoryInfo {
+    id: Option<String>,
+    sha: String,
+    #[serde(rename = "lastModified")]
+    last_modified: Option<String>,
+}
+
+/// A file or a folder.
+#[derive(Deserialize)]
+struct Entry {
+    #[serde(rename = "type")]
+    kind: String,
+    path: String,
+    #[serde(default)]
+    size: u64,
+    /// SHA-1 of git's object.
+    oid: Option<String>,
+    /// The large file that git's object stands for.
+    lfs: Option<LargeFile>,
+}
+
+#[derive(Deserialize)]
+struct LargeFile {
+    /// SHA-256 of the content.
+    oid: String,
+}
+
+fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
+    let repository = Repository::open(config, HubHeaders::default(), observer)?;
+    Ok(Hub::boxed(HuggingFace { repository, commit: OnceCell::new() }))
+}
+
+impl HuggingFace {
+    async fn commit(&self) -> Result<&Commit, Error> {
+        let find = || async {
+            let response = self.ask_for_commit().await?;
+            parse_commit(&response.body, &self.repository.name)
+                .map_err(|reason| self.repository.bad_listing(&reason))
+        };
+        self.commit.get_or_try_init(find).await
+    }
+
+    /// Sends the first request. The stored token of `hf auth login` expires unless the client renews it, and a public model needs none.
+    async fn ask_for_commit(&self) -> Result<Response, Error> {
+        let ask = || self.repository.get_document(self.first_target());
+        let credentials = &self.repository.session.credentials;
+        let is_stored = matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
+        let mut refusal = match ask().await {
+            Err(Error::Service(refusal))
+                if refusal.status == 401 && is_stored && !refusal.is_from_proxy() =>
+            {
+                refusal
+            }
+            result => return result,
+        };
+        credentials.set_suspended(true);
+        if let Ok(response) = ask().await {
+            tracing::warn!(
+                event = "token_rejected",
+                source = credentials.source.name(),
+                "the hub rejects the stored token, so requests are anonymous; `hf auth login` renews it"
+            );
+            return Ok(response);
+        }
+        credentials.set_suspended(false);
+        refusal.wrong_settings.push("if the token has expired, `hf auth login` renews it".to_owned());
+        Err(Error::Service(refusal))
+    }
+
+    /// The hub lists a gated model for everybody, but hides the ids (github.com/huggingface/huggingface_hub/issues/4595).
+    fn gated(&self) -> Error {
+        let session = &self.repository.session;
+        let body = b"the listing hides the ids of the files";
+        let response = ErrorResponse {
+            ec: Some("GatedRepo"),
+            body,
+            ..ErrorResponse::new(session.endpoint.provider, 403)
+        };
+        Error::Service(Box::new(ServiceError::new("GET", &session.object_url(""), &response)))
+    }
+}
+
+impl Api for HuggingFace {
+    const IS_MUTABLE: bool = false;
+
+    fn repository(&self) -> &Repository {
+        &self.repository
+    }
+
+    async fn files(&self) -> Result<Vec<Object>, Error> {
+        let Commit { repository, id, time } = self.commit().await?;
+        let first = format!("{}/api/models/{repository}/tree/{id}?recursive=true", self.repository.base());
+        let (mut target, mut files) = (first.clone(), Vec::new());
+        for _ in 0..MAX_PAGES {
+            let response = self.repository.get_document(target).await?;
+            let page =
+                parse_page(&response.body, *time).map_err(|reason| self.repository.bad_listing(&reason))?;
+            if page.iter().any(|file| file.etag.as_str().starts_with("\"****")) {
+                return Err(self.gated());
+            }
+            files.extend(page);
+            let Some(cursor) = response.header("link").and_then(next_cursor) else { return Ok(files) };
+            target = format!("{first}&cursor={cursor}");
+        }
+        Err(self.repository.bad_listing(&format!("it has more than {MAX_PAGES} pages")))
+    }
+
+    async fn file_target(&self, path: &str) -> Result<String, Error> {
+        let Commit { repository, id, .. } = self.commit().await?;
+        Ok(format!("{}/{repository}/resolve/{id}/{}", self.repository.base(), uri::path(path)))
+    }
+
+    fn first_target(&self) -> String {
+        let Repository { name, revision, .. } = &self.repository;
+        format!("{}/api/models/{name}/revision/{revision}", self.repository.base())
+    }
+
+    async fn commit_id(&self) -> Result<Option<String>, Error> {
+        Ok(Some(self.commit().await?.id.clone()))
+    }
+}
+
+/// The commit that a branch, tag or commit of `repository` means.
+fn parse_commit(body: &[u8], repository: &str) -> Result<Commit, String> {
+    let info: RepositoryInfo = parse_json(body)?;
+    if info.sha.is_empty() || !info.sha.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err("the response names no commit".to_owned());
+    }
+    let time = info.last_modified.and_then(|time| time.parse::<Timestamp>().ok());
+    Ok(Commit {
+        // It becomes part of requests.
+        repository: uri::path(info.id.as_deref().unwrap_or(repository)),
+        id: info.sha,
+        time: time.map_or(SystemTime::UNIX_EPOCH, SystemTime::from),
+    })
+}
+
+/// The files of one page. The listing has no times, so they get that of the commit.
+pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Object>, String> {
+    let entries = parse_json::<Vec<Entry>>(body)?.into_iter().filter(|entry| entry.kind == "file");
+    let object = |Entry { path, size, oid, lfs, .. }| {
+        let (id, algorithm) =
+            lfs.map_or((oid, Algorithm::GitSha1), |lfs: LargeFile| (Some(lfs.oid), Algorithm::Sha256));
+        let digest = id.as_deref().and_then(|id| {
+            Digest::from_hex(algorithm, id).or_else(|| Digest::from_hex(Algorithm::Sha256, id))
+        });
+        file(path, size, id.as_deref(), digest, committed)
+    };
+    entries.map(object).collect()
+}
+
+/// The cursor of the next page, as in `<https://hub/api/...?cursor=X>; rel="next"`. Mirrors name the hub, not themselves.
+fn next_cursor(link: &str) -> Option<&str> {
+    let next = link.split(',').find(|part| part.contains("rel=\"next\""))?;
+    let (_, cursor) = next.split_once("cursor=")?;
+    cursor.split(['&', '>']).next().filter(|cursor| !cursor.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_have_the_id_of_their_content() {
+        let info = br#"{"sha":"607a","lastModified":"2024-02-19T10:57:45.000Z","x":[]}"#;
+        let commit = parse_commit(info, "org/name").unwrap();
+        let (git, sha256) = ("1".repeat(40), "2".repeat(64));
+        let page = format!(
+            r#"[{{"type":"directory","oid":"d","size":0,"path":"onnx"}},
+            {{"type":"file","oid":"{git}","size":665,"path":"onnx/config.json"}},
+            {{"type":"file","oid":"{git}","size":77,"lfs":{{"oid":"{sha256}","size":77,"pointerSize":134}},"path":"a b"}}]"#
+        );
+        let objects = parse_page(page.as_bytes(), commit.time).unwrap();
+        let found: Vec<_> =
+            objects.iter().map(|one| (one.key.as_str(), one.size, one.digest.clone())).collect();
+        let digests =
+            [Digest::from_hex(Algorithm::GitSha1, &git), Digest::from_hex(Algorithm::Sha256, &sha256)];
+        assert_eq!(found, [("onnx/config.json", 665, digests[0].clone()), ("a b", 77, digests[1].clone())]);
+        assert_eq!(objects[1].etag.as_str(), format!("\"{sha256}\""));
+        assert_eq!(httpdate::fmt_http_date(objects[1].modified), "Mon, 19 Feb 2024 10:57:45 GMT");
+        for wrong in ["", "{}", "[{}]", r#"[{"type":"file","path":"a","size":1}]"#] {
+            assert!(parse_page(wrong.as_bytes(), commit.time).is_err(), "{wrong}");
+        }
+        for wrong in ["{}", r#"{"sha":""}"#, r#"{"sha":"a/../b"}"#] {
+            assert!(parse_commit(wrong.as_bytes(), "org/name").is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_cursor_is_in_the_link_to_the_next_page() {
+        let link = r#"<https://h/x?cursor=A>; rel="prev", <https://h/x?recursive=true&cursor=Zm9v%3D&limit=2>; rel="next""#;
+        assert_eq!(next_cursor(link), Some("Zm9v%3D"));
+        assert_eq!(next_cursor(r#"<https://h/x?cursor=A>; rel="prev""#), None);
+    }
 }

@@ -15,7 +15,7 @@ mod sso;
 mod stores;
 mod url;
 
-use super::bucket::advice::advice;
+use super::bucket::advice;
 use crate::config::Kind;
 use crate::source::Source;
 

@@ -19,9 +19,8 @@ use crate::config::TlsFiles;
 use crate::error::Error;
 use crate::id::Name;
 use crate::refusal::Refusal;
-use crate::stream::Stream;
 use ossc_base::{error_chain, lock, text};
-use ossc_http::TlsStream;
+use ossc_http::{MaybeTlsStream as Stream, TlsStream};
 use ossc_sys::small_file;
 
 /// Parent domain of all names in certificates. It does not exist, so no certificate of a public authority can have

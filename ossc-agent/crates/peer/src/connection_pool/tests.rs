@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::stream::receive_body;
+use crate::server::receive_body;
 
 #[tokio::test]
 async fn bodies_arrive_whole_on_one_connection() {

@@ -13,8 +13,9 @@ use chitchat::{
 };
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::PeerContext;
 use crate::connection_pool::OutgoingRequest;
-use crate::{PeerContext, lock};
+use ossc_base::lock;
 
 /// Interval between two rounds. With chitchat's threshold (phi 8), a death among 50 nodes was detected after 1.4 to 2
 /// s.
@@ -25,9 +26,6 @@ const GRACE: Duration = Duration::from_secs(600);
 const MOST_SENT: usize = 32;
 /// Most received messages in the queue; further ones are dropped.
 const MAX_RECEIVED: usize = 256;
-
-/// Queue for the gossip messages that the server receives.
-pub(crate) type MessageSender = mpsc::Sender<(SocketAddr, ChitchatMessage)>;
 
 /// Live nodes according to chitchat.
 pub(super) struct Gossip {
@@ -130,5 +128,15 @@ impl Socket for HttpSocket {
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         self.incoming.recv().await.ok_or_else(|| anyhow::anyhow!("the peer exchange has stopped"))
+    }
+}
+
+impl PeerContext {
+    /// Passes a gossip message on to the membership. False if it is malformed or cannot be queued.
+    pub(crate) fn on_gossip_message(&self, from: SocketAddr, message: &[u8]) -> bool {
+        let Some(message) = parse(message) else { return false };
+        let gossip = lock(&self.gossip).clone();
+        // A full queue drops the message, as a full socket buffer would.
+        gossip.is_some_and(|gossip| gossip.try_send((from, message)).is_ok())
     }
 }

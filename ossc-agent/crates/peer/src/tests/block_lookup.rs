@@ -8,9 +8,9 @@ use crate::block_lookup::{BlockLookup, NextStep};
 use crate::cluster_state::{NodeIndex, PeerAnnouncement, Settings};
 use crate::id::ObjectId;
 use crate::origin_limit::{OriginLoad, OriginReport};
-use crate::request::{BlockRequest, HOLD_TIMEOUT, RequestOutcome, Role};
+use crate::request::{BlockRequest, FALLBACK_TIMEOUT, HOLD_TIMEOUT, RequestOutcome, Role};
 use crate::request_policy::{Decision, REJECT_QUEUE_LEN};
-use crate::scheduler::{FALLBACK_TIMEOUT, PeerScheduler};
+use crate::scheduler::PeerScheduler;
 use ossc_base::{BlockIndex, BlockSize, FileId, Layout};
 
 const AT: (FileId, BlockIndex) = (FileId(0), BlockIndex(0));

@@ -5,9 +5,9 @@
 use std::time::SystemTime;
 
 use crate::error::Error;
-use crate::headers::parse_etag;
 use crate::http_source::HeaderLookup;
 use crate::list::listed::ListedObject;
+use crate::response::parse_etag;
 use crate::session::Session;
 use ossc_base::{Digest, Object, Polynomial, SourceId};
 use ossc_http::exchange::Response;

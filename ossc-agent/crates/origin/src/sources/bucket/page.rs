@@ -12,8 +12,8 @@ use serde::Deserialize;
 
 use super::head::{self, WEB_PAGE};
 use crate::error::sanitize_for_log;
-use crate::headers::parse_etag;
 use crate::list::listed::ListedObject;
+use crate::response::parse_etag;
 use ossc_base::{Object, Polynomial, SourceId};
 use ossc_http::uri;
 

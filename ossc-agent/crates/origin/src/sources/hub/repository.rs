@@ -8,10 +8,10 @@ use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
 use crate::config::Config;
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
-use crate::headers::parse_etag;
+use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::{AuthRecovery, ControlRequest, Session, Signer};
 use crate::sign::{Header, Request};

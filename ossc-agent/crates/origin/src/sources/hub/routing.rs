@@ -17,19 +17,19 @@ use tokio::task::JoinHandle;
 use super::formats::leave_out_copies;
 use super::repository::Repository;
 use crate::error::Error;
-use crate::headers::parse_etag;
 use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::{Selection, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
+use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::Session;
 use crate::sources::bucket::head::crc64_xz;
 use ossc_base::text::hex;
 use ossc_base::{Algorithm, Digest, ETag, Object, lock};
+use ossc_http::BoxFuture;
 use ossc_http::authority::Authority;
 use ossc_http::exchange::Response;
-use ossc_http::future::BoxFuture;
 
 /// Size from which a hub is asked where a file is before its first range is requested, bytes. Requests for smaller files go
 /// to the hub, which sends or redirects them.

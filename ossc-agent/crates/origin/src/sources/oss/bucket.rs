@@ -11,7 +11,7 @@ use serde::Deserialize;
 use super::domain::region_id;
 use super::endpoint::{advice_on_setting, resolve};
 use crate::config::Config;
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ServiceError};
 use crate::http_source::{HeaderLookup, HttpSource};
@@ -25,10 +25,8 @@ use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
 use ossc_base::{Digest, Object, error_chain};
 use ossc_http::authority::Authority;
-use ossc_http::future::BoxFuture;
 use ossc_http::request_observer::RequestObserver;
-use ossc_http::uri;
-use ossc_http::with_timeout;
+use ossc_http::{BoxFuture, uri, with_timeout};
 
 #[derive(Debug, Clone, Copy)]
 struct OssSigner {

@@ -9,7 +9,7 @@ use super::codes::PROVIDER;
 use super::domain::{self, AliyunEndpoint};
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
-use crate::sources::bucket::url::check_name;
+use crate::sources::bucket::check_name;
 use ossc_http::address::is_host_name;
 use ossc_http::authority::Authority;
 use ossc_http::uri;

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use super::stores::DEFAULT_REGION;
 use crate::aws_domains::AWS_DOMAINS;
 use crate::clock::ServerClock;
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::credentials::oidc::{DURATION_SECONDS, Sts, StsRequest};
 use crate::error::CredentialsError;
 use crate::sign::{self, v4};

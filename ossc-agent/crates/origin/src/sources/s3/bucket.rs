@@ -13,23 +13,23 @@ use super::endpoint::resolve;
 use super::parts::{self, Ask, PartRequests};
 use super::stores::DEFAULT_REGION;
 use crate::config::Config;
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ServiceError};
-use crate::headers::REGION_HEADER;
 use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
+use crate::response::REGION_HEADER;
 use crate::session::{Headers, Session, Signer};
 use crate::sign::{Header, Request, v4};
 use crate::sources::bucket::head::{self, crc64_xz};
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
 use ossc_base::{Digest, Object, Polynomial};
+use ossc_http::BoxFuture;
 use ossc_http::address::is_host_name;
 use ossc_http::exchange::{self, Limits};
-use ossc_http::future::BoxFuture;
 use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
 
 /// Asks for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).

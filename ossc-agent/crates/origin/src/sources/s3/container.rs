@@ -9,17 +9,14 @@ use std::path::PathBuf;
 use zeroize::Zeroizing;
 
 use crate::clock::ServerClock;
-use crate::credentials::instance_role;
-use crate::credentials::keys::Credentials;
 use crate::credentials::source::{CredentialProvider, Fetched};
+use crate::credentials::{Credentials, instance_role};
 use crate::error::CredentialsError;
 use ossc_base::text;
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
-use ossc_http::exchange;
-use ossc_http::future::BoxFuture;
 use ossc_http::secret::Secret;
-use ossc_http::uri;
+use ossc_http::{BoxFuture, exchange, uri};
 use ossc_sys::small_file;
 
 /// Address of the agent on ECS, for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.

@@ -8,7 +8,7 @@ use super::stores::{DEFAULT_REGION, Store};
 use crate::aws_domains::{aws_domain, strip_aws_domain};
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
-use crate::sources::bucket::url::check_name;
+use crate::sources::bucket::check_name;
 use crate::sources::oss::domain::region_id;
 use ossc_http::address::is_host_name;
 use ossc_http::authority::Authority;

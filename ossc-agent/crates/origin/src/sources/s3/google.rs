@@ -7,14 +7,13 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::clock::ServerClock;
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::credentials::source::{CredentialProvider, Fetched};
 use crate::error::CredentialsError;
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
-use ossc_http::exchange;
-use ossc_http::future::BoxFuture;
 use ossc_http::secret::Secret;
+use ossc_http::{BoxFuture, exchange};
 
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
 

@@ -12,8 +12,7 @@ use std::time::Duration;
 use nix::unistd::{Uid, User, geteuid};
 use zeroize::Zeroizing;
 
-use crate::credentials::document::CredentialsDocument;
-use crate::credentials::keys::Credentials;
+use crate::credentials::{Credentials, CredentialsDocument};
 use ossc_base::lock;
 
 /// Most bytes that a program may print.

@@ -16,13 +16,13 @@ use super::ini;
 use super::process::UserShell;
 use super::sso::SsoRole;
 use crate::clock::ServerClock;
-use crate::credentials::keys::Credentials;
+use crate::credentials::Credentials;
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
 use crate::error::CredentialsError;
 use ossc_base::text;
+use ossc_http::BoxFuture;
 use ossc_http::dial::Dialer;
-use ossc_http::future::BoxFuture;
 use ossc_http::secret::Secret;
 use ossc_sys::{small_file, user_path};
 

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use sha1::{Digest as _, Sha1};
 
+use crate::credentials::Credentials;
 use crate::credentials::file::read_text;
-use crate::credentials::keys::Credentials;
 use ossc_base::text::hex;
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;

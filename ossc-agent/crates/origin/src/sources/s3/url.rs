@@ -4,7 +4,7 @@ use super::endpoint::check_bucket;
 use super::stores::GOOGLE_ENDPOINT;
 use crate::aws_domains::strip_aws_domain;
 use crate::location::{Location, Parsed, WebAddress};
-use crate::sources::bucket::url::{after_scheme, checked};
+use crate::sources::bucket::{after_scheme, checked};
 
 /// None if the URL is not one of S3 or Google Cloud Storage.
 pub(super) fn parse(text: &str) -> Option<Parsed> {

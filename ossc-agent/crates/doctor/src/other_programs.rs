@@ -1,0 +1,167 @@
+//! Checks what other programs mean for a load: scanners, other users, killed agents.
+//!
+//! Virus scanners receive descriptors of opened files through fanotify(7). Reads through such a descriptor are not
+//! held, so an incomplete model file looks like zeros to these programs.
+
+use std::io::{self, Read, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+
+use nix::unistd::geteuid;
+
+use super::report::Check;
+use ossc_base::error_chain;
+use ossc_bpf::lock::Leftovers;
+use ossc_gate::HiddenReaders;
+use ossc_modeldir::STATE_DIR;
+use ossc_sys::privileges;
+use ossc_sys::procfs::{self, FanotifyGroup, FanotifyMark, MarkedObject};
+
+const SCANNERS: &str = "scanners";
+/// `FAN_REPORT_FID`, `FAN_REPORT_DIR_FID` and `FAN_REPORT_NAME`: events without a descriptor.
+const FID_FLAGS: u32 = 0xe00;
+/// `FAN_EVENT_ON_CHILD`: the mark of a directory applies to its files, too. The agent's own marks are on single files.
+const FAN_EVENT_ON_CHILD: u64 = 0x0800_0000;
+
+fn scanners() -> Check {
+    let found = processes_with_groups();
+    if found.is_empty() {
+        return Check::ok(SCANNERS, "no other program receives opened files");
+    }
+    let advice = "a virus scanner sees zeros in incomplete model files, and accepts them: exempt the model directory, \
+                  and scan it after the load (docs/concepts/security.md)";
+    Check::warn(SCANNERS, format!("programs with fanotify marks: {}", found.join(", ")), advice)
+}
+
+/// Processes with such a group, by name and pid.
+fn processes_with_groups() -> Vec<String> {
+    let processes = procfs::process_ids().unwrap_or_default().into_iter();
+    let found = processes.filter(|pid| procfs::fanotify_groups(*pid).iter().any(reports_descriptors));
+    found.map(|pid| format!("{} ({pid})", procfs::name_of(pid).unwrap_or_default())).collect()
+}
+
+/// Whether the group receives descriptors of all files in a directory, mount or file system.
+fn reports_descriptors(group: &FanotifyGroup) -> bool {
+    let is_wide = |mark: &FanotifyMark| {
+        matches!(mark.object, MarkedObject::Mount | MarkedObject::FileSystem)
+            || mark.mask & FAN_EVENT_ON_CHILD != 0
+    };
+    group.flags & FID_FLAGS == 0 && group.marks.iter().any(is_wide)
+}
+
+const OTHER_USERS: &str = "other users";
+/// User and group `nobody` (`overflowuid` in proc_sys_kernel(5)).
+const NOBODY: u32 = 65534;
+
+/// `None` if the readers of all users are hidden, which the checks of the privileges and of the gate report.
+///
+/// It inspects a process of another user, on a thread with the gate's capabilities. The packaged unit and a pod may not
+/// change their user, so there it takes a process that runs on the machine anyway.
+fn other_users() -> Option<Check> {
+    if matches!(HiddenReaders::find(), Some(HiddenReaders::NoCapability | HiddenReaders::Yama)) {
+        return None;
+    }
+    let child = start_as_nobody().ok();
+    let own = child.as_ref().map(Child::id);
+    let candidates = own.into_iter().chain(procfs::process_ids().unwrap_or_default());
+    let inspect = move || candidates.filter_map(inspect).next();
+    let thread = privileges::spawn("ossc-doctor", privileges::caller_inspection(), inspect);
+    let found = thread.ok().and_then(|thread| thread.join().ok()?);
+    // `wait` closes the input of the child, which then ends.
+    drop(child.map(|mut child| child.wait()));
+    Some(
+        found.unwrap_or_else(|| {
+            Check::ok(OTHER_USERS, "not tried, because no process of another user was found")
+        }),
+    )
+}
+
+/// Starts cat(1), and waits for its first answer: a process becomes visible to its user late in execve(2).
+fn start_as_nobody() -> io::Result<Child> {
+    let mut command = Command::new("cat");
+    command.env_clear().uid(NOBODY).gid(NOBODY).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn()?;
+    if let Some((input, output)) = child.stdin.as_mut().zip(child.stdout.as_mut()) {
+        // A child that does not answer has ended, and `inspect` skips it.
+        drop(input.write_all(b"?").and_then(|()| output.read_exact(&mut [0])));
+    }
+    Ok(child)
+}
+
+/// `None` for a process of this user or of root, and for one that has ended.
+fn inspect(pid: u32) -> Option<Check> {
+    let user = procfs::user_of(pid).ok().filter(|user| ![0, geteuid().as_raw()].contains(user))?;
+    match procfs::thread_state(pid) {
+        Ok(_) => Some(Check::ok(
+            OTHER_USERS,
+            format!("the agent sees the system calls of process {pid} of user {user}"),
+        )),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Some(Check::warn(
+            OTHER_USERS,
+            format!(
+                "open(2) of user {user} waits for the whole file: cannot read /proc/{pid}/syscall: {error}"
+            ),
+            HiddenReaders::advice_when_denied(),
+        )),
+        Err(_) => None,
+    }
+}
+
+const LEFTOVER_LOCKS: &str = "leftover locks";
+
+fn leftover_locks() -> Check {
+    let leftovers = match Leftovers::remove_unneeded(STATE_DIR) {
+        Ok(leftovers) => leftovers,
+        Err(error) => {
+            return Check::warn(
+                LEFTOVER_LOCKS,
+                error_chain(&error),
+                "run `ossc-agent hide` as root on the node",
+            );
+        }
+    };
+    let kept = leftovers.kept().map(|(lock, model_dir)| match model_dir {
+        Some(model_dir) => format!("{} for {}", lock.display(), model_dir.display()),
+        None => lock.display().to_string(),
+    });
+    let kept: Vec<_> = kept.collect();
+    match (&kept[..], leftovers.removed.len()) {
+        ([], 0) => Check::ok(LEFTOVER_LOCKS, "no killed agent has left a kernel lock"),
+        ([], removed) => Check::ok(
+            LEFTOVER_LOCKS,
+            format!("kernel locks removed, because their files are gone: {removed}"),
+        ),
+        _ => Check::warn(
+            LEFTOVER_LOCKS,
+            format!("kernel locks of killed agents refuse incomplete files: {}", kept.join(", ")),
+            "start these agents again, or end the readers and run `ossc-agent hide` as root on the node",
+        ),
+    }
+}
+
+/// The checks of this group.
+pub(super) fn checks() -> Vec<Check> {
+    [Some(scanners()), other_users(), Some(leftover_locks())].into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scanners_are_told_from_agents_and_from_watchers_of_names() {
+        let inode = MarkedObject::Inode { device: 0x80_0013, number: 0x4f969 };
+        let mark = |object, mask| vec![FanotifyMark { object, mask }];
+        for (flags, marks, expected) in [
+            (0x4, mark(MarkedObject::Mount, 0x1_0000), true),
+            (0x4, mark(MarkedObject::FileSystem, 0x1_0000), true),
+            (0x4, mark(inode, 0x801_0000), true),
+            (0x38, mark(inode, 0x11_0000), false),
+            (0xe00, mark(MarkedObject::Mount, 0x1_0000), false),
+            (0x4, Vec::new(), false),
+        ] {
+            let group = FanotifyGroup { flags, marks };
+            assert_eq!(reports_descriptors(&group), expected, "{group:?}");
+        }
+    }
+}
