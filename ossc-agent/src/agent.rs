@@ -63,7 +63,6 @@ use ossc_keeper::{Inherited, Takeover};
 use ossc_load::Destination;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
-use ossc_telemetry::spans::TraceExporter;
 
 /// How long, and at which interval, an agent asks a keeper that refuses it although no agent has the model directory.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -205,7 +204,7 @@ fn load(
         .build()
         .map_err(ossc_sys::Error::context("start the event loop"))?;
     let rotation = LogRotation::open(config, log)?;
-    let spans = config.otlp_endpoint.as_ref().map(TraceExporter::start).transpose();
+    let spans = config.otlp_endpoint.as_ref().map(ossc_origin::export_spans).transpose();
     let spans = spans.map_err(ossc_sys::Error::context("start the thread that sends trace spans"))?;
     let end = runtime.block_on(async {
         rotation.reopen_on_hangup()?;

@@ -87,11 +87,11 @@ enum CliCommand {
     /// Show the progress of a load and the readers that wait
     Status(status::Status),
     /// End a load; waiting readers get errors, fetched bytes are kept
-    Cancel(status::Cancel),
+    Cancel(status::AgentSelector),
     /// Move files to the front of a running load
-    Prefetch(status::Prefetch),
+    Prefetch(status::FileSelector),
     /// Free the space of unused files; the next reader fetches them again
-    Evict(status::Evict),
+    Evict(status::FileSelector),
     /// Hide incomplete files of model directories that no agent serves, so that no program reads zeros from them
     Hide(hide::Hide),
     /// Read any files from the disk into the page cache
@@ -149,27 +149,8 @@ pub fn run() -> Exit {
     if has_keys && let Err(source) = privileges::set_nondumpable() {
         return exit::of_system("keep memory out of core files", source, false);
     }
-    match cli.task {
-        Some(CliCommand::Run(run)) => return run.run(),
-        Some(CliCommand::Elevate) => return run::elevate(),
-        Some(CliCommand::Download(download)) => return download.run(),
-        Some(CliCommand::Doctor(doctor)) => return doctor.run(),
-        Some(CliCommand::Plan(plan)) => return plan.run(),
-        Some(CliCommand::Peers(peers)) => return peers.run(),
-        Some(CliCommand::Trace(trace)) => return trace.run(),
-        Some(CliCommand::Verify(verify)) => return verify.run(),
-        Some(CliCommand::Manifest(manifest)) => return manifest.run(),
-        Some(CliCommand::Status(status)) => return status.run(),
-        Some(CliCommand::Cancel(cancel)) => return cancel.run(),
-        Some(CliCommand::Prefetch(prefetch)) => return prefetch.run(),
-        Some(CliCommand::Evict(evict)) => return evict.run(),
-        Some(CliCommand::Hide(hide)) => return hide.run(),
-        Some(CliCommand::Warm(warm)) => return warm.run(),
-        Some(CliCommand::Supervise(supervise)) => return supervise.run(&command()),
-        Some(CliCommand::Keeper(keeper)) => return keeper.run(),
-        Some(CliCommand::Csi(csi)) => return csi.run(),
-        Some(CliCommand::Manual(manual)) => return manual.run(command()),
-        None => {}
+    if let Some(task) = cli.task {
+        return task.run();
     }
     // Before anything opens descriptors, because the numbers of held readers' descriptors must stay free.
     let listen_fds = agent::ListenFds::take();
@@ -207,6 +188,31 @@ pub fn run() -> Exit {
     }
 }
 
+impl CliCommand {
+    fn run(self) -> Exit {
+        match self {
+            Self::Run(run) => run.run(),
+            Self::Elevate => run::elevate(),
+            Self::Download(download) => download.run(),
+            Self::Doctor(doctor) => doctor.run(),
+            Self::Plan(plan) => plan.run(),
+            Self::Peers(peers) => peers.run(),
+            Self::Trace(trace) => trace.run(),
+            Self::Verify(verify) => verify.run(),
+            Self::Manifest(manifest) => manifest.run(),
+            Self::Status(status) => status.run(),
+            Self::Cancel(agent) => agent.cancel(),
+            Self::Prefetch(files) => files.prefetch(),
+            Self::Evict(files) => files.evict(),
+            Self::Hide(hide) => hide.run(),
+            Self::Warm(warm) => warm.run(),
+            Self::Supervise(supervise) => supervise.run(&command()),
+            Self::Keeper(keeper) => keeper.run(),
+            Self::Csi(csi) => csi.run(),
+            Self::Manual(manual) => manual.run(command()),
+        }
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,13 +1,12 @@
 //! `ossc-agent csi`: the commands of the pods that the Helm chart starts.
 
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use super::exit::{self, Exit};
 use super::logging;
-use super::message::{print_error, print_result};
+use super::message::{print_all, print_error, print_result};
 use ossc_base::error_chain;
-use ossc_config::{Log, LogFormat, LogLevel};
+use ossc_config::{LogFormat, LogLevel};
 use ossc_driver::{Settings, uninstall};
 
 /// Arguments of the command.
@@ -43,26 +42,18 @@ impl Csi {
         };
         let is_json = settings.config.get("logFormat").is_some_and(|format| format == "json");
         let format = if is_json { LogFormat::Json } else { LogFormat::Human };
-        if let Err(error) = logging::start(&Log { level: LogLevel::Info, format, path: None }) {
-            return exit::report(&error, false);
-        }
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(source) => return exit::of_system("start the event loop", source, true),
-        };
-        let result = tokio::task::LocalSet::new().block_on(&runtime, async {
-            match self.task {
+        logging::start_on_stderr(LogLevel::Info, format);
+        exit::block_on(async {
+            let result = match self.task {
                 Task::Node => ossc_driver::run(settings).await,
                 // The reader may have closed the pipe.
-                Task::Status => ossc_driver::status(&settings)
-                    .await
-                    .map(|text| drop(std::io::stdout().write_all(text.as_bytes()))),
+                Task::Status => ossc_driver::status(&settings).await.map(|text| drop(print_all(text))),
                 Task::CleanUp => uninstall::clean_up(&settings).await,
                 Task::AwaitUnused => uninstall::await_unused(&settings).await,
                 Task::AwaitCleanUp => uninstall::await_clean_up(&settings).await.map(print_result),
-            }
-        });
-        result.map_or_else(|error| fail(&error, Exit::INTERNAL), |()| Exit::SUCCESS)
+            };
+            result.map_or_else(|error| fail(&error, Exit::INTERNAL), |()| Exit::SUCCESS)
+        })
     }
 }
 

@@ -5,9 +5,9 @@ use std::io::{Write as _, stdout};
 use std::time::Duration;
 
 use super::{Exit, exit, logging};
-use ossc_config::{Environment, Flags, Log, LogFormat, LogLevel};
+use ossc_config::{Environment, Flags, LogFormat, LogLevel};
 use ossc_doctor::unit::run_as;
-use ossc_doctor::{Options, Verdict, run_checks};
+use ossc_doctor::{Verdict, run_checks};
 
 /// Arguments of `ossc-agent doctor`.
 #[derive(Debug, clap::Args)]
@@ -35,20 +35,15 @@ impl Doctor {
             return self.run_as(unit);
         }
         // The report contains all problems, so only errors are logged.
-        let log = Log { level: LogLevel::Error, format: LogFormat::Human, path: None };
-        if let Err(error) = logging::start(&log) {
-            return exit::report(&error, false);
-        }
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(source) => return exit::of_system("start the event loop", source, true),
-        };
+        logging::start_on_stderr(LogLevel::Error, LogFormat::Human);
         let config = ossc_config::resolve(&self.flags, &Environment::from_process());
-        let options = Options { measure_time: Duration::from_secs(self.measure.into()) };
+
         let known = config.as_ref().map_err(|error| error as &dyn std::error::Error);
-        let report = runtime.block_on(run_checks(known, options));
-        let text = if self.json { report.json().unwrap_or_default() + "\n" } else { report.to_string() };
-        print(&text, report.verdict() != Verdict::Fail)
+        exit::block_on(async {
+            let report = run_checks(known, Duration::from_secs(self.measure.into())).await;
+            let text = if self.json { report.json().unwrap_or_default() + "\n" } else { report.to_string() };
+            print(&text, report.verdict() != Verdict::Fail)
+        })
     }
 
     fn run_as(&self, unit: &str) -> Exit {

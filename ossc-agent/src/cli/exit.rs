@@ -1,10 +1,11 @@
 //! Exit statuses of the program. Only this module defines their numbers. `cli` turns every outcome into one of them,
 //! and scripts and systemd units may rely on them.
 
+use std::fmt::Display;
 use std::io;
 use std::process::{ExitCode, Termination};
 
-use super::message::print_error;
+use super::message::{print_error, print_message};
 use crate::agent::{Error, Outcome, Status};
 use ossc_base::error_chain;
 use ossc_origin::TlsError;
@@ -188,5 +189,19 @@ pub(super) fn of_clap(error: &clap::Error) -> Exit {
         Ok(()) => Exit(status),
         // The output was closed, so the message cannot be printed.
         Err(_) => Exit(1),
+    }
+}
+
+/// Prints the message, and returns the status.
+pub(super) fn with_message(message: impl Display, exit: Exit) -> Exit {
+    print_message(message);
+    exit
+}
+
+/// Runs a command on an event loop of this thread.
+pub(super) fn block_on(command: impl Future<Output = Exit>) -> Exit {
+    match ossc_sys::wait::event_loop() {
+        Ok(runtime) => tokio::task::LocalSet::new().block_on(&runtime, command),
+        Err(error) => with_message(format_args!("cannot start the event loop: {error}"), Exit::INTERNAL),
     }
 }

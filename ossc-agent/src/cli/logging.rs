@@ -249,6 +249,10 @@ impl Visit for TextVisitor<'_> {
     }
 }
 
+/// Starts a log on standard error.
+pub(super) fn start_on_stderr(level: LogLevel, format: LogFormat) {
+    start_with(&Log { level, format, path: None }, None);
+}
 #[cfg(test)]
 mod tests {
     use super::*;

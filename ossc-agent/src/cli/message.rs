@@ -34,10 +34,13 @@ pub(super) fn is_journal() -> bool {
 
 /// Prints a result on standard output.
 pub(super) fn print_result(result: impl Display) {
-    match writeln!(stdout(), "{}", one_line(result)) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            print_message(format_args!("cannot print the result: {error}"));
-        }
-        _ => {}
+    if let Err(error) = print_all(one_line(result) + "\n") {
+        print_message(format_args!("cannot print the result: {error}"));
     }
+}
+
+/// Writes to standard output. It is no error that the reader has closed the pipe, as `head` does.
+pub(super) fn print_all(text: impl AsRef<[u8]>) -> std::io::Result<()> {
+    let written = stdout().write_all(text.as_ref()).and_then(|()| stdout().flush());
+    written.or_else(|error| if error.kind() == ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }

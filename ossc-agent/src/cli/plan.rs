@@ -4,13 +4,13 @@
 mod show;
 
 use std::fs::File;
-use std::io::{self, Read, Write, stdin, stdout};
+use std::io::{self, Read, stdin};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
 use super::exit::Exit;
-use super::message::print_message;
+use super::message::{print_all, print_message};
 use ossc_base::text::printable;
 use ossc_config::{Environment, Flags};
 use ossc_order::{ModelId, PlanFileError, PlanStore, RecordedRuns, StartRecord};
@@ -155,28 +155,20 @@ fn forget(store: &PlanStore, model: String, command: Option<String>) -> Result<(
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    let attempt = || {
-        let source: Box<dyn Read> =
-            if path == Path::new(STANDARD) { Box::new(stdin()) } else { Box::new(File::open(path)?) };
-        let mut text = Vec::new();
-        source.take(MAX_IMPORT).read_to_end(&mut text)?;
-        Ok(text)
+    let failed = |source| Error::Io { what: "read", path: path.to_owned(), source };
+    let source: Box<dyn Read> = if path == Path::new(STANDARD) {
+        Box::new(stdin())
+    } else {
+        Box::new(File::open(path).map_err(failed)?)
     };
-    attempt().map_err(|source| Error::Io { what: "read", path: path.to_owned(), source })
+    let mut text = Vec::new();
+    source.take(MAX_IMPORT).read_to_end(&mut text).map_err(failed)?;
+    Ok(text)
 }
 
 fn write(path: &Path, text: &[u8]) -> Result<(), Error> {
-    let attempt = || {
-        if path != Path::new(STANDARD) {
-            return std::fs::write(path, text);
-        }
-        match stdout().write_all(text).and_then(|()| stdout().flush()) {
-            // The reader has closed the pipe, as in `plan show | head`.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            result => result,
-        }
-    };
-    attempt().map_err(|source| Error::Io { what: "write", path: path.to_owned(), source })
+    let written = if path == Path::new(STANDARD) { print_all(text) } else { std::fs::write(path, text) };
+    written.map_err(|source| Error::Io { what: "write", path: path.to_owned(), source })
 }
 
 /// The one model that `text` refers to. A damaged file is still found by its id, so that it can be deleted.

@@ -29,7 +29,7 @@ const CLEAR: &str = "\x1b[2J\x1b[H";
 
 /// Selects the agent.
 #[derive(Debug, Args)]
-struct AgentSelector {
+pub(super) struct AgentSelector {
     /// Directory of the model [env: MODEL_DIR]
     #[arg(long, value_name = "DIR")]
     model_dir: Option<PathBuf>,
@@ -76,44 +76,15 @@ enum ReadyCondition {
     Complete,
 }
 
-/// Arguments of `ossc-agent cancel`.
-#[derive(Debug, Args)]
-pub(super) struct Cancel {
-    #[command(flatten)]
-    which: AgentSelector,
-}
-
-/// Arguments of `ossc-agent prefetch`.
-#[derive(Debug, Args)]
-pub(super) struct Prefetch {
-    #[command(flatten)]
-    files: FileSelector,
-}
-
-/// Arguments of `ossc-agent evict`.
-#[derive(Debug, Args)]
-pub(super) struct Evict {
-    #[command(flatten)]
-    files: FileSelector,
-}
-
 /// Selects files of a model.
 #[derive(Debug, Args)]
-struct FileSelector {
+pub(super) struct FileSelector {
     #[command(flatten)]
     which: AgentSelector,
 
     /// Files or directories of the model: their paths, or their names below the model directory
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<PathBuf>,
-}
-
-impl AgentSelector {
-    fn model_dir(self) -> Result<PathBuf, Exit> {
-        let flags = Flags { model_dir: self.model_dir, config: self.config, ..Flags::default() };
-        ossc_config::model_dir(&flags, &Environment::from_process())
-            .map_err(|error| exit_with_message(&error_chain(&error), Exit::USAGE))
-    }
 }
 
 impl Status {
@@ -140,7 +111,7 @@ impl Status {
                 let text = match text {
                     // An agent removes its socket only if it ends in order.
                     Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
-                        return Ok(exit_with_message("the agent has ended", Exit::SUCCESS));
+                        return Ok(exit::with_message("the agent has ended", Exit::SUCCESS));
                     }
                     // The agent ended before it had answered; the next query shows how.
                     Err(ossc_status::Error::NoResponse { .. }) if was_there => {
@@ -191,7 +162,7 @@ async fn check_ready(
                 was_there = true;
                 let Some(why) = unready_reason(&snapshot, ready) else { return Ok(Exit::SUCCESS) };
                 if wait && is_rest_refused(&snapshot) {
-                    return Ok(exit_with_message(&why, Exit::MISSING));
+                    return Ok(exit::with_message(why, Exit::MISSING));
                 }
                 why
             }
@@ -203,7 +174,7 @@ async fn check_ready(
             Err(error) => return Err(error),
         };
         if !wait {
-            return Ok(exit_with_message(&why, Exit::NOT_YET));
+            return Ok(exit::with_message(why, Exit::NOT_YET));
         }
         if last_message.is_none_or(|at| at.elapsed() >= MESSAGE_INTERVAL) {
             print_message(format_args!("waiting: {why}"));
@@ -245,10 +216,10 @@ fn is_rest_refused(snapshot: &Snapshot) -> bool {
     missing > 0 && snapshot.refused.len() as u64 == missing
 }
 
-impl Cancel {
-    /// Runs the subcommand.
-    pub(super) fn run(self) -> Exit {
-        with_client(self.which, async |_, client| {
+impl AgentSelector {
+    /// `ossc-agent cancel`.
+    pub(super) fn cancel(self) -> Exit {
+        with_client(self, async |_, client| {
             let pid = client.status().await?.agent.pid;
             client.cancel().await?;
             let mut polls = 0;
@@ -264,29 +235,25 @@ impl Cancel {
     }
 }
 
-impl Prefetch {
-    /// Runs the subcommand.
-    pub(super) fn run(mut self) -> Exit {
+impl FileSelector {
+    /// `ossc-agent prefetch`.
+    pub(super) fn prefetch(mut self) -> Exit {
         // Each request puts its files in front of all others, so the first path comes last.
-        self.files.paths.reverse();
-        self.files.send_requests(
+        self.paths.reverse();
+        self.send_requests(
             async |client, name| client.prefetch(name).await.map(|done| (done.files, done.missing_bytes)),
             |files, missing| format!("{files} files are fetched next; {missing} of them are missing\n"),
         )
     }
-}
 
-impl Evict {
-    /// Runs the subcommand.
-    pub(super) fn run(self) -> Exit {
-        self.files.send_requests(
+    /// `ossc-agent evict`.
+    pub(super) fn evict(self) -> Exit {
+        self.send_requests(
             async |client, name| client.evict(name).await.map(|done| (done.files, done.freed_bytes)),
             |files, freed| format!("{files} files were evicted, {freed} freed\n"),
         )
     }
-}
 
-impl FileSelector {
     /// Sends a request for each path, also after the agent has rejected one. Prints the sums of the files and of the bytes.
     fn send_requests(
         self,
@@ -300,7 +267,7 @@ impl FileSelector {
                 Ok(names) => names,
                 Err(path) => {
                     let text = format!("{} is not in {}", path.display(), model_dir.display());
-                    return Ok(exit_with_message(&text, Exit::USAGE));
+                    return Ok(exit::with_message(text, Exit::USAGE));
                 }
             };
             let (mut done, mut exit) = (Vec::new(), Exit::SUCCESS);
@@ -330,32 +297,22 @@ fn name_in_model_dir(model_dir: &Path, path: &Path) -> Option<String> {
     if climbs { None } else { name.into_os_string().into_string().ok() }
 }
 
+/// Runs a command with the client of the selected agent.
 fn with_client(
     which: AgentSelector,
     ask: impl AsyncFnOnce(&Path, &Client) -> Result<Exit, ossc_status::Error>,
 ) -> Exit {
-    let model_dir = match which.model_dir() {
-        Ok(model_dir) => model_dir,
-        Err(exit) => return exit,
-    };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return exit_with_message(&error.to_string(), Exit::INTERNAL),
-    };
-    let client = Client::new(&model_dir);
-    match runtime.block_on(ask(&model_dir, &client)) {
-        Ok(exit) => exit,
-        Err(error) => exit::of_status(&error),
+    let flags = Flags { model_dir: which.model_dir, config: which.config, ..Flags::default() };
+    match ossc_config::model_dir(&flags, &Environment::from_process()) {
+        Ok(model_dir) => exit::block_on(async {
+            ask(&model_dir, &Client::new(&model_dir)).await.unwrap_or_else(|error| exit::of_status(&error))
+        }),
+        Err(error) => exit::with_message(error_chain(&error), Exit::USAGE),
     }
 }
 
-fn exit_with_message(text: &str, exit: Exit) -> Exit {
-    print_message(text);
-    exit
-}
-
 fn output_error(error: &io::Error) -> Exit {
-    exit_with_message(&format!("cannot print the result: {error}"), Exit::INTERNAL)
+    exit::with_message(format!("cannot print the result: {error}"), Exit::INTERNAL)
 }
 
 #[cfg(test)]

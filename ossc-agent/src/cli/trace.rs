@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::message::{print_message, print_result};
 use super::{Exit, exit, logging};
 use ossc_bpf::{FaultProbeMode, ReadProbeMode};
-use ossc_config::{Log, LogFormat, LogLevel};
+use ossc_config::{LogFormat, LogLevel};
 use ossc_sys::command::shell_status;
 use ossc_trace::{Config, Format};
 
@@ -69,10 +69,7 @@ impl Trace {
     /// Runs the trace.
     pub(super) fn run(self) -> Exit {
         // Users wait for lines, not for news of the probes. Only what the probes lack is logged.
-        let log = Log { level: LogLevel::Warn, format: LogFormat::Human, path: None };
-        if let Err(error) = logging::start(&log) {
-            return exit::report(&error, false);
-        }
+        logging::start_on_stderr(LogLevel::Warn, LogFormat::Human);
         if self.start {
             let program =
                 self.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();

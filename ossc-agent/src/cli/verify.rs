@@ -2,14 +2,14 @@
 //! or as JSON, and errors go to standard error.
 
 use std::fmt::Write as _;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 
 use super::agent_options::{agent_options, has_log_file};
 use super::exit::{self, Exit};
 use super::logging;
-use super::message::{one_line, print_message};
+use super::message::{one_line, print_all, print_message};
 use crate::agent::{self, FileReport, Report, Status};
 use ossc_base::{ByteSize, Object};
 use ossc_config::{AccessFlags, Config, Environment, Flags, LogLevel};
@@ -80,19 +80,15 @@ pub(super) fn resolve_config(flags: &Flags) -> Result<Config, Exit> {
 
 /// Prints the report, and returns the exit status for it.
 pub(super) fn print_report(report: &Report, json: bool) -> Exit {
-    let text = if json { as_json(report) } else { Ok(as_table(report)) };
-    let shown = text.and_then(|text| io::stdout().write_all(text.as_bytes()));
-    match shown {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            print_message(format_args!("cannot print the report: {error}"));
-            Exit::INTERNAL
-        }
-        _ => Exit::of_verify(report.status),
+    let text = if json {
+        serde_json::to_string_pretty(report).map(|text| text + "\n")
+    } else {
+        Ok(as_table(report))
+    };
+    match text.map_err(io::Error::from).and_then(print_all) {
+        Ok(()) => Exit::of_verify(report.status),
+        Err(error) => exit::with_message(format_args!("cannot print the report: {error}"), Exit::INTERNAL),
     }
-}
-
-fn as_json(report: &Report) -> io::Result<String> {
-    Ok(serde_json::to_string_pretty(report)? + "\n")
 }
 
 /// One line for each file, followed by its problems and what to do about them.

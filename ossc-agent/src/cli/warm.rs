@@ -70,7 +70,7 @@ impl Warm {
             ));
             return Exit::INTERNAL;
         }
-        Exit::from(crate::agent::Outcome::Complete)
+        Exit::SUCCESS
     }
 }
 

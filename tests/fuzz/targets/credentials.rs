@@ -11,7 +11,7 @@ pub(crate) fn documents(bytes: &[u8]) {
     }
     let responses = [
         instance_role::parse_credentials(bytes),
-        oidc::parse_credentials(200, bytes).map_err(|refusal| refusal.reason),
+        oidc::parse_credentials("role", 200, bytes).map_err(|refusal| refusal.to_string()),
     ];
     let text = std::str::from_utf8(bytes).map(file::parse).into_iter();
     for outcome in responses.into_iter().chain(text) {

@@ -98,7 +98,8 @@ fn reply_head(bytes: &[u8]) {
                 .is_none_or(|length| length == if head.is_whole() { object.size } else { range.len() })
         );
     }
-    let line = ServiceError::new("GET", "oss://b/k", &head.error(&PROVIDER, bytes, None)).to_string();
+    let response = ErrorResponse::of(&PROVIDER, head.status, |name| head.header(name), None, bytes);
+    let line = ServiceError::new("GET", "oss://b/k", &response).to_string();
     assert!(!line.contains(char::is_control), "it can forge lines of the log: {line:?}");
     for date in String::from_utf8_lossy(bytes).lines().filter_map(|line| line.split_once(": ")) {
         let clock = ServerClock::default();

@@ -69,6 +69,11 @@ impl Object {
     }
 }
 
+/// Sum of the sizes, which a store may have made up.
+pub fn total_size<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
+    objects.into_iter().fold(0, |sum, object| sum.saturating_add(object.size))
+}
+
 /// Hash of the keys, sizes and ETags of the files. The CSI driver stores it, so it must not change.
 #[must_use]
 pub fn version_of(objects: &[Object]) -> String {

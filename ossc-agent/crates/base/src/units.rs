@@ -57,6 +57,13 @@ impl FromStr for ByteSize {
     }
 }
 
+/// Bytes in a second at this speed; 0 if no time has passed.
+#[must_use]
+pub fn per_second(bytes: u64, time: Duration) -> u64 {
+    (u128::from(bytes) * 1_000_000_000)
+        .checked_div(time.as_nanos())
+        .map_or(0, |rate| rate.try_into().unwrap_or(u64::MAX))
+}
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,5 +78,12 @@ mod tests {
         for text in ["", "M", "1.5G", "5X", "99999999999T"] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_rate_saturates() {
+        assert_eq!(per_second(3_000, Duration::from_secs(2)), 1_500);
+        assert_eq!(per_second(u64::MAX, Duration::from_nanos(1)), u64::MAX);
+        assert_eq!(per_second(1, Duration::ZERO), 0);
     }
 }

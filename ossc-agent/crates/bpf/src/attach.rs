@@ -6,8 +6,7 @@
 //! instead of pages. Page faults by address, which all processes have all the time: they are not needed if the kernel
 //! reports page faults in its page cache.
 
-use std::fs;
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::collections::HashSet;
 use std::path::Path;
 use std::thread;
 
@@ -25,23 +24,12 @@ pub(super) struct AttachedProbes {
     layout: Result<(), String>,
     /// Result of each attempt.
     summary: ProbeSummary,
-    tried: AttemptedGroups,
+    tried: HashSet<AttachPoint>,
     has_cache_faults: bool,
 }
 
 /// A place where a program is attached, until this is dropped.
 type Link = Box<dyn Send>;
-
-/// Groups of probes that were tried. Each is tried once.
-#[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "one for each group, and they are independent")]
-struct AttemptedGroups {
-    processes: bool,
-    calls: bool,
-    memory: bool,
-    addresses: bool,
-    holes: bool,
-}
 
 /// A program, and where it is attached in the kernel.
 struct Probe {
@@ -53,7 +41,7 @@ struct Probe {
 }
 
 /// Kinds of attach points.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum AttachPoint {
     /// A formatted tracepoint, `category:name`; found through tracefs.
     Tracepoint(&'static str, &'static str),
@@ -141,19 +129,17 @@ impl AttachedProbes {
         layout: Result<(), String>,
         summary: ProbeSummary,
     ) -> Self {
-        let tried = AttemptedGroups::default();
+        let tried = HashSet::new();
         let links = Vec::new();
         let mut attached = Self { programs, links, layout, summary, tried, has_cache_faults: false };
         if matches!(config.targets, Targets::Selected { .. }) {
-            attached.attach_process_probes();
+            attached.attach(&PROCESS_PROBES);
         }
         attached.attach(&ACCESS_PROBES);
         attached.attach(&OLD_PROBES);
         if !attached.attach(&CACHE_READ_PROBES) || config.reads == ReadProbeMode::Always || config.stalls {
             attached.attach_call_probes();
-        }
-        // Older kernels have neither page-cache nor direct-read probes, and the calls show direct reads, too.
-        if !attached.tried.calls {
+        } else {
             attached.attach(&DIRECT_PROBES);
         }
         attached.has_cache_faults =
@@ -171,43 +157,29 @@ impl AttachedProbes {
 
     /// Attaches the probes of read calls, unless that was tried before.
     pub(super) fn attach_call_probes(&mut self) {
-        if !std::mem::replace(&mut self.tried.calls, true) {
-            self.attach(&CALL_PROBES);
-        }
+        self.attach(&CALL_PROBES);
     }
 
     /// Attaches the probes of page faults by address, and those that are needed to resolve the addresses, unless that
     /// was tried before.
     pub(super) fn attach_address_probes(&mut self) {
-        if !std::mem::replace(&mut self.tried.addresses, true) {
-            self.attach_memory_probes();
-            self.attach(&ADDRESS_PROBES);
-        }
+        self.attach_memory_probes();
+        self.attach(&ADDRESS_PROBES);
     }
 
     /// Attaches the probes of searches for holes, unless that was tried before.
     pub(super) fn attach_hole_probes(&mut self) {
-        if !std::mem::replace(&mut self.tried.holes, true) {
-            self.attach(&HOLE_PROBES);
-        }
+        self.attach(&HOLE_PROBES);
     }
 
     /// Whether mappings are tracked.
     pub(super) fn has_memory_probes(&self) -> bool {
-        self.tried.memory
+        self.tried.contains(&MEMORY_PROBES[0].at)
     }
 
     fn attach_memory_probes(&mut self) {
-        if !std::mem::replace(&mut self.tried.memory, true) {
-            self.attach_process_probes();
-            self.attach(&MEMORY_PROBES);
-        }
-    }
-
-    fn attach_process_probes(&mut self) {
-        if !std::mem::replace(&mut self.tried.processes, true) {
-            self.attach(&PROCESS_PROBES);
-        }
+        self.attach(&PROCESS_PROBES);
+        self.attach(&MEMORY_PROBES);
     }
 
     /// The attached probes, and the features that this machine lacks.
@@ -219,17 +191,18 @@ impl AttachedProbes {
     /// the same program on the same processor (`bpf_prog_inc_misses_counter`, kernel/bpf/syscall.c; since Linux 5.12).
     pub(super) fn skipped(&self) -> u64 {
         let skipped = |program: &Program| {
-            let descriptor = program.fd().ok()?.as_fd().as_raw_fd();
-            let info = fs::read_to_string(format!("/proc/self/fdinfo/{descriptor}")).ok()?;
+            let info = ossc_sys::procfs::fd_info(program.fd().ok()?).ok()?;
             info.lines().find_map(|line| line.strip_prefix("recursion_misses:"))?.trim().parse::<u64>().ok()
         };
         self.programs.programs().filter_map(|(_, program)| skipped(program)).sum()
     }
 
     /// Attaches these probes. Returns whether all of them could be attached.
+    ///
+    /// Each place is tried only once.
     fn attach(&mut self, probes: &[Probe]) -> bool {
         let missing = self.summary.missing.len();
-        for Probe { program, at, consequence } in probes {
+        for Probe { program, at, consequence } in probes.iter().filter(|probe| self.tried.insert(probe.at)) {
             let attached = self.layout.clone().and_then(|()| attach_one(&mut self.programs, program, *at));
             match attached {
                 Ok(link) => {

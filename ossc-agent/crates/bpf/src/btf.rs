@@ -127,6 +127,7 @@ fn read_vmlinux() -> Result<Btf, String> {
 
 fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let at = |structure: &str, member: &str| types.offset(structure, member);
+    let optional = |structure, member| at(structure, member).unwrap_or(0);
     let folios = folios(&at).unwrap_or_default();
     // x86-64 has a name for each register, arm64 an array.
     let register = |name, number: u32| {
@@ -138,20 +139,20 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         task_signal: at("task_struct", "signal")?,
         task_files: at("task_struct", "files")?,
         // `lock` checks these.
-        task_leader: at("task_struct", "group_leader").unwrap_or(0),
-        task_started: at("task_struct", "start_time").unwrap_or(0),
-        task_blocked: at("task_struct", "blocked").unwrap_or(0),
-        task_handlers: at("task_struct", "sighand").unwrap_or(0),
+        task_leader: optional("task_struct", "group_leader"),
+        task_started: optional("task_struct", "start_time"),
+        task_blocked: optional("task_struct", "blocked"),
+        task_handlers: optional("task_struct", "sighand"),
         sigbus_handler: sigbus_handler(types).unwrap_or(0),
         first_argument: register("di", 0).unwrap_or(0),
         third_argument: register("dx", 2).unwrap_or(0),
-        file_private: at("file", "private_data").unwrap_or(0),
-        inode_generation: at("inode", "i_generation").unwrap_or(0),
-        inode_links: at("inode", "i_nlink").unwrap_or(0),
-        super_block_magic: at("super_block", "s_magic").unwrap_or(0),
-        file_mode: at("file", "f_mode").unwrap_or(0),
+        file_private: optional("file", "private_data"),
+        inode_generation: optional("inode", "i_generation"),
+        inode_links: optional("inode", "i_nlink"),
+        super_block_magic: optional("super_block", "s_magic"),
+        file_mode: optional("file", "f_mode"),
         file_dentry: at("file", "f_path").and_then(|path| Ok(path + at("path", "dentry")?)).unwrap_or(0),
-        dentry_sb: at("dentry", "d_sb").unwrap_or(0),
+        dentry_sb: optional("dentry", "d_sb"),
         signal_live: at("signal_struct", "live")?,
         files_fdt: at("files_struct", "fdt")?,
         fdtable_max_fds: at("fdtable", "max_fds")?,
@@ -163,10 +164,10 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         inode_sb: at("inode", "i_sb")?,
         super_block_dev: at("super_block", "s_dev")?,
         // Without these offsets some accesses are not reported (see `attach` and docs/reference/trace.md), but all others are.
-        inode_marks: at("inode", "i_fsnotify_mask").unwrap_or(0),
-        request_position: at("kiocb", "ki_pos").unwrap_or(0),
-        buffers_count: at("iov_iter", "count").unwrap_or(0),
-        buffers_are_source: at("iov_iter", "data_source").unwrap_or(0),
+        inode_marks: optional("inode", "i_fsnotify_mask"),
+        request_position: optional("kiocb", "ki_pos"),
+        buffers_count: optional("iov_iter", "count"),
+        buffers_are_source: optional("iov_iter", "data_source"),
         ..folios
     })
 }

@@ -8,11 +8,11 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use aya::maps::{MapData, RingBuf};
 use aya_log::EbpfLogger;
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use ossc_common::WAKE_INTERVAL_MS;
 
@@ -99,12 +99,9 @@ impl Drop for Consumer {
 
 /// Sleeps until there is something to read. Returns whether the thread continues after it has read that.
 fn wait(records: &RingBuf<MapData>, logger: Option<&Logger>, stop: &EventFd, timeout_ms: u16) -> bool {
-    let readable = |fd| PollFd::new(fd, PollFlags::POLLIN);
-    let mut fds = vec![readable(stop.as_fd()), readable(records.as_fd())];
-    fds.extend(logger.map(|logger| readable(logger.as_fd())));
-    match poll(&mut fds, PollTimeout::from(timeout_ms)) {
-        Ok(_) => fds.first().is_none_or(|stop| stop.any() != Some(true)),
-        Err(Errno::EINTR) => true,
+    let sources = [Some(stop.as_fd()), Some(records.as_fd()), logger.map(AsFd::as_fd)];
+    match ossc_sys::wait::readable(sources, Some(Duration::from_millis(timeout_ms.into()))) {
+        Ok([is_stopped, ..]) => !is_stopped,
         Err(error) => {
             // Without poll(2), the thread would not notice the request to stop either.
             tracing::error!(

@@ -105,17 +105,7 @@ impl Error {
     /// Whether the machine is the cause, and not the configuration. Then the agent can work without probes.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
-        match self {
-            Self::Load(_) | Self::LockedDown | Self::Map { .. } | Self::Consumer(_) => true,
-            Self::NoCgroup { .. }
-            | Self::Cgroup { .. }
-            | Self::TooManyCgroups { .. }
-            | Self::Process { .. }
-            | Self::PidNamespace { .. }
-            | Self::TargetsFull { .. }
-            | Self::Identify { .. }
-            | Self::Watch { .. } => false,
-        }
+        matches!(self, Self::Load(_) | Self::LockedDown | Self::Map { .. } | Self::Consumer(_))
     }
 }
 

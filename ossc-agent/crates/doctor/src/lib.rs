@@ -22,19 +22,14 @@ use std::time::Duration;
 
 use self::origin::OriginReport;
 pub use self::report::{Check, Report, Verdict};
-use ossc_base::error_chain;
+use ossc_base::{error_chain, total_size};
 use ossc_config::Config;
-
-/// Options of the checks.
-#[derive(Debug, Clone, Copy)]
-pub struct Options {
-    /// How long the throughput of each source and of the disk is measured; zero skips both measurements.
-    pub measure_time: Duration,
-}
 
 /// Checks this machine, the model directory and the connections to the stores for the load that `config` describes. An invalid
 /// configuration is the first finding, and everything that does not depend on it is still checked.
-pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options: Options) -> Report {
+///
+/// `measure_time` is how long the throughput of each source and of the disk is measured; zero skips both measurements.
+pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure_time: Duration) -> Report {
     let mut report = Report::default();
     let config = match config {
         Ok(config) => Some(config),
@@ -54,15 +49,15 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
     report.add("kernel", kernel::checks(model_dir.as_deref()));
     report.add("other programs", other_programs::checks());
     let OriginReport { objects, checks: network, speed } = match config {
-        Some(config) => check_origin(config, options).await,
+        Some(config) => check_origin(config, measure_time).await,
         None => OriginReport::default(),
     };
     if let (Some(config), Some(dir)) = (config, model_dir.as_deref()) {
         let mut checks = storage::checks(config, dir, objects.as_deref());
         let is_on_disk = !config.in_memory && storage::is_on_disk(dir);
         if let (Some(objects), Some(speed), true) = (&objects, speed, is_on_disk) {
-            let model = objects.iter().map(|object| object.size).sum();
-            checks.push(storage::disk_speed(dir, model, speed, options.measure_time));
+            let model = total_size(objects);
+            checks.push(storage::disk_speed(dir, model, speed, measure_time));
         }
         report.add("storage", checks);
     }
@@ -75,9 +70,9 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, options
 }
 
 /// Checks the connection to each store of the model. The throughput is that of the first one.
-async fn check_origin(config: &Config, options: Options) -> OriginReport {
+async fn check_origin(config: &Config, measure_time: Duration) -> OriginReport {
     let Some((first, others)) = config.sources.split_first() else { return OriginReport::default() };
-    let mut report = check_source(config, first, options.measure_time).await;
+    let mut report = check_source(config, first, measure_time).await;
     for source in others {
         let OriginReport { checks, objects, .. } = check_source(config, source, Duration::ZERO).await;
         let named = |check: Check| Check { seen: format!("{}: {}", source.url(), check.seen), ..check };

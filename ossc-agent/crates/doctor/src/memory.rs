@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use super::report::Check;
-use ossc_base::{ByteSize, Object};
+use ossc_base::{ByteSize, Object, total_size};
 use ossc_sys::memory;
 
 /// A dirty limit that a disk of 1 GB/s writes out in a few seconds.
@@ -12,7 +12,7 @@ const GOOD_DIRTY_BYTES: u64 = 1 << 30;
 
 /// Without a listing, only reports the available memory.
 pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
-    let model: Option<u64> = objects.map(|objects| objects.iter().map(|object| object.size).sum());
+    let model = objects.map(total_size);
     let mut checks = Vec::new();
     checks.extend(memory::available_bytes().map(|available| available_memory(available, model)));
     checks.extend(memory::dirty_limit().map(|limit| dirty_limit(limit, model)));

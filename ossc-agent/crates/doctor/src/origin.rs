@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::report::Check;
 use super::route;
-use ossc_base::{ByteRange, ByteSize, Nic, Object, error_chain};
+use ossc_base::{ByteRange, ByteSize, Nic, Object, error_chain, per_second, total_size};
 use ossc_config::Config;
 use ossc_hub_cache::HubFiles;
 use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};
@@ -165,7 +165,7 @@ async fn list(
             // Asks for nothing after a listing, so that it cannot fail.
             drop(HubFiles::select(config, client, &mut listing).await);
             let objects = &listing.objects;
-            let bytes = ByteSize(objects.iter().map(|object| object.size).sum());
+            let bytes = ByteSize(total_size(objects));
             let ms = began.elapsed().as_millis();
             let seen = format!("{} objects, {bytes}, in {ms} ms", objects.len());
             Ok((listing, Check::ok("list", seen)))
@@ -274,7 +274,7 @@ fn measure_sources(
             }
         }
     }
-    let model: u64 = objects.iter().map(|object| object.size).sum();
+    let model = total_size(objects);
     if let Some(seconds) = model.checked_div(sum) {
         let seen = format!("{} in about {seconds} s at {}/s", ByteSize(model), ByteSize(sum));
         checks.push(Check::ok("time to load", seen));
@@ -316,7 +316,7 @@ fn read_by_thread(
     connections: Range<u32>,
     until: Instant,
 ) -> (u64, Option<Error>) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match ossc_sys::wait::event_loop() {
         Ok(runtime) => runtime,
         Err(error) => {
             tracing::error!(
@@ -377,11 +377,6 @@ async fn read_until(
     (bytes, error)
 }
 
-fn per_second(bytes: u64, time: Duration) -> u64 {
-    let nanos = time.as_nanos().max(1);
-    u64::try_from(u128::from(bytes) * 1_000_000_000 / nanos).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::Verdict;
@@ -401,11 +396,5 @@ mod tests {
             assert_eq!(check.verdict, verdict, "{ahead:?}");
             assert!(check.seen.contains(words), "{}", check.seen);
         }
-    }
-
-    #[test]
-    fn rates_are_bytes_a_second() {
-        assert_eq!(per_second(3_000, Duration::from_secs(2)), 1_500);
-        assert_eq!(per_second(u64::MAX, Duration::ZERO), u64::MAX);
     }
 }

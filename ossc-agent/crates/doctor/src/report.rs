@@ -42,13 +42,11 @@ impl Check {
     }
 
     pub(super) fn warn(name: impl Into<String>, seen: impl Into<String>, advice: impl Into<String>) -> Self {
-        let advice = Some(advice.into());
-        Self { name: name.into(), verdict: Verdict::Warn, seen: seen.into(), advice }
+        Self { verdict: Verdict::Warn, advice: Some(advice.into()), ..Self::ok(name, seen) }
     }
 
     pub(super) fn fail(name: impl Into<String>, seen: impl Into<String>, advice: impl Into<String>) -> Self {
-        let advice = Some(advice.into());
-        Self { name: name.into(), verdict: Verdict::Fail, seen: seen.into(), advice }
+        Self { verdict: Verdict::Fail, ..Self::warn(name, seen, advice) }
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::report::Check;
-use ossc_base::{ByteSize, Object};
+use ossc_base::{ByteSize, Object, total_size};
 use ossc_config::Config;
 use ossc_sys::file::{self, FileSystem, FreeSpace};
 use ossc_sys::memory;
@@ -77,9 +77,7 @@ fn missing_bytes(model_dir: &Path, objects: &[Object]) -> u64 {
         recorded.iter().any(|known| known.key == object.key && known.etag == object.etag)
             && model_dir.join(&object.name).is_file()
     };
-    let all: u64 = objects.iter().map(|object| object.size).sum();
-    let there: u64 = objects.iter().filter(is_there).map(|object| object.size).sum();
-    all.saturating_sub(there)
+    total_size(objects.iter().filter(|object| !is_there(object)))
 }
 
 fn free_space(space: FreeSpace, missing: u64) -> Check {

@@ -20,11 +20,12 @@ use tokio::task::JoinHandle;
 
 use super::Error;
 use super::agent_spec::AgentSpec;
-use super::model_copy::{ModelCopy, ignore_missing, write_json};
+use super::model_copy::{ModelCopy, write_json};
 use super::node_status::NodeStatus;
 use ossc_base::error_chain;
 use ossc_config::Volume;
 use ossc_status::snapshot::Snapshot;
+use ossc_sys::file::ignore_missing;
 use ossc_sys::procfs;
 
 /// Pauses before the next start, which double.

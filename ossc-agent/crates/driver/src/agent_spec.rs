@@ -8,10 +8,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::Error;
-use super::budget::sum;
 use super::error::STORE_TIMEOUT;
 use super::settings::{Model, Settings, Variables};
-use ossc_base::{Json, Object, version_of};
+use ossc_base::{Json, Object, total_size, version_of};
 use ossc_config::{Config, Environment};
 use ossc_origin::{Client, Observers};
 
@@ -154,7 +153,7 @@ impl Connected {
             origin: serde_json::json!(origins.collect::<Vec<_>>()).to_string(),
             selection: serde_json::json!(selections.collect::<Vec<_>>()).to_string(),
             version: version_of(objects),
-            bytes: sum(&objects.iter().map(|object| object.size).collect::<Vec<_>>()),
+            bytes: total_size(objects),
             commit: None,
         }
     }

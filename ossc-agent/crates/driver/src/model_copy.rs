@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -17,7 +17,7 @@ use super::Error;
 use super::agent_spec::{AgentSpec, Content};
 use super::settings::{RUN_DIR, Settings};
 use ossc_modeldir::{STATE_DIR, model_link};
-use ossc_sys::file::create_public_dirs;
+use ossc_sys::file::{create_public_dirs, ignore_missing, replace};
 
 pub(super) const COPIES: &str = ".copies";
 pub(super) const FILES: &str = "files";
@@ -185,12 +185,10 @@ impl ModelCopy {
             if fs::symlink_metadata(&link).is_ok_and(|found| !found.is_symlink()) {
                 break;
             }
-            let new = link.with_file_name(format!(".{}", self.id));
-            fs::remove_file(&new).ok();
+
             let parent = link.parent().map_or(Ok(()), |parent| create_public_dirs(parent, |_| ()));
             parent
-                .and_then(|()| symlink(target, &new))
-                .and_then(|()| fs::rename(&new, &link))
+                .and_then(|()| replace(&link, |new| symlink(target, new)))
                 .map_err(Error::io("link", &link))?;
         }
         Ok(())
@@ -243,13 +241,7 @@ pub(super) fn in_run_dir(path: &Path) -> PathBuf {
     Path::new(RUN_DIR).join(path.strip_prefix("/").unwrap_or(path))
 }
 
-pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
 /// Replaces a file atomically. ext4 and btrfs store its data before the rename; a sync could wait for a whole load.
 pub(super) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
-    let new = path.with_extension("new");
-    let write = || File::create(&new)?.write_all(&serde_json::to_vec_pretty(value)?);
-    write().and_then(|()| fs::rename(&new, path)).map_err(Error::io("write", path))
+    replace(path, |new| fs::write(new, serde_json::to_vec_pretty(value)?)).map_err(Error::io("write", path))
 }

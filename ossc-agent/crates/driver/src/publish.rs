@@ -21,7 +21,7 @@ use super::cache::{Cache, Lease, Wanted, refusal};
 use super::error::Cause;
 use super::failover::Failover;
 use super::metrics::Mounts;
-use super::model_copy::{Record, has_pod, ignore_missing};
+use super::model_copy::{Record, has_pod};
 use super::node_status::NodeStatus;
 use super::preload::Preloader;
 use super::settings::Settings;
@@ -31,6 +31,7 @@ use ossc_csi::{NodeService, PublishRequest, Status};
 use ossc_modeldir::STATE_DIR;
 use ossc_status::snapshot::LoadState;
 use ossc_sys::bind_mount::{self, Protection};
+use ossc_sys::file::ignore_missing;
 
 /// Longest call. The kubelet gives up after 2 minutes (`csiTimeout` in pkg/volume/csi/csi_plugin.go).
 const CALL_TIMEOUT: Duration = Duration::from_secs(100);

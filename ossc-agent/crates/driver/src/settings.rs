@@ -105,9 +105,7 @@ impl Settings {
         }
         let file =
             self.run_dir().join(format!("ca-{:.16}.crt", blake3::hash(self.ca_bundle.as_bytes()).to_hex()));
-        let new = file.with_extension("new");
-        fs::write(&new, &self.ca_bundle)
-            .and_then(|()| fs::rename(&new, &file))
+        ossc_sys::file::replace(&file, |new| fs::write(new, &self.ca_bundle))
             .map_err(Error::io("write", &file))?;
         for config in self.models.iter_mut().map(|model| &mut model.config).chain([&mut self.config]) {
             config.entry("caFile").or_insert_with(|| file.to_string_lossy().into());

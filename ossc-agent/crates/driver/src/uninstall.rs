@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::Error;
-use super::model_copy::{COPIES, ModelCopy, ignore_missing, in_run_dir, remove_model_dir};
+use super::model_copy::{COPIES, ModelCopy, in_run_dir, remove_model_dir};
 use super::node_status::{Keys, Labels, node_name, reports_pods};
 use super::settings::{RUN_DIR, STATE_DIR, Settings};
 use super::usage::Usage;
 use ossc_csi::{Api, Node};
+use ossc_sys::file::ignore_missing;
 
 /// Pods have 30 s to end by default (`terminationGracePeriodSeconds`).
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);

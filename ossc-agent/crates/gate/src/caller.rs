@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -77,7 +77,7 @@ pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
         let silent = scratch.file().try_clone()?;
         Silencer::new()?.silence(silent.as_fd())?;
         group.mark(Mark::Access, silent.as_fd())?;
-        Ok((File::open(format!("/proc/self/fd/{}", silent.as_raw_fd()))?, silent))
+        Ok((File::open(procfs::fd_path(&silent))?, silent))
     };
     open().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }

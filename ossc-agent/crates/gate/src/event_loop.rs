@@ -23,7 +23,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::fstat;
 
 use super::caller;
@@ -138,17 +137,10 @@ impl<D: RangeFetcher> GateThread<D> {
     }
 
     /// Sleeps until there is a message, or an event that may be read.
-    fn wait(&mut self) -> Result<(), Errno> {
-        let readable = |fd| PollFd::new(fd, PollFlags::POLLIN);
-        let mut fds = vec![readable(self.shared.mailbox.wake_fd())];
-        if self.free_slots() > 0 {
-            fds.push(readable(self.shared.group.as_fd()));
-        }
-        match poll(&mut fds, PollTimeout::NONE) {
-            Ok(_) | Err(Errno::EINTR | Errno::EAGAIN | Errno::ENOMEM) => {}
-            Err(errno) => return Err(errno),
-        }
-        if fds[0].any().unwrap_or(false) {
+    fn wait(&self) -> io::Result<()> {
+        // Without room for another reader, its event stays in the kernel's queue.
+        let group = (self.free_slots() > 0).then(|| self.shared.group.as_fd());
+        if let [true, _] = ossc_sys::wait::readable([Some(self.shared.mailbox.wake_fd()), group], None)? {
             self.shared.mailbox.clear_wake();
         }
         Ok(())

@@ -2,10 +2,10 @@
 //!
 //! An eventfd wakes the thread from its poll(2). Sending never blocks, and has no effect after the thread has ended.
 
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::{fmt, io};
 
 use nix::errno::Errno;
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -43,7 +43,7 @@ pub(super) enum Message {
 }
 
 /// The sending side.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct Mailbox {
     messages: Sender<Message>,
     wake: Arc<EventFd>,
@@ -78,12 +78,6 @@ impl Mailbox {
     pub(super) fn clear_wake(&self) {
         // Fails only when it is unreadable already.
         self.wake.read().ok();
-    }
-}
-
-impl fmt::Debug for Mailbox {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Mailbox").finish_non_exhaustive()
     }
 }
 

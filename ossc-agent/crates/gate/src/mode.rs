@@ -4,20 +4,21 @@
 //! They leave nothing behind, and their errors name what is missing.
 
 use std::fs::{File, OpenOptions};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::thread::{self, Scope};
 use std::{fmt, io};
 
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use super::Error;
 use super::visibility::HiddenReaders;
 use ossc_base::ByteRange;
 use ossc_sys::fanotify::{EventBuffer, EventRange, Group, Mark, map_and_unmap};
+use ossc_sys::procfs::fd_path;
+use ossc_sys::wait;
 
 /// How readers are held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,7 +170,7 @@ impl<'d> ScratchFile<'d> {
     /// while another answers.
     fn collect_mmap_events(&self, group: Group) -> io::Result<Vec<Option<EventRange>>> {
         // Opened after the file was marked, so its accesses send events. `self.file` was open before.
-        let reader = File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?;
+        let reader = File::open(fd_path(&self.file))?;
         let mapped = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
         thread::scope(|scope| {
             let helper = scope.spawn(|| {
@@ -192,7 +193,7 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
     let mut buffer = EventBuffer::new();
     let mut spans = Vec::new();
     loop {
-        let [_, done] = wait_for_any([group.as_fd(), mapped.as_fd()])?;
+        let [_, done] = wait::readable([Some(group.as_fd()), Some(mapped.as_fd())], None)?;
         match group.read(Mark::PreAccess, 1, &mut buffer) {
             Ok(batch) => {
                 for event in batch {
@@ -204,18 +205,6 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
             Err(error) if error.kind() == io::ErrorKind::WouldBlock && done => return Ok(spans),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
-        }
-    }
-}
-
-/// Waits until one of these is readable, and returns which ones are.
-pub(super) fn wait_for_any<const N: usize>(sources: [BorrowedFd<'_>; N]) -> io::Result<[bool; N]> {
-    let mut fds = sources.map(|source| PollFd::new(source, PollFlags::POLLIN));
-    loop {
-        match poll(&mut fds, PollTimeout::NONE) {
-            Ok(_) => return Ok(fds.map(|fd| fd.any().unwrap_or(false))),
-            Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
         }
     }
 }
@@ -243,12 +232,12 @@ fn passes_after_removal<'scope>(
     group: &Group,
     other: &Group,
 ) -> io::Result<bool> {
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    let open = |path: String| scope.spawn(move || File::open(path).map(drop));
+    let path = fd_path(file);
+    let open = |path| scope.spawn(move || File::open(path).map(drop));
     group.mark(Mark::Open, file.as_fd())?;
     other.watch_mount(file.as_fd())?;
     open(path.clone());
-    wait_for_any([group.as_fd()])?;
+    wait::readable([Some(group.as_fd())], None)?;
     let mut buffer = EventBuffer::new();
     // Unanswered, so the first reader stays held.
     let held: Vec<_> = group.read(Mark::Open, 1, &mut buffer)?.collect();
@@ -260,7 +249,7 @@ fn passes_after_removal<'scope>(
         nix::unistd::write(signal, &1_u64.to_ne_bytes())?;
         opened.map(drop)
     });
-    let [is_held, _] = wait_for_any([group.as_fd(), passed.as_fd()])?;
+    let [is_held, _] = wait::readable([Some(group.as_fd()), Some(passed.as_fd())], None)?;
     drop(held);
     Ok(!is_held)
 }

@@ -9,6 +9,7 @@ pub mod audit;
 pub mod authority;
 pub mod buffer_pool;
 pub mod chunked;
+mod collector;
 pub mod dial;
 pub mod exchange;
 pub mod piece_buffer;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 pub use self::api_client::{ApiClient, origin_of};
 pub use self::audit::{AuditLog, PeerRequest};
+pub use self::collector::export_spans;
 pub use self::dial::{Sink, Stream};
 pub use self::piece_buffer::PieceBuffer;
 pub use self::stream::MaybeTlsStream;

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(super) fn inode_of(fd: &OwnedFd) -> io::Result<Inode> {
 
 /// Path of an open file.
 pub(super) fn path_of(fd: &OwnedFd) -> PathBuf {
-    std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).unwrap_or_default()
+    procfs::fd_path(fd).read_link().unwrap_or_default()
 }
 
 /// The files, each once.

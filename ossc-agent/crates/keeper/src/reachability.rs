@@ -5,9 +5,9 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sys::stat::fstat;
@@ -59,7 +59,7 @@ impl Reachability {
 
     /// The way by which the file can or may be opened, if there is one besides its hidden name.
     pub(super) fn other_way(&self, file: &OwnedFd) -> io::Result<Option<Way>> {
-        let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+        let path = procfs::fd_path(file).read_link()?;
         let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
         match fstat(file)?.st_nlink {
             0 => return Ok(Some(Way::Deleted)),
@@ -85,7 +85,7 @@ impl Reachability {
 
 /// Whether an agent has completed the file and died before it told its keeper. The incomplete files must be hidden.
 pub(super) fn is_complete(file: &OwnedFd) -> io::Result<bool> {
-    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let path = procfs::fd_path(file).read_link()?;
     let is_visible = !path.to_string_lossy().ends_with(DELETED_SUFFIX)
         && path.parent().is_some_and(|folder| !folder.ends_with(INCOMING_DIR));
     // Another program may have renamed an incomplete file.
@@ -111,6 +111,7 @@ fn is_mounted(path: &Path, tables: &BTreeSet<String>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn links_and_removed_names_are_found() {

@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::fcntl::AtFlags;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::stat::fstatat;
@@ -36,7 +35,7 @@ use super::shutdown::{KEEPER_NAME, OWN_NAME, Shutdown};
 use super::takeover::{Takeover, take_over};
 use ossc_modeldir::unauthorized_uid;
 use ossc_sys::fanotify::Group;
-use ossc_sys::{kernel_lock, privileges, process, unix_socket};
+use ossc_sys::{kernel_lock, privileges, process, unix_socket, wait};
 
 /// Signals that end other programs: a keeper exits only when its work is done. SIGTERM is also blocked, and read from a
 /// descriptor. SIGIO arrives when a process opens a file while the keeper requests a lease on it, and SIGXFSZ when its
@@ -199,30 +198,21 @@ struct KeeperProcess {
     successor: Option<OwnedFd>,
 }
 
-/// Sockets that are readable.
-#[derive(Default)]
-struct ReadySources {
-    agent: bool,
-    listener: bool,
-    successor: bool,
-    terminate: bool,
-}
-
 impl KeeperProcess {
     /// Leaves the model directory to others at its end. Returns what is left to guard, unless this process must exit.
     fn run(mut self, clean_up: fn(&Path, &Path)) -> Option<(DiscardedFiles, Option<SignalFd>)> {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
-            let found = self.wait();
+            let [agent, listener, successor, terminate, ..] = self.wait();
             self.discarded.deny_readers();
             // One source at a time, in this order: the agent may have ended before its successor connected, and its
             // last messages say which files are complete.
-            if found.agent {
+            if agent {
                 self.read_agent();
-            } else if found.successor {
+            } else if successor {
                 self.read_successor();
-            } else if found.terminate {
+            } else if terminate {
                 self.read_signal();
-            } else if found.listener {
+            } else if listener {
                 self.accept_successor();
             }
             self.advance_phase();
@@ -243,7 +233,8 @@ impl KeeperProcess {
         left
     }
 
-    fn wait(&self) -> ReadySources {
+    /// Says which are readable, in this order: agent, listener, successor, SIGTERM and the two groups.
+    fn wait(&self) -> [bool; 6] {
         let (agent, timeout) = match &self.phase {
             Phase::Guarding(agent, _) => (Some(agent.as_fd()), self.awaits_service.then_some(POLL_INTERVAL)),
             _ if self.shutdown.is_some() => (None, Some(SHUTDOWN_POLL_INTERVAL)),
@@ -259,26 +250,17 @@ impl KeeperProcess {
         let group = denying.then(|| self.group.as_fd());
         let successor = self.successor.as_ref().map(AsFd::as_fd);
         let terminate = self.terminate.as_ref().map(AsFd::as_fd);
-        let listener = self.listener.socket.as_fd();
-        let sources = [agent, Some(listener), successor, terminate, group, self.discarded.group()];
-        // The listener takes the place of an absent source, and the result there is ignored.
-        let mut fds = sources.map(|fd| PollFd::new(fd.unwrap_or(listener), PollFlags::POLLIN));
-        let timeout = timeout.and_then(|timeout| PollTimeout::try_from(timeout).ok());
-        match poll(&mut fds, timeout.unwrap_or(PollTimeout::NONE)) {
-            Ok(_) => {}
-            Err(Errno::EINTR | Errno::EAGAIN | Errno::ENOMEM) => return ReadySources::default(),
-            Err(error) => {
-                tracing::error!(
-                    event = "keeper_poll_failed",
-                    %error,
-                    "the keeper cannot poll its sockets; trying again"
-                );
-                std::thread::sleep(POLL_INTERVAL);
-                return ReadySources::default();
-            }
-        }
-        let ready = |at: usize| sources[at].is_some() && fds[at].any().unwrap_or(false);
-        ReadySources { agent: ready(0), listener: ready(1), successor: ready(2), terminate: ready(3) }
+        let sources =
+            [agent, Some(self.listener.socket.as_fd()), successor, terminate, group, self.discarded.group()];
+        wait::readable(sources, timeout).unwrap_or_else(|error| {
+            tracing::error!(
+                event = "keeper_poll_failed",
+                %error,
+                "the keeper cannot poll its sockets; trying again"
+            );
+            std::thread::sleep(POLL_INTERVAL);
+            Default::default()
+        })
     }
 
     /// Handles SIGTERM, which the keeper ignores unless its container or machine ends.

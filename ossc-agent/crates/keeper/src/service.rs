@@ -14,9 +14,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::stat::Mode;
@@ -28,7 +26,7 @@ use super::service_socket::{self, ServiceSocket};
 use super::shutdown::{OWN_NAME, STOPPING_NAME, is_container_ending};
 use super::supervisor::{end_keepers, reap};
 use ossc_modeldir::unauthorized_uid;
-use ossc_sys::{systemd, unix_socket};
+use ossc_sys::{systemd, unix_socket, wait};
 
 /// Where agents look for the service.
 pub const SERVICE_SOCKET: &str = "/run/ossc/keeper.sock";
@@ -37,7 +35,7 @@ const NAME: &str = "ossc-keepers";
 /// Delay after a connection that could not be served, for example because there are no free descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Intervals at which a service that may linger looks for a successor, in milliseconds, and whether that has ended.
-const POLL_MS: u16 = 200;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a lingering service stays without keepers. An earlier service that ends at the same time may hand its keepers over,
 /// after their agents have had 5 s to finish their requests.
@@ -89,12 +87,9 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
                 );
             }
         }
-        let mut fds = [listener.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        match poll(&mut fds, PollTimeout::from((!linger.is_zero()).then_some(POLL_MS))) {
-            Ok(_) | Err(Errno::EINTR) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let [is_connected, is_signalled] = fds.map(|fd| fd.any().unwrap_or(false));
+        let timeout = (!linger.is_zero()).then_some(POLL_INTERVAL);
+        let [is_connected, is_signalled] =
+            wait::readable([Some(listener.as_fd()), Some(signals.as_fd())], timeout)?;
         if is_connected && let Err(error) = accept(&listener, arguments, &mut keepers) {
             tracing::error!(event = "keeper_start_failed", %error, "cannot start a keeper for an agent");
             thread::sleep(RETRY_DELAY);

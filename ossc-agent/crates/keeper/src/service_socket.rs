@@ -32,10 +32,7 @@ impl<'p> ServiceSocket<'p> {
     pub(super) fn listen(path: &'p Path) -> io::Result<Self> {
         let (parent, name) = parent_and_name(path)?;
         fs::create_dir_all(parent)?;
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        ossc_sys::file::ignore_missing(fs::remove_file(path))?;
         let listener = unix_socket::listen_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)?;
         fs::set_permissions(path, Permissions::from_mode(MODE))?;
         Ok(Self { path, listener, inode: fs::metadata(path)?.ino(), was_vacant: false })

@@ -15,7 +15,6 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl::set_child_subreaper;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::SignalFd;
@@ -24,14 +23,14 @@ use nix::unistd::Pid;
 
 use super::shutdown::{KEEPER_NAME, OWN_NAME, STOPPING_NAME};
 use ossc_sys::command::SIGNAL_STATUS_BASE;
-use ossc_sys::{privileges, procfs};
+use ossc_sys::{privileges, procfs, wait};
 
 /// Process name in ps(1); at most 15 bytes.
 const NAME: &str = "ossc-supervisor";
 /// Delay between the end of an agent and the next start.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which SIGTERM is sent to keepers, in milliseconds. A keeper that is just starting may miss it.
-const TERMINATE_INTERVAL_MS: u16 = 100;
+const TERMINATE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether this process was started by [`supervise`].
 #[must_use]
@@ -79,12 +78,8 @@ impl Supervisor {
     /// The next signal; `None` at `until`. Agent and keepers see from the name of this process that they all end.
     fn next_signal(&mut self, until: Option<Instant>) -> io::Result<Option<Signal>> {
         let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-        let timeout = left.and_then(|left| PollTimeout::try_from(left).ok());
-        let mut signals = [PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
-        match poll(&mut signals, timeout.unwrap_or(PollTimeout::NONE)) {
-            Ok(0) => return Ok(None),
-            Ok(_) | Err(Errno::EINTR) => {}
-            Err(error) => return Err(error.into()),
+        if wait::readable([Some(self.signals.as_fd())], left)? == [false] {
+            return Ok(None);
         }
         let Some(info) = self.signals.read_signal()? else { return Ok(None) };
         let signal = Signal::try_from(info.ssi_signo.cast_signed())?;
@@ -125,7 +120,7 @@ pub(super) fn end_keepers(
             return Ok(());
         }
         keepers.into_iter().for_each(|keeper| signal(keeper, Signal::SIGTERM));
-        if poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], TERMINATE_INTERVAL_MS) == Ok(1) {
+        if wait::readable([Some(signals.as_fd())], Some(TERMINATE_INTERVAL))? == [true] {
             signals.read_signal()?;
         }
     }

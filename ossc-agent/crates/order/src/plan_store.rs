@@ -17,6 +17,7 @@ use nix::unistd::{AccessFlags, eaccess, geteuid};
 use super::model::ModelId;
 use super::plan_file::{PlanFileError, RecordedRuns};
 use super::start_record::StartRecord;
+use ossc_sys::file::{ignore_missing, replace};
 
 /// Directory below the state directory.
 const DIRECTORY: &str = "orders";
@@ -111,25 +112,19 @@ impl PlanStore {
 
     fn replace(&self, id: &ModelId, text: &[u8]) -> Result<(), Error> {
         let path = self.path(id);
-        let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
-        let written = self.create_directory().and_then(|()| write(&temporary, text));
-        let replaced = written.and_then(|()| fs::rename(&temporary, &path));
-        replaced.map_err(|source| {
-            // If this fails, the next save removes the file.
-            fs::remove_file(&temporary).ok();
-            Error::Io { what: "write", path, source }
-        })
+        let write = |new: &Path| {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)?;
+            file.write_all(text)?;
+            file.sync_data()
+        };
+        replace(&path, write).map_err(|source| Error::Io { what: "write", path, source })
     }
 
     /// Removes the file of a model, if there is one.
     pub fn remove(&self, id: &ModelId) -> Result<(), Error> {
         let path = self.path(id);
-        match fs::remove_file(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(Error::Io { what: "remove", path, source })
-            }
-            _ => Ok(()),
-        }
+        ignore_missing(fs::remove_file(&path)).map_err(|source| Error::Io { what: "remove", path, source })
     }
 
     /// The models that have a file, ordered by id.
@@ -154,10 +149,6 @@ impl PlanStore {
 
     fn path(&self, id: &ModelId) -> PathBuf {
         self.directory.join(format!("{id}{SUFFIX}"))
-    }
-
-    fn create_directory(&self) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)
     }
 }
 
@@ -190,18 +181,6 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let mut text = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
     Ok(Some(text))
-}
-
-/// Creates a file and syncs it, so that a rename never leaves an empty file after a power loss.
-fn write(path: &Path, text: &[u8]) -> io::Result<()> {
-    // A crashed process with the same pid may have left one.
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(text)?;
-    file.sync_data()
 }
 
 #[cfg(test)]

@@ -5,8 +5,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use bytes::Bytes;
-use hyper::Method;
 use tokio::task::JoinSet;
 
 use super::clock;
@@ -20,8 +18,7 @@ use super::located::{LocatedSource, Sources, source_of};
 use super::session::RetryState;
 use super::source::Source;
 use ossc_base::{ByteRange, Nic, Object, SourceId};
-use ossc_http::exchange::{self, Limits};
-use ossc_http::request_observer::{Observers, Operation, RequestInfo, RequestObserver};
+use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
 
 /// A store whose listing takes longer gets its connections ahead, because the controller will take it for distant.
@@ -236,21 +233,9 @@ impl Client {
 
     /// Sends one request to the endpoint. Any response counts as success.
     pub async fn probe_endpoint(&self) -> Result<EndpointProbe, Error> {
-        let authority = self.source()?.session().endpoint.authority();
-        let host = authority.host_header();
-        let request = exchange::Request {
-            method: Method::HEAD,
-            authority,
-            target: "/",
-            headers: &[],
-            body: Bytes::new(),
-            info: RequestInfo::control(Operation::Probe, "/", 1),
-        };
-        let started_at = Instant::now();
-        let limits = Limits { timeout: TIMEOUT, max_body_bytes: MAX_RESPONSE_BYTES };
-        let response = exchange::send(&self.source()?.session().dialer, request, limits)
-            .await
-            .map_err(|error| Error::transport(&host, "HEAD /", error))?;
+        let (session, started_at) = (self.source()?.session(), Instant::now());
+        let failed = |error| Error::transport(&session.endpoint.authority().host_header(), "HEAD /", error);
+        let response = session.probe("/", PROBE_TIMEOUT).await.map_err(failed)?;
         let date = response.header("date").and_then(|date| httpdate::parse_http_date(date).ok());
         let clock_offset_seconds = date.map(|date| clock::clock_offset_seconds(date, SystemTime::now()));
         Ok(EndpointProbe { round_trip_time: started_at.elapsed(), clock_offset_seconds })
@@ -293,9 +278,7 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
 }
 
 /// Limit for name lookup, connection, TLS and response.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest response to an unsigned request, bytes.
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Result of the endpoint check.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Response};
 use super::credentials::Credentials;
-use super::error::Error;
+use super::error::{Error, ErrorResponse};
 use super::http_source::HttpSource;
 use super::located::{Sources, source_of};
 use super::response::{self, MAX_HEAD, ResponseHead};
@@ -282,7 +282,13 @@ impl Connection {
             body = if head.location.is_some() { Vec::new() } else { route.redact(&body) };
             server = &route.server;
         }
-        let response = head.error(session.endpoint.provider, &body, server.forward_proxy());
+        let response = ErrorResponse::of(
+            session.endpoint.provider,
+            head.status,
+            |name| head.header(name),
+            server.forward_proxy(),
+            &body,
+        );
         let mut error = session.service_error("GET", target, &response, is_signed);
         if let (Some(route), Some(location), 300..400) = (&route, &head.location, head.status) {
             source.reroute(object, route, Some(location.expose()))?;

@@ -71,10 +71,8 @@ pub(crate) struct CredentialsDocument {
     access_key_secret: Option<Secret>,
     #[serde(default, alias = "SessionToken", alias = "Token")]
     security_token: Option<Secret>,
-    #[serde(default)]
     expiration: Option<String>,
     /// Only in responses of the metadata service: `Success` or a reason.
-    #[serde(default)]
     pub(crate) code: Option<String>,
 }
 

@@ -10,7 +10,7 @@ use std::io;
 use nix::errno::Errno;
 
 pub use self::service::ServiceError;
-pub(super) use self::service::{ErrorResponse, sanitize_for_log};
+pub(super) use self::service::{ErrorResponse, REGION_HEADER, sanitize_for_log};
 use ossc_base::ETag;
 use ossc_http::proxy;
 

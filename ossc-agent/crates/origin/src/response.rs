@@ -7,11 +7,9 @@
 use std::sync::OnceLock;
 use std::time::SystemTime;
 
-use super::error::{Error, ErrorResponse};
-use super::provider::Provider;
+use super::error::Error;
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::exchange::REQUEST_ID_HEADERS;
-use ossc_http::proxy::Proxy;
 use ossc_http::secret::Secret;
 
 /// Longest response head, bytes. OSS's are under 1 KiB, plus at most 8 KiB of user metadata (help.aliyun.com "object
@@ -36,15 +34,10 @@ pub(super) struct ResponseHead {
     is_unpacked: bool,
     content_range: Option<String>,
     etag: Option<String>,
-    request_id: Option<String>,
-    ec: Option<String>,
     /// Where a hub has the file. It may be a secret.
     pub(super) location: Option<Secret>,
-    retry_after: Option<String>,
     /// The body is compressed.
     is_encoded: bool,
-    date: Option<String>,
-    region: Option<String>,
 }
 
 /// Parses a head at the start of `bytes`. None = not complete yet; else the head and its length in bytes.
@@ -106,13 +99,8 @@ impl ResponseHead {
             "content-range" => self.content_range = Some(value.to_owned()),
             "etag" => self.etag = Some(value.to_owned()),
             "location" => self.location = Some(Secret::new(value)),
-            "date" => self.date = Some(value.to_owned()),
             "x-goog-stored-content-encoding" => self.is_unpacked = value == "gzip",
             "content-encoding" => self.is_encoded = !value.eq_ignore_ascii_case("identity"),
-            name if EC_HEADERS.contains(&name) => self.ec = Some(value.to_owned()),
-            name if RETRY_HEADERS.contains(&name) => self.retry_after = Some(value.to_owned()),
-            REGION_HEADER => self.region = Some(value.to_owned()),
-            name if REQUEST_ID_HEADERS.contains(&name) => self.request_id = Some(value.to_owned()),
             name => self.others.push((name.to_owned(), value.to_owned())),
         }
         Ok(())
@@ -131,7 +119,7 @@ impl ResponseHead {
 
     /// The id that the store gave the request.
     pub(super) fn request_id(&self) -> Option<&str> {
-        self.request_id.as_deref()
+        REQUEST_ID_HEADERS.into_iter().find_map(|name| self.header(name))
     }
 
     /// Whether the final response is still to come (100 Continue and its like).
@@ -149,27 +137,6 @@ impl ResponseHead {
         self.transfer_encoding.as_deref() == Some("chunked")
     }
 
-    /// The parts of an error response.
-    pub(super) fn error<'a>(
-        &'a self,
-        provider: &'static Provider,
-        body: &'a [u8],
-        proxy: Option<&'a Proxy>,
-    ) -> ErrorResponse<'a> {
-        ErrorResponse {
-            provider,
-            status: self.status,
-            request_id: self.request_id.as_deref(),
-            ec: self.ec.as_deref(),
-            retry_after: self.retry_after.as_deref(),
-            err: None,
-            date: self.date.as_deref(),
-            region: self.region.as_deref(),
-            proxy,
-            body,
-        }
-    }
-
     /// Checks that the body is exactly `range` of `object`. A `Content-Encoding` is accepted, because it is only
     /// metadata stored with the object; range, size and version show that the bytes are the object's own.
     ///
@@ -183,7 +150,7 @@ impl ResponseHead {
         pin: Option<&OnceLock<ETag>>,
     ) -> Result<(), Error> {
         let refuse = |reason: String| {
-            let id = self.request_id.as_deref().unwrap_or("none");
+            let id = self.request_id().unwrap_or("none");
             Err(Error::protocol(target, format!("{reason} (request id {id})")))
         };
         if self.status == 200 && self.is_unpacked {
@@ -236,13 +203,6 @@ impl ResponseHead {
         fits
     }
 }
-
-/// Headers with a finer code of an error: `EC` of OSS, the only code of Hugging Face.
-pub(crate) const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
-/// Headers with the seconds until a limit ends: `55`, and `"resolvers";r=0;t=55` of Hugging Face.
-pub(crate) const RETRY_HEADERS: [&str; 2] = ["retry-after", "ratelimit"];
-/// Header with the region of the bucket, also on S3's error responses.
-pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
 
 /// Whether the time in a listing is that of a `Last-Modified`, which has no fraction of a second.
 pub(crate) fn is_same_second(listed: SystemTime, header: SystemTime) -> bool {

@@ -1,6 +1,5 @@
 //! Address of a file: at the hub itself, or a signed one in its storage.
 
-use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,6 +16,7 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(10 * 60);
 const MIN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Where to request the bytes of a file.
+#[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) server: Authority,
     /// Path and query. A signed one grants access to the file.
@@ -83,12 +83,6 @@ impl Route {
             text.replace(query, "***").replace(&query.replace('&', "&amp;"), "***")
         }
         .into_bytes()
-    }
-}
-
-impl fmt::Debug for Route {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Route").field("server", &self.server).finish_non_exhaustive()
     }
 }
 

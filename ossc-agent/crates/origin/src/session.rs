@@ -16,7 +16,7 @@ use super::credentials::Credentials;
 use super::credentials::cache::CredentialCache;
 use super::endpoint::Endpoint;
 use super::error::{Error, ErrorResponse, ServiceError, sanitize_for_log};
-use super::response::{EC_HEADERS, REGION_HEADER, RETRY_HEADERS, is_same_second};
+use super::response::is_same_second;
 use super::sign::{self, Header};
 use ossc_base::{Backoff, Digest, Object, ThrottleBackoff, error_chain, lock, millis};
 use ossc_http::dial::Dialer;
@@ -82,6 +82,20 @@ impl Session {
     /// The error for a listing below `prefix` that cannot be used.
     pub(crate) fn bad_listing(&self, prefix: &str, reason: &str) -> Error {
         Error::Listing { target: self.object_url(prefix), reason: sanitize_for_log(reason) }
+    }
+
+    /// Sends an unsigned HEAD, which needs no permission.
+    pub(crate) async fn probe(&self, target: &str, timeout: Duration) -> std::io::Result<Response> {
+        let (authority, info) = (self.endpoint.authority(), RequestInfo::control(Operation::Probe, "/", 1));
+        let request = exchange::Request {
+            method: Method::HEAD,
+            authority,
+            target,
+            headers: &[],
+            body: Bytes::new(),
+            info,
+        };
+        exchange::send(&self.dialer, request, Limits { timeout, max_body_bytes: MAX_RESPONSE_BYTES }).await
     }
 
     /// `headers`, those of each request, and those that sign the request.
@@ -251,18 +265,9 @@ impl Session {
         if matches!(response.status, 200 | 206) || is_redirect {
             return Ok(response);
         }
-        let error_response = ErrorResponse {
-            provider: self.endpoint.provider,
-            status: response.status,
-            request_id: response.request_id(),
-            ec: response.any_header(&EC_HEADERS),
-            retry_after: response.any_header(&RETRY_HEADERS),
-            err: response.header("x-oss-err"),
-            date: response.header("date"),
-            region: response.header(REGION_HEADER),
-            proxy: self.endpoint.authority().forward_proxy(),
-            body: &response.body,
-        };
+        let (provider, proxy) = (self.endpoint.provider, self.endpoint.authority().forward_proxy());
+        let error_response =
+            ErrorResponse::of(provider, response.status, |name| response.header(name), proxy, &response.body);
         let mut error = self.service_error(operation, &url, &error_response, credentials.is_some());
         let is_to_https =
             response.header("location").is_some_and(|location| location.starts_with("https://"));

@@ -12,7 +12,7 @@ use super::id::Name;
 use super::request::{FALLBACK_TIMEOUT, MAX_HOPS, RequestOutcome, Role};
 use super::scheduler::PeerScheduler;
 use super::stats::PeerBytes;
-use ossc_base::{Backoff, BlockIndex, FileId};
+use ossc_base::Backoff;
 
 /// Longest pause before a new round of requests.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
@@ -68,7 +68,7 @@ pub enum NextStep {
 impl BlockLookup {
     /// Starts the lookup of a block that was claimed or picked.
     #[must_use]
-    pub fn new(at: (FileId, BlockIndex), urgent: bool, now: Instant) -> Self {
+    pub fn new(at: BlockId, urgent: bool, now: Instant) -> Self {
         Self {
             at,
             urgent,
@@ -85,7 +85,7 @@ impl BlockLookup {
 
     /// The file and block.
     #[must_use]
-    pub fn at(&self) -> (FileId, BlockIndex) {
+    pub fn at(&self) -> BlockId {
         self.at
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use super::block_lookup::{BlockLookup, NextStep};
-use super::cluster_state::NodeIndex;
+use super::cluster_state::{BlockId, NodeIndex};
 use super::connection_pool::{OutgoingRequest, RESPONSE_HEAD_TIMEOUT, ResponseBody};
 use super::context::BlockProvenance;
 use super::protocol::{self, ResponseHead};
@@ -139,7 +139,7 @@ pub enum BodyError {
 /// One request for a block.
 #[derive(Clone, Copy)]
 struct BlockAttempt {
-    at: (FileId, BlockIndex),
+    at: BlockId,
     node: NodeIndex,
     role: Role,
     hop: u8,

@@ -34,7 +34,7 @@ impl NodeIndex {
 }
 
 /// A block of a file.
-pub(super) type BlockId = (FileId, BlockIndex);
+pub type BlockId = (FileId, BlockIndex);
 
 /// Limits of this node, and its zone. Other limits are constants beside the code that they limit. All of them come from
 /// simulations.

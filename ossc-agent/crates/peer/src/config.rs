@@ -43,17 +43,14 @@ pub struct Config {
     pub test_hooks: TestHooks,
 }
 
-/// The file with the host name of this machine (hostname(7), proc_sys_kernel(5)).
-const HOST_NAME: &str = "/proc/sys/kernel/hostname";
-
 impl Config {
     /// Name of this node, which listens at `address`. By default, it comes from the address at which other nodes reach this
     /// one. If that is unknown, because the node listens on every address, it comes from the host name.
     pub(super) fn node_name(&self, address: SocketAddr) -> Name {
         let address = self.advertise.unwrap_or(address);
-        let host = || std::fs::read_to_string(HOST_NAME).unwrap_or_default();
+
         let default = || match address.ip().is_unspecified() {
-            true => Name::of_place(host().trim(), address.port()),
+            true => Name::of_place(&ossc_sys::procfs::host_name(), address.port()),
             false => Name::of_place(&address.ip().to_string(), address.port()),
         };
         self.node.clone().unwrap_or_else(default)

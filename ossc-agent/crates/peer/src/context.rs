@@ -12,6 +12,7 @@ use chitchat::ChitchatMessage;
 use tokio::sync::mpsc;
 
 use super::auth::Auth;
+use super::cluster_state::BlockId;
 use super::config::TestHooks;
 use super::connection_pool::ConnectionPool;
 use super::id::{Name, ObjectId};
@@ -39,11 +40,11 @@ pub(super) struct PeerContext {
     /// Address of each node.
     pub(super) addresses: Mutex<HashMap<Name, SocketAddr>>,
     /// Provenance of each block that came from a peer.
-    pub(super) provenance: Mutex<HashMap<(FileId, BlockIndex), BlockProvenance>>,
+    pub(super) provenance: Mutex<HashMap<BlockId, BlockProvenance>>,
     /// Suspect blocks of each file with a wrong checksum. A file gets suspects only once.
     pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
     /// Keyed hashes of blocks that were sent, if peers share a key.
-    pub(super) hashes: Mutex<HashMap<(FileId, BlockIndex), String>>,
+    pub(super) hashes: Mutex<HashMap<BlockId, String>>,
     /// Set when all members have answered once, or the time for discovery is over.
     pub(super) discovered: OnceLock<()>,
     /// Bytes that have arrived from the origin.
@@ -97,7 +98,7 @@ impl PeerContext {
     }
 
     /// Hash that the manifest lists for a block.
-    pub(super) fn expected_hash(&self, (file, block): (FileId, BlockIndex)) -> Option<blake3::Hash> {
+    pub(super) fn expected_hash(&self, (file, block): BlockId) -> Option<blake3::Hash> {
         self.expected_hashes.as_ref()?.get(file.index())?.get(block.0 as usize).copied()
     }
 

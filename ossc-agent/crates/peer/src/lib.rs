@@ -60,12 +60,12 @@ pub use id::{BadName, Name, ObjectId};
 pub use request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 pub use stats::{PeerBytes, PeerRequests, PeerState, PeerStats, PeerSummary};
 
+use self::cluster_state::{BlockId, Node};
 use auth::Auth;
-use cluster_state::Node;
 use connection_pool::ConnectionPool;
 use context::PeerContext;
 use manifest::Manifest;
-use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
+use ossc_base::{Layout, Object, lock};
 use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
 use ossc_sys::privileges;
@@ -225,20 +225,14 @@ impl Peers {
 
     /// Claims the first block that can be fetched now, of blocks that readers wait for. None if no slot is free for any
     /// of them; they then stay queued.
-    pub fn claim_first(
-        &self,
-        wanted: &mut dyn Iterator<Item = (FileId, BlockIndex)>,
-    ) -> Option<(FileId, BlockIndex)> {
+    pub fn claim_first(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         let (mut scheduler, now) = (self.inner.scheduler(), Instant::now());
         Iterator::find(&mut &mut *wanted, |at| scheduler.claim(*at, now))
     }
 
     /// Picks and claims one of the wanted blocks, which are given in order of priority. None until discovery has
     /// ended; until then, peers exchange only blocks that readers wait for.
-    pub fn pick_block(
-        &self,
-        wanted: &mut dyn Iterator<Item = (FileId, BlockIndex)>,
-    ) -> Option<(FileId, BlockIndex)> {
+    pub fn pick_block(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         self.inner.discovered.get()?;
         self.inner.scheduler().pick_block(wanted, Instant::now())
     }
@@ -285,7 +279,7 @@ impl Peers {
 
     /// Whether a waiting reader may get `bytes` of a block from the origin, besides the whole block. If so, they are counted.
     #[must_use]
-    pub fn try_hedge(&self, at: (FileId, BlockIndex), bytes: u64) -> bool {
+    pub fn try_hedge(&self, at: BlockId, bytes: u64) -> bool {
         self.inner.scheduler().try_hedge(at, bytes, Instant::now())
     }
 

@@ -9,7 +9,6 @@ use std::time::Instant;
 
 use super::cluster_state::{BlockId, BlockSource, NodeIndex};
 use super::scheduler::PeerScheduler;
-use ossc_base::{BlockIndex, FileId};
 
 /// Most wanted blocks that are scanned for one choice, besides those that other nodes are reading: a window of 4 GiB in blocks
 /// of 2 MiB, and as much again.
@@ -58,7 +57,7 @@ const SPECULATIVE: BlockSource = BlockSource::Peer { is_speculative: true };
 
 impl PeerScheduler {
     /// Claims a block that a reader waits for. False if no slot is free for its source.
-    pub fn claim(&mut self, at: (FileId, BlockIndex), now: Instant) -> bool {
+    pub fn claim(&mut self, at: BlockId, now: Instant) -> bool {
         self.refresh(now);
         let source = match self.should_read_origin(at, now) {
             true if self.in_flight.origin_count() < self.max_demanded_reads() => BlockSource::Origin,
@@ -70,11 +69,7 @@ impl PeerScheduler {
     }
 
     /// Picks and claims one of the wanted blocks, which are given in order of priority.
-    pub fn pick_block(
-        &mut self,
-        wanted: &mut dyn Iterator<Item = (FileId, BlockIndex)>,
-        now: Instant,
-    ) -> Option<(FileId, BlockIndex)> {
+    pub fn pick_block(&mut self, wanted: &mut dyn Iterator<Item = BlockId>, now: Instant) -> Option<BlockId> {
         self.refresh(now);
         let (at, source) = self.choose_block(wanted, now)?;
         self.in_flight.start(at, source, now);

@@ -6,11 +6,11 @@
 
 use std::time::Instant;
 
-use super::cluster_state::{BlockSource, NodeIndex};
+use super::cluster_state::{BlockId, BlockSource, NodeIndex};
 use super::id::Name;
 use super::request::{BlockRequest, MAX_HOPS, Role};
 use super::scheduler::PeerScheduler;
-use ossc_base::{BlockIndex, FileId};
+use ossc_base::FileId;
 
 /// Upload queue length above which requests are redirected to other holders.
 pub(super) const REDIRECT_QUEUE_LEN: u32 = 4;
@@ -90,7 +90,7 @@ impl PeerScheduler {
 
     /// Records that a block was sent to a peer: others can be redirected there from now on, long before it announces
     /// the block.
-    pub fn on_block_sent(&mut self, to: &Name, at: (FileId, BlockIndex)) {
+    pub fn on_block_sent(&mut self, to: &Name, at: BlockId) {
         if let Some(node) = self.find(to).filter(|node| *node != NodeIndex::ME) {
             self.nodes[node].served += self.files.len(at);
             self.files.set_available(at, node, true);

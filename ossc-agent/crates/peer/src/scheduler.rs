@@ -26,7 +26,7 @@ use super::request::FALLBACK_TIMEOUT;
 use super::slow_sender::{AVOID_TIME, Inflow, SlowSenderDetector, Verdict};
 use super::stats::PeerStats;
 use super::straggler::{MIN_SPEEDUP, StragglerDetector};
-use ossc_base::{BlockIndex, FileId, Layout};
+use ossc_base::Layout;
 
 /// Reads beyond a node's part of the cluster's limit, which may be small, so that a reader need not wait for one to end.
 const READS_FOR_READERS: u32 = 2;
@@ -322,7 +322,7 @@ impl PeerScheduler {
     }
 
     /// Removes a block that is ready or was given up.
-    pub fn finish_fetch(&mut self, at: (FileId, BlockIndex), now: Instant) {
+    pub fn finish_fetch(&mut self, at: BlockId, now: Instant) {
         self.in_flight.finish(at, now);
     }
 

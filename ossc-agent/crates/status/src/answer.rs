@@ -184,11 +184,9 @@ async fn evict(
     let (mut done, mut kept) = (EvictResult::default(), Vec::new());
     for file in files.iter().filter(|file| file.layout().size() > 0 && !is_evicted(file)) {
         let (reply, outcome) = oneshot::channel();
-        let sent = state.evict.send(EvictRequest { file: file.id(), reply });
-        let outcome = match sent {
-            Ok(()) => outcome.await.unwrap_or_else(|_| Err("the load is ending".to_owned())),
-            Err(_) => Err("the load is ending".to_owned()),
-        };
+        // A request that cannot be sent drops its reply.
+        state.evict.send(EvictRequest { file: file.id(), reply }).ok();
+        let outcome = outcome.await.unwrap_or_else(|_| Err("the load is ending".to_owned()));
         let why = match outcome {
             Ok(EvictOutcome::Freed(bytes)) => {
                 done.files += 1;
@@ -286,8 +284,6 @@ fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> R
     reply
 }
 
-/// The file with the host name of this machine (hostname(7), proc_sys_kernel(5)).
-const HOST_NAME: &str = "/proc/sys/kernel/hostname";
 /// Names of this machine (hosts(5)).
 const HOSTS: &str = "/etc/hosts";
 /// Domains in which the machine looks host names up (resolv.conf(5)).
@@ -300,7 +296,7 @@ const RESOLVER: &str = "/etc/resolv.conf";
 #[must_use]
 pub fn own_host_names() -> Vec<String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    names_of(read(HOST_NAME).trim(), &read(HOSTS), &read(RESOLVER))
+    names_of(&ossc_sys::procfs::host_name(), &read(HOSTS), &read(RESOLVER))
 }
 
 fn names_of(host: &str, hosts: &str, resolver: &str) -> Vec<String> {

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 
+use super::as_f64;
 use super::reader_positions::PositionTracker;
 use super::snapshot::{
     AgentInfo, BlockProgress, ByteProgress, Connections, DiskBottleneck, DisplacedFile, EvictionStats,
     FileStatus, KernelLock, LoadState, PeerSharing, PrefetchStats, PriorityCounts, ReaderPosition, Readers,
     RefusedFile, RequestStats, Snapshot, SourceStats, ThroughputHistory, VERSION, WaitingReader, WarmupStats,
 };
-use super::{as_f64, as_u64};
 use ossc_base::text::printable;
-use ossc_base::{BlockIndex, FileId, Layout, lock};
+use ossc_base::{BlockIndex, FileId, Layout, lock, per_second};
 use ossc_fetch::{BlockState, ConnectionStats, Fetcher, FileCounts, FileState, PriorityStats};
 use ossc_modeldir::ModelFiles;
 use ossc_peer::{PeerStats, PeerSummary, Peers};
@@ -296,7 +296,7 @@ impl StatusCollector {
         let speed = |place: usize, bytes: u64| {
             let before =
                 before.map(|sample| (sample.at, sample.received.get(place).copied().unwrap_or_default()));
-            before.map_or(0.0, |(at, was)| per_second(bytes.saturating_sub(was), now - at))
+            before.map_or(0.0, |(at, was)| as_f64(per_second(bytes.saturating_sub(was), now - at)))
         };
         let source = |(place, (source, nic, bytes)): (usize, (&str, Option<String>, u64))| {
             let nic_stats = network.nics.get(place).filter(|_| nic.is_some());
@@ -319,7 +319,7 @@ impl StatusCollector {
             let pairs = samples.iter().zip(samples.iter().skip(1));
             let between = pairs.map(|(before, after)| {
                 let bytes = |sample: &ThroughputSample| sample.received.get(place).copied().unwrap_or(0);
-                as_u64(per_second(bytes(after).saturating_sub(bytes(before)), after.at - before.at))
+                per_second(bytes(after).saturating_sub(bytes(before)), after.at - before.at)
             });
             between.collect()
         };
@@ -454,11 +454,6 @@ fn eta(missing: u64, speed: f64, is_complete: bool) -> Option<f64> {
     }
     // Below a kilobyte a second the result would be years.
     (speed >= 1024.0).then(|| as_f64(missing) / speed)
-}
-
-fn per_second(bytes: u64, time: Duration) -> f64 {
-    let seconds = time.as_secs_f64();
-    if seconds > 0.0 { as_f64(bytes) / seconds } else { 0.0 }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::{HumanDuration, ProgressBar};
 
 use super::Terminal;
-use ossc_base::ByteSize;
+use ossc_base::{ByteSize, per_second};
 use ossc_fetch::{Fetcher, FileCounts, Progress};
 use ossc_sys::standard_error;
 
@@ -109,7 +109,7 @@ impl ProgressReporter {
         {
             return;
         }
-        let rate = per_second(received, since);
+        let rate = ByteSize(per_second(received, since));
         let left = time_left(progress, self.start.1, self.start.0.elapsed());
         tracing::info!(
             event = "load_progressed",
@@ -134,15 +134,9 @@ impl ProgressReporter {
     }
 }
 
-/// Bytes per second over `time`.
-fn per_second(bytes: u64, time: Duration) -> ByteSize {
-    let micros = time.as_micros().max(1);
-    ByteSize(u64::try_from(u128::from(bytes) * 1_000_000 / micros).unwrap_or(u64::MAX))
-}
-
 /// The time for the rest at the mean rate since the start, which was `elapsed` ago with `initial` ready bytes.
 fn time_left(progress: &LoadProgress, initial: u64, elapsed: Duration) -> Option<Duration> {
-    let rate = per_second(progress.present().saturating_sub(initial), elapsed).0;
+    let rate = per_second(progress.present().saturating_sub(initial), elapsed);
     (rate > 0).then(|| Duration::from_secs(progress.total.saturating_sub(progress.present()).div_ceil(rate)))
 }
 

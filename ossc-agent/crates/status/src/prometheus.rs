@@ -113,13 +113,7 @@ fn peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register("peers", "Other nodes that are reachable", gauge(sharing.members));
     let help = "Nodes whose blocks are no longer accepted because they sent wrong bytes";
     registry.register("peers_quarantined", help, gauge(sharing.quarantined));
-    let counters = |label: &'static str, counts: &[(&str, u64)]| {
-        let family: Family<Labels<1>, Counter> = Family::default();
-        for (name, count) in counts {
-            family.get_or_create(&[(label, (*name).to_owned())]).inc_by(*count);
-        }
-        family
-    };
+
     let bytes = &sharing.bytes;
     let counts = [bytes.owner, bytes.backup, bytes.fallback, bytes.no_peers, bytes.refetch];
     for (name, label, reasons) in [
@@ -206,10 +200,7 @@ fn readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector)
     let help = "1 if the kernel refuses the lock of incomplete files: readers get zeros if agent and keeper are both killed";
     let is_missing = snapshot.kernel_lock.as_ref().is_some_and(|lock| !lock.attached);
     registry.register("kernel_lock_missing", help, gauge(is_missing.into()));
-    let accesses: Family<Labels<1>, Counter> = Family::default();
-    for (result, count) in [("hit", snapshot.prefetch.hits), ("miss", snapshot.prefetch.misses)] {
-        accesses.get_or_create(&[("result", result.to_owned())]).inc_by(count);
-    }
+    let accesses = counters("result", &[("hit", snapshot.prefetch.hits), ("miss", snapshot.prefetch.misses)]);
     let help =
         "First accesses of readers to blocks: hit if the bytes were ready, miss if the reader had to wait";
     registry.register("prefetch_accesses", help, accesses.clone());
@@ -222,4 +213,13 @@ fn gauge(value: u64) -> ConstGauge<u64> {
 
 fn counter(value: u64) -> ConstCounter<u64> {
     ConstCounter::new(value)
+}
+
+/// A counter for each value of the label.
+fn counters(label: &'static str, counts: &[(&str, u64)]) -> Family<Labels<1>, Counter> {
+    let family: Family<Labels<1>, Counter> = Family::default();
+    for (name, count) in counts {
+        family.get_or_create(&[(label, (*name).to_owned())]).inc_by(*count);
+    }
+    family
 }

@@ -68,7 +68,7 @@ impl Server {
                 "cannot create the status socket; `ossc-agent status` cannot reach this agent"
             );
         });
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = ossc_sys::wait::event_loop()?;
         let (alive, ended) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
             let serve = serve(Arc::new(state), socket.ok(), port);

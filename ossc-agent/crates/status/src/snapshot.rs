@@ -28,7 +28,6 @@ pub struct Snapshot {
     /// Whether the gate no longer receives events from the kernel; readers then wait until the agent is restarted.
     pub gate_broken: bool,
     /// The lock that fails readers of incomplete files if agent and keeper are both killed; `None` while no file needs it.
-    #[serde(default)]
     pub kernel_lock: Option<KernelLock>,
     /// Bytes of all files.
     pub bytes: ByteProgress,
@@ -54,7 +53,6 @@ pub struct Snapshot {
     #[serde(default)]
     pub refused: Vec<RefusedFile>,
     /// The disk, if it limits the speed of the load, and not the network.
-    #[serde(default)]
     pub disk: Option<DiskBottleneck>,
     /// Names of files in the model directory that do not belong to the model; the first hundred.
     #[serde(default)]
@@ -63,14 +61,12 @@ pub struct Snapshot {
     #[serde(default)]
     pub eviction: EvictionStats,
     /// Complete files that are read from the disk ahead of readers; `None` if there were none, or if this is disabled.
-    #[serde(default)]
     pub warming: Option<WarmupStats>,
     /// Time until the load is complete, at the speed of the last seconds; `None` if that speed says nothing.
     pub eta_seconds: Option<f64>,
     /// Sources of the bytes: each NIC, then the peers and the copy on a disk, if there are any.
     pub sources: Vec<SourceStats>,
     /// Exchange of blocks with other nodes; `None` if it is disabled.
-    #[serde(default)]
     pub peers: Option<PeerSharing>,
     /// Connections to the store.
     pub connections: Connections,

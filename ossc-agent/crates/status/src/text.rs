@@ -30,11 +30,6 @@ fn max_files(is_whole: bool) -> usize {
     if is_whole { usize::MAX } else { MAX_FILES }
 }
 
-/// The lines of the status with at most this many files.
-fn lines(snapshot: &Snapshot, is_whole: bool, max_files: usize) -> Vec<String> {
-    format_status(snapshot, is_whole, max_files).lines().map(str::to_owned).collect()
-}
-
 fn format_status(snapshot: &Snapshot, is_whole: bool, max_files: usize) -> String {
     let mut text = String::new();
     // Writing to a String cannot fail.
@@ -227,11 +222,6 @@ fn files(snapshot: &Snapshot, is_whole: bool) -> impl Iterator<Item = &FileStatu
     snapshot.files.iter().filter(move |file| is_whole || file.state != LoadState::Complete)
 }
 
-/// Number of files that are listed if there is space for all.
-fn listed_files(snapshot: &Snapshot, is_whole: bool) -> usize {
-    files(snapshot, is_whole).count()
-}
-
 fn write_files(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files: usize) -> fmt::Result {
     let files: Vec<_> = files(snapshot, is_whole).collect();
     if files.is_empty() {
@@ -308,15 +298,15 @@ pub fn text_for_window(snapshot: &Snapshot, is_whole: bool, size: WindowSize) ->
     // The cursor is in the line after the text.
     let rows = size.rows.saturating_sub(1).max(1);
     let most = max_files(is_whole);
-    let mut lines = lines(snapshot, is_whole, most);
-    let excess = lines.len().saturating_sub(rows);
+    let mut text = format_status(snapshot, is_whole, most);
+    let excess = text.lines().count().saturating_sub(rows);
     if excess > 0 {
-        let listed = listed_files(snapshot, is_whole).min(most);
+        let listed = files(snapshot, is_whole).count().min(most);
         // One more, because a line then says how many files are missing.
-        lines = lines(snapshot, is_whole, listed.saturating_sub(excess + 1));
+        text = format_status(snapshot, is_whole, listed.saturating_sub(excess + 1));
     }
-    let cut = |line: String| line.chars().take(size.columns).chain(['\n']).collect::<String>();
-    lines.into_iter().take(rows).map(cut).collect()
+    let cut = |line: &str| line.chars().take(size.columns).chain(['\n']).collect::<String>();
+    text.lines().take(rows).map(cut).collect()
 }
 
 #[cfg(test)]

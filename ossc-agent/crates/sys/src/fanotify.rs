@@ -26,9 +26,9 @@ use nix::sys::mman::ProtFlags;
 
 use super::mapping::Mapping;
 use super::memfd::{SharedMemory, WORD_BYTES};
-use super::procfs::FanotifyGroup;
+use super::procfs::{FanotifyGroup, fd_info, fd_path};
 use ossc_base::ByteRange;
-pub use record::{EventRange, MalformedRecord};
+pub use record::{EventRange, EventRecord, MalformedRecord};
 use record::{EventRecords, RANGE_RECORD_LEN};
 
 /// `FAN_PRE_ACCESS` of include/uapi/linux/fanotify.h (Linux 6.14); not in libc yet.
@@ -100,36 +100,32 @@ impl Group {
         // An unbounded queue, because a full one drops events, and the kernel lets the reader of a dropped event
         // through.
         let flags = libc::FAN_CLASS_PRE_CONTENT
-            | libc::FAN_CLOEXEC
-            | libc::FAN_NONBLOCK
             | libc::FAN_UNLIMITED_QUEUE
             | libc::FAN_UNLIMITED_MARKS
             | libc::FAN_REPORT_TID;
-        Self::with_flags(flags, libc::O_RDONLY | libc::O_LARGEFILE | libc::O_CLOEXEC)
+        Self::with_flags(flags, libc::O_RDONLY)
     }
 
     /// Creates a group as version 0.1.0 did, whose events report process ids. For tests.
     #[cfg(debug_assertions)]
     pub fn reporting_processes() -> io::Result<Self> {
-        let flags = libc::FAN_CLASS_PRE_CONTENT | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
-        Self::with_flags(flags, libc::O_RDONLY | libc::O_LARGEFILE | libc::O_CLOEXEC)
+        Self::with_flags(libc::FAN_CLASS_PRE_CONTENT, libc::O_RDONLY)
     }
 
     /// Whether the events report thread ids. Those of a group that was taken over from version 0.1.0 do not.
     pub fn reports_threads(&self) -> io::Result<bool> {
-        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", self.fd.as_raw_fd()))?;
-        Ok(FanotifyGroup::parse(&info).is_some_and(|group| group.flags & libc::FAN_REPORT_TID != 0))
+        Ok(FanotifyGroup::parse(&fd_info(self)?).is_some_and(|group| group.flags & libc::FAN_REPORT_TID != 0))
     }
 
     /// Creates a group that only gets notifications. The kernel asks groups with permission events first.
     pub fn for_notifications() -> io::Result<Self> {
-        let flags = libc::FAN_CLASS_NOTIF | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
-        Self::with_flags(flags, libc::O_RDONLY | libc::O_LARGEFILE | libc::O_CLOEXEC)
+        Self::with_flags(libc::FAN_CLASS_NOTIF, libc::O_RDONLY)
     }
 
     /// `event_flags` are those with which the kernel opens the descriptors of the events.
     fn with_flags(flags: libc::c_uint, event_flags: libc::c_int) -> io::Result<Self> {
-        let event_flags = event_flags.cast_unsigned();
+        let flags = flags | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
+        let event_flags = (event_flags | libc::O_LARGEFILE | libc::O_CLOEXEC).cast_unsigned();
         // SAFETY: takes two integers, touches no memory of ours.
         let fd = unsafe { libc::fanotify_init(flags, event_flags) };
         let fd = Errno::result(fd)?;
@@ -147,8 +143,7 @@ impl Group {
     /// Whether it has a mark. The kernel removes that of a deleted file with the last reference to the file: a descriptor,
     /// also one with `O_PATH`, or a mount in any namespace (`dentry_unlink_inode`, fs/dcache.c).
     pub fn has_marks(&self) -> io::Result<bool> {
-        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", self.fd.as_raw_fd()))?;
-        Ok(super::procfs::FanotifyGroup::parse(&info).is_some_and(|group| !group.marks.is_empty()))
+        Ok(FanotifyGroup::parse(&fd_info(self)?).is_some_and(|group| !group.marks.is_empty()))
     }
 
     /// Requests permission events for accesses to the inode behind `file`. Descriptors that are already open raise no
@@ -333,24 +328,12 @@ impl Default for EventBuffer {
     }
 }
 
-/// An event that an earlier process read and may not have answered, from its record in shared memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnansweredEvent {
-    /// The number by which the kernel knows the event.
-    pub fd: RawFd,
-    /// As in [`PermissionEvent`].
-    pub pid: u32,
-    /// As in [`PermissionEvent`].
-    pub range: Option<EventRange>,
-}
-
 /// The events that a buffer over `memory` from word `at` on had read and not cleared when its process ended.
 #[must_use]
-pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<UnansweredEvent> {
+pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
     let bytes: Vec<u8> =
         (0..MAX_BATCH_BYTES / WORD_BYTES).flat_map(|word| memory.load(at + word).to_ne_bytes()).collect();
-    let records = EventRecords::new(&bytes).map_while(Result::ok);
-    records.map(|record| UnansweredEvent { fd: record.fd, pid: record.pid, range: record.range }).collect()
+    EventRecords::new(&bytes).map_while(Result::ok).collect()
 }
 
 /// The events of one read. All must be taken: the descriptors of the others would stay open.
@@ -393,16 +376,17 @@ pub struct Silencer {
 impl Silencer {
     /// Creates its fanotify group.
     pub fn new() -> io::Result<Self> {
-        let access = libc::O_RDWR | libc::O_LARGEFILE | libc::O_CLOEXEC;
-        let flags = libc::FAN_CLASS_NOTIF | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
-        Ok(Self { group: Group::with_flags(flags, access)?, buffer: EventBuffer::new() })
+        Ok(Self {
+            group: Group::with_flags(libc::FAN_CLASS_NOTIF, libc::O_RDWR)?,
+            buffer: EventBuffer::new(),
+        })
     }
 
     /// Replaces what is behind the descriptor by a silent one of the same file, for reading and writing. To be called before
     /// the file is marked in a group with permission events, because this opens it.
     pub fn silence(&mut self, file: BorrowedFd<'_>) -> io::Result<()> {
         self.group.change_mark(libc::FAN_MARK_ADD, libc::FAN_OPEN, file)?;
-        let opened = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let opened = File::open(fd_path(file));
         let event = self.group.read(Mark::Open, 1, &mut self.buffer).map(|mut batch| batch.next());
         self.group.change_mark(libc::FAN_MARK_REMOVE, libc::FAN_OPEN, file)?;
         opened?;

@@ -25,6 +25,8 @@ use nix::sys::statfs::{self, FsType};
 use nix::unistd::{Whence, geteuid, lseek};
 
 use super::pages::page_size;
+use crate::procfs::fd_path;
+use crate::wait::uninterrupted;
 pub use device::{device_instance, disk_stat_path};
 use ossc_base::ByteRange;
 pub use write_speed::measure_write_speed;
@@ -244,13 +246,10 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
 /// sparse.
 pub fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
     let len = i64::try_from(bytes).map_err(|_| Errno::EFBIG)?;
-    loop {
-        match fallocate(file, FallocateFlags::empty(), 0, len) {
-            Ok(()) => return Ok(true),
-            Err(Errno::EINTR) => {}
-            Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => return Ok(false),
-            Err(error) => return Err(error.into()),
-        }
+    match uninterrupted(|| fallocate(file, FallocateFlags::empty(), 0, len)) {
+        Ok(()) => Ok(true),
+        Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -302,7 +301,7 @@ pub fn set_owner_xattr(file: &File, value: &[u8]) -> io::Result<()> {
 /// descriptor is enough, so that the file need not be opened and no fanotify watch sees an event.
 pub fn owner_xattr(file: &impl AsFd) -> io::Result<Option<Vec<u8>>> {
     // getxattr on the magic link reaches the inode itself (open(2), O_PATH).
-    let link = CString::new(format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()))?;
+    let link = CString::new(fd_path(file).as_os_str().as_encoded_bytes())?;
     let mut value = [0u8; OWNER_XATTR_MAX];
     // SAFETY: both names are NUL-terminated, and the kernel writes at most `value.len()` bytes.
     let outcome = unsafe {
@@ -327,8 +326,7 @@ pub fn boot_id() -> io::Result<String> {
 ///
 /// The reads bypass the page cache, and need an [`AlignedBuffer`].
 pub fn reopen_direct(file: BorrowedFd<'_>) -> io::Result<File> {
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    File::options().read(true).custom_flags(libc::O_DIRECT).open(path)
+    File::options().read(true).custom_flags(libc::O_DIRECT).open(fd_path(file))
 }
 
 /// Alignment in memory, and of offsets and lengths in a file, that every disk accepts for O_DIRECT (open(2)).
@@ -425,12 +423,7 @@ pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
     if size == 0 {
         return Ok(());
     }
-    loop {
-        match fallocate(file, flags, 0, size) {
-            Err(Errno::EINTR) => {}
-            outcome => return Ok(outcome?),
-        }
-    }
+    Ok(uninterrupted(|| fallocate(file, flags, 0, size))?)
 }
 
 /// The layouts and numbers are those of linux/fiemap.h and linux/fs.h.
@@ -489,6 +482,19 @@ pub fn has_shared_extents(file: &File) -> bool {
     }
 }
 
+/// The result of a removal, which has also succeeded if the file was missing.
+pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Replaces the file at `path` atomically by the one that `create` makes at the path that it gets.
+pub fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
+    fs::remove_file(&temporary).ok();
+    create(&temporary)
+        .and_then(|()| fs::rename(&temporary, path))
+        .inspect_err(|_| drop(fs::remove_file(&temporary)))
+}
 #[cfg(test)]
 mod tests {
     use super::{ALIGNMENT, AlignedBuffer, *};

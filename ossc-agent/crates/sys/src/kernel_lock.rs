@@ -181,7 +181,7 @@ impl PinnedLock {
             self.entry_names()?.iter().try_for_each(|name| fs::remove_file(self.entry(name)))?;
             fs::remove_dir(&self.path)
         };
-        remove().or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        crate::file::ignore_missing(remove())
     }
 }
 

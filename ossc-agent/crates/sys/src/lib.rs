@@ -39,6 +39,7 @@ pub mod systemd;
 pub mod tmpfs;
 pub mod unix_socket;
 pub mod user_path;
+pub mod wait;
 
 use std::io;
 

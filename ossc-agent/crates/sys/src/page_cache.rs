@@ -10,7 +10,7 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -23,6 +23,8 @@ use nix::sys::uio::pread;
 use super::file::cached_bytes_in_range;
 use super::mapping::Mapping;
 use super::pages::{PIECE_SIZE, huge_page_size, page_size};
+use crate::procfs::fd_path;
+use crate::wait::uninterrupted;
 use ossc_base::ByteRange;
 
 /// Smallest request that this module assumes: the default of `read_ahead_kb`.
@@ -91,13 +93,7 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
         return Ok(());
     }
     // An old kernel, or an error, which pread(2) reports.
-    loop {
-        match pread(file, &mut [0], last) {
-            Err(Errno::EINTR) => {}
-            // If the file has become shorter, pread(2) reads nothing, which is not an error.
-            outcome => return Ok(outcome.map(drop)?),
-        }
-    }
+    Ok(uninterrupted(|| pread(file, &mut [0], last)).map(drop)?)
 }
 
 /// Opens a regular file that has blocks, so no FIFO, no device and no file of /proc or /sys. Waits for no lease.
@@ -105,7 +101,7 @@ pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
     let open = |path: &Path, flags| fs::File::options().read(true).custom_flags(flags).open(path).ok();
     let found = open(path, libc::O_PATH)?;
     let size = found.metadata().ok().filter(|about| about.is_file() && about.blocks() > 0)?.len();
-    Some((open(format!("/proc/self/fd/{}", found.as_raw_fd()).as_ref(), libc::O_NONBLOCK)?, size))
+    Some((open(&fd_path(&found), libc::O_NONBLOCK)?, size))
 }
 
 /// Reads a short range of such a file into the page cache, and returns its length when it is there. Raises no `IN_ACCESS` (inotify(7)).

@@ -133,8 +133,7 @@ pub fn access_files_as(user: u32, group: u32) -> io::Result<()> {
 fn groups_of_ancestor(user: Uid) -> Option<Vec<libc::gid_t>> {
     let mut pid = std::os::unix::process::parent_id();
     loop {
-        let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
-        let status = String::from_utf8_lossy(&status);
+        let status = crate::procfs::read(pid, "status").ok()?;
         let numbers = |name| -> Option<Vec<u32>> {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_whitespace().map(|number| number.parse().ok()).collect()

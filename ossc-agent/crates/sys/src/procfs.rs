@@ -9,8 +9,9 @@ mod mountinfo;
 mod syscall;
 
 use std::fmt::Display;
+use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
@@ -29,7 +30,7 @@ const OWN: &str = "self";
 
 /// The content of a file about a process or thread. A name of a process may be any bytes, because the kernel cuts it after
 /// the 15th.
-fn read(process: impl Display, file: &str) -> io::Result<String> {
+pub(crate) fn read(process: impl Display, file: &str) -> io::Result<String> {
     let bytes = fs::read(format!("/proc/{process}/{file}"))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -189,6 +190,22 @@ fn parse_field<T>(
     value.and_then(|value| parse(value.trim())).ok_or_else(missing)
 }
 
+/// A path that leads to the open file of this descriptor, wherever that has moved (proc_pid_fd(5)). Opening it makes a new
+/// open file description.
+pub fn fd_path(fd: impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd()).into()
+}
+
+/// The kernel's description of a descriptor of this process (proc_pid_fdinfo(5)).
+pub fn fd_info(fd: impl AsFd) -> io::Result<String> {
+    read(OWN, &format!("fdinfo/{}", fd.as_fd().as_raw_fd()))
+}
+
+/// The host name of this machine (proc_sys_kernel(5)); empty if it cannot be read.
+#[must_use]
+pub fn host_name() -> String {
+    read("sys", "kernel/hostname").unwrap_or_default().trim().to_owned()
+}
 #[cfg(test)]
 mod tests {
     use super::*;

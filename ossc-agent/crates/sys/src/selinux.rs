@@ -23,8 +23,7 @@ fn relabel(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         for entry in fs::read_dir(path)? {
             // A load renames its temporary files.
-            let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-            relabel(&entry?.path()).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
+            crate::file::ignore_missing(relabel(&entry?.path()))?;
         }
     }
     set_label(path, SHARED_LABEL)

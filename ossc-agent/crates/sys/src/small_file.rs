@@ -8,6 +8,8 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
+use ossc_base::text;
+
 /// Contents of a file that has at most `limit` bytes. They are wiped when dropped, because they may be secret.
 pub fn read(path: &Path, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     read_open(&File::open(path)?, limit)
@@ -26,6 +28,11 @@ pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     Err(io::Error::new(io::ErrorKind::FileTooLarge, reason))
 }
 
+/// The text of an open file, in any encoding that [`text::decode`] knows.
+pub fn read_text(file: &File, limit: u64) -> io::Result<Zeroizing<String>> {
+    let bytes = read_open(file, limit)?;
+    Ok(text::decode(&bytes).map_err(io::Error::other)?.into_owned().into())
+}
 #[cfg(test)]
 mod tests {
     use super::*;

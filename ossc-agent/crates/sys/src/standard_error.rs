@@ -7,9 +7,10 @@ use std::io::{self, Write as _, stderr};
 use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::stat::fstat;
+
+use crate::wait::uninterrupted;
 
 /// How long a line waits, unless an earlier one could not be written.
 const WRITE_TIMEOUT_MS: u16 = 1000;
@@ -22,12 +23,7 @@ pub fn is_writable() -> bool {
     let timeout = if IS_STALLED.load(Ordering::Relaxed) { 0 } else { WRITE_TIMEOUT_MS };
     let stderr = stderr();
     let mut fds = [PollFd::new(stderr.as_fd(), PollFlags::POLLOUT)];
-    let ready = loop {
-        match poll(&mut fds, PollTimeout::from(timeout)) {
-            Err(Errno::EINTR) => {}
-            ready => break ready,
-        }
-    };
+    let ready = uninterrupted(|| poll(&mut fds, timeout));
     let is_writable = ready != Ok(0);
     IS_STALLED.store(!is_writable, Ordering::Relaxed);
     is_writable

@@ -18,6 +18,8 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeVal;
 
+use crate::wait::uninterrupted;
+
 /// Most descriptors of one message; the kernel accepts 253 (`SCM_MAX_FD`).
 pub const MAX_DESCRIPTORS: usize = 250;
 /// Connections that may wait to be accepted: there are few, and each is accepted soon.
@@ -76,13 +78,7 @@ pub fn send(
     let control = if numbers.is_empty() { &rights[..0] } else { &rights[..] };
     let flags = if wait { MsgFlags::empty() } else { MsgFlags::MSG_DONTWAIT } | MsgFlags::MSG_NOSIGNAL;
     let parts = [IoSlice::new(bytes)];
-    loop {
-        match sendmsg::<()>(socket.as_raw_fd(), &parts, control, flags, None) {
-            Ok(_) => return Ok(()),
-            Err(Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
-        }
-    }
+    Ok(uninterrupted(|| sendmsg::<()>(socket.as_raw_fd(), &parts, control, flags, None)).map(drop)?)
 }
 
 /// Receives one message into `bytes`: its length, 0 if the other end is closed, and its descriptors.
@@ -130,12 +126,7 @@ pub fn wait_for_end_of_file(socket: BorrowedFd<'_>) {
 pub fn wait_closed(socket: BorrowedFd<'_>, timeout: Duration) -> bool {
     // POLLHUP needs no request (poll(2)).
     let mut fds = [PollFd::new(socket, PollFlags::empty())];
-    loop {
-        match poll(&mut fds, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) {
-            Err(Errno::EINTR) => {}
-            result => return result == Ok(1),
-        }
-    }
+    uninterrupted(|| poll(&mut fds, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX))) == Ok(1)
 }
 
 fn new_socket(kind: SockType) -> io::Result<OwnedFd> {

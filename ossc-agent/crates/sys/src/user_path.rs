@@ -6,11 +6,12 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use nix::unistd::geteuid;
+
+use crate::procfs::fd_path;
 
 /// Opens a file for reading. What another user provides must be a regular file, and a link of that user must lead to a file that
 /// this user owns or that everybody may read.
@@ -25,7 +26,7 @@ pub fn open(path: &Path) -> io::Result<File> {
     if !about.is_file() && (user.is_some() || ![0, geteuid().as_raw()].contains(&about.uid())) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
     }
-    File::open(path_of(&found))
+    File::open(fd_path(&found))
 }
 
 /// The user other than root whose link may have led from `path` to `found`. `None` for a process that is not root, because the
@@ -34,7 +35,7 @@ pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
     if !geteuid().is_root() {
         return Ok(None);
     }
-    let (path, found) = (std::path::absolute(path)?, fs::read_link(path_of(found))?);
+    let (path, found) = (std::path::absolute(path)?, fs::read_link(fd_path(found))?);
     if found == path {
         return Ok(None);
     }
@@ -48,10 +49,6 @@ pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
     let above = entry.parent().unwrap_or(entry);
     let direct = fs::canonicalize(above)?.join(path.strip_prefix(above).unwrap_or(&path));
     Ok((found != direct).then_some(user))
-}
-
-fn path_of(file: &File) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 #[cfg(test)]

@@ -4,8 +4,6 @@
 //! accept are dropped, and the load continues. The trace is made by `agent`, and steps are reported where they happen
 //! (`agent`, `oss`). docs/reference/monitoring.md lists the spans.
 
-mod send;
-
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,6 +14,7 @@ use opentelemetry::trace::{
     Span as _, SpanKind, Status, TraceContextExt as _, Tracer as _, TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue, Value};
+use opentelemetry_http::HttpClient;
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
@@ -26,7 +25,7 @@ use ossc_sys::privileges;
 /// One of this many successful requests is exported; a load of 664 GB has some 80 000.
 const SAMPLE_ONE_IN: u64 = 100;
 /// Longest time for sending one batch to the collector.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// Path for an address that has none (OTLP specification, "OTLP/HTTP Request").
 const PATH: &str = "/v1/traces";
 
@@ -78,14 +77,14 @@ impl TraceExporter {
     ///
     /// # Errors
     /// If a thread cannot be started.
-    pub fn start(collector: &Uri) -> io::Result<Self> {
+    pub fn start(collector: &Uri, client: impl HttpClient + 'static) -> io::Result<Self> {
         let endpoint = match collector.path() {
             "" | "/" => format!("{}{PATH}", collector.to_string().trim_end_matches('/')),
             _ => collector.to_string(),
         };
         // The provider sends spans from a thread of its own, which inherits the privileges of the thread that creates
         // it.
-        let make = privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint))?;
+        let make = privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
         let panicked = |_| io::Error::other("the thread that starts the exporter of spans panicked");
         let provider = make.join().map_err(panicked)??;
         let tracer = provider.tracer("ossc-agent");
@@ -201,8 +200,7 @@ pub fn int_value(number: u64) -> Value {
     i64::try_from(number).unwrap_or(i64::MAX).into()
 }
 
-fn build_provider(endpoint: String) -> io::Result<SdkTracerProvider> {
-    let client = send::CollectorClient::new(TIMEOUT)?;
+fn build_provider(endpoint: String, client: impl HttpClient + 'static) -> io::Result<SdkTracerProvider> {
     let exporter = SpanExporter::builder()
         .with_http()
         .with_http_client(client)
@@ -212,11 +210,8 @@ fn build_provider(endpoint: String) -> io::Result<SdkTracerProvider> {
         .build()
         .map_err(io::Error::other)?;
     let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let host = host.map(|host| KeyValue::new("host.name", host.trim().to_owned()));
-    let resource = Resource::builder()
-        .with_service_name("ossc-agent")
-        .with_attributes([version].into_iter().chain(host));
+    let host = KeyValue::new("host.name", ossc_sys::procfs::host_name());
+    let resource = Resource::builder().with_service_name("ossc-agent").with_attributes([version, host]);
     Ok(SdkTracerProvider::builder()
         .with_sampler(Sampler::AlwaysOn)
         .with_resource(resource.build())

@@ -101,11 +101,7 @@ impl Error {
         match self {
             Self::Probes(error) => error.is_unsupported(),
             Self::NoProbes { .. } => true,
-            Self::Path { .. }
-            | Self::NoFiles
-            | Self::Command { .. }
-            | Self::Output { .. }
-            | Self::System(_) => false,
+            _ => false,
         }
     }
 

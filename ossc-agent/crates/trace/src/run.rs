@@ -33,10 +33,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// If the trace cannot start, or cannot be written. A command that was started keeps running in that case.
 pub fn run(config: &Config, stdout: &mut dyn Write, stderr: &mut dyn Write) -> Result<Option<u8>, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(ossc_sys::Error::context("start the event loop"))?;
+    let runtime = ossc_sys::wait::event_loop().map_err(ossc_sys::Error::context("start the event loop"))?;
     runtime.block_on(trace(config, stdout, stderr))
 }
 

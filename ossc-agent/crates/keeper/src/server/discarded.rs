@@ -10,7 +10,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::fcntl::{AtFlags, OFlag};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::stat::{Mode, fstat, fstatat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
@@ -20,6 +19,7 @@ use crate::shutdown::Shutdown;
 use ossc_modeldir::INCOMING_DIR;
 use ossc_sys::fanotify::{Group, Mark};
 use ossc_sys::file::open_beneath;
+use ossc_sys::wait;
 
 /// The group with the marks, from the first file on.
 #[derive(Debug, Default)]
@@ -59,9 +59,7 @@ impl DiscardedFiles {
     pub(super) fn deny_until_unused(self, terminate: Option<&SignalFd>) {
         let Some(group) = &self.0 else { return };
         while group.has_marks().unwrap_or(false) {
-            let sources = [group.as_fd()].into_iter().chain(terminate.map(AsFd::as_fd));
-            let mut sources: Vec<_> = sources.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-            if poll(&mut sources, PollTimeout::try_from(POLL_INTERVAL).unwrap_or(PollTimeout::MAX)).is_err() {
+            if wait::readable([self.group(), terminate.map(AsFd::as_fd)], Some(POLL_INTERVAL)).is_err() {
                 std::thread::sleep(POLL_INTERVAL);
             }
             self.deny_readers();

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,6 +15,7 @@ use nix::sys::stat::Mode;
 use crate::protocol::answer;
 use crate::protocol::{self, Message, Received};
 use ossc_modeldir::{UsageLock, model_link};
+use ossc_sys::procfs::fd_path;
 
 /// Longest path in bytes (PATH_MAX, limits.h).
 const PATH_MAX: u64 = 4096;
@@ -57,7 +58,7 @@ impl ModelDir {
     }
 
     fn new(descriptor: OwnedFd, name: Option<PathBuf>, is_outer: bool) -> io::Result<Self> {
-        let path = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
+        let path = fd_path(&descriptor);
         let name = name.map_or_else(|| path.read_link(), Ok)?;
         Ok(Self { path, name, is_outer, _usage: UsageLock::acquire(&descriptor), _descriptor: descriptor })
     }

@@ -6,6 +6,7 @@
 //! later.
 
 use std::fs::File;
+use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -15,7 +16,7 @@ use zeroize::Zeroizing;
 use super::Credentials;
 use crate::error::{CredentialsError, sanitize_for_log};
 use ossc_base::Json;
-use ossc_base::text::{self, normalize_key, unquote};
+use ossc_base::text::{normalize_key, unquote};
 use ossc_http::secret::Secret;
 use ossc_sys::small_file;
 
@@ -37,16 +38,10 @@ pub(crate) async fn read(path: &Path) -> Result<Credentials, CredentialsError> {
 /// The text of a file that may contain secrets.
 pub(crate) async fn read_text(
     path: &Path,
-    open: fn(&Path) -> std::io::Result<File>,
+    open: fn(&Path) -> io::Result<File>,
 ) -> Result<Zeroizing<String>, CredentialsError> {
-    let origin = || format!("file {}", path.display());
-    let owned = path.to_owned();
-    let read =
-        tokio::task::spawn_blocking(move || small_file::read_open(&open(&owned)?, MAX_FILE_BYTES)).await;
-    let bytes = read.map_err(std::io::Error::other).flatten();
-    let bytes = bytes.map_err(|error| CredentialsError::transient(origin(), error.to_string()))?;
-    let text = text::decode(&bytes).map(|text| Zeroizing::new(text.into_owned()));
-    text.map_err(|error| CredentialsError::transient(origin(), error.to_string()))
+    let text = read_in_background(path, open).await;
+    text.map_err(|error| CredentialsError::transient(format!("file {}", path.display()), error.to_string()))
 }
 
 /// Detects the format and parses it. The error never quotes a value that may be secret.
@@ -209,6 +204,19 @@ pub(crate) fn strip_comment(value: &str) -> &str {
     value.get(..comment.unwrap_or(value.len())).unwrap_or(value).trim_end()
 }
 
+/// The text of a file with a token, or why it cannot be read.
+pub(crate) async fn read_token(path: &Path) -> Result<Zeroizing<String>, String> {
+    let text = read_in_background(path, |path| File::open(path)).await;
+    text.map_err(|error| format!("cannot read the token file {}: {error}", path.display()))
+}
+
+async fn read_in_background(
+    path: &Path,
+    open: fn(&Path) -> io::Result<File>,
+) -> io::Result<Zeroizing<String>> {
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || small_file::read_text(&open(&path)?, MAX_FILE_BYTES)).await?
+}
 #[cfg(test)]
 mod tests {
     use super::*;

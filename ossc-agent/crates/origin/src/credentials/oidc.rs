@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
+use super::file::read_token;
 use super::{Credentials, CredentialsDocument};
 use crate::aws_domains::aws_domain;
 use crate::clock::ServerClock;
@@ -24,14 +25,11 @@ use ossc_http::dial::Dialer;
 use ossc_http::exchange::{self, Limits};
 use ossc_http::request_observer::{Operation, RequestInfo};
 use ossc_http::uri;
-use ossc_sys::small_file;
 
 /// Global address of STS; each region and VPC has its own, `sts[-vpc].<region>.aliyuncs.com`.
 const STS_URL: &str = "https://sts.aliyuncs.com";
 /// Requested lifetime of the keys, seconds: the default maximum of a role's session.
 pub(crate) const DURATION_SECONDS: &str = "3600";
-/// Largest token file, bytes; a token has a few KiB.
-const MAX_TOKEN_BYTES: u64 = 64 << 10;
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), max_body_bytes: 64 << 10 };
 
 /// A role to assume with an OIDC token.
@@ -101,15 +99,9 @@ impl Oidc {
         dialer: &Dialer,
         clock: &ServerClock,
     ) -> Result<Credentials, CredentialsError> {
-        let transient = |reason: String| CredentialsError::transient(self.name(), reason);
-        let path = self.token_file.clone();
-        let bytes = tokio::task::spawn_blocking(move || small_file::read(&path, MAX_TOKEN_BYTES)).await;
-        let bytes = bytes.map_err(std::io::Error::other).flatten();
-        let unreadable = |error: String| {
-            transient(format!("cannot read the token file {}: {error}", self.token_file.display()))
-        };
-        let bytes = bytes.map_err(|error| unreadable(error.to_string()))?;
-        let token = text::decode(&bytes).map_err(|error| unreadable(error.to_string()))?;
+        let token = read_token(&self.token_file)
+            .await
+            .map_err(|reason| CredentialsError::transient(self.name(), reason))?;
         let token = Zeroizing::new(text::unquote(&token).to_owned());
         let (action, version, token_name) = match self.is_aws {
             false => ("AssumeRoleWithOIDC", "2015-04-01", "OIDCToken"),
@@ -205,33 +197,17 @@ impl Sts<'_> {
             }
             attempt += 1;
         };
-        parse_credentials(response.status, &response.body).map_err(|failure| match failure.kind {
-            FailureKind::Transient => transient(failure.reason),
-            FailureKind::Throttled => CredentialsError::throttled(self.name.to_owned(), failure.reason),
-            FailureKind::Permanent => permanent(failure.reason),
-        })
+        parse_credentials(self.name, response.status, &response.body)
     }
 }
 
-/// Why an STS response contains no keys.
-#[derive(Debug)]
-pub(crate) struct StsError {
-    pub(crate) reason: String,
-    kind: FailureKind,
-}
-
-/// Whether a retry may help.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FailureKind {
-    Transient,
-    /// After a longer wait.
-    Throttled,
-    Permanent,
-}
-
 /// The keys in an STS response.
-pub(crate) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials, StsError> {
-    let transient = |reason| StsError { reason, kind: FailureKind::Transient };
+pub(crate) fn parse_credentials(
+    name: &str,
+    status: u16,
+    body: &[u8],
+) -> Result<Credentials, CredentialsError> {
+    let transient = |reason| CredentialsError::transient(name.to_owned(), reason);
     let response = if body.trim_ascii_start().starts_with(b"<") {
         let text = Zeroizing::new(String::from_utf8_lossy(body).into_owned());
         quick_xml::de::from_str(&text).ok().map(|response: AwsStsResponse| response.content)
@@ -248,13 +224,13 @@ pub(crate) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials,
             let (code, message) = (sanitize_for_log(&response.code), sanitize_for_log(&response.message));
             let reason = format!("STS answered {status} {code}: {message}");
             // These codes come with status 400: `Throttling`, `Throttling.User`, `Throttling.Api`.
-            let kind = match status {
-                429 => FailureKind::Throttled,
-                _ if response.code.starts_with("Throttling") => FailureKind::Throttled,
-                500.. => FailureKind::Transient,
-                _ => FailureKind::Permanent,
-            };
-            Err(StsError { reason, kind })
+            Err(if status == 429 || response.code.starts_with("Throttling") {
+                CredentialsError::throttled(name.to_owned(), reason)
+            } else if status >= 500 {
+                transient(reason)
+            } else {
+                CredentialsError::permanent(name.to_owned(), reason)
+            })
         }
     }
 }

@@ -12,6 +12,7 @@ use nix::errno::Errno;
 use serde::Deserialize;
 
 use crate::provider::{Provider, Reaction};
+use ossc_http::exchange::REQUEST_ID_HEADERS;
 use ossc_http::proxy::{self, Proxy};
 
 /// Longest excerpt of an unreadable error body in the message, bytes.
@@ -19,6 +20,12 @@ const EXCERPT_BYTES: usize = 256;
 
 /// Longest wait that a response may ask for, seconds; Hugging Face counts requests for 300 s.
 const MAX_WAIT_SECONDS: u64 = 600;
+/// Headers with a finer code of an error: `EC` of OSS, the only code of Hugging Face.
+const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
+/// Headers with the seconds until a limit ends: `55`, and `"resolvers";r=0;t=55` of Hugging Face.
+const RETRY_HEADERS: [&str; 2] = ["retry-after", "ratelimit"];
+/// Header with the region of the bucket, also on S3's error responses.
+pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
 
 /// An error response of the store, or of the proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,11 +83,32 @@ pub(crate) struct ErrorResponse<'a> {
     pub(crate) body: &'a [u8],
 }
 
-impl ErrorResponse<'_> {
+impl<'a> ErrorResponse<'a> {
+    /// The response with these headers.
+    pub(crate) fn of(
+        provider: &'static Provider,
+        status: u16,
+        header: impl Fn(&str) -> Option<&'a str>,
+        proxy: Option<&'a Proxy>,
+        body: &'a [u8],
+    ) -> Self {
+        Self {
+            provider,
+            status,
+            request_id: REQUEST_ID_HEADERS.into_iter().find_map(&header),
+            ec: EC_HEADERS.into_iter().find_map(&header),
+            retry_after: RETRY_HEADERS.into_iter().find_map(&header),
+            err: header("x-oss-err"),
+            date: header("date"),
+            region: header(REGION_HEADER),
+            proxy,
+            body,
+        }
+    }
+
     /// A response without headers and body.
     pub(crate) fn new(provider: &'static Provider, status: u16) -> Self {
-        let (request_id, ec, retry_after, err, date, region) = Default::default();
-        Self { provider, status, request_id, ec, retry_after, err, date, region, proxy: None, body: &[] }
+        Self::of(provider, status, |_| None, None, &[])
     }
 }
 

@@ -55,11 +55,13 @@ pub enum MalformedRecord {
 
 /// One permission event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct EventRecord {
-    /// Never negative.
-    pub(super) fd: RawFd,
-    pub(super) pid: u32,
-    pub(super) range: Option<EventRange>,
+pub struct EventRecord {
+    /// The number of the event's descriptor in the process that has read it.
+    pub fd: RawFd,
+    /// The process or thread that waits.
+    pub pid: u32,
+    /// The bytes that it accesses, if the kernel names them.
+    pub range: Option<EventRange>,
     pub(super) mask: u64,
 }
 

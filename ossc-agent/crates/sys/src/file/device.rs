@@ -23,7 +23,7 @@ pub fn device_instance(file: &File) -> io::Result<String> {
     let dev = file.metadata()?.dev();
     let name = format!("{}:{}", major(dev), minor(dev));
     // Btrfs reports a device number that belongs to no device; the mount table names the disk.
-    let disk = if major(dev) == 0 { mounted_disk(file)? } else { Some(dev) };
+    let disk = disk_of(file)?;
     let sequence = disk.and_then(disk_sequence).map(|sequence| format!(" disk {sequence}"));
     let mount = disk.and_then(mount_number).map(|number| format!(" mount {number}"));
     Ok(format!("{name}{}{}", sequence.unwrap_or_default(), mount.unwrap_or_default()))
@@ -31,17 +31,14 @@ pub fn device_instance(file: &File) -> io::Result<String> {
 
 /// Path of the kernel's I/O statistics for the disk of a file (Documentation/block/stat.rst); `None` without a disk.
 pub fn disk_stat_path(file: &File) -> io::Result<Option<PathBuf>> {
-    let dev = file.metadata()?.dev();
-    let disk = if major(dev) == 0 { mounted_disk(file)? } else { Some(dev) };
-    let counts = disk.map(|dev| PathBuf::from(format!("/sys/dev/block/{}:{}/stat", major(dev), minor(dev))));
-    Ok(counts.filter(|path| path.exists()))
+    Ok(disk_of(file)?.map(|disk| in_sysfs(disk).join("stat")).filter(|path| path.exists()))
 }
 
 /// The inode number of the file system's directory in sysfs. ext4, xfs and btrfs create this directory at the first
 /// mount and remove it at the last unmount, and kernfs uses no number twice in a boot (`__kernfs_new_node` in
 /// fs/kernfs/dir.c: cyclic, with a generation above).
 fn mount_number(dev: u64) -> Option<u64> {
-    let device = fs::canonicalize(format!("/sys/dev/block/{}:{}", major(dev), minor(dev))).ok()?;
+    let device = fs::canonicalize(in_sysfs(dev)).ok()?;
     let name = device.file_name()?;
     // ext4_register_sysfs and xfs_mountfs name it after the device; btrfs names it after its UUID and lists its devices
     // there.
@@ -54,14 +51,17 @@ fn mount_number(dev: u64) -> Option<u64> {
 
 /// The sequence number of a disk, or of the disk that contains a partition.
 fn disk_sequence(dev: u64) -> Option<String> {
-    let sysfs = format!("/sys/dev/block/{}:{}", major(dev), minor(dev));
-    let read = |path: String| fs::read_to_string(path).ok();
-    let text = read(format!("{sysfs}/diskseq")).or_else(|| read(format!("{sysfs}/../diskseq")))?;
+    let read = |name| fs::read_to_string(in_sysfs(dev).join(name)).ok();
+    let text = read("diskseq").or_else(|| read("../diskseq"))?;
     Some(text.trim().to_owned())
 }
 
 /// The block device that the file's mount names as its source; `None` if the source is not a block device.
-fn mounted_disk(file: &File) -> io::Result<Option<u64>> {
+fn disk_of(file: &File) -> io::Result<Option<u64>> {
+    let dev = file.metadata()?.dev();
+    if major(dev) != 0 {
+        return Ok(Some(dev));
+    }
     let id = procfs::mount_id_in_table(file.as_fd())?;
     let table = procfs::own_mount_table()?;
     let mount = procfs::parse_mounts(&table).find(|mount| Some(mount.id) == id);
@@ -69,6 +69,10 @@ fn mounted_disk(file: &File) -> io::Result<Option<u64>> {
     Ok(disk.filter(|dev| *dev != 0))
 }
 
+/// The folder of a block device (sysfs(5)).
+fn in_sysfs(dev: u64) -> PathBuf {
+    format!("/sys/dev/block/{}:{}", major(dev), minor(dev)).into()
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -39,8 +39,7 @@ pub fn measure_write_speed(directory: &Path, time: Duration) -> io::Result<u64> 
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(write)).collect();
         threads.into_iter().map(|thread| thread.join().unwrap_or(Ok(()))).fold(Ok(()), Result::and)
     })?;
-    let nanos = began.elapsed().as_nanos().max(1);
-    Ok(u64::try_from(u128::from(written.load(Relaxed)) * 1_000_000_000 / nanos).unwrap_or(u64::MAX))
+    Ok(ossc_base::per_second(written.load(Relaxed), began.elapsed()))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Parser of /proc/PID/mountinfo (proc_pid_mountinfo(5)), and the mount of an open file.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 
 /// A line of a mount table. In texts, the kernel replaces spaces, tabs, line feeds and backslashes by octal numbers,
@@ -80,7 +80,7 @@ pub fn own_mount_table() -> io::Result<String> {
 /// [`Mount::id`] of the mount through which a file was opened (proc_pid_fdinfo(5)). That mount may be in the table of
 /// another mount namespace only.
 pub fn mount_id_in_table(file: BorrowedFd<'_>) -> io::Result<Option<u32>> {
-    Ok(parse_mount_id(&super::read(super::OWN, &format!("fdinfo/{}", file.as_raw_fd()))?))
+    Ok(parse_mount_id(&super::fd_info(file)?))
 }
 
 fn parse_mount_id(fdinfo: &str) -> Option<u32> {

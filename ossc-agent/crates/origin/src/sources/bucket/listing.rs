@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 
 use super::page::{Cursor, Paging, parse};
 use crate::error::Error;
+use crate::http_source::HttpSource;
 use crate::list::choose::{Selection, is_weight, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
@@ -23,11 +24,8 @@ const MAX_PAGES: usize = 10_000;
 const SYMLINK_CONCURRENCY: usize = 32;
 
 /// A bucket that can be listed. Clones share their state.
-pub(crate) trait Bucket: Clone + Send + Sync + 'static {
+pub(crate) trait Bucket: HttpSource + Clone + 'static {
     const PAGING: Paging;
-
-    /// The same as `Source::session`.
-    fn bucket_session(&self) -> &Session;
 
     /// Metadata of one object, with its digest. For a symbolic link: those of its target.
     fn stat(&self, key: &str) -> impl Future<Output = Result<ListedObject, Error>> + Send;
@@ -41,7 +39,7 @@ pub(crate) trait Bucket: Clone + Send + Sync + 'static {
 /// The objects at the prefix. Without a trailing slash, it is one object or a folder. An empty object beside a folder of the same
 /// name is the folder's marker.
 pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection, Error> {
-    let session = bucket.bucket_session();
+    let session = bucket.session();
     let prefix = session.prefix.as_str();
     if prefix.is_empty() || prefix.ends_with('/') {
         return list_folder(bucket, prefix, filter).await;
@@ -84,7 +82,7 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
 
 /// The object with this key, if a listing shows it. It comes before all others whose keys begin so.
 async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
-    let session = bucket.bucket_session();
+    let session = bucket.session();
     let query = [("list-type", "2"), ("max-keys", "1"), ("prefix", key)];
     let response = session.request(Method::GET, "", &query, &[]).await.ok()?;
     let folder = key.strip_suffix(session.name(key))?;
@@ -93,7 +91,7 @@ async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
 }
 
 async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection, Error> {
-    let session = bucket.bucket_session();
+    let session = bucket.session();
     let listed = list_all_pages(session, prefix, B::PAGING).await?;
     let (chosen, excluded) =
         select_some(listed, filter).map_err(|reason| session.bad_listing(prefix, &reason))?;
@@ -171,7 +169,7 @@ async fn resolve_symlinks<B: Bucket>(
         let Some(done) = tasks.join_next().await else { break };
         let join_error = |error| {
             Error::transport(
-                &bucket.bucket_session().object_url(""),
+                &bucket.session().object_url(""),
                 "resolving a symbolic link",
                 io::Error::other(error),
             )

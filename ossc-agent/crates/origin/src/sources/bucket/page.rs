@@ -47,10 +47,8 @@ pub(crate) enum Cursor {
 #[derive(Debug, Deserialize)]
 #[serde(rename = "ListBucketResult", rename_all = "PascalCase")]
 struct ListBucketResult {
-    #[serde(default)]
     encoding_type: Option<String>,
     is_truncated: bool,
-    #[serde(default)]
     next_continuation_token: Option<String>,
     #[serde(default)]
     contents: Vec<Entry>,
@@ -69,7 +67,6 @@ struct Entry {
     size: u64,
     #[serde(default)]
     storage_class: String,
-    #[serde(default)]
     restore_info: Option<String>,
 }
 

@@ -121,10 +121,6 @@ impl HttpSource for OssBucket {
 impl Bucket for OssBucket {
     const PAGING: Paging = Paging::Encoded;
 
-    fn bucket_session(&self) -> &Session {
-        &self.session
-    }
-
     async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
         let mut found = self.stat_itself(key).await?;
         if found.is_symlink {

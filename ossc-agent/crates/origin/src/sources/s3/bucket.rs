@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
-use bytes::Bytes;
 use hyper::Method;
 use zeroize::Zeroizing;
 
@@ -15,12 +14,11 @@ use super::stores::DEFAULT_REGION;
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, ServiceError};
+use crate::error::{Error, REGION_HEADER, ServiceError};
 use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
-use crate::response::REGION_HEADER;
 use crate::session::{Headers, Session, Signer};
 use crate::sign::{Header, Request, v4};
 use crate::sources::bucket::head::{self, crc64_xz};
@@ -29,13 +27,10 @@ use crate::sources::bucket::page::Paging;
 use ossc_base::{Digest, Object, Polynomial};
 use ossc_http::BoxFuture;
 use ossc_http::address::is_host_name;
-use ossc_http::exchange::{self, Limits};
-use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
+use ossc_http::request_observer::RequestObserver;
 
 /// Asks for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).
 const CHECKSUM_MODE: Headers = &[("x-amz-checksum-mode", "ENABLED")];
-/// Largest response that the region is read from, bytes.
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 struct S3Signer {
@@ -145,10 +140,6 @@ impl HttpSource for S3Bucket {
 impl Bucket for S3Bucket {
     const PAGING: Paging = Paging::Plain;
 
-    fn bucket_session(&self) -> &Session {
-        &self.session
-    }
-
     async fn stat(&self, key: &str) -> Result<ListedObject, Error> {
         self.describe(key, Ask::FirstAndLast).await
     }
@@ -201,17 +192,9 @@ fn has_status<T>(result: &Result<T, Error>, statuses: &[u16]) -> bool {
 
 /// Asks for the region with an unsigned HEAD, whose refusal names it, too. False if the store could not be reached.
 async fn discover_region(session: &Session) -> bool {
-    let request = exchange::Request {
-        method: Method::HEAD,
-        authority: session.endpoint.authority(),
-        target: &session.endpoint.path(""),
-        headers: &[],
-        body: Bytes::new(),
-        info: RequestInfo::control(Operation::Probe, "/", 1),
+    let Ok(response) = session.probe(&session.endpoint.path(""), session.request_timeout).await else {
+        return false;
     };
-    let limits = Limits { timeout: session.request_timeout, max_body_bytes: MAX_RESPONSE_BYTES };
-    // The listing fails for the same reason and reports it.
-    let Ok(response) = exchange::send(&session.dialer, request, limits).await else { return false };
     let region = response.header(REGION_HEADER).filter(|region| is_host_name(region));
     tracing::debug!(event = "region_discovered", region, "the store returned the bucket's region");
     // A server that fails says nothing about the region.

@@ -9,23 +9,20 @@ use std::path::PathBuf;
 use zeroize::Zeroizing;
 
 use crate::clock::ServerClock;
+use crate::credentials::file::read_token;
 use crate::credentials::source::{CredentialProvider, Fetched};
 use crate::credentials::{Credentials, instance_role};
 use crate::error::CredentialsError;
-use ossc_base::text;
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
 use ossc_http::{BoxFuture, exchange, uri};
-use ossc_sys::small_file;
 
 /// Address of the agent on ECS, for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
 pub(crate) const ECS_URL: &str = "http://169.254.170.2";
 /// Hosts that may get the token without TLS: the agents of ECS and EKS (SDK reference, "Container credential provider").
 const PLAIN_HOSTS: [&str; 6] =
     ["169.254.170.2", "169.254.170.23", "fd00:ec2::23", "127.0.0.1", "::1", "localhost"];
-/// Largest token file, bytes.
-const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
 /// The role of this container.
 #[derive(Debug, Clone)]
@@ -60,15 +57,7 @@ impl ContainerRole {
         }
         let transient = |reason: String| CredentialsError::transient(name.clone(), reason);
         let token = match &self.token_file {
-            Some(path) => {
-                let unreadable = |error: String| {
-                    transient(format!("cannot read the token file {}: {error}", path.display()))
-                };
-                let bytes =
-                    small_file::read(path, MAX_TOKEN_BYTES).map_err(|error| unreadable(error.to_string()))?;
-                let text = text::decode(&bytes).map_err(|error| unreadable(error.to_string()))?;
-                Some(Zeroizing::new(text.trim().to_owned()))
-            }
+            Some(path) => Some(Zeroizing::new(read_token(path).await.map_err(transient)?.trim().to_owned())),
             None => self.token.as_ref().map(|token| Zeroizing::new(token.expose().to_owned())),
         };
         let headers: Vec<(&str, &str)> =

@@ -20,7 +20,6 @@ use crate::credentials::Credentials;
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
 use crate::error::CredentialsError;
-use ossc_base::text;
 use ossc_http::BoxFuture;
 use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
@@ -97,9 +96,7 @@ impl SharedFile {
         let is_direct = user_path::redirecting_user(path, &file)
             .is_ok_and(|user| user.is_none_or(|user| user == about.uid()));
         let author = (is_direct && about.mode() & WRITABLE_BY_OTHERS == 0).then(|| about.uid().into());
-        let bytes = small_file::read_open(&file, MAX_FILE_BYTES)?;
-        let text = text::decode(&bytes).map_err(|error| io::Error::other(error.to_string()))?;
-        Ok(Self { path: path.to_owned(), text: Zeroizing::new(text.into_owned()), author })
+        Ok(Self { path: path.to_owned(), text: small_file::read_text(&file, MAX_FILE_BYTES)?, author })
     }
 }
 

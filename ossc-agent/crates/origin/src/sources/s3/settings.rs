@@ -161,8 +161,8 @@ fn credentials(
 }
 
 fn is_json(path: &Path) -> bool {
-    let bytes = user_path::open(path).and_then(|file| small_file::read_open(&file, MAX_JSON_BYTES));
-    bytes.is_ok_and(|bytes| text::decode(&bytes).is_ok_and(|text| text.trim_start().starts_with('{')))
+    let text = user_path::open(path).and_then(|file| small_file::read_text(&file, MAX_JSON_BYTES));
+    text.is_ok_and(|text| text.trim_start().starts_with('{'))
 }
 
 /// The profile, and the files that it may be in.

@@ -1,0 +1,57 @@
+//! Waits for descriptors, in a thread or in an event loop.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tokio::runtime::{Builder, Runtime};
+
+/// Waits until one of the descriptors is readable, or for the timeout, and says which ones are. A signal or a passing lack of
+/// memory starts the wait again.
+pub fn readable<const N: usize>(
+    sources: [Option<BorrowedFd<'_>>; N],
+    timeout: Option<Duration>,
+) -> io::Result<[bool; N]> {
+    let mut fds: Vec<_> = sources.iter().flatten().map(|fd| PollFd::new(*fd, PollFlags::POLLIN)).collect();
+    let timeout = timeout.and_then(|timeout| timeout.try_into().ok()).unwrap_or(PollTimeout::NONE);
+    while let Err(errno) = poll(&mut fds, timeout) {
+        if !matches!(errno, Errno::EINTR | Errno::EAGAIN | Errno::ENOMEM) {
+            return Err(errno.into());
+        }
+    }
+    Ok(sources.map(|source| source.is_some() && fds.remove(0).any() == Some(true)))
+}
+
+/// An event loop with I/O and timers, which runs on the thread that calls it.
+pub fn event_loop() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+/// Repeats a system call that a signal interrupts.
+pub(crate) fn uninterrupted<T>(mut call: impl FnMut() -> nix::Result<T>) -> nix::Result<T> {
+    loop {
+        match call() {
+            Err(Errno::EINTR) => {}
+            result => return result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::os::fd::AsFd as _;
+
+    use super::*;
+
+    #[test]
+    fn each_answer_is_at_the_place_of_its_descriptor() {
+        let [(empty, _writer), (filled, mut writer)] = [(); 2].map(|()| io::pipe().unwrap());
+        let sources = [None, Some(empty.as_fd()), None, Some(filled.as_fd())];
+        assert_eq!(readable(sources, Some(Duration::ZERO)).unwrap(), [false; 4]);
+        writer.write_all(b"x").unwrap();
+        assert_eq!(readable(sources, None).unwrap(), [false, false, false, true]);
+    }
+}
