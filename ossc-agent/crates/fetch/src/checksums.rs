@@ -37,14 +37,8 @@ pub(super) struct Checksums {
 impl Checksums {
     pub(super) fn new(files: usize) -> Self {
         let states = (0..files).map(|_| AtomicU8::new(UNKNOWN)).collect();
-        let [undecided, unavailable] = [(); 2].map(|()| Lock::new(HashSet::new()));
-        Self {
-            states,
-            requests: Semaphore::new(MAX_REQUESTS),
-            mismatches: Lock::new(HashMap::new()),
-            undecided,
-            unavailable,
-        }
+        let (mismatches, undecided, unavailable) = Default::default();
+        Self { states, requests: Semaphore::new(MAX_REQUESTS), mismatches, undecided, unavailable }
     }
 
     /// Whether the file has its checksum, or the origin has said that it has none.

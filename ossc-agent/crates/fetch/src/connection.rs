@@ -1,32 +1,9 @@
 //! Traits for a connection to an origin and for the body of its response. Connections to stores and peers implement
-//! them. Tests run `worker` against a scripted source, and other origins can be added. The module also decides for each
-//! error whether and how the request is retried.
+//! them. Tests run `worker` against a scripted source, and other origins can be added.
 
-use std::error::Error;
-
-use super::file_sink::FileSink;
+use super::error::RequestError;
 use ossc_base::{ByteRange, Digest, Object, Priority, TcpSample};
-use ossc_origin::DialStats;
-
-/// Reaction to a failed request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RetryAction {
-    /// Retry on a new connection.
-    TryAgain,
-    /// Retry later, because the origin throttles requests.
-    SlowDown,
-    /// Fail the whole file, because the object is no longer the listed version.
-    GiveUpFile,
-    /// Fail the block, because a retry cannot help.
-    GiveUp,
-}
-
-/// A failed request or a broken body.
-#[derive(Debug)]
-pub(super) struct RequestError {
-    pub(super) action: RetryAction,
-    pub(super) cause: Box<dyn Error + Send + Sync>,
-}
+use ossc_origin::{DialStats, Sink};
 
 /// One connection, owned by one task.
 pub(super) trait Connection {
@@ -118,7 +95,7 @@ pub(super) trait Body {
 
     /// Puts the next bytes of a plain body into `sink`: at least one and at most `max`, or none after the end of the range.
     /// May be dropped and called again.
-    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, RequestError>;
+    async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, RequestError>;
 
     /// The next bytes, at least one and at most `max`; `None` after the end of the range.
     async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError>;
@@ -151,16 +128,16 @@ impl Connection for ossc_origin::Connection {
         &'a mut self,
         object: &Object,
         range: ByteRange,
-    ) -> Result<ossc_origin::Body<'a>, RequestError> {
-        Self::get(self, object, range).await.map_err(RequestError::from)
+    ) -> Result<Self::Body<'a>, RequestError> {
+        Ok(Self::get(self, object, range).await?)
     }
 
     async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
-        Self::object_digest(self, object).await.map_err(RequestError::from)
+        Ok(Self::object_digest(self, object).await?)
     }
 
     async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
-        Self::exact_digest(self, object).await.map_err(RequestError::from)
+        Ok(Self::exact_digest(self, object).await?)
     }
 
     fn needs_digest_request(&self, object: &Object) -> bool {
@@ -190,11 +167,11 @@ impl Body for ossc_origin::Body<'_> {
     }
 
     async fn fill_some(&mut self, max: usize) -> Result<(), RequestError> {
-        Self::fill_some(self, max).await.map_err(RequestError::from)
+        Ok(Self::fill_some(self, max).await?)
     }
 
     async fn fill(&mut self, max: usize) -> Result<(), RequestError> {
-        Self::fill(self, max).await.map_err(RequestError::from)
+        Ok(Self::fill(self, max).await?)
     }
 
     fn buffered(&self) -> usize {
@@ -209,18 +186,18 @@ impl Body for ossc_origin::Body<'_> {
         Self::is_plain(self)
     }
 
-    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, RequestError> {
-        Self::receive_into(self, sink, max).await.map_err(RequestError::from)
+    async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, RequestError> {
+        Ok(Self::receive_into(self, sink, max).await?)
     }
 
     async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError> {
-        Self::next(self, max).await.map_err(RequestError::from)
+        Ok(Self::next(self, max).await?)
     }
 }
 
 impl Body for ossc_peer::BlockBody {
     async fn fill(&mut self, max: usize) -> Result<(), RequestError> {
-        Self::fill(self, max).await.map_err(RequestError::from)
+        Ok(Self::fill(self, max).await?)
     }
 
     fn buffered(&self) -> usize {
@@ -235,59 +212,11 @@ impl Body for ossc_peer::BlockBody {
         Self::is_plain(self)
     }
 
-    async fn receive_into(&mut self, sink: &mut FileSink<'_>, max: usize) -> Result<usize, RequestError> {
-        Self::receive_into(self, sink, max).await.map_err(RequestError::from)
+    async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, RequestError> {
+        Ok(Self::receive_into(self, sink, max).await?)
     }
 
     async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, RequestError> {
-        Self::next(self, max).await.map_err(RequestError::from)
-    }
-}
-
-impl From<ossc_peer::BodyError> for RequestError {
-    fn from(error: ossc_peer::BodyError) -> Self {
-        Self { action: RetryAction::TryAgain, cause: error.into() }
-    }
-}
-
-impl From<ossc_origin::Error> for RequestError {
-    fn from(error: ossc_origin::Error) -> Self {
-        let action = if error.is_changed() {
-            RetryAction::GiveUpFile
-        } else if error.is_throttled() {
-            RetryAction::SlowDown
-        } else if error.is_retryable() {
-            RetryAction::TryAgain
-        } else {
-            RetryAction::GiveUp
-        };
-        Self { action, cause: error.into() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_map_to_retry_actions() {
-        let target = || "oss://bucket/key".to_owned();
-        for (error, action) in [
-            (ossc_origin::Error::ShortBody { target: target(), missing: 1 }, RetryAction::TryAgain),
-            (ossc_origin::Error::Stalled { target: target(), bytes: 0, seconds: 20 }, RetryAction::TryAgain),
-            (
-                ossc_origin::Error::Changed {
-                    target: target(),
-                    expected: "a".into(),
-                    found: "b".into(),
-                    advice: "",
-                },
-                RetryAction::GiveUpFile,
-            ),
-            (ossc_origin::Error::Range { target: target(), start: 0, end: 2, size: 1 }, RetryAction::GiveUp),
-        ] {
-            let text = error.to_string();
-            assert_eq!(RequestError::from(error).action, action, "{text}");
-        }
+        Ok(Self::next(self, max).await?)
     }
 }

@@ -1,15 +1,12 @@
 //! Number of connections of a load, and the role of each. All threads report their requests here, and the controller of
 //! `flow` decides by them. `worker_threads` starts a task for each connection that has had a role.
 
-mod request_meter;
-
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
 
-pub(super) use self::request_meter::RequestMeter;
 use super::sync::Lock;
 use ossc_flow::ConnectionController;
 
@@ -49,11 +46,11 @@ pub(super) struct Connections {
     initial: u32,
     max: u32,
     /// Open connections that have a request.
-    busy: AtomicU32,
+    pub(super) busy: AtomicU32,
     /// Bytes that TCP has received on a far path, in order or not.
-    arrived: AtomicU64,
-    /// Signals that a request has reported to the controller.
-    measured: Notify,
+    pub(super) arrived: AtomicU64,
+    /// Signals to one task that a request has reported to the controller.
+    pub(super) measured: Notify,
 }
 
 /// The controller for at most `max` connections, the spare ones included.
@@ -117,11 +114,6 @@ impl Connections {
     pub(super) fn on_unanswered_dials(&self, count: u32, is_repeated: bool) {
         let busy = self.busy.load(Ordering::Relaxed);
         self.with(|controller| controller.on_unanswered_dials(count, is_repeated, busy, Instant::now()));
-    }
-
-    /// Waits until the controller has a measurement that is newer than the last call. For one task.
-    pub(super) async fn measured(&self) {
-        self.measured.notified().await;
     }
 
     /// Ends a pause, in which all connections are inactive.
@@ -204,8 +196,9 @@ mod tests {
 
     #[test]
     fn with_the_default_maximum_all_spare_connections_are_reserved() {
-        let connections = Connections::new(crate::MAX_CONNECTIONS, 2, false);
-        let spare = (0..crate::MAX_CONNECTIONS).filter(|number| connections.role(*number) == Role::Spare);
+        let connections = Connections::new(crate::config::MAX_CONNECTIONS, 2, false);
+        let spare =
+            (0..crate::config::MAX_CONNECTIONS).filter(|number| connections.role(*number) == Role::Spare);
         assert!(spare.eq(connections.reserved()) && connections.reserved().len() == 24);
     }
 }

@@ -6,35 +6,39 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
 use super::buffers::Buffers;
 use super::checksums::Checksums;
+use super::config::Config;
 use super::connections::Connections;
-use super::error::LastFailure;
+use super::error::{Cause, FetchError, LastFailure, RequestError, StartError};
 use super::hashers::Hashers;
-use super::introspect::BlockSources;
 use super::nic_balancer::NicBalancer;
 use super::parts::{PartPolicy, PathEstimate};
-use super::peer_source;
-use super::queue::Queue;
-use super::rate_limit::{ClusterRateLimiter, RateLimiter, max_reads};
+use super::progress::{BlockState, Event};
+use super::queue::{AfterBlock, Queue};
+use super::rate_limit::{RateLimiter, max_reads};
 use super::request_size;
 use super::retry::{Refusals, RetryPolicy};
 use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
 use super::sync::Lock;
+use super::waiters::FetchCallback;
 use super::write_slots::WriteSlots;
-use super::{Config, Event, FetchCallback};
-use ossc_base::FileId;
+use ossc_base::{BlockIndex, FileId};
 use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
 
 /// Connections take at most one in this many of the free descriptors. The gate leaves them as many.
 pub const DESCRIPTOR_RATIO: u64 = 8;
-/// Shortest time between two checks of the policy for parts, each of which searches the files.
-const POLICY_INTERVAL: Duration = Duration::from_millis(100);
+/// The released `target` of the log lines of failed blocks and files.
+pub(super) const FAILURE_TARGET: &str = "ossc_fetch::worker::failure";
+/// Most blocks from peers that are kept in memory until they are checked, each of up to 16 MiB.
+const BLOCK_BUFFERS: usize = 2;
+/// After longer waits for the bandwidth limit, bytes arrive in bursts, which say nothing about their senders.
+const MAX_BANDWIDTH_WAIT: Duration = Duration::from_millis(500);
 
 /// State that all connections share.
 pub(super) struct FetchContext {
@@ -45,11 +49,11 @@ pub(super) struct FetchContext {
     pub(super) stall_detector: StallDetector,
     pub(super) connections: Connections,
     /// Requests are sized as if at least this many connections shared the work.
-    pub(super) min_shares: u32,
+    min_shares: u32,
     /// Number of connections that are active for peers, besides those for the object store.
     pub(super) peer_slots: u32,
     /// Most reads from the object store among peers, by the rate limit of the cluster.
-    pub(super) max_origin_reads: u32,
+    max_origin_reads: u32,
     /// Permits to keep a whole block from a peer in memory.
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
@@ -61,8 +65,10 @@ pub(super) struct FetchContext {
     pub(super) checksums: Checksums,
     pub(super) hashers: Hashers,
     pub(super) rate_limiter: RateLimiter,
-    pub(super) origin_rate_limiter: ClusterRateLimiter,
-    pub(super) events: mpsc::UnboundedSender<Event>,
+    /// For the bytes that all nodes together read from the object store.
+    pub(super) origin_rate_limiter: RateLimiter,
+    pub(super) phase: watch::Sender<ShutdownPhase>,
+    events: mpsc::UnboundedSender<Event>,
     /// Callbacks for files that have all blocks and are not finalized yet.
     completion_waiters: Lock<Vec<(FileId, FetchCallback)>>,
     pub(super) retry_policy: RetryPolicy,
@@ -93,9 +99,9 @@ impl FetchContext {
         retry: RetryPolicy,
         peers: Option<Peers>,
         events: mpsc::UnboundedSender<Event>,
-        hashers: Hashers,
-    ) -> Self {
-        let connections = config.threads.saturating_mul(config.connections_per_thread);
+    ) -> Result<Self, StartError> {
+        let connections = config.threads.saturating_mul(config.connections_per_thread).get();
+        let (threads, now) = (config.threads.get(), Instant::now());
         let mut scheduler = BlockScheduler::new(connections);
         let mut full = VecDeque::new();
         for file in model.files() {
@@ -104,60 +110,55 @@ impl FetchContext {
                 full.push_back(file.id());
             }
         }
-        let block_sources = model.files().iter().map(|file| {
-            let mut at_start = file.ready().snapshot();
-            if file.is_unproven() {
-                at_start.fill(u64::MAX);
-            }
-            BlockSources::new(at_start)
-        });
-        let queue = Queue::new(scheduler, full, peers.clone()).with_block_sources(block_sources.collect());
+        let queue = Queue::new(scheduler, full, peers.clone());
         // Their readers wait for the comparison, and nothing is fetched.
         model.files().iter().filter(|file| file.is_unproven()).for_each(|file| queue.suspend_file(file.id()));
-        let write_slots = WriteSlots::new(model.files().len(), config.threads.get());
         let limit = process::raise_nofile_limit().unwrap_or(0);
         let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);
         let by_descriptors = u32::try_from(free / DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
         let block = model.files().iter().map(|file| file.layout().block_size().bytes()).max();
         let by_rate =
             config.origin_max_rate.zip(block).map_or(u32::MAX, |(rate, block)| max_reads(rate, block));
-        let max = config.max_connections.get().min(by_descriptors.max(connections.get()));
-        Self {
+        let max = config.max_connections.get().min(by_descriptors.max(connections));
+        Ok(Self {
             checksums: Checksums::new(model.files().len()),
-            hashers,
+            write_slots: WriteSlots::new(model.files().len(), threads),
+            hashers: Hashers::new(threads as usize).map_err(|source| StartError { number: 0, source })?,
             has_copy: config.has_copy,
             has_early_readers: config.has_early_readers,
             model,
             queue,
-            write_slots,
-            nics: NicBalancer::new(config.nics.len(), Instant::now()),
+            nics: NicBalancer::new(config.nics.len(), now),
             stall_detector: StallDetector::new(retry.stall_timeout),
-            connections: Connections::new(max, config.threads.get(), config.is_paused),
-            min_shares: connections.get(),
+            connections: Connections::new(max, threads, config.is_paused),
+            min_shares: connections,
             peer_slots: if peers.is_some() { config.peer_slots() } else { 0 },
             max_origin_reads: by_rate,
-            block_buffers: Semaphore::new(peer_source::BLOCK_BUFFERS),
+            block_buffers: Semaphore::new(BLOCK_BUFFERS),
             has_deferred: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
             bytes_arrived: AtomicU64::new(0),
-            rate_limiter: RateLimiter::new(config.bandwidth_limit, Instant::now()),
-            origin_rate_limiter: ClusterRateLimiter::new(
-                config.origin_max_rate,
-                peers.clone(),
-                Instant::now(),
-            ),
+            rate_limiter: RateLimiter::new(config.bandwidth_limit, now),
+            origin_rate_limiter: RateLimiter::new(config.origin_max_rate, now),
+            phase: watch::Sender::new(ShutdownPhase::Running),
             events,
-            completion_waiters: Lock::new(Vec::new()),
+            completion_waiters: Lock::default(),
             retry_policy: retry,
             write_error: OnceLock::new(),
             disk_full: Notify::new(),
-            last_failure: Lock::new(LastFailure::default()),
+            last_failure: Lock::default(),
             refusals: Lock::new(Refusals::new(config.refusal_timeout)),
             peers,
             ready_file_permit: Semaphore::new(1),
-            unrecorded: Lock::new(Vec::new()),
+            unrecorded: Lock::default(),
             buffers: Buffers::default(),
-        }
+        })
+    }
+
+    /// Waits until the shutdown has come to this phase. Cancel safe.
+    pub(super) async fn reached(&self, phase: ShutdownPhase) {
+        // No error while `self` exists, because it owns the sender.
+        drop(self.phase.subscribe().wait_for(|now| *now >= phase).await);
     }
 
     /// How readers of this file get their bytes in parts. `None` if whole blocks do.
@@ -169,22 +170,6 @@ impl FetchContext {
             is_presumed_distant: path.is_presumed_distant(),
         });
         PartPolicy::new(file.layout().block_size(), path).filter(|_| !self.has_copy)
-    }
-
-    /// Whenever hedging begins, requests parts for the readers that already wait. They came before the path was measured.
-    /// Runs until its thread ends.
-    pub(super) async fn hedge_for_earlier_readers(self: Arc<Self>) {
-        let mut was_hedging = false;
-        loop {
-            // A complete file may have the block size of an earlier load.
-            let file = self.model.files().iter().find(|file| !file.is_complete());
-            let hedging = file.and_then(|file| self.part_policy(file)).filter(|policy| policy.may_hedge);
-            if let (false, Some(policy)) = (std::mem::replace(&mut was_hedging, hedging.is_some()), hedging) {
-                self.queue.request_parts_of_readers(policy);
-            }
-            tokio::time::sleep(POLICY_INTERVAL).await;
-            self.connections.measured().await;
-        }
     }
 
     /// Size of the parts of the last blocks of the load. `None` if whole blocks do. With several NICs they stay whole,
@@ -206,11 +191,14 @@ impl FetchContext {
         }
     }
 
-    /// Lets the digest of a file catch up with its ready blocks.
-    pub(super) fn on_block_ready(&self, file: &File) {
-        if let Some(file) = self.model.file(file.id()).filter(|file| file.needs_hashing()) {
+    /// Called when `ModelFiles` has committed a block. Lets its readers continue, and the digest of the file catch up.
+    pub(super) fn block_ready(&self, file: &Arc<File>, block: BlockIndex, source: BlockState) -> AfterBlock {
+        let flow = self.queue.block_ready(file.id(), block, source);
+        self.release_readers_of_parts(file);
+        if file.needs_hashing() {
             self.hashers.follow(file, None);
         }
+        flow
     }
 
     /// Calls `done` when the file is complete, or lacks only its digest.
@@ -233,6 +221,101 @@ impl FetchContext {
     pub(super) fn total_progress(&self) -> u64 {
         let counts = self.queue.counts();
         self.stall_detector.total_progress() + counts.bytes_fetched + counts.bytes_copied
+    }
+
+    /// Records why a request has failed that is sent again.
+    pub(super) fn record_failure(&self, error: &RequestError) {
+        self.last_failure.with(|last| *last = LastFailure::of(error));
+    }
+
+    /// Fails a file permanently, because its object was replaced.
+    pub(super) fn fail_changed_file(&self, file: &File, source: RequestError) {
+        let object = file.object();
+        self.fail_file(
+            file.id(),
+            Cause::Changed { key: object.key.clone(), etag: object.etag.clone(), source },
+        );
+    }
+
+    /// Fails a file permanently.
+    pub(super) fn fail_file(&self, file: FileId, cause: Cause) {
+        let failure = FetchError::new(cause);
+        if self.queue.fail_file(file, &failure) {
+            self.report_failed_file(file, failure);
+        }
+    }
+
+    pub(super) fn report_failed_file(&self, file: FileId, failure: FetchError) {
+        tracing::error!(
+                    target: FAILURE_TARGET,
+        event = "file_failed",
+                    errno = %failure.errno(),
+                    cause = failure.error_chain(),
+                    "file failed permanently; all its readers get an error"
+                );
+        self.send_event(Event::Failed(file, failure));
+    }
+
+    pub(super) fn send_event(&self, event: Event) {
+        if self.events.send(event).is_err() {
+            tracing::debug!(event = "fetch_event_dropped", "fetch event dropped during shutdown");
+        }
+    }
+
+    /// Tells the queue and `peer` how many connections the controller allows for the object store.
+    pub(super) fn set_active_connections(&self, active: u32) {
+        self.queue.with_scheduler(|scheduler| scheduler.set_connections(active.max(self.min_shares)));
+        if let Some(peers) = &self.peers {
+            let left_by_peers = self.connections.reserved().start.saturating_sub(self.peer_slots);
+            peers.set_origin_slots(active.min(left_by_peers).min(self.max_origin_reads).max(1));
+            self.queue.wake();
+        }
+    }
+
+    /// The number whose role a connection has while there are peers: `peer_slots` more connections are active then.
+    pub(super) fn number_among_peers(&self, number: u32) -> u32 {
+        let is_reserved = self.connections.reserved().contains(&number);
+        if is_reserved { number } else { number.saturating_sub(self.peer_slots) }
+    }
+
+    /// Whether a connection whose request has failed should leave its blocks to the others, because fewer may read.
+    pub(super) fn is_surplus(&self, number: u32) -> bool {
+        match &self.peers {
+            Some(peers) if !self.queue.has_no_peers() => peers.has_surplus_reads(),
+            _ => self.connections.is_surplus(number),
+        }
+    }
+
+    /// Waits until the rate limits allow `bytes`. `is_awaited` returns whether a reader waits for them.
+    pub(super) async fn acquire_bandwidth(
+        &self,
+        bytes: u64,
+        is_from_origin: bool,
+        is_awaited: impl Fn() -> bool,
+    ) {
+        let began = self.peers.as_ref().map(|peers| (peers, Instant::now()));
+        self.rate_limiter.acquire(bytes, || 1.0, &is_awaited).await;
+        if let Some((peers, _)) = began.filter(|(_, began)| began.elapsed() > MAX_BANDWIDTH_WAIT) {
+            peers.on_bandwidth_limited();
+        }
+        if is_from_origin {
+            // `peer` calculates the share of this node from the nodes that are present.
+            let share = || self.peers.as_ref().map_or(1.0, Peers::origin_share);
+            self.origin_rate_limiter.acquire(bytes, share, is_awaited).await;
+        }
+    }
+
+    /// About how many bytes this node has yet to request from the object store.
+    pub(super) fn missing_origin_bytes(&self) -> u64 {
+        self.queue.missing_bytes() / self.peers.as_ref().map_or(1, Peers::owner_count)
+    }
+
+    /// Has this node and its peers read less, because the object store throttles requests.
+    pub(super) fn on_throttled(&self) {
+        self.connections.with(|path| path.on_throttled(Instant::now()));
+        if let Some(peers) = &self.peers {
+            peers.on_throttled();
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Permanent failure to fetch or store bytes of an object. It determines the errno that a reader's call returns and the
-//! message in the log. There is one value per cause, shared by all readers that it affects.
+//! Errors of `fetch`: why one request has ended, and why blocks have failed permanently. [`RequestError`] decides whether and how a
+//! request is retried. [`FetchError`] determines the errno that a reader's call returns, and the message in the log.
 
 use std::error::Error;
 use std::io;
@@ -10,10 +10,75 @@ use nix::errno::Errno;
 
 use ossc_base::{ByteRange, Digest, ETag, FileId, error_chain};
 
+/// A worker thread could not be started.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot start fetch thread {number}; check the limits on threads and open files")]
+pub struct StartError {
+    pub(super) number: u32,
+    pub(super) source: io::Error,
+}
+
+/// Why a request has ended before its last byte.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestError {
+    #[error(transparent)]
+    Origin(#[from] ossc_origin::Error),
+    #[error(transparent)]
+    Peer(#[from] ossc_peer::BodyError),
+    #[error(transparent)]
+    Write(#[from] ossc_modeldir::Error),
+    /// The body ends before its range, although the response promised the whole range.
+    #[error("the response body ended at byte {at} of the object, {missing} bytes too early")]
+    ShortBody { at: u64, missing: u64 },
+    #[error("the file has lost bytes, because another program has shortened it")]
+    LostBytes,
+    /// `silent` if its NIC receives nothing.
+    #[error("the request stalled: the store, its name server or the share does not answer")]
+    Stalled { silent: bool },
+    /// `of_nic` if the others are those through another NIC.
+    #[error("the request is far slower than the others")]
+    Straggler { of_nic: bool },
+    /// That NIC is faster at the end of the load, or it was down and is tried again.
+    #[error("the request continues through NIC {nic}")]
+    Moved { nic: usize },
+    /// Its rest is in the queue again.
+    #[error("other connections continue the request")]
+    Preempted,
+    #[cfg(test)]
+    #[error("scripted fault")]
+    Scripted(RetryAction),
+}
+
+/// Reaction to a failed request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RetryAction {
+    /// Retry on a new connection.
+    TryAgain,
+    /// Retry later, because the origin throttles requests.
+    SlowDown,
+    /// Fail the whole file, because the object is no longer the listed version.
+    GiveUpFile,
+    /// Fail the block, because a retry cannot help.
+    GiveUp,
+}
+
+impl RequestError {
+    pub(super) fn action(&self) -> RetryAction {
+        match self {
+            Self::Origin(error) if error.is_changed() => RetryAction::GiveUpFile,
+            Self::Origin(error) if error.is_throttled() => RetryAction::SlowDown,
+            Self::Origin(error) if !error.is_retryable() => RetryAction::GiveUp,
+            #[cfg(test)]
+            Self::Scripted(action) => *action,
+            _ => RetryAction::TryAgain,
+        }
+    }
+}
+
 /// Underlying error of any type.
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Permanent failure of blocks. One value per cause, cheap to clone.
+/// Permanent failure of blocks. All readers that it affects share one value, which is cheap to clone.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(transparent)]
 pub struct FetchError(Arc<Cause>);
@@ -25,9 +90,9 @@ pub(super) enum Cause {
         "object '{key}' was replaced or deleted in the object store since it was listed with ETag {etag}; start the agent again to \
          load the current version"
     )]
-    Changed { key: String, etag: ETag, source: BoxError },
+    Changed { key: String, etag: ETag, source: RequestError },
     #[error("cannot fetch bytes {range} of object '{key}'; a new read tries again")]
-    Origin { key: String, range: ByteRange, source: BoxError },
+    Origin { key: String, range: ByteRange, source: RequestError },
     #[error(
         "readers of object '{key}' have waited {seconds} s (--reader-timeout) for bytes that do not arrive; a new read \
          tries again"
@@ -37,7 +102,7 @@ pub(super) enum Cause {
         "cannot write bytes {range} of object '{key}' to its file; free space on the disk or repair it, then read \
          again"
     )]
-    Write { key: String, range: ByteRange, source: BoxError },
+    Write { key: String, range: ByteRange, source: ossc_modeldir::Error },
     #[error(
         "the file of object '{key}' has {} {found} instead of {expected}, also after fetching it again; check the \
          network path to the object store for a proxy that changes bytes, then start the agent again",
@@ -64,22 +129,7 @@ impl FetchError {
     /// fanotify does not support ESTALE (fanotify(7), `FAN_DENY_ERRNO`).
     #[must_use]
     pub fn errno(&self) -> Errno {
-        match *self.0 {
-            Cause::Changed { .. } => Errno::ESTALE,
-            Cause::Origin { .. }
-            | Cause::Timeout { .. }
-            | Cause::Write { .. }
-            | Cause::Checksum { .. }
-            | Cause::Finalize { .. }
-            | Cause::UnknownFile(_)
-            | Cause::ShuttingDown => Errno::EIO,
-        }
-    }
-
-    /// Errno of the system call that has failed, if there is one.
-    pub(super) fn os_errno(&self) -> Option<Errno> {
-        let mut causes = std::iter::successors(self.source(), |&cause| cause.source());
-        causes.find_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error()).map(Errno::from_raw)
+        if self.is_changed() { Errno::ESTALE } else { Errno::EIO }
     }
 
     /// Whether the object was replaced or deleted, so that a new listing would show the current version.
@@ -105,10 +155,11 @@ pub struct LastFailure {
 }
 
 impl LastFailure {
-    pub(super) fn of(error: &(dyn Error + 'static)) -> Self {
-        let is_refused = std::iter::successors(Some(error), |error| Error::source(*error))
-            .filter_map(|cause| cause.downcast_ref::<io::Error>())
-            .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+    pub(super) fn of(error: &RequestError) -> Self {
+        let is_refused = matches!(
+            error,
+            RequestError::Origin(ossc_origin::Error::Transport { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused
+        );
         Self { cause: error_chain(error), refused_at: is_refused.then(Instant::now) }
     }
 }
@@ -116,5 +167,32 @@ impl LastFailure {
 impl Default for LastFailure {
     fn default() -> Self {
         Self { cause: "nothing arrives".to_owned(), refused_at: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_map_to_retry_actions() {
+        let target = || "oss://bucket/key".to_owned();
+        for (error, action) in [
+            (ossc_origin::Error::ShortBody { target: target(), missing: 1 }, RetryAction::TryAgain),
+            (ossc_origin::Error::Stalled { target: target(), bytes: 0, seconds: 20 }, RetryAction::TryAgain),
+            (
+                ossc_origin::Error::Changed {
+                    target: target(),
+                    expected: "a".into(),
+                    found: "b".into(),
+                    advice: "",
+                },
+                RetryAction::GiveUpFile,
+            ),
+            (ossc_origin::Error::Range { target: target(), start: 0, end: 2, size: 1 }, RetryAction::GiveUp),
+        ] {
+            let text = error.to_string();
+            assert_eq!(RequestError::from(error).action(), action, "{text}");
+        }
     }
 }

@@ -7,56 +7,57 @@
 //! that wait for the block, as an errno, and the log once with its cause. The gate decides which readers are held, and
 //! `ModelFiles` knows which blocks are ready.
 
-mod block_checks;
 mod buffers;
 mod checksums;
+mod config;
 mod connection;
 mod connections;
 mod context;
 mod copy;
 mod error;
-mod file_sink;
-mod full_disk;
 mod hashers;
-mod introspect;
 mod nic_balancer;
 mod parts;
 mod peer_source;
 mod progress;
 mod queue;
 mod rate_limit;
-mod reader_timeout;
+mod request_meter;
 mod request_size;
 mod retry;
 mod scheduler;
 mod stall_detector;
+mod stragglers;
 mod sync;
 mod transfer;
 mod waiters;
+mod watchers;
 mod worker;
 mod worker_threads;
 mod write_slots;
 
 use std::fmt;
-use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
+pub use config::Config;
 pub use context::DESCRIPTOR_RATIO;
-pub use error::{FetchError, LastFailure};
-pub use introspect::{BlockState, ConnectionStats, NicStats};
-pub use progress::{FetchStats, FileCounts, FileState, PriorityStats, Progress};
+pub use error::{FetchError, LastFailure, StartError};
+pub use progress::{
+    BlockState, ConnectionStats, Event, FetchStats, FileCounts, FileState, NicStats, PriorityStats, Progress,
+};
+pub use waiters::FetchCallback;
 
 use self::connection::Connection;
 use self::context::FetchContext;
-use self::hashers::Hashers;
+use self::error::Cause;
 use self::retry::RetryPolicy;
 use self::worker::Connector;
 use self::worker_threads::WorkerThreads;
-use ossc_base::{BlockIndex, ByteRange, FileId, Nic, Priority};
+use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
 use ossc_modeldir::ModelFiles;
 use ossc_peer::Peers;
 
@@ -65,133 +66,6 @@ mod primitives {
     pub(super) use std::sync::Mutex;
     pub(super) use tokio::sync::Notify;
     pub(super) use tokio::time::sleep_until;
-}
-
-/// Default maximum of threads: at 100 Gbit/s, 16 threads move less than 1 GB/s each.
-const MAX_THREADS: u32 = 16;
-/// Default connections per thread, half of which request blocks from peers: enough to fill a link between nodes.
-const CONNECTIONS_PER_THREAD: u32 = 8;
-/// Their default maximum for all threads.
-const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
-/// Most blocks that are requested from peers at a time. With more, each would only arrive later.
-const MAX_PEER_SLOTS: u32 = 16;
-/// Default maximum of connections to the object store: the 1000 that AWS's own client takes for 400 Gbit/s (`aws-c-s3`,
-/// `s3_client.c`), a quarter more that use the link while others wait for a response, and the spare ones.
-const MAX_CONNECTIONS: u32 = 1280;
-
-/// Default number of tries per request, up to 25 s with the backoff between them.
-const TRIES: u32 = 8;
-/// Default time that a reader waits without any success: longer than engines and Kubernetes wait by default, 10 to 30
-/// minutes, so that those decide whether a start has failed.
-const READER_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Default pause before planned and background work retry a file that could not be fetched: long enough not to
-/// overload the object store, short enough that a load continues by itself after an outage.
-const RETRY_PAUSE: Duration = Duration::from_secs(30);
-
-/// Settings of the fetcher.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// Worker threads.
-    pub threads: NonZeroU32,
-    /// Connections per thread, of which [`Self::peer_slots`] follows.
-    pub connections_per_thread: NonZeroU32,
-    /// Maximum of connections to the object store; how many are active at once depends on the path.
-    pub max_connections: NonZeroU32,
-    /// NICs to connect through; if empty, the routing table decides.
-    pub nics: Vec<Nic>,
-    /// Tries of a request that makes no progress, including the first one.
-    pub tries: NonZeroU32,
-    /// After the last try, how long only demands fetch from the file.
-    pub retry_pause: Duration,
-    /// How long a reader waits for bytes without any success before it gets an error; `None`: up to the last try.
-    pub reader_timeout: Option<Duration>,
-    /// How long readers wait while the store refuses requests, because an agent with other keys may follow.
-    pub refusal_timeout: Duration,
-    /// Maximum of bytes per second, for all connections together.
-    pub bandwidth_limit: Option<NonZeroU64>,
-    /// Maximum of bytes per second from the object store, for this node and all its peers together.
-    pub origin_max_rate: Option<NonZeroU64>,
-    /// Fetch nothing from the object store until [`Fetcher::resume`], or until a copy of the model has no more blocks
-    /// to give ([`Fetcher::fill_from`]). For a start from such a copy without the object store, and without peers.
-    pub is_paused: bool,
-    /// [`Fetcher::fill_from`] may be called.
-    pub has_copy: bool,
-    /// Readers begin with the load, as a pod does whose mount has started it. They get parts before the path is measured, which
-    /// takes as long as the first blocks.
-    pub has_early_readers: bool,
-}
-
-impl Config {
-    /// Connections that a load begins with.
-    #[must_use]
-    pub fn initial_connections(&self) -> u32 {
-        connections::controller(self.max_connections.get(), self.threads.get()).limit()
-    }
-
-    /// Most blocks that are requested from peers at a time. Other connections remain for the object store, because peers wait
-    /// for the blocks that this node reads.
-    #[must_use]
-    pub fn peer_slots(&self) -> u32 {
-        (self.threads.saturating_mul(self.connections_per_thread).get() / 2).clamp(1, MAX_PEER_SLOTS)
-    }
-
-    /// Connections that a load begins with if the store does not answer at once. `object_bytes` is the average size of an object.
-    #[must_use]
-    pub fn distant_connections(&self, object_bytes: u64) -> u32 {
-        let mut controller = connections::controller(self.max_connections.get(), self.threads.get());
-        controller.on_late_first_response(object_bytes, None);
-        controller.limit()
-    }
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = u32::try_from(cpus).unwrap_or(MAX_THREADS).clamp(1, MAX_THREADS);
-        let connections = CONNECTIONS_PER_THREAD.min(MAX_CONNECTIONS_WITH_PEERS / threads);
-        let positive = |number| NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN);
-        Self {
-            threads: positive(threads),
-            connections_per_thread: positive(connections),
-            max_connections: positive(MAX_CONNECTIONS),
-            nics: Vec::new(),
-            tries: positive(TRIES),
-            retry_pause: RETRY_PAUSE,
-            reader_timeout: Some(READER_TIMEOUT),
-            refusal_timeout: Duration::ZERO,
-            bandwidth_limit: None,
-            origin_max_rate: None,
-            is_paused: false,
-            has_copy: false,
-            has_early_readers: false,
-        }
-    }
-}
-
-/// A worker thread could not be started.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot start fetch thread {number}; check the limits on threads and open files")]
-pub struct StartError {
-    number: u32,
-    source: std::io::Error,
-}
-
-/// Called once, when a requested range is ready or has failed. Runs on a worker thread, or at once on the thread that
-/// requests the range. Must not block.
-pub type FetchCallback = Box<dyn FnOnce(Result<(), FetchError>) + Send>;
-
-/// Event of a file, for the agent's event loop.
-#[derive(Debug)]
-pub enum Event {
-    /// Every block is ready and the checksum matches (or the object store has none). Not sent for files that were
-    /// complete at start.
-    Complete(FileId),
-    /// The object store refuses bytes of the file, for this reason, and an immediate retry cannot help. The next demand
-    /// of a reader retries, and so does planned and background work after `retry_pause`.
-    Refused(FileId, String),
-    /// The file cannot be completed: its object was replaced, or its bytes are wrong. Sent once per file. Its ready
-    /// blocks stay ready, except after wrong bytes.
-    Failed(FileId, FetchError),
 }
 
 /// Handle to the queue and the workers, which all clones share. The threads stop when the last clone is dropped.
@@ -223,14 +97,7 @@ impl Fetcher {
         let nics = config.nics.clone();
         let connect: Connector<ossc_origin::Connection> =
             Arc::new(move |nic| client.connection(nics.get(nic).cloned()));
-        let retry = RetryPolicy {
-            tries: config.tries.get(),
-            backoff: RetryPolicy::backoff_up_to(config.retry_pause),
-            retry_pause: config.retry_pause,
-            reader_timeout: config.reader_timeout,
-            ..RetryPolicy::default()
-        };
-        Self::start_with(config, model, &connect, retry, peers, events)
+        Self::start_with(config, model, &connect, RetryPolicy::new(config), peers, events)
     }
 
     fn start_with<C: Connection + 'static>(
@@ -241,9 +108,7 @@ impl Fetcher {
         peers: Option<Peers>,
         events: UnboundedSender<Event>,
     ) -> Result<Self, StartError> {
-        let hashers =
-            Hashers::new(config.threads.get() as usize).map_err(|source| StartError { number: 0, source })?;
-        let shared = Arc::new(FetchContext::new(config, model, retry, peers, events, hashers));
+        let shared = Arc::new(FetchContext::new(config, model, retry, peers, events)?);
         let threads = WorkerThreads::start(&shared, connect, config.threads.get())?;
         Ok(Self { shared, threads: Arc::new(threads) })
     }
@@ -272,25 +137,24 @@ impl Fetcher {
     }
 
     fn request(&self, file: FileId, range: ByteRange, priority: Priority, done: FetchCallback) {
-        let stored = self.shared.model.file(file);
-        if stored.is_some_and(|file| file.ready().covers(range)) {
+        let Some(stored) = self.shared.model.file(file) else {
+            return done(Err(FetchError::new(Cause::UnknownFile(file))));
+        };
+        if stored.ready().covers(range) {
             return done(Ok(()));
         }
-        if let Some(stored) = stored.filter(|_| priority == Priority::Demand)
+        if priority == Priority::Demand
             && let Some(policy) = self.shared.part_policy(stored)
         {
             self.shared.queue.request_parts(file, range, policy);
         }
-        let is_ready = |block| self.is_ready(file, block);
-        self.shared.queue.request(file, range, priority, is_ready, done);
+        self.shared.queue.request(file, range, priority, |block| stored.ready().is_ready(block), done);
         // Its parts may have arrived meanwhile.
-        if let Some(stored) = stored {
-            self.shared.release_readers_of_parts(stored);
-        }
+        self.shared.release_readers_of_parts(stored);
         if priority != Priority::Demand {
             return;
         }
-        if let (Some(peers), Some(stored)) = (&self.shared.peers, stored) {
+        if let Some(peers) = &self.shared.peers {
             peers.prioritize(file, &stored.layout().blocks_of(range));
         }
         self.shared.rate_limiter.recheck_priority();
@@ -315,8 +179,10 @@ impl Fetcher {
 
     /// Plans a whole file before other planned ranges. Returns the number of missing bytes. Called for an operator.
     pub fn plan_first(&self, file: FileId) -> u64 {
-        self.shared.queue.plan_first(file);
-        self.shared.model.file(file).map_or(0, |file| file.layout().size() - file.ready().bytes())
+        let Some(stored) = self.shared.model.file(file) else { return 0 };
+        let size = stored.layout().size();
+        self.shared.queue.plan_first(file, ByteRange::new(0, size));
+        size - stored.ready().bytes()
     }
 
     /// Fetches this file only when it is requested, like an evicted one. Its requests in flight end, and lose their unfinished blocks.
@@ -411,7 +277,7 @@ impl Fetcher {
     /// Shuts down: hands out no more work, waits up to `timeout` for the blocks in flight, joins the threads, and fails
     /// all remaining waiters. Later demands fail at once. Blocks the calling thread.
     pub fn drain(&self, timeout: Duration) {
-        self.threads.drain(&self.shared.queue, self.file_counts().is_load_complete(), timeout);
+        self.threads.drain(self.file_counts().is_load_complete(), timeout);
         self.shared.hashers.stop();
     }
 }

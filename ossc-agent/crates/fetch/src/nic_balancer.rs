@@ -4,14 +4,14 @@
 //!
 //! The breaker of a NIC opens when several requests in a row fail and the NIC receives nothing in between, or when they
 //! are far slower than others. It opens only if another NIC works. The connections then move to the other NICs, and
-//! after a while one connection tries the NIC again. `worker` calls this module, and `oss` binds the sockets.
+//! after a while one connection tries the NIC again. `worker` calls this module, and `http` binds the sockets.
 //!
 //! With one NIC, or none configured, connections never move.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::introspect::NicStats;
+use super::progress::NicStats;
 use super::sync::Lock;
 use ossc_base::Backoff;
 use ossc_flow::CircuitBreaker;
@@ -89,37 +89,37 @@ impl NicBalancer {
 
     /// Counts received bytes of a body, or a response head with 0 bytes.
     pub(super) fn on_bytes(&self, nic: usize, bytes: u64, now: Instant) {
-        let Some(counter) = self.rx.get(nic).filter(|_| self.rx.len() > 1) else { return };
+        let Some(counter) = self.rx.get(nic).filter(|_| self.has_several()) else { return };
         counter.bytes.fetch_add(bytes, Ordering::Relaxed);
         counter.last.store(self.nanos(now), Ordering::Relaxed);
     }
 
     /// Current counters, for `fastest_other`.
     pub(super) fn snapshot(&self) -> RxSnapshot {
-        let counters = self.rx.iter().filter(|_| self.rx.len() > 1);
+        let counters = self.rx.iter().filter(|_| self.has_several());
         RxSnapshot(counters.map(|counter| counter.bytes.load(Ordering::Relaxed)).collect())
+    }
+
+    /// Bytes that a NIC has received since the snapshot.
+    fn received(&self, nic: usize, since: &RxSnapshot) -> Option<u64> {
+        Some(self.rx.get(nic)?.bytes.load(Ordering::Relaxed).saturating_sub(*since.0.get(nic)?))
     }
 
     /// The other NIC with the most bytes per connection since the snapshot, and that number of bytes.
     pub(super) fn fastest_other(&self, own: usize, since: &RxSnapshot) -> Option<(usize, u64)> {
-        let received = |at: usize, nic: &NicState| {
-            let before = since.0.get(at)?;
-            let now = self.rx.get(at)?.bytes.load(Ordering::Relaxed);
-            Some(now.saturating_sub(*before) / u64::from(nic.connections.max(1)))
-        };
         self.nics.with(|nics| {
-            let others = nics.iter().enumerate().filter(|(at, nic)| *at != own && nic.is_up());
-            others.filter_map(|(at, nic)| Some((at, received(at, nic)?))).max_by_key(|(_, bytes)| *bytes)
+            others_up(nics, own)
+                .filter_map(|(at, nic)| {
+                    Some((at, self.received(at, since)? / u64::from(nic.connections.max(1))))
+                })
+                .max_by_key(|(_, bytes)| *bytes)
         })
     }
 
     /// Whether the NIC `other` has received at least a quarter more than `own` since the snapshot.
     pub(super) fn is_faster(&self, other: usize, own: usize, since: &RxSnapshot) -> bool {
-        let received = |at: usize| {
-            let counts = self.rx.get(at).zip(since.0.get(at));
-            counts.map_or(0, |(now, before)| now.bytes.load(Ordering::Relaxed).saturating_sub(*before))
-        };
-        received(other) - received(other) / 5 > received(own)
+        let [other, own] = [other, own].map(|nic| self.received(nic, since).unwrap_or(0));
+        other - other / 5 > own
     }
 
     /// Whether a NIC has received nothing since then, while another one has.
@@ -179,9 +179,8 @@ impl NicBalancer {
         let last = self.last(own);
         self.nics.with(|nics| {
             // If no other NIC has received anything since this one has, the fault is probably not in this NIC.
-            let others_work = nics.iter().enumerate().any(|(at, nic)| {
-                at != own && nic.is_up() && (failure == NicFailure::Slow || self.last(at) > last)
-            });
+            let others_work =
+                others_up(nics, own).any(|(at, _)| failure == NicFailure::Slow || self.last(at) > last);
             let Some(nic) = nics.get_mut(own) else { return false };
             if failure == NicFailure::Broken && last > self.nanos(nic.last_failure) {
                 nic.consecutive_failures = 0;
@@ -200,9 +199,8 @@ impl NicBalancer {
     /// Moves a connection to another NIC after a failure, if one works. Returns its NIC.
     pub(super) fn fail_over(&self, own: usize) -> usize {
         self.nics.with(|nics| {
-            let others = nics.iter().enumerate().filter(|(at, nic)| *at != own && nic.is_up());
-            let target = others.min_by_key(|(_, nic)| nic.connections).map(|(at, _)| at);
-            target.map_or(own, |to| move_connection(nics, own, to))
+            let target = others_up(nics, own).min_by_key(|(_, nic)| nic.connections);
+            target.map(|(at, _)| at).map_or(own, |to| move_connection(nics, own, to))
         })
     }
 
@@ -214,7 +212,7 @@ impl NicBalancer {
     /// Moves a connection to a NIC whose open time is over, and returns that. The breaker stays open for the other connections
     /// until this one has failed or succeeded.
     pub(super) fn begin_trial(&self, own: usize, now: Instant) -> Option<usize> {
-        if self.rx.len() == 1 {
+        if !self.has_several() {
             return None;
         }
         self.nics.with(|nics| {
@@ -240,6 +238,11 @@ impl NicBalancer {
             move_connection(nics, own, target)
         })
     }
+}
+
+/// The NICs other than `own` that are up, with their numbers.
+fn others_up(nics: &[NicState], own: usize) -> impl Iterator<Item = (usize, &NicState)> {
+    nics.iter().enumerate().filter(move |(at, nic)| *at != own && nic.is_up())
 }
 
 /// The NIC with the fewest connections among those that are up, or among all if none is.

@@ -38,6 +38,13 @@ pub(super) struct Part {
     pub(super) is_awaited: bool,
 }
 
+impl Part {
+    /// Its block.
+    pub(super) fn extent(&self) -> Extent {
+        Extent { file: self.file, blocks: self.block.0..self.block.0 + 1 }
+    }
+}
+
 /// How the bytes of a read are fetched before the rest of their blocks.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PartPolicy {
@@ -270,20 +277,8 @@ impl Parts {
 
 impl SplitBlock {
     fn new((file, block, layout): (FileId, BlockIndex, Layout), part_bytes: u64) -> Self {
-        let (is_claimed, is_last, asked, awaited, rest, running) = (false, false, 0, 0, 0, 0);
-        Self {
-            file,
-            block,
-            layout,
-            is_claimed,
-            asked,
-            awaited,
-            rest,
-            part_bytes,
-            is_last,
-            running,
-            retries: 0,
-        }
+        let (is_claimed, is_last, asked, awaited, rest, running, retries) = Default::default();
+        Self { file, block, layout, is_claimed, asked, awaited, rest, part_bytes, is_last, running, retries }
     }
 
     /// Takes on all slices of the block.

@@ -1,8 +1,60 @@
-//! Counters and snapshots of a load's progress, and the states of its files. `queue` counts once per block or request.
-//! The progress bar, the status and the metrics read them.
+//! What a load reports: events, counters, and the states of files, blocks and connections. `queue` counts once per block or
+//! request. The agent's event loop, the progress bar, the status and the metrics read them.
 
-use super::FetchError;
-use ossc_base::Priority;
+use super::error::FetchError;
+use ossc_base::{FileId, Priority};
+
+/// Event of a file, for the agent's event loop.
+#[derive(Debug)]
+pub enum Event {
+    /// Every block is ready and the checksum matches (or the object store has none). Not sent for files that were
+    /// complete at start.
+    Complete(FileId),
+    /// The object store refuses bytes of the file, for this reason, and an immediate retry cannot help. The next demand
+    /// of a reader retries, and so does planned and background work after `retry_pause`.
+    Refused(FileId, String),
+    /// The file cannot be completed: its object was replaced, or its bytes are wrong. Sent once per file. Its ready
+    /// blocks stay ready, except after wrong bytes.
+    Failed(FileId, FetchError),
+}
+
+/// State of a block, and the source of a ready one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlockState {
+    /// Missing, and not being fetched yet.
+    Missing,
+    /// Being fetched.
+    Fetching,
+    /// Ready since the start of the agent.
+    AtStart,
+    /// Fetched from the object store.
+    Origin,
+    /// Fetched from a peer.
+    Peer,
+    /// Read from the copy on a disk.
+    Copy,
+}
+
+/// Connections to the object store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ConnectionStats {
+    /// Current limit for active connections.
+    pub active: u32,
+    /// Maximum of that limit.
+    pub max: u32,
+    /// State of each NIC, in the order of the configuration. If none is configured, one entry for the NICs that the
+    /// routing table chooses.
+    pub nics: Vec<NicStats>,
+}
+
+/// State of one NIC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NicStats {
+    /// Active connections through this NIC.
+    pub connections: u32,
+    /// False while the NIC is not used, because requests through it failed.
+    pub is_up: bool,
+}
 
 /// State of a model file.
 #[derive(Debug, Clone)]
@@ -86,7 +138,7 @@ pub struct FetchStats {
     /// Blocks that failed after all tries.
     pub failed_blocks: u64,
     /// Blocks handed out for each of [`Priority::ALL`].
-    started: [u64; Priority::ALL.len()],
+    pub(super) started: [u64; Priority::ALL.len()],
 }
 
 /// Blocks of one priority.
@@ -99,26 +151,4 @@ pub struct PriorityStats {
     /// Blocks whose fetch was started with this priority in this run. A block that failed and was started again counts
     /// twice.
     pub started: u64,
-}
-
-impl FetchStats {
-    pub(super) fn count_started(&mut self, priority: Priority, blocks: u32) {
-        self.count_blocks(priority, blocks);
-        self.requests += 1;
-    }
-
-    pub(super) fn count_blocks(&mut self, priority: Priority, blocks: u32) {
-        self.started[priority as usize] += u64::from(blocks);
-    }
-
-    /// Statistics of each priority, with these numbers of `queued` blocks.
-    pub(super) fn priority_stats(
-        &self,
-        queued: [u64; Priority::ALL.len()],
-    ) -> [PriorityStats; Priority::ALL.len()] {
-        Priority::ALL.map(|priority| {
-            let at = priority as usize;
-            PriorityStats { priority, queued: queued[at], started: self.started[at] }
-        })
-    }
 }

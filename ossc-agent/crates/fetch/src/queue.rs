@@ -5,25 +5,21 @@
 //! A failed extent fails its waiters, a failed file also rejects later requests, and a closed queue rejects all.
 
 use std::collections::VecDeque;
-use std::num::NonZeroU32;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::FetchCallback;
 use super::error::{Cause, FetchError};
-use super::progress::{FetchStats, FileState, PriorityStats};
+use super::progress::{BlockState, FetchStats, FileState, PriorityStats};
 use super::scheduler::{BlockPicker, BlockScheduler};
 use super::sync::{Lock, Signal};
-use super::waiters::Waiters;
-use crate::introspect::{BlockSources, BlockState};
+use super::waiters::{FetchCallback, Waiters};
 use crate::parts::{Part, Parts};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Priority};
 use ossc_peer::{PeerMode, Peers};
 
 // With a path, because `tests/interleaving.rs` includes this file from another folder.
-#[path = "queue/invalidation.rs"]
-mod invalidation;
-#[path = "queue/outage.rs"]
-mod outage;
+#[path = "queue/failures.rs"]
+mod failures;
 #[path = "queue/parts.rs"]
 mod parts;
 
@@ -51,6 +47,7 @@ pub(super) enum AfterBlock {
     Break,
 }
 
+#[derive(Default)]
 struct State {
     scheduler: BlockScheduler,
     waiters: Waiters,
@@ -58,20 +55,20 @@ struct State {
     /// Files that have all blocks and wait to be finalized.
     full: VecDeque<FileId>,
     counts: FetchStats,
-    /// By file.
-    block_sources: Vec<BlockSources>,
     /// One idle connection polls for work, and wakes the others when it finds some.
     has_idle_poller: bool,
     closing: bool,
 }
 
 impl State {
-    /// Schedules the blocks of a file that `ModelFiles` has invalidated.
-    fn add_missing(&mut self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
-        let added = self.scheduler.add_missing(file, is_ready);
-        if let Some(sources) = self.block_sources.get_mut(file.index()) {
-            added.iter().for_each(|block| sources.clear(*block));
-        }
+    /// Schedules the blocks of a file that `ModelFiles` has invalidated. False if there are none.
+    fn add_missing(&mut self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) -> bool {
+        self.scheduler.change(file, |file| file.add_missing(is_ready)) > Some(0)
+    }
+
+    /// The blocks of a range. None if there is no such file.
+    fn blocks_of(&self, file: FileId, range: ByteRange) -> Range<u32> {
+        self.scheduler.layout(file).map_or(0..0, |layout| layout.blocks_of(range))
     }
 
     /// Queues the ranges again that readers of this file wait for.
@@ -79,6 +76,12 @@ impl State {
         for (blocks, priority) in self.waiters.of_file(file) {
             self.scheduler.request(file, blocks, priority);
         }
+    }
+
+    /// Drops the demands of a file whose readers have failed.
+    fn renew_demands(&mut self, file: FileId) {
+        self.scheduler.drop_demands(file);
+        self.request_awaited(file);
     }
 }
 
@@ -88,6 +91,7 @@ struct IdlePoller<'a> {
     is_active: bool,
 }
 
+#[derive(Default)]
 pub(super) struct Queue {
     state: Lock<State>,
     signal: Signal,
@@ -105,35 +109,22 @@ pub(super) struct Queue {
 impl Queue {
     /// `full`: files that have all blocks from an earlier run but were not finalized.
     pub(super) fn new(scheduler: BlockScheduler, full: VecDeque<FileId>, peers: Option<Peers>) -> Self {
-        let state = State {
-            scheduler,
-            waiters: Waiters::default(),
-            parts: Parts::default(),
-            full,
-            counts: FetchStats::default(),
-            block_sources: Vec::new(),
-            has_idle_poller: false,
-            closing: false,
-        };
-        Self {
-            state: Lock::new(state),
-            signal: Signal::default(),
-            full_signal: Signal::default(),
-            reader_signal: Signal::default(),
-            part_signal: Signal::default(),
-            idle: parts::IdleConnections::default(),
-            part_demand: parts::Demand::new(),
-            peers,
-        }
+        Self { state: Lock::new(State { scheduler, full, ..State::default() }), peers, ..Self::default() }
     }
 
-    /// Sets the sources of the blocks that are ready at start, by file.
-    pub(super) fn with_block_sources(self, block_sources: Vec<BlockSources>) -> Self {
-        self.state.with(|state| state.block_sources = block_sources);
-        self
+    /// Reads the scheduler, or changes it in a way that gives no connection work.
+    pub(super) fn with_scheduler<R>(&self, action: impl FnOnce(&mut BlockScheduler) -> R) -> R {
+        self.state.with(|state| action(&mut state.scheduler))
     }
 
-    /// Calls `done` when every block of `range` is ready or one has failed. `priority` is Demand or Planned. `is_ready`
+    /// Changes the state, and wakes an idle connection, because there may be new work.
+    fn change<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
+        let result = self.state.with(change);
+        self.wake();
+        result
+    }
+
+    /// Calls `done` when every block of `range` is ready or one has failed. The file exists, and `priority` is Demand or Planned. `is_ready`
     /// asks `ModelFiles` about a block.
     pub(super) fn request(
         &self,
@@ -144,13 +135,10 @@ impl Queue {
         done: FetchCallback,
     ) {
         let immediate = self.state.with(|state| {
-            let Some(layout) = state.scheduler.layout(file) else {
-                return Some((done, Err(FetchError::new(Cause::UnknownFile(file)))));
-            };
             if let Some(failure) = state.scheduler.failure(file) {
                 return Some((done, Err(failure.clone())));
             }
-            let blocks = layout.blocks_of(range);
+            let blocks = state.blocks_of(file, range);
             if blocks.clone().map(BlockIndex).all(&is_ready) {
                 return Some((done, Ok(())));
             }
@@ -165,7 +153,7 @@ impl Queue {
             }
             state.scheduler.reactivate(file);
             if priority == Priority::Demand {
-                state.scheduler.add_reader(file, blocks.clone(), Instant::now());
+                state.scheduler.change(file, |file| file.add_reader(blocks.clone(), Instant::now()));
             }
             state.waiters.add(file, (range, blocks.clone()), missing, priority, done);
             state.scheduler.request(file, blocks, priority);
@@ -174,7 +162,7 @@ impl Queue {
         match immediate {
             Some((done, result)) => done(result),
             None => {
-                self.signal.notify_one();
+                self.wake();
                 self.reader_signal.notify_all();
             }
         }
@@ -190,39 +178,25 @@ impl Queue {
 
     /// Appends a range to the planned ones.
     pub(super) fn plan(&self, file: FileId, range: ByteRange) {
-        self.state.with(|state| {
-            if let Some(layout) = state.scheduler.layout(file) {
-                state.scheduler.request(file, layout.blocks_of(range), Priority::Planned);
-            }
-        });
-        self.signal.notify_one();
+        self.change(|state| state.scheduler.request(file, state.blocks_of(file, range), Priority::Planned));
     }
 
-    /// Puts a file before the other planned ranges.
-    pub(super) fn plan_first(&self, file: FileId) {
-        self.state.with(|state| {
-            if let Some(layout) = state.scheduler.layout(file) {
-                state.scheduler.plan_first(file, 0..layout.block_count());
-            }
-        });
-        self.signal.notify_one();
+    /// Puts a range before the other planned ones.
+    pub(super) fn plan_first(&self, file: FileId, range: ByteRange) {
+        self.change(|state| state.scheduler.plan_first(file, state.blocks_of(file, range)));
     }
 
     /// Replaces the ranges that readers are about to need, which precede the other planned ones.
     pub(super) fn plan_readahead(&self, ranges: &[(FileId, ByteRange)]) {
-        self.state.with(|state| {
-            let blocks = ranges.iter().filter_map(|&(file, range)| {
-                state.scheduler.layout(file).map(|layout| (file, layout.blocks_of(range)))
-            });
-            let blocks: Vec<_> = blocks.collect();
+        self.change(|state| {
+            let blocks: Vec<_> =
+                ranges.iter().map(|&(file, range)| (file, state.blocks_of(file, range))).collect();
             state.scheduler.plan_readahead(blocks);
         });
-        self.signal.notify_one();
     }
 
     pub(super) fn start_background(&self) {
-        self.state.with(|state| state.scheduler.start_background());
-        self.signal.notify_one();
+        self.change(|state| state.scheduler.start_background());
     }
 
     /// Whether every block is ready or in flight, so that the load waits only for the requests in flight.
@@ -233,12 +207,6 @@ impl Queue {
     /// About how many bytes are neither ready nor in flight.
     pub(super) fn missing_bytes(&self) -> u64 {
         self.state.with(|state| state.scheduler.missing_bytes())
-    }
-
-    /// Sets the number of connections that share the work.
-    pub(super) fn set_connections(&self, connections: u32) {
-        let connections = NonZeroU32::new(connections).unwrap_or(NonZeroU32::MIN);
-        self.state.with(|state| state.scheduler.set_connections(connections));
     }
 
     /// Wakes an idle connection: when peers announce blocks, or in place of a connection that becomes inactive.
@@ -270,7 +238,7 @@ impl Queue {
         let try_next = || self.try_next(request_bytes, slot(), had_no_peers, &mut idle_poller.is_active);
         let work = self.signal.wait_until(try_next).await;
         // Each connection that finds work wakes the next idle one, until one finds nothing.
-        self.signal.notify_one();
+        self.wake();
         work
     }
 
@@ -311,7 +279,8 @@ impl Queue {
             };
             match next {
                 Some((extent, priority)) => {
-                    state.counts.count_started(priority, extent.blocks.end - extent.blocks.start);
+                    state.counts.started[priority as usize] += extent.blocks.len() as u64;
+                    state.counts.requests += 1;
                     Ok(Work::Fetch(extent, priority))
                 }
                 None if mode.is_some() => {
@@ -322,18 +291,6 @@ impl Queue {
                 None => Err(state.scheduler.next_retry_at(now)),
             }
         })
-    }
-
-    /// Records that a peer sent this block, just before the block becomes ready.
-    pub(super) fn record_peer_block(&self, file: FileId, block: BlockIndex) {
-        self.state.with(|state| {
-            if let Some(layout) = state.scheduler.layout(file) {
-                state.counts.bytes_from_peers += layout.range_of(block).len();
-            }
-            if let Some(sources) = state.block_sources.get_mut(file.index()) {
-                sources.set_from_peer(block);
-            }
-        });
     }
 
     /// Hands out the next missing block that the copy on a disk has.
@@ -351,41 +308,35 @@ impl Queue {
 
     /// Returns an extent that was handed out, so that another connection fetches it.
     pub(super) fn give_back(&self, extent: &Extent) {
-        self.state.with(|state| {
+        self.change(|state| {
             state.scheduler.give_back(extent);
             state.request_awaited(extent.file);
         });
-        self.signal.notify_one();
     }
 
     /// Called when `ModelFiles` has committed a block from the copy on a disk. Counts a block once, although two threads may
     /// copy it: one takes it from the queue, and another hedges it.
     pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> AfterBlock {
-        self.complete_block(file, block, true)
+        self.block_ready(file, block, BlockState::Copy)
     }
 
-    /// Called when `ModelFiles` has committed a block that a connection fetched.
-    pub(super) fn block_ready(&self, file: FileId, block: BlockIndex) -> AfterBlock {
-        self.complete_block(file, block, false)
-    }
-
-    fn complete_block(&self, file: FileId, block: BlockIndex, is_copied: bool) -> AfterBlock {
+    /// Called when `ModelFiles` has committed a block from this `source`.
+    pub(super) fn block_ready(&self, file: FileId, block: BlockIndex, source: BlockState) -> AfterBlock {
         let (done, flow, is_full) = self.state.with(|state| {
-            let pending = state.scheduler.block_ready(file, block);
+            let pending = state.scheduler.block_ready(file, block, source);
             let is_full = pending == Some(0);
             if is_full {
                 state.full.push_back(file);
             }
             let bytes = state.scheduler.layout(file).map_or(0, |layout| layout.range_of(block).len());
             state.parts.block_ready(file, block, bytes);
-            if !is_copied {
+            if source != BlockState::Copy {
                 state.counts.bytes_fetched += bytes;
             } else if pending.is_some() {
                 state.counts.bytes_copied += bytes;
-                let known = state.block_sources.get_mut(file.index());
-                if let Some(known) = known {
-                    known.set_from_copy(block);
-                }
+            }
+            if source == BlockState::Peer {
+                state.counts.bytes_from_peers += bytes;
             }
             let is_cancelled = state.closing || state.scheduler.failure(file).is_some();
             let flow = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };
@@ -396,7 +347,7 @@ impl Queue {
         if is_full {
             // The connection that fetched the last block may become inactive now (`connections`), and all
             // active ones may wait for a stalled file.
-            self.signal.notify_one();
+            self.wake();
             self.full_signal.notify_one();
         }
         run_callbacks(done, &Ok(()));
@@ -431,18 +382,15 @@ impl Queue {
         is_ready: impl Fn(BlockIndex) -> bool,
     ) -> Vec<BlockState> {
         self.state.with(|state| {
-            let (layout, sources) = (state.scheduler.layout(file), state.block_sources.get(file.index()));
-            let (Some(layout), Some(sources)) = (layout, sources) else { return Vec::new() };
-            let state_of = |block| {
-                if state.scheduler.is_in_flight(file, block) {
-                    BlockState::Fetching
-                } else if is_ready(block) {
-                    sources.source_of(block)
-                } else {
-                    BlockState::Missing
-                }
+            let Some(file) = state.scheduler.file(file) else { return Vec::new() };
+            let state_of = |block| match (file.block_state(block), is_ready(block)) {
+                (BlockState::Fetching, _) => BlockState::Fetching,
+                (_, false) => BlockState::Missing,
+                // Hedges have completed a block that was not handed out.
+                (BlockState::Missing, true) => BlockState::Origin,
+                (source, true) => source,
             };
-            (0..layout.block_count()).map(BlockIndex).map(state_of).collect()
+            (0..file.layout().block_count()).map(BlockIndex).map(state_of).collect()
         })
     }
 
@@ -458,11 +406,17 @@ impl Queue {
 
     /// Number of held readers.
     pub(super) fn waiting_readers(&self) -> usize {
-        self.state.with(|state| state.waiters.waiting_readers())
+        self.state.with(|state| state.waiters.reads().count())
     }
 
     pub(super) fn priority_stats(&self) -> Vec<PriorityStats> {
-        self.state.with(|state| state.counts.priority_stats(state.scheduler.queued())).to_vec()
+        let (queued, started) = self.state.with(|state| (state.scheduler.queued(), state.counts.started));
+        let stats = |priority| PriorityStats {
+            priority,
+            queued: queued[priority as usize],
+            started: started[priority as usize],
+        };
+        Priority::ALL.map(stats).to_vec()
     }
 }
 
@@ -470,7 +424,7 @@ impl Drop for IdlePoller<'_> {
     fn drop(&mut self) {
         if self.is_active {
             self.queue.state.with(|state| state.has_idle_poller = false);
-            self.queue.signal.notify_one();
+            self.queue.wake();
         }
     }
 }

@@ -14,7 +14,6 @@ use tokio::time::sleep_until;
 
 use super::sync::{Lock, Signal};
 use ossc_flow::{TokenBucket, transfer_time};
-use ossc_peer::Peers;
 
 /// How long unused time can still be used. This makes up for late wake-ups, so that the mean rate is exact.
 const MAX_BURST: Duration = Duration::from_millis(50);
@@ -43,11 +42,6 @@ impl RateLimiter {
         }
     }
 
-    /// Waits until `bytes` may be received. `is_awaited` returns whether a reader waits for them now.
-    pub(super) async fn acquire(&self, bytes: u64, is_awaited: impl Fn() -> bool) {
-        self.acquire_share(bytes, || 1.0, is_awaited).await;
-    }
-
     /// Makes waiting chunks check again whether a reader waits for them. Called for each demand.
     pub(super) fn recheck_priority(&self) {
         if self.bytes_per_second.is_some() {
@@ -55,8 +49,14 @@ impl RateLimiter {
         }
     }
 
-    /// As [`Self::acquire`], with only a share of the limit, above 0 and at most 1.
-    async fn acquire_share(&self, bytes: u64, share: impl FnOnce() -> f64, is_awaited: impl Fn() -> bool) {
+    /// Waits until `bytes` may be received at a `share` of the limit, which is above 0 and at most 1. `is_awaited` returns whether a
+    /// reader waits for them now.
+    pub(super) async fn acquire(
+        &self,
+        bytes: u64,
+        share: impl FnOnce() -> f64,
+        is_awaited: impl Fn() -> bool,
+    ) {
         let Some(rate) = self.bytes_per_second else { return };
         let (now, time) = (Instant::now(), shared_transfer_time(bytes, rate, share()));
         let slot = now + self.bucket.with(|bucket| bucket.reserve(time, now));
@@ -80,31 +80,6 @@ impl RateLimiter {
 fn shared_transfer_time(bytes: u64, rate: NonZeroU64, share: f64) -> Duration {
     let seconds = transfer_time(bytes, rate.get()).as_secs_f64() / share;
     Duration::try_from_secs_f64(seconds).map_or(MAX_DELAY, |time| time.min(MAX_DELAY))
-}
-
-/// Limit for the bytes that all nodes together read from the object store. Each node uses the share that `peer`
-/// calculates from the nodes that are present. A node without peers uses all of it.
-#[derive(Debug)]
-pub(super) struct ClusterRateLimiter {
-    limiter: RateLimiter,
-    peers: Option<Peers>,
-}
-
-impl ClusterRateLimiter {
-    pub(super) fn new(bytes_per_second: Option<NonZeroU64>, peers: Option<Peers>, now: Instant) -> Self {
-        Self { limiter: RateLimiter::new(bytes_per_second, now), peers }
-    }
-
-    /// Waits until `bytes` may be received from the object store, as [`RateLimiter::acquire`] does.
-    pub(super) async fn acquire(&self, bytes: u64, is_awaited: impl Fn() -> bool) {
-        let share = || self.peers.as_ref().map_or(1.0, Peers::origin_share);
-        self.limiter.acquire_share(bytes, share, is_awaited).await;
-    }
-
-    /// As [`RateLimiter::recheck_priority`].
-    pub(super) fn recheck_priority(&self) {
-        self.limiter.recheck_priority();
-    }
 }
 
 /// Most requests at a time, for blocks of this size, under a limit in bytes per second. The store fills the socket of each request
@@ -147,7 +122,7 @@ mod tests {
         // An hour, so that delays of the machine do not matter.
         let hour = Duration::from_secs(3600);
         limiter.bucket.with(|bucket| bucket.reserve(hour, begin));
-        let mut chunk = pin!(limiter.acquire(1000, || awaited.load(Ordering::Relaxed)));
+        let mut chunk = pin!(limiter.acquire(1000, || 1.0, || awaited.load(Ordering::Relaxed)));
         assert!(!poll_once(chunk.as_mut()).await);
         limiter.recheck_priority();
         assert!(!poll_once(chunk.as_mut()).await, "no reader waits for this chunk");

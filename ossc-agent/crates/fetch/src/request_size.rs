@@ -1,6 +1,5 @@
 //! Chooses the size of requests by the measured speed of their connection. Each body should take the time that the controller
-//! of the connections names. The module also detects stragglers: requests that are so much slower than those through another
-//! NIC that they should continue there. It does no I/O and reads no clock.
+//! of the connections names. The module does no I/O and reads no clock.
 
 use std::time::Duration;
 
@@ -40,48 +39,6 @@ pub(super) fn part_bytes(path: &ConnectionController, speed: f64) -> u64 {
     // With loss, the speed of a connection falls for seconds after its slow start.
     let time = if path.is_lossy() { time / 2 } else { time };
     ((speed * time.as_secs_f64()) as u64).max(Layout::SLICE_BYTES)
-}
-
-/// Conditions under which a request is a straggler and continues through another NIC. A limit that all NICs share slows
-/// all of them down, so that no request is a straggler.
-pub(super) struct StragglerThreshold {
-    /// The request has run for longer than this, ...
-    min_elapsed: Duration,
-    /// ... a connection through another NIC is more than this many times as fast, ...
-    min_speedup: u64,
-    /// ... and the rest would take longer than this.
-    min_remaining_time: Duration,
-}
-
-/// Applies at any time: a reader may wait long for a block through a NIC that is far slower than the others.
-pub(super) const SLOW_NIC: StragglerThreshold = StragglerThreshold {
-    min_elapsed: Duration::from_secs(1),
-    min_speedup: 8,
-    min_remaining_time: Duration::from_secs(1),
-};
-
-/// Applies when all missing blocks are in flight and the load waits for the last requests (BitTorrent's endgame, but no
-/// byte is requested twice). A request moves if another NIC is twice as fast, and if the rest would take longer than a
-/// new connection.
-pub(super) const ENDGAME: StragglerThreshold = StragglerThreshold {
-    min_elapsed: Duration::from_millis(100),
-    min_speedup: 2,
-    min_remaining_time: Duration::from_millis(200),
-};
-
-impl StragglerThreshold {
-    /// Whether a request may be a straggler that has received `bytes` in `elapsed`, with `left` missing. This check is
-    /// cheap, because it does not need the speed of the other NICs.
-    pub(super) fn is_candidate(&self, bytes: u64, left: u64, elapsed: Duration) -> bool {
-        let wide = u128::from;
-        elapsed > self.min_elapsed
-            && wide(left) * elapsed.as_nanos() > wide(bytes) * self.min_remaining_time.as_nanos()
-    }
-
-    /// Whether the request is a straggler, if a connection through another NIC received `others` bytes in that time.
-    pub(super) fn is_straggler(&self, bytes: u64, left: u64, elapsed: Duration, others: u64) -> bool {
-        self.is_candidate(bytes, left, elapsed) && bytes < others / self.min_speedup
-    }
 }
 
 /// Moving average of the speed of a connection's bodies.
@@ -129,32 +86,6 @@ impl RequestSizer {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn endgame_moves_requests_to_nics_twice_as_fast() {
-        let is_straggler = |bytes: u64, left: u64, millis, others: u64| {
-            ENDGAME.is_straggler(bytes << 10, left << 10, Duration::from_millis(millis), others << 10)
-        };
-        assert!(is_straggler(99, 300, 150, 200));
-        assert!(!is_straggler(100, 300, 150, 200));
-        assert!(!is_straggler(99, 300, 100, 200), "it has just begun");
-        assert!(!is_straggler(99, 132, 150, 200), "it is nearly complete");
-        assert!(is_straggler(0, 1, 150, 2));
-        assert!(!is_straggler(0, 1, 150, 0), "other NICs receive nothing either");
-    }
-
-    #[test]
-    fn slow_nic_is_far_below_others_and_far_from_done() {
-        let is_straggler = |bytes: u64, left: u64, seconds, others: u64| {
-            SLOW_NIC.is_straggler(bytes << 20, left << 20, Duration::from_secs(seconds), others << 20)
-        };
-        assert!(is_straggler(19, 100, 2, 160));
-        assert!(!is_straggler(20, 100, 2, 160));
-        assert!(!is_straggler(19, 100, 1, 160), "it has just begun");
-        assert!(!is_straggler(19, 9, 2, 160), "it is nearly complete");
-        assert!(is_straggler(0, 1, 2, 8));
-        assert!(!is_straggler(0, 1, 9, 0), "other NICs receive nothing either");
-    }
 
     #[test]
     fn follows_the_measured_speed() {

@@ -6,10 +6,12 @@
 //! counting from zero. Throttled requests (QPS and bandwidth limits) wait longer, and only the sum of their waits is
 //! limited, as in ossfs 2.
 //!
-//! Readers keep waiting after the last try (`reader_timeout`), and their bytes are requested again.
+//! Readers keep waiting after the last try (`watchers`), and their bytes are requested again.
 
 use std::time::{Duration, Instant};
 
+use super::config::Config;
+use super::error::RetryAction;
 use super::stall_detector::STALL_TIMEOUT;
 use ossc_base::{Backoff, ThrottleBackoff};
 
@@ -31,20 +33,17 @@ pub(super) struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// The waits of the SDKs (`alibabacloud_oss_v2/retry`: from 0.2 to 20 s), with a lower maximum.
-    pub(super) fn backoff_up_to(max: Duration) -> Backoff {
-        Backoff::new(Duration::from_millis(200), max.min(Duration::from_secs(20)))
-    }
-}
-
-impl Default for RetryPolicy {
-    fn default() -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         Self {
-            tries: super::TRIES,
-            backoff: Self::backoff_up_to(Duration::MAX),
+            tries: config.tries.get(),
+            // The waits of the SDKs (`alibabacloud_oss_v2/retry`: from 0.2 to 20 s), with a lower maximum.
+            backoff: Backoff::new(
+                Duration::from_millis(200),
+                config.retry_pause.min(Duration::from_secs(20)),
+            ),
             throttle_backoff: ThrottleBackoff::default(),
-            retry_pause: super::RETRY_PAUSE,
-            reader_timeout: Some(super::READER_TIMEOUT),
+            retry_pause: config.retry_pause,
+            reader_timeout: config.reader_timeout,
             stall_timeout: STALL_TIMEOUT,
         }
     }
@@ -68,15 +67,18 @@ impl Retry {
         *self = Self::new(self.policy);
     }
 
-    /// Wait before the next try after an ordinary failure; `None` after the last try.
-    pub(super) fn after_failure(&mut self, jitter: f64) -> Option<Duration> {
-        self.failures += 1;
-        (self.failures < self.policy.tries).then(|| self.policy.backoff.delay(self.failures - 1, jitter))
-    }
-
-    /// Wait before the next try of a throttled request; `None` after the longest total wait.
-    pub(super) fn after_throttled(&mut self, jitter: f64) -> Option<Duration> {
-        self.throttle_backoff.next_delay(jitter)
+    /// Wait before the next try. `None` after the last try, after the longest total wait of a throttled request, or if a retry
+    /// cannot help.
+    pub(super) fn after(&mut self, action: RetryAction, jitter: f64) -> Option<Duration> {
+        match action {
+            RetryAction::TryAgain => {
+                self.failures += 1;
+                (self.failures < self.policy.tries)
+                    .then(|| self.policy.backoff.delay(self.failures - 1, jitter))
+            }
+            RetryAction::SlowDown => self.throttle_backoff.next_delay(jitter),
+            RetryAction::GiveUp | RetryAction::GiveUpFile => None,
+        }
     }
 }
 
@@ -117,20 +119,21 @@ mod tests {
 
     #[test]
     fn ordinary_failures_are_counted_until_progress() {
-        let mut retry = Retry::new(RetryPolicy::default());
-        let waits: Vec<_> =
-            std::iter::from_fn(|| retry.after_failure(1.0)).map(|wait| wait.as_millis()).collect();
+        let mut retry = Retry::new(RetryPolicy::new(&Config::default()));
+        let waits: Vec<_> = std::iter::from_fn(|| retry.after(RetryAction::TryAgain, 1.0))
+            .map(|wait| wait.as_millis())
+            .collect();
         assert_eq!(waits, [200, 400, 800, 1600, 3200, 6400, 12_800]);
         retry.progressed();
-        assert_eq!(retry.after_failure(0.5), Some(Duration::from_millis(100)));
+        assert_eq!(retry.after(RetryAction::TryAgain, 0.5), Some(Duration::from_millis(100)));
     }
 
     #[test]
     fn throttled_tries_are_not_counted_as_failures() {
-        let mut retry = Retry::new(RetryPolicy::default());
-        assert_eq!(std::iter::from_fn(|| retry.after_throttled(1.0)).count(), 6);
-        assert_eq!(retry.after_failure(1.0), Some(Duration::from_millis(200)));
+        let mut retry = Retry::new(RetryPolicy::new(&Config::default()));
+        assert_eq!(std::iter::from_fn(|| retry.after(RetryAction::SlowDown, 1.0)).count(), 6);
+        assert_eq!(retry.after(RetryAction::TryAgain, 1.0), Some(Duration::from_millis(200)));
         retry.progressed();
-        assert_eq!(retry.after_throttled(0.0), Some(Duration::from_millis(500)));
+        assert_eq!(retry.after(RetryAction::SlowDown, 0.0), Some(Duration::from_millis(500)));
     }
 }

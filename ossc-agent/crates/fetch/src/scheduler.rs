@@ -6,6 +6,7 @@
 //!   arrival. Whole files (mapped, or read from the start on) follow one after the other: the file that was asked for
 //!   first gets all connections until it has every block. Files that were asked for at the same moment go in their
 //!   order. Whole files cannot starve: every block is fetched once, so the work that can overtake them is finite.
+//!   A stream, which is a reader of a file from its start on, counts as a reader of the whole file.
 //! - Planned: first the ranges that readers are about to need, by the latest prediction of `order`, then other ranges
 //!   in the order in which they were given.
 //! - Background: all other blocks, files in order. The whole bandwidth goes to one file, or to as few files as
@@ -17,42 +18,36 @@
 //! of the readers that wait for a block.
 
 mod file_blocks;
-mod reads;
 
 use std::collections::VecDeque;
-use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Instant;
 
 use self::file_blocks::FileBlocks;
 use super::error::FetchError;
-use super::progress::FileState;
-use ossc_base::{BlockIndex, Extent, FileId, Layout, Priority};
+use super::progress::{BlockState, FileState};
+use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority};
+use ossc_peer::Peers;
 
 /// Maximum of demanded blocks that `BlockPicker::claim` gets. If it takes none of these, it would take no other.
 const MAX_CLAIMED: usize = 64;
-
-/// Adjacent blocks that were requested and are not handed out yet.
-#[derive(Debug)]
-struct RangeRequest {
-    file: FileId,
-    blocks: Range<u32>,
-}
+/// How far the oldest stream is served ahead of its reader, in requests of each connection.
+const STREAM_AHEAD: u32 = 2;
 
 /// Scheduled blocks and queues of all files. Files are numbered in the order in which they were added.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct BlockScheduler {
-    /// Connections that share the work.
-    connections: NonZeroU32,
+    /// Connections that share the work, at least one.
+    connections: u32,
     files: Vec<FileBlocks>,
-    /// Single ranges that readers wait for, in order of arrival.
-    ranges: VecDeque<RangeRequest>,
+    /// Single ranges that readers wait for, in order of arrival. The queues hold the blocks that are not handed out yet.
+    ranges: VecDeque<Extent>,
     /// Whole files that readers wait for, or pieces that they read one after the other, in the order of the files.
-    whole_files: VecDeque<RangeRequest>,
+    whole_files: VecDeque<Extent>,
     /// Files that are read from the start on, and have missing blocks.
     streams: Vec<FileId>,
-    readahead: VecDeque<RangeRequest>,
-    planned: VecDeque<RangeRequest>,
+    readahead: VecDeque<Extent>,
+    planned: VecDeque<Extent>,
     background: bool,
     /// Index of the file that each background slot fills.
     slots: Vec<usize>,
@@ -69,23 +64,8 @@ pub(super) struct BlockScheduler {
 }
 
 impl BlockScheduler {
-    pub(super) fn new(connections: NonZeroU32) -> Self {
-        Self {
-            connections,
-            files: Vec::new(),
-            ranges: VecDeque::new(),
-            whole_files: VecDeque::new(),
-            streams: Vec::new(),
-            readahead: VecDeque::new(),
-            planned: VecDeque::new(),
-            background: false,
-            slots: Vec::new(),
-            last_whole_file: None,
-            first_missing_file: 0,
-            missing: 0,
-            size: (0, 0),
-            request_bytes: 0,
-        }
+    pub(super) fn new(connections: u32) -> Self {
+        Self { connections: connections.max(1), ..Self::default() }
     }
 
     /// Adds the next file. Some of its blocks may be ready from an earlier run.
@@ -97,8 +77,8 @@ impl BlockScheduler {
         self.files.push(file);
     }
 
-    pub(super) fn set_connections(&mut self, connections: NonZeroU32) {
-        self.connections = connections;
+    pub(super) fn set_connections(&mut self, connections: u32) {
+        self.connections = connections.max(1);
     }
 
     /// About how many bytes can be handed out.
@@ -109,8 +89,8 @@ impl BlockScheduler {
     /// Queues blocks for a held reader (Demand), or after the ranges that are already planned (Planned). Background
     /// blocks need no request.
     pub(super) fn request(&mut self, file: FileId, blocks: Range<u32>, priority: Priority) {
-        let Some(requested) = self.files.get(file.index()) else { return };
-        let request = RangeRequest { file, blocks };
+        let Some(requested) = self.file(file) else { return };
+        let request = Extent { file, blocks };
         match priority {
             Priority::Demand if requested.is_single_range(&request.blocks) => self.ranges.push_back(request),
             Priority::Demand => self.request_whole_file(request),
@@ -122,12 +102,12 @@ impl BlockScheduler {
     /// Queues blocks before the other planned ranges, but after those that readers are about to need.
     pub(super) fn plan_first(&mut self, file: FileId, blocks: Range<u32>) {
         self.reactivate(file);
-        self.planned.push_front(RangeRequest { file, blocks });
+        self.planned.push_front(Extent { file, blocks });
     }
 
     /// Replaces the ranges that readers are about to need, which precede the other planned ones.
     pub(super) fn plan_readahead(&mut self, ranges: impl IntoIterator<Item = (FileId, Range<u32>)>) {
-        self.readahead = ranges.into_iter().map(|(file, blocks)| RangeRequest { file, blocks }).collect();
+        self.readahead = ranges.into_iter().map(|(file, blocks)| Extent { file, blocks }).collect();
     }
 
     /// Enables the background, which fetches all blocks that were not requested.
@@ -147,8 +127,7 @@ impl BlockScheduler {
             return Some(demand);
         }
         // Towards the end, extents become smaller, so that all connections finish at the same time.
-        let share =
-            u32::try_from(self.missing / u64::from(self.connections.get())).unwrap_or(u32::MAX).max(1);
+        let share = u32::try_from(self.missing / u64::from(self.connections)).unwrap_or(u32::MAX).max(1);
         let max = |file: &FileBlocks| blocks_per_request(request_bytes, file.layout()).min(share);
         let planned = [&mut self.readahead, &mut self.planned].into_iter().find_map(|queue| {
             claim_next(&mut self.files, queue, now, Priority::Planned, |file, _| max(file))
@@ -170,9 +149,7 @@ impl BlockScheduler {
     /// no other slot fills, else the one with the most missing blocks. A reader that maps whole files maps the next one
     /// soon. The background then begins with that file, and fills one file less at once.
     fn background_file_for(&mut self, slot: usize, now: Instant) -> Option<usize> {
-        while self.files.get(self.first_missing_file).is_some_and(|file| file.missing() == 0) {
-            self.first_missing_file += 1;
-        }
+        self.skip_complete_files();
         let slot = if self.last_whole_file.is_some() { slot.saturating_sub(1) } else { slot };
         let is_available = |at: &usize| {
             let is_ready = |file: &FileBlocks| !file.is_backing_off(now, Priority::Background);
@@ -204,7 +181,7 @@ impl BlockScheduler {
         for queue in [&mut self.ranges, &mut self.whole_files] {
             // A reader waits for the last byte of its range, so every connection takes a share of it.
             if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Demand, |file, left| {
-                blocks_per_request(request_bytes, file.layout()).min(left.div_ceil(self.connections.get()))
+                blocks_per_request(request_bytes, file.layout()).min(left.div_ceil(self.connections))
             }) {
                 self.missing -= u64::from(extent.blocks.end - extent.blocks.start);
                 return Some((extent, Priority::Demand));
@@ -233,14 +210,11 @@ impl BlockScheduler {
             let mut blocks = demanded.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
             picker.claim(&mut blocks)
         };
-        let (at, priority) = match claimed {
+        let ((file, block), priority) = match claimed {
             Some(at) => (at, Priority::Demand),
             None => (self.choose_planned(now, picker)?, Priority::Planned),
         };
-        let (file, block) = at;
-        let blocks = self.files.get_mut(file.index())?.claim(block.0..block.0 + 1, 1)?;
-        self.missing -= 1;
-        Some((Extent { file, blocks }, priority))
+        self.claim_block(file, block).then_some((Extent { file, blocks: block.0..block.0 + 1 }, priority))
     }
 
     fn choose_planned(
@@ -251,20 +225,14 @@ impl BlockScheduler {
         for queue in [&mut self.readahead, &mut self.planned] {
             queue.retain(|request| missing_of(&self.files, request).next().is_some());
         }
-        while self.background
-            && self.files.get(self.first_missing_file).is_some_and(|file| file.missing() == 0)
-        {
-            self.first_missing_file += 1;
-        }
+        self.skip_complete_files();
         let first = if self.background { self.first_missing_file } else { self.files.len() };
-        let background = (0u32..).zip(&self.files).skip(first).map(|(number, file)| RangeRequest {
+        let background = (0u32..).zip(&self.files).skip(first).map(|(number, file)| Extent {
             file: FileId(number),
             blocks: file.first_missing()..file.layout().block_count(),
         });
         // `claim` has seen only the first blocks of the files that readers wait for.
-        let planned = [&self.whole_files, &self.readahead, &self.planned].into_iter().flatten();
-        let planned =
-            planned.map(|request| RangeRequest { file: request.file, blocks: request.blocks.clone() });
+        let planned = [&self.whole_files, &self.readahead, &self.planned].into_iter().flatten().cloned();
         let requests = planned.chain(background).filter(|request| {
             now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Planned))
         });
@@ -272,8 +240,15 @@ impl BlockScheduler {
         picker.choose(&mut blocks)
     }
 
+    /// Moves `first_missing_file` behind the files that have no block to hand out.
+    fn skip_complete_files(&mut self) {
+        while self.files.get(self.first_missing_file).is_some_and(|file| file.missing() == 0) {
+            self.first_missing_file += 1;
+        }
+    }
+
     fn is_backing_off(&self, file: FileId, now: Instant, priority: Priority) -> bool {
-        self.files.get(file.index()).is_none_or(|file| file.is_backing_off(now, priority))
+        self.file(file).is_none_or(|file| file.is_backing_off(now, priority))
     }
 
     /// Blocks of all files that were handed out and are not ready yet.
@@ -295,8 +270,8 @@ impl BlockScheduler {
 
     /// Records that a block is ready that was handed out. Returns how many blocks of its file are not ready yet, or
     /// `None` if the block was not in flight.
-    pub(super) fn block_ready(&mut self, file: FileId, block: BlockIndex) -> Option<u32> {
-        self.change(file, |file| file.block_ready(block))?
+    pub(super) fn block_ready(&mut self, file: FileId, block: BlockIndex, source: BlockState) -> Option<u32> {
+        self.change(file, |file| file.block_ready(block, source))?
     }
 
     /// Marks blocks as missing again that were handed out and not fetched.
@@ -304,45 +279,9 @@ impl BlockScheduler {
         self.change(extent.file, |file| file.give_back(extent.blocks.clone()));
     }
 
-    /// The same for blocks whose first one has failed for its readers. Their file backs off until `retry_at`. True if the
-    /// file had no such block before.
-    pub(super) fn fail(&mut self, extent: &Extent, retry_at: Instant) -> bool {
-        self.change(extent.file, |file| file.fail(extent.blocks.clone(), retry_at)).unwrap_or(false)
-    }
-
-    /// The same for blocks that cannot be fetched for now, whose readers keep waiting. Demands of the file back off until
-    /// `demand_retry_at`.
-    pub(super) fn back_off(&mut self, extent: &Extent, retry_at: Instant, demand_retry_at: Instant) {
-        self.change(extent.file, |file| file.back_off(extent.blocks.clone(), retry_at, demand_retry_at));
-    }
-
-    /// Records that a new reader waits for these blocks, before they are requested for it.
-    pub(super) fn add_reader(&mut self, file: FileId, blocks: Range<u32>, now: Instant) {
-        self.change(file, |file| file.add_reader(blocks, now));
-    }
-
-    /// Records that a request for a block has failed and is sent again, or that its bytes arrive (`None`).
-    pub(super) fn set_failing(&mut self, file: FileId, block: BlockIndex, now: Option<Instant>) {
-        self.change(file, |file| file.set_failing(block.0, now));
-    }
-
     /// Since when the requests for any block fail.
     pub(super) fn first_failing(&self) -> Option<Instant> {
         self.files.iter().filter_map(|file| file.failing_since(0..u32::MAX)).min()
-    }
-
-    /// Since when the requests for one of these blocks fail.
-    pub(super) fn failing_since(&self, file: FileId, blocks: Range<u32>) -> Option<Instant> {
-        self.files.get(file.index())?.failing_since(blocks)
-    }
-
-    /// Schedules the blocks of a file that are not ready, and returns those that were not scheduled before.
-    pub(super) fn add_missing(
-        &mut self,
-        file: FileId,
-        is_ready: impl Fn(BlockIndex) -> bool,
-    ) -> Vec<BlockIndex> {
-        self.change(file, |file| file.add_missing(is_ready)).unwrap_or_default()
     }
 
     /// Changes the state of a file, unless it has failed. Blocks are handed out only in state `Loading`.
@@ -358,7 +297,7 @@ impl BlockScheduler {
     }
 
     pub(super) fn is_evicted(&self, file: FileId) -> bool {
-        self.files.get(file.index()).is_some_and(|file| matches!(file.state(), FileState::Evicted))
+        self.file(file).is_some_and(|file| matches!(file.state(), FileState::Evicted))
     }
 
     /// State of each file, without those that are `Complete`, which `ModelFiles` knows.
@@ -368,14 +307,18 @@ impl BlockScheduler {
 
     /// Why a file has failed permanently, if it has.
     pub(super) fn failure(&self, file: FileId) -> Option<&FetchError> {
-        match self.files.get(file.index())?.state() {
+        match self.file(file)?.state() {
             FileState::Failed(failure) => Some(failure),
             _ => None,
         }
     }
 
-    /// Changes a file and updates the totals.
-    fn change<R>(&mut self, id: FileId, change: impl FnOnce(&mut FileBlocks) -> R) -> Option<R> {
+    pub(super) fn file(&self, id: FileId) -> Option<&FileBlocks> {
+        self.files.get(id.index())
+    }
+
+    /// Changes a file and updates the totals. `None` if there is no such file.
+    pub(super) fn change<R>(&mut self, id: FileId, change: impl FnOnce(&mut FileBlocks) -> R) -> Option<R> {
         let file = self.files.get_mut(id.index())?;
         let before = file.missing();
         let result = change(file);
@@ -395,17 +338,17 @@ impl BlockScheduler {
 
     /// Whether a block was handed out and is not ready yet.
     pub(super) fn is_in_flight(&self, file: FileId, block: BlockIndex) -> bool {
-        self.files.get(file.index()).is_some_and(|file| file.is_in_flight(block))
+        self.file(file).is_some_and(|file| file.is_in_flight(block))
     }
 
     /// How many of these blocks are missing or in flight. An eviction may take all of them.
     pub(super) fn pending(&self, file: FileId, blocks: Range<u32>) -> u32 {
-        self.files.get(file.index()).map_or(0, |file| file.pending(blocks))
+        self.file(file).map_or(0, |file| file.pending(blocks))
     }
 
     /// Size of the file and of its blocks.
     pub(super) fn layout(&self, file: FileId) -> Option<Layout> {
-        self.files.get(file.index()).map(FileBlocks::layout)
+        self.file(file).map(FileBlocks::layout)
     }
 
     /// Number of missing blocks for each priority. Each block counts once, for its most urgent priority.
@@ -413,17 +356,13 @@ impl BlockScheduler {
         // By file and block. A vector grows up to the last requested block, since a whole model may be planned.
         let mut seen: Vec<Vec<bool>> = vec![Vec::new(); self.files.len()];
         let mut count = 0;
-        let mut count_with = |queues: [&VecDeque<RangeRequest>; 2]| {
+        let mut count_with = |queues: [&VecDeque<Extent>; 2]| {
             let requests = queues.into_iter().flatten();
             for (file, block) in requests.flat_map(|request| missing_of(&self.files, request)) {
-                let Some(seen) = seen.get_mut(file.index()) else { continue };
-                let at = block.0 as usize;
-                if seen.len() <= at {
-                    seen.resize(at + 1, false);
-                }
-                if let Some(seen) = seen.get_mut(at) {
-                    count += u64::from(!std::mem::replace(seen, true));
-                }
+                // `missing_of` returns only blocks of known files.
+                let (seen, at) = (&mut seen[file.index()], block.0 as usize);
+                seen.resize(seen.len().max(at + 1), false);
+                count += u64::from(!std::mem::replace(&mut seen[at], true));
             }
             count
         };
@@ -437,6 +376,94 @@ impl BlockScheduler {
     pub(super) fn has_missing(&self) -> bool {
         self.missing > 0
     }
+
+    /// Whether a reader of this range needs little else of the file soon, and the file is being fetched.
+    pub(super) fn is_single_read(&self, file: FileId, range: ByteRange, now: Instant) -> bool {
+        let is_single = self.file(file).is_some_and(|file| file.is_single_read(range));
+        is_single && !self.is_backing_off(file, now, Priority::Planned)
+    }
+
+    /// Whether fewer blocks are missing than there are connections.
+    pub(super) fn is_last_round(&self) -> bool {
+        self.missing < u64::from(self.connections)
+    }
+
+    /// Hands out one block. False if it is not missing.
+    pub(super) fn claim_block(&mut self, file: FileId, block: BlockIndex) -> bool {
+        self.change(file, |file| file.claim(block.0..block.0 + 1, 1)).flatten().is_some()
+    }
+
+    /// Queues a demand of a reader that needs the whole file, behind those of the files that are needed before.
+    fn request_whole_file(&mut self, request: Extent) {
+        let file = request.file;
+        if self.last_whole_file.replace(file.index()) != Some(file.index()) {
+            self.slots.clear();
+        }
+        let is_stream = self.file(file).is_some_and(|file| file.is_next_piece(&request.blocks));
+        if is_stream && !self.streams.contains(&file) {
+            self.streams.push(file);
+        }
+        self.queue_whole_file(request);
+    }
+
+    /// Lets the streams whose readers wait reach ahead again, before blocks of a file go out that is needed later. Its reader, or
+    /// more connections, may have come since their last read.
+    fn renew_streams(&mut self) {
+        let files = &self.files;
+        self.streams.retain(|file| files.get(file.index()).is_some_and(FileBlocks::is_awaited));
+        let has_missing = |request: &&Extent| missing_of(files, request).next().is_some();
+        let Some(next) = self.whole_files.iter().find(has_missing).map(|request| request.file) else {
+            return;
+        };
+        let earlier = self.streams.iter().filter(|file| self.is_needed_before(**file, next));
+        let waiting = earlier
+            .filter_map(|&file| Some(Extent { file, blocks: files.get(file.index())?.awaited_piece()? }));
+        for request in waiting.collect::<Vec<_>>() {
+            self.queue_whole_file(request);
+        }
+    }
+
+    /// A stream asks for too little at a time to keep all connections busy. Before readers of other files, its demand
+    /// therefore reaches ahead, so that the oldest stream gets the whole link for as long as its reader keeps up.
+    fn queue_whole_file(&mut self, mut request: Extent) {
+        let file = request.file;
+        let others = || (0..).map(FileId).zip(&self.files).filter(|(_, other)| other.is_awaited());
+        let has_others = || others().any(|(other, _)| self.is_needed_before(file, other));
+        if let Some(stream) = self.files.get(file.index()).filter(|file| file.is_next_piece(&request.blocks))
+            && has_others()
+        {
+            let in_flight =
+                blocks_per_request(self.request_bytes, stream.layout()).saturating_mul(self.connections);
+            let end = request.blocks.end.saturating_add(in_flight.saturating_mul(STREAM_AHEAD));
+            request.blocks.end = end.min(stream.layout().block_count());
+            // One entry for the stream, because extents become smaller towards the end of each.
+            let touches = |other: &&mut Extent| {
+                other.file == file
+                    && other.blocks.start <= request.blocks.end
+                    && request.blocks.start <= other.blocks.end
+            };
+            if let Some(Extent { blocks, .. }) = self.whole_files.iter_mut().find(touches) {
+                let missing =
+                    stream.missing_in(request.blocks.clone()).next().map_or(u32::MAX, |block| block.0);
+                *blocks = blocks.start.min(missing)..blocks.end.max(request.blocks.end);
+                return;
+            }
+        }
+        let at = self.whole_files.iter().rposition(|other| !self.is_needed_before(file, other.file));
+        self.whole_files.insert(at.map_or(0, |at| at + 1), request);
+    }
+
+    /// Whether readers that wait for whole files need `file` before `other`.
+    fn is_needed_before(&self, file: FileId, other: FileId) -> bool {
+        let (Some(this), Some(that)) = (self.file(file), self.file(other)) else {
+            return false;
+        };
+        if file < other {
+            this.is_needed_before_next(that)
+        } else {
+            file > other && !that.is_needed_before_next(this)
+        }
+    }
 }
 
 /// Chooses the next block while blocks are shared with peers, or come from the copy on a disk.
@@ -447,10 +474,20 @@ pub(super) trait BlockPicker {
     fn choose(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)>;
 }
 
+impl BlockPicker for Peers {
+    fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
+        Self::claim_first(self, blocks)
+    }
+
+    fn choose(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
+        Self::pick_block(self, blocks)
+    }
+}
+
 /// Blocks of a request that can be handed out.
 fn missing_of<'a>(
     files: &'a [FileBlocks],
-    request: &RangeRequest,
+    request: &Extent,
 ) -> impl Iterator<Item = (FileId, BlockIndex)> + use<'a> {
     let file = request.file;
     let blocks = files.get(file.index()).map(|file| file.missing_in(request.blocks.clone()));
@@ -466,7 +503,7 @@ fn blocks_per_request(request_bytes: u64, layout: Layout) -> u32 {
 /// blocks left in the request, and returns the maximum for the extent.
 fn claim_next(
     files: &mut [FileBlocks],
-    queue: &mut VecDeque<RangeRequest>,
+    queue: &mut VecDeque<Extent>,
     now: Instant,
     priority: Priority,
     max: impl Fn(&FileBlocks, u32) -> u32,

@@ -16,7 +16,7 @@
 //! this machine has probably stalled and more requests would not help, so a request is retried only after several
 //! timeouts in a row: the fewer requests are in flight, the less their silence says about the server, and the earlier
 //! they are retried. One timeout is enough for the only request in flight, if all that were in flight when it began
-//! are served: it is the last one of the load, and no later one can overtake it. The timeouts of `oss` apply in any case.
+//! are served: it is the last one of the load, and no later one can overtake it. The timeouts of `origin` apply in any case.
 //!
 //! At the end of a load, too few waits are left to overtake a request by their number. After several timeouts without a
 //! byte, one later wait that was served is therefore enough. Otherwise dead connections would be replaced one at a time,
@@ -40,11 +40,11 @@ const MIN_SAMPLES: u32 = 16;
 const STALL_TIMEOUT_LATENCY_FACTOR: u32 = 4;
 /// One request in this many may be retried speculatively.
 const RETRY_BUDGET_RATIO: u32 = 20;
-/// Speculative retries that may follow each other at once.
-const RETRY_BUDGET_BURST: u32 = 4;
+/// Size of the budget: four speculative retries may follow each other at once.
+const RETRY_BUDGET: u32 = 4 * RETRY_BUDGET_RATIO;
 
-/// Latencies and progress of all connections. The minimum rates of `oss` and `peer` look at one response alone.
-#[derive(Debug)]
+/// Latencies and progress of all connections. The minimum rates of `origin` and `peer` look at one response alone.
+#[derive(Debug, Default)]
 pub(super) struct StallDetector {
     stall_timeout: Duration,
     state: Lock<State>,
@@ -74,15 +74,15 @@ struct WaitStats {
     ewma_nanos: AtomicU64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// Moving average of the latency.
     ewma_latency: Duration,
     /// Moving average of the distance from `ewma_latency`.
     deviation: Duration,
     samples: u32,
-    /// Budget for speculative retries; each costs `RETRY_BUDGET_RATIO`.
-    retry_budget: u32,
+    /// Used part of the budget for speculative retries. Each one adds `RETRY_BUDGET_RATIO`, and each response takes 1 off.
+    used_budget: u32,
 }
 
 /// Timeout of one wait.
@@ -94,19 +94,7 @@ pub(super) struct Timeout {
 
 impl StallDetector {
     pub(super) fn new(stall_timeout: Duration) -> Self {
-        let state = State {
-            ewma_latency: Duration::ZERO,
-            deviation: Duration::ZERO,
-            samples: 0,
-            retry_budget: RETRY_BUDGET_BURST * RETRY_BUDGET_RATIO,
-        };
-        Self {
-            stall_timeout,
-            state: Lock::new(state),
-            responses: WaitStats::default(),
-            chunks: WaitStats::default(),
-            partial_progress: AtomicU64::new(0),
-        }
+        Self { stall_timeout, ..Self::default() }
     }
 
     /// Timeout for the next wait of a request that has stalled `consecutive_stalls` times. With `is_new_connection`,
@@ -119,7 +107,7 @@ impl StallDetector {
             let is_allowed = consecutive_stalls == 0
                 && !is_new_connection
                 && state.samples >= MIN_SAMPLES
-                && state.retry_budget >= RETRY_BUDGET_RATIO;
+                && state.used_budget + RETRY_BUDGET_RATIO <= RETRY_BUDGET;
             is_allowed.then(|| (state.ewma_latency + state.deviation) * SPECULATIVE_TIMEOUT_FACTOR)
         });
         match speculative_timeout.filter(|timeout| *timeout < stall_timeout) {
@@ -132,7 +120,7 @@ impl StallDetector {
     pub(super) fn record_latency(&self, latency: Duration) {
         self.state.with(|state| {
             state.samples = state.samples.saturating_add(1);
-            state.retry_budget = (state.retry_budget + 1).min(RETRY_BUDGET_BURST * RETRY_BUDGET_RATIO);
+            state.used_budget = state.used_budget.saturating_sub(1);
             if state.samples == 1 {
                 (state.ewma_latency, state.deviation) = (latency, latency / 2);
                 return;
@@ -212,15 +200,13 @@ impl PendingWait<'_> {
         let total_progress = self.detector.total_progress();
         let others_progress =
             std::mem::replace(&mut self.total_progress_before, total_progress) != total_progress;
-        if has_progress {
-            self.detector.partial_progress.fetch_add(1, Ordering::Relaxed);
-            // Next time, its own progress must not count as progress of another request.
-            self.total_progress_before += 1;
-        }
         self.global_stalls = if has_progress || others_progress { 0 } else { self.global_stalls + 1 };
         let completed = self.stats.completed.load(Ordering::Relaxed);
+        let in_flight = self.stats.in_flight.load(Ordering::Relaxed);
         if has_progress {
-            let in_flight = self.stats.in_flight.load(Ordering::Relaxed);
+            self.detector.record_progress();
+            // Next time, its own progress must not count as progress of another request.
+            self.total_progress_before += 1;
             (self.in_flight_before, self.completed_before) = (in_flight.saturating_sub(1), completed);
             (self.begun_before, self.own_stalls) = (self.stats.begun.load(Ordering::Relaxed), 0);
             return false;
@@ -230,7 +216,7 @@ impl PendingWait<'_> {
         let is_later_served = self.stats.latest_completed.load(Ordering::Relaxed) > self.begun_before;
         let is_overtaken =
             served > self.in_flight_before || is_later_served && self.own_stalls >= MAX_GLOBAL_STALLS;
-        let is_alone = self.stats.in_flight.load(Ordering::Relaxed) == 1;
+        let is_alone = in_flight == 1;
         let is_left_over =
             is_alone && served > 0 && served == self.in_flight_before && self.global_stalls > 0;
         let max_global_stalls = self.detector.in_flight().saturating_add(1).min(MAX_GLOBAL_STALLS);
@@ -238,7 +224,7 @@ impl PendingWait<'_> {
         if is_stalled && self.timeout.speculative {
             self.detector
                 .state
-                .with(|state| state.retry_budget = state.retry_budget.saturating_sub(RETRY_BUDGET_RATIO));
+                .with(|state| state.used_budget = RETRY_BUDGET.min(state.used_budget + RETRY_BUDGET_RATIO));
         }
         is_stalled
     }
@@ -316,7 +302,7 @@ mod tests {
             assert!(wait.is_stalled(false, false));
             tries += 1;
         }
-        assert_eq!(tries, RETRY_BUDGET_BURST);
+        assert_eq!(tries, 4);
         let timeouts: Vec<_> = (0..7).map(|stalls| detector.timeout(stalls, false).duration).collect();
         assert_eq!(timeouts, [1, 2, 4, 8, 16, 32, 64].map(|times| STALL_TIMEOUT * times));
     }

@@ -8,6 +8,7 @@ mod queue;
 mod reader_timeout;
 mod simulation;
 
+use std::num::NonZeroU32;
 use std::path::Path;
 use std::sync::mpsc;
 
@@ -18,7 +19,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 
 use self::fake::{Origin, Reply, Request, content, object};
-use super::connection::RetryAction;
+use super::config::{MAX_CONNECTIONS, RETRY_PAUSE};
+use super::error::RetryAction;
 use super::*;
 use ossc_base::{Backoff, BlockSize, ThrottleBackoff};
 

@@ -1,35 +1,36 @@
-//! Transfer of one extent from a source into its file. Each chunk is added to the checksum and written to the file
+//! The receive loop: transfers an extent, or a part of a block, into its file. Each chunk is added to the checksum and written to the file
 //! while it is in the processor's cache, without a queue in between. Each full block is committed at once. After a
 //! broken body, the next try requests the next missing byte and continues the checksum of the partial block. `worker`
 //! decides whether to retry.
 
-mod error;
-mod preemption;
-mod stragglers;
+mod slow_requests;
 
 use std::cell::Cell;
-use std::error::Error;
+use std::io;
+use std::os::fd::BorrowedFd;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
 use tokio::time::timeout;
 
-pub(super) use self::error::TransferError;
-use self::error::{LostBytes, ShortBody};
-use super::block_checks::BlockChecks;
 use super::buffers::{CHUNK_SIZE, Chunks, MIN_CHUNK_SIZE};
-use super::connection::{Body, Connection, RequestError, RetryAction};
-use super::connections::RequestMeter;
-use super::context::FetchContext;
-use super::error::LastFailure;
-use super::file_sink::FileSink;
+use super::connection::{Body, Connection};
+use super::context::{FAILURE_TARGET, FetchContext};
+use super::error::{Cause, FetchError, RequestError};
 use super::nic_balancer::RxSnapshot;
+use super::parts::Part;
+use super::progress::BlockState;
 use super::queue::AfterBlock;
+use super::request_meter::RequestMeter;
 use super::stall_detector::{Timeout, WaitKind};
 use super::write_slots::WritePermit;
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
-use ossc_modeldir::File;
+use ossc_modeldir::{Error as FileError, File, ReceiveError};
+use ossc_origin::Sink;
+use ossc_peer::BodyError;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::ALIGNMENT;
 
@@ -39,12 +40,36 @@ const CHECKSUM_BYTES: usize = 256 << 10;
 /// Number of stalled requests in a row that counts as a failure.
 const MAX_CONSECUTIVE_STALLS: u32 = 6;
 
+/// The timeout of a part, in stall timeouts. Nothing shows whether others overtake it.
+const PART_TIMEOUTS: u32 = 2;
+
 /// The sender of a body.
 pub(super) enum Sender<'a> {
     /// The object store. Its request is abandoned if it stalls or is far slower than others.
     Origin(OriginRequest<'a>),
+    /// The object store, for a part. Its slices become readable one by one.
+    Part(PartRequest<'a>),
     /// A peer. The body limits its time itself, and its block is compared with what it should be.
-    Peer(BlockChecks),
+    Peer(PeerBlock),
+}
+
+/// A request for a part whose body is received.
+pub(super) struct PartRequest<'a> {
+    part: &'a Part,
+    timeout: Duration,
+    meter: RequestMeter<'a>,
+    /// The request reports to the controller.
+    is_measured: bool,
+}
+
+/// A block from a peer while it arrives.
+pub(super) struct PeerBlock {
+    /// CRC-64/XZ from the peer.
+    pub(super) crc64: u64,
+    /// BLAKE3 hash from a manifest, and the hasher of the bytes so far.
+    pub(super) hash: Option<(blake3::Hash, Box<blake3::Hasher>)>,
+    /// The bytes so far, if the block must be checked before it is written.
+    pub(super) held: Option<Vec<u8>>,
 }
 
 /// A request to the object store whose body is received.
@@ -59,15 +84,15 @@ pub(super) struct OriginRequest<'a> {
 }
 
 pub(super) struct Transfer<'a> {
-    shared: &'a FetchContext,
-    file: &'a File,
+    pub(super) shared: &'a FetchContext,
+    pub(super) file: &'a Arc<File>,
     layout: Layout,
     /// Their size divides a block.
     chunks: Chunks<'a>,
     /// Blocks that are not committed yet.
-    remaining: Extent,
+    pub(super) remaining: Extent,
     /// Offset of the next missing byte: in the first block of `remaining`, or at the end.
-    position: u64,
+    pub(super) position: u64,
     end: u64,
     /// Generation of the file before the first byte was written.
     generation: u32,
@@ -78,20 +103,25 @@ pub(super) struct Transfer<'a> {
     /// Bytes of the current body that the rate limits have allowed and that have not arrived yet.
     allowed: usize,
     /// How long chunks have waited for write slots.
-    contention: Duration,
+    pub(super) contention: Duration,
     /// How long the last request waited for its response; zero if none came.
-    latency: Duration,
+    pub(super) latency: Duration,
     /// All stalled requests, and those since the last chunk arrived.
     stalls: u32,
     consecutive_stalls: u32,
     /// No byte has arrived since the last request failed, which may have been that of another transfer.
     is_failing: bool,
-    /// Number of the connection, if the request may be preempted.
+    /// Number of the connection, if another one may continue the request. A stream would begin at its first byte again.
     connection: Option<u32>,
 }
 
 impl<'a> Transfer<'a> {
-    pub(super) fn new(shared: &'a FetchContext, file: &'a File, extent: Extent) -> Self {
+    pub(super) fn new(
+        shared: &'a FetchContext,
+        file: &'a Arc<File>,
+        extent: Extent,
+        connection: Option<u32>,
+    ) -> Self {
         let layout = file.layout();
         let range = layout.range_of_blocks(extent.blocks.clone());
         Self {
@@ -111,7 +141,7 @@ impl<'a> Transfer<'a> {
             stalls: 0,
             consecutive_stalls: 0,
             is_failing: true,
-            connection: None,
+            connection,
         }
     }
 
@@ -139,14 +169,13 @@ impl<'a> Transfer<'a> {
         true
     }
 
-    /// Fetches the remaining blocks from a source that uses this NIC, and has to connect first if `is_new_connection`. Returns
-    /// `Break` if the file has failed, was evicted or lost bytes, or if the load is shutting down.
+    /// Fetches the remaining blocks from a source that uses this NIC, and has to connect first if `is_new_connection`.
     pub(super) async fn fetch(
         &mut self,
         source: &mut impl Connection,
         nic: usize,
         is_new_connection: bool,
-    ) -> Result<AfterBlock, TransferError> {
+    ) -> Result<AfterBlock, RequestError> {
         let FetchContext { stall_detector, nics, connections, .. } = self.shared;
         let mut meter = RequestMeter::start(connections, is_new_connection);
         self.latency = Duration::ZERO;
@@ -167,7 +196,7 @@ impl<'a> Transfer<'a> {
                     self.check_dial(dials.overdue(), sent_at.elapsed())?;
                 }
                 if wait.is_stalled(false, silent) {
-                    return Err(TransferError::Stalled { silent });
+                    return Err(RequestError::Stalled { silent });
                 }
             }
         };
@@ -187,20 +216,49 @@ impl<'a> Transfer<'a> {
         result
     }
 
-    /// Receives a body that begins at the next missing byte.
+    /// Fetches a part of the first remaining block, and nothing else.
+    pub(super) async fn fetch_part(
+        mut self,
+        source: &mut impl Connection,
+        part: &Part,
+        is_new_connection: bool,
+    ) -> Result<AfterBlock, RequestError> {
+        let FetchContext { stall_detector, connections, .. } = self.shared;
+        (self.position, self.end) = (part.range.start(), part.range.end());
+        self.choose_chunk_size(false);
+        let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
+        // From a near store, a part is in the kernel's buffer before it is timed.
+        let is_measured = !part.is_awaited && connections.with(|path| path.rtt().is_some());
+        let mut meter = RequestMeter::start(connections, is_new_connection || !is_measured);
+        let response = timeout(limit, source.get(self.file.object(), part.range)).await;
+        let mut body = response.unwrap_or(Err(RequestError::Stalled { silent: false }))?;
+        if is_measured {
+            meter.on_response(&mut body);
+        } else {
+            body.limit_window(None);
+        }
+        self.receive(&mut body, Sender::Part(PartRequest { part, timeout: limit, meter, is_measured })).await
+    }
+
+    /// Receives a body that begins at the next missing byte. Returns `Break` if the file has failed, was evicted or lost bytes, or if the
+    /// load is shutting down.
     pub(super) async fn receive(
         &mut self,
         body: &mut impl Body,
         mut sender: Sender<'_>,
-    ) -> Result<AfterBlock, TransferError> {
+    ) -> Result<AfterBlock, RequestError> {
         self.shared.checksums.on_response(self.file, body);
         body.limit_pieces(usize::try_from(self.chunks.size).unwrap_or(usize::MAX));
         self.allowed = 0;
         while self.position < self.end {
-            if body.is_plain() && self.file.takes_from_sockets() {
+            let is_direct = matches!(sender, Sender::Origin(_) | Sender::Peer(PeerBlock { held: None, .. }));
+            if is_direct && body.is_plain() && self.file.takes_from_sockets() {
                 self.receive_into_file(body, &mut sender).await?;
             } else {
                 self.receive_chunk(body, &mut sender).await?;
+            }
+            if let Sender::Part(_) = sender {
+                continue;
             }
             if self.is_failing {
                 self.set_failing(false);
@@ -248,7 +306,7 @@ impl<'a> Transfer<'a> {
         &mut self,
         body: &mut impl Body,
         sender: &mut Sender<'_>,
-    ) -> Result<(), TransferError> {
+    ) -> Result<(), RequestError> {
         // After the bytes that arrived with the head, the next ones end at a page. See `ossc_sys::file::AlignedBuffer`.
         let is_aligned = self.position.is_multiple_of(ALIGNMENT as u64);
         let max =
@@ -261,7 +319,7 @@ impl<'a> Transfer<'a> {
         let mut sink = FileSink { file: self.file, offset: self.position, error: None };
         let received = self.wait(body, async |body| body.receive_into(&mut sink, max).await, sender).await;
         if let Some(error) = sink.error {
-            return Err(TransferError::Write(error));
+            return Err(error.into());
         }
         let count = received?;
         if count == 0 {
@@ -271,7 +329,7 @@ impl<'a> Transfer<'a> {
         self.count_bytes(sender, count);
         if !self.file.add_to_checksum(self.position, count, &mut self.crc64) {
             self.restart_block();
-            return Err(RequestError { action: RetryAction::TryAgain, cause: LostBytes.into() }.into());
+            return Err(RequestError::LostBytes);
         }
         // After another source has completed the file, the checksum lacks bytes, and the file takes none.
         if !self.file.is_complete() && self.file.generation() == self.generation {
@@ -286,7 +344,7 @@ impl<'a> Transfer<'a> {
         &mut self,
         body: &mut impl Body,
         sender: &mut Sender<'_>,
-    ) -> Result<(), TransferError> {
+    ) -> Result<(), RequestError> {
         let mut max = self.next_chunk(self.chunks.size);
         if !self.chunks.has_buffer() {
             self.wait(body, async |body| body.fill_some(max).await, sender).await?;
@@ -307,49 +365,79 @@ impl<'a> Transfer<'a> {
             checked = until;
         }
         let Some(bytes) = body.next(max).await? else { return Err(self.short_body()) };
+        if let Sender::Part(request) = sender {
+            return self.write_part(request, bytes);
+        }
         // Before the write, which evicts these bytes from the processor's cache.
         crc64.update(bytes.get(checked..).unwrap_or_default());
         self.check(sender, bytes, bytes.len(), crc64.value())?;
-        let permit = if self.file.has_parallel_writes() || !self.chunks.has_buffer() {
-            None
+        let end = self.position + bytes.len() as u64;
+        if let Sender::Peer(PeerBlock { held: Some(held), .. }) = sender {
+            held.extend_from_slice(bytes);
+            if end == self.block_end() {
+                self.file.write_block_if_missing(self.block(), held, crc64.value())?;
+            }
         } else {
-            self.shared.write_slots.acquire(self.remaining.file, &mut self.contention).await
-        };
-        self.file.write_at(self.position, bytes).map_err(TransferError::Write)?;
-        self.contention += permit.as_ref().map_or(Duration::ZERO, WritePermit::contended_for);
-        self.position += bytes.len() as u64;
-        self.crc64 = crc64;
+            let permit = if self.file.has_parallel_writes() || !self.chunks.has_buffer() {
+                None
+            } else {
+                self.shared.write_slots.acquire(self.remaining.file, &mut self.contention).await
+            };
+            self.file.write_at(self.position, bytes)?;
+            self.contention += permit.as_ref().map_or(Duration::ZERO, WritePermit::contended_for);
+        }
+        (self.position, self.crc64) = (end, crc64);
+        Ok(())
+    }
+
+    /// Writes the next bytes of a part, and lets the readers of its full slices continue. The checksum of such a block is computed from
+    /// the file.
+    fn write_part(&mut self, request: &PartRequest<'_>, bytes: &[u8]) -> Result<(), RequestError> {
+        let (shared, count) = (self.shared, bytes.len() as u64);
+        if self.file.write_part(self.generation, request.part.range.start(), self.position, bytes)? {
+            shared.block_ready(self.file, self.block(), BlockState::Origin);
+        }
+        self.position += count;
+        shared.bytes_arrived.fetch_add(count, Ordering::Relaxed);
+        if request.is_measured {
+            request.meter.on_bytes(count, Instant::now());
+            shared.stall_detector.record_progress();
+        }
+        shared.release_readers_of_parts(self.file);
         Ok(())
     }
 
     /// Compares a block from a peer with what it should be, after the last of its bytes. `bytes` are the next `count` ones, if
-    /// the comparison needs them, and up to their end the block has the checksum `crc64`.
+    /// the comparison needs them, and up to their end the block has the checksum `found`.
     fn check(
         &self,
         sender: &mut Sender<'_>,
         bytes: &[u8],
         count: usize,
-        crc64: u64,
-    ) -> Result<(), TransferError> {
-        let Sender::Peer(checks) = sender else { return Ok(()) };
-        let ends_block = self.position + count as u64 == self.block_end();
-        checks
-            .check(bytes, crc64, ends_block)
-            .map_or(Ok(()), |corruption| Err(RequestError::from(corruption).into()))
-    }
-
-    async fn acquire_bandwidth(&self, bytes: usize, sender: &Sender<'_>) {
-        let is_awaited = || self.is_awaited();
-        self.shared.acquire_bandwidth(bytes, is_awaited).await;
-        if let Sender::Origin(_) = sender {
-            self.shared.origin_rate_limiter.acquire(bytes as u64, is_awaited).await;
+        found: u64,
+    ) -> Result<(), BodyError> {
+        let Sender::Peer(block) = sender else { return Ok(()) };
+        let are_last = self.position + count as u64 == self.block_end();
+        if are_last && block.crc64 != found {
+            return Err(BodyError::Corrupt { promised: block.crc64, found });
+        }
+        let Some((expected, hasher)) = &mut block.hash else { return Ok(()) };
+        hasher.update(bytes);
+        match are_last.then(|| hasher.finalize()) {
+            Some(found) if found != *expected => Err(BodyError::Forged { expected: *expected, found }),
+            _ => Ok(()),
         }
     }
 
+    async fn acquire_bandwidth(&self, bytes: usize, sender: &Sender<'_>) {
+        let is_awaited =
+            || if let Sender::Part(request) = sender { request.part.is_awaited } else { self.is_awaited() };
+        self.shared.acquire_bandwidth(bytes as u64, !matches!(sender, Sender::Peer(_)), is_awaited).await;
+    }
+
     /// The body ended although the response promised the whole range.
-    fn short_body(&self) -> TransferError {
-        let cause = ShortBody { at: self.position, missing: self.end - self.position }.into();
-        RequestError { action: RetryAction::TryAgain, cause }.into()
+    fn short_body(&self) -> RequestError {
+        RequestError::ShortBody { at: self.position, missing: self.end - self.position }
     }
 
     /// Waits until `receive` has taken bytes of a body, or until the body stalls or is too slow. `receive` may be called again.
@@ -358,32 +446,44 @@ impl<'a> Transfer<'a> {
         body: &mut B,
         mut receive: impl AsyncFnMut(&mut B) -> Result<T, RequestError>,
         sender: &Sender<'_>,
-    ) -> Result<T, TransferError> {
-        let Sender::Origin(request) = sender else { return Ok(receive(body).await?) };
-        let mut wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
-        let (mut buffered, mut last_progress) = (body.received().len(), Instant::now());
-        loop {
-            if self.may_replace_straggler() && request.meter.is_straggler() {
-                return Err(TransferError::Stalled { silent: false });
+    ) -> Result<T, RequestError> {
+        // Only the waits of whole blocks are compared with each other.
+        let (meter, limit, mut buffered, mut tracked) = match sender {
+            Sender::Origin(request) => {
+                let wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
+                (&request.meter, request.timeout.duration, body.received().len(), Some((request, wait)))
             }
-            let arrived = request.meter.arrived();
-            if let Some(received) = request.meter.wait(body, &mut receive, request.timeout.duration).await {
-                let received = received?;
-                wait.complete();
-                return Ok(received);
+            Sender::Part(request) => (&request.meter, request.timeout, body.buffered(), None),
+            Sender::Peer(_) => return receive(body).await,
+        };
+        let mut last_progress = Instant::now();
+        loop {
+            if (tracked.is_none() || self.may_replace_straggler()) && meter.is_trickling() {
+                return Err(RequestError::Straggler { of_nic: false });
+            }
+            let arrived = meter.arrived();
+            if let Some(received) = meter.wait(body, &mut receive, limit).await {
+                if let (Ok(_), Some((_, wait))) = (&received, tracked) {
+                    wait.complete();
+                }
+                return received;
             }
             let before = std::mem::replace(&mut buffered, body.buffered());
             // Bytes behind a lost segment are progress, too: a new connection would fetch them again.
-            let has_progress = buffered > before || request.meter.arrived() > arrived;
+            let has_progress = buffered > before || meter.arrived() > arrived;
             if has_progress {
                 self.count_bytes(sender, 0);
                 last_progress = Instant::now();
             }
-            let silent = self.shared.nics.has_no_rx_since(request.nic, last_progress);
-            if wait.is_stalled(has_progress, silent) {
-                return Err(TransferError::Stalled { silent });
+            if let Some((request, wait)) = &mut tracked {
+                let silent = self.shared.nics.has_no_rx_since(request.nic, last_progress);
+                if wait.is_stalled(has_progress, silent) {
+                    return Err(RequestError::Stalled { silent });
+                }
+                self.check_speed(request, self.position + buffered as u64)?;
+            } else if !has_progress {
+                return Err(RequestError::Stalled { silent: false });
             }
-            self.check_speed(request, self.position + buffered as u64)?;
         }
     }
 
@@ -392,39 +492,48 @@ impl<'a> Transfer<'a> {
         let block = self.block();
         if !self.file.commit_if_current(self.generation, block, self.crc64.value()) {
             // The file was evicted, or its bytes were lost, since the transfer began.
-            self.shared.queue.give_back(&self.remaining);
+            self.give_back();
             return AfterBlock::Break;
-        }
-        if let Sender::Peer(_) = sender {
-            self.shared.queue.record_peer_block(self.remaining.file, block);
         }
         self.crc64 = Crc64::new(self.file.object().polynomial);
         self.uncommitted.set(0);
         self.remaining.blocks.start += 1;
-        let flow = self.shared.queue.block_ready(self.remaining.file, block);
-        self.shared.release_readers_of_parts(self.file);
-        self.shared.on_block_ready(self.file);
-        flow
+        let source = if let Sender::Peer(_) = sender { BlockState::Peer } else { BlockState::Origin };
+        self.shared.block_ready(self.file, block, source)
     }
 
-    /// Blocks that are not committed yet.
-    pub(super) fn remaining(&self) -> &Extent {
-        &self.remaining
+    /// Returns the remaining blocks to the queue, so that another connection fetches them.
+    pub(super) fn give_back(&self) {
+        self.shared.queue.give_back(&self.remaining);
     }
 
-    /// Bytes that the store has sent for the first of them.
-    pub(super) fn uncommitted_bytes(&self) -> u64 {
-        self.uncommitted.get()
-    }
-
-    /// Offset of the next missing byte.
-    pub(super) fn position(&self) -> u64 {
-        self.position
-    }
-
-    /// How long the last request waited for its response; zero if none came.
-    pub(super) fn latency(&self) -> Duration {
-        self.latency
+    /// Fails the first remaining block. Its readers get an errno, and the log one line.
+    pub(super) fn fail(&self, error: RequestError) {
+        let (shared, key, range) = (self.shared, self.file.object().key.clone(), self.failed_range());
+        let failure = FetchError::new(match error {
+            RequestError::Write(source) => {
+                let errno = match &source {
+                    FileError::Write { source, .. } | FileError::Io { source, .. } => source.raw_os_error(),
+                    _ => None,
+                };
+                let errno = errno.map_or(Errno::EIO, Errno::from_raw);
+                shared.write_error.get_or_init(|| errno);
+                shared.bytes_arrived.fetch_sub(self.uncommitted.get(), Ordering::Relaxed);
+                if errno == Errno::ENOSPC {
+                    shared.disk_full.notify_one();
+                }
+                Cause::Write { key, range, source }
+            }
+            source => Cause::Origin { key, range, source },
+        });
+        shared.checksums.unavailable.with(|files| files.insert(self.file.id()));
+        let (errno, cause) = (failure.errno(), failure.error_chain());
+        // Each new demand retries the block, and only its first failure is logged as an error.
+        if shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause) {
+            tracing::error!(target: FAILURE_TARGET, event = "block_failed", %errno, cause, "block failed; the readers that wait for it get an error");
+        } else {
+            tracing::debug!(target: FAILURE_TARGET, event = "block_failed", %errno, cause, "block failed; the readers that wait for it get an error");
+        }
     }
 
     /// Counts a stalled request. False if `MAX_CONSECUTIVE_STALLS` is reached, which is a failure.
@@ -435,14 +544,18 @@ impl<'a> Transfer<'a> {
     }
 
     /// Records that a request has failed and is sent again.
-    pub(super) fn on_retryable_failure(&mut self, cause: &(dyn Error + 'static)) {
-        self.shared.last_failure.with(|last| *last = LastFailure::of(cause));
+    pub(super) fn on_retryable_failure(&mut self, error: &RequestError) {
+        self.shared.record_failure(error);
         self.set_failing(true);
     }
 
     fn set_failing(&mut self, is_failing: bool) {
         self.is_failing = is_failing;
-        self.shared.queue.set_failing(self.remaining.file, self.block(), is_failing);
+        let (file, block, since) =
+            (self.remaining.file, self.remaining.blocks.start, is_failing.then(Instant::now));
+        self.shared
+            .queue
+            .with_scheduler(|scheduler| scheduler.change(file, |file| file.set_failing(block, since)));
     }
 
     /// The first block that is not committed.
@@ -459,18 +572,46 @@ impl<'a> Transfer<'a> {
         self.shared.queue.is_awaited(self.remaining.file, self.block())
     }
 
-    /// How long chunks have waited for write slots since the last call.
-    pub(super) fn take_contention(&mut self) -> Duration {
-        std::mem::take(&mut self.contention)
-    }
-
     /// Missing bytes of the extent.
-    fn remaining_range(&self) -> ByteRange {
+    pub(super) fn remaining_range(&self) -> ByteRange {
         ByteRange::new(self.position, self.end)
     }
 
     /// Missing bytes of the first block that is not committed.
     pub(super) fn failed_range(&self) -> ByteRange {
         ByteRange::new(self.position, self.block_end())
+    }
+}
+
+/// Puts the bytes of one block straight into a file in memory, in order.
+struct FileSink<'a> {
+    file: &'a File,
+    /// Offset of the next byte.
+    offset: u64,
+    /// Why the file did not take bytes. The body then reports an error, too.
+    error: Option<FileError>,
+}
+
+impl FileSink<'_> {
+    fn fail(&mut self, error: FileError) -> io::Error {
+        self.error = Some(error);
+        io::Error::other("the file does not take the bytes")
+    }
+}
+
+impl Sink for FileSink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_at(self.offset, bytes).map_err(|error| self.fail(error))?;
+        self.offset += bytes.len() as u64;
+        Ok(())
+    }
+
+    fn receive(&mut self, socket: BorrowedFd<'_>, max: usize) -> io::Result<usize> {
+        let count = self.file.receive_at(socket, self.offset, max).map_err(|error| match error {
+            ReceiveError::Socket(error) => error,
+            ReceiveError::File(error) => self.fail(error),
+        })?;
+        self.offset += count as u64;
+        Ok(count)
     }
 }

@@ -6,8 +6,12 @@
 use std::ops::Range;
 use std::time::Instant;
 
-use super::FetchCallback;
+use super::error::FetchError;
 use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
+
+/// Called once, when a requested range is ready or has failed. Runs on a worker thread, or at once on the thread that
+/// requests the range. Must not block.
+pub type FetchCallback = Box<dyn FnOnce(Result<(), FetchError>) + Send>;
 
 /// One held reader, or one request of the agent.
 struct Waiter {
@@ -118,11 +122,6 @@ impl Waiters {
         })
     }
 
-    /// Number of held readers.
-    pub(super) fn waiting_readers(&self) -> usize {
-        self.reads().count()
-    }
-
     fn remove_if(&mut self, file: FileId, is_done: impl FnMut(&mut Waiter) -> bool) -> Vec<FetchCallback> {
         let Some(waiters) = self.by_file.get_mut(file.index()) else { return Vec::new() };
         waiters.extract_if(.., is_done).map(|waiter| waiter.callback).collect()
@@ -139,7 +138,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::FetchError;
 
     struct Readers {
         waiters: Waiters,
@@ -179,10 +177,10 @@ mod tests {
             let callbacks = readers.waiters.block_ready(FileId(0), BlockIndex(block));
             assert_eq!(readers.notify(callbacks), notified, "block {block}");
         }
-        assert_eq!(readers.waiters.waiting_readers(), 1);
+        assert_eq!(readers.waiters.reads().count(), 1);
         let rest = readers.waiters.take_all();
         assert_eq!(readers.notify(rest), [3]);
-        assert_eq!(readers.waiters.waiting_readers(), 0);
+        assert_eq!(readers.waiters.reads().count(), 0);
     }
 
     #[test]
@@ -197,7 +195,7 @@ mod tests {
         let left: Vec<_> = readers.waiters.of_file(FileId(0)).collect();
         assert_eq!(left, [(0..4, Priority::Demand), (6..7, Priority::Demand)]);
         assert_eq!(readers.waiters.of_file(FileId(9)).count(), 0);
-        assert_eq!(readers.waiters.waiting_readers(), 3);
+        assert_eq!(readers.waiters.reads().count(), 3);
     }
 
     #[test]
@@ -216,7 +214,7 @@ mod tests {
         assert_eq!(expire(before - Duration::from_secs(1), FileId(0), before), [0; 0], "the reader is new");
         assert_eq!(expire(after, FileId(0), after + Duration::from_secs(1)), [0; 0], "the trouble is new");
         assert_eq!(expire(after, FileId(1), before), [2]);
-        assert_eq!(readers.waiters.waiting_readers(), 1);
+        assert_eq!(readers.waiters.reads().count(), 1);
     }
 
     proptest! {
@@ -250,7 +248,7 @@ mod tests {
                     readers.waiters.block_ready(FileId(file), BlockIndex(block))
                 };
                 prop_assert_eq!(readers.notify(callbacks), expected);
-                prop_assert_eq!(readers.waiters.waiting_readers(), waiting.len());
+                prop_assert_eq!(readers.waiters.reads().count(), waiting.len());
             }
         }
     }

@@ -2,39 +2,37 @@
 //! thread, and shares only the queue with other connections. `worker_threads` runs these tasks.
 //!
 //! A failed request is retried on a new connection as `retry` allows. After all tries, the blocks go back to the queue,
-//! and their readers keep waiting (`reader_timeout`). If the object store refuses a block, its waiters get an error at
+//! and their readers keep waiting (`watchers`). If the object store refuses a block, its waiters get an error at
 //! once, and those of the whole file if its object was replaced. The next free connection finalizes a full file.
 
-mod failure;
 mod finalize;
 mod idle;
-mod part;
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
 pub(super) use self::idle::SharedConnections;
-use super::Event;
-use super::connection::{Connection, RequestError, RetryAction};
+use super::connection::Connection;
 use super::connections::Role;
 use super::context::{FetchContext, ShutdownPhase};
-use super::error::Cause;
-use super::nic_balancer;
+use super::error::{RequestError, RetryAction};
+use super::nic_balancer::NicFailure;
+use super::parts::Part;
 use super::peer_source::{PeerFetch, fetch_from_peers};
+use super::progress::Event;
 use super::queue::Work;
 use super::request_size::RequestSizer;
 use super::retry::Retry;
-use super::transfer::{Transfer, TransferError};
+use super::transfer::Transfer;
+use super::watchers;
 use ossc_base::{Extent, Priority, error_chain};
-use ossc_flow::ConnectionController;
 use ossc_modeldir::File;
-use ossc_origin::{DialStats, Error as OriginError};
+use ossc_origin::Error as OriginError;
 
 /// Longest wait before a request is sent again that a reader waits for, so that it notices the end of an outage.
 const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
@@ -42,28 +40,11 @@ const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
 /// How often an inactive connection checks whether there are peers to fetch from, or whether throttling has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Resolution of tokio's timers.
-const TICK: Duration = Duration::from_millis(1);
-
 /// A connection without work is closed after this time, so that a complete load keeps no sockets.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates a connection through the NIC of this number.
 pub(super) type Connector<C> = Arc<dyn Fn(usize) -> C + Send + Sync>;
-
-/// A request that stalled several times in a row, each time on a new connection.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the request stalled several times in a row: the store, its name server or the share does not answer"
-)]
-struct StalledError;
-
-/// Place of a connection: it is number `nth` of its thread, which is number `thread` of `threads`. Numbers begin at 0.
-pub(super) struct Position {
-    pub(super) nth: u32,
-    pub(super) thread: u32,
-    pub(super) threads: u32,
-}
 
 /// One connection's task.
 pub(super) struct Worker<C> {
@@ -82,20 +63,21 @@ pub(super) struct Worker<C> {
     /// Number of its thread, from 0.
     thread: u32,
     request_sizer: RequestSizer,
-    phase: watch::Receiver<ShutdownPhase>,
     /// Tasks that finalize full files when these are hashed.
     verifications: JoinSet<()>,
 }
 
 impl<C: Connection + 'static> Worker<C> {
+    /// The connection with this `number`. Adjacent numbers belong to different `threads`.
     pub(super) fn new(
         shared: Arc<FetchContext>,
         connector: Connector<C>,
         idle: SharedConnections<C>,
-        Position { nth, thread, threads }: Position,
-        phase: watch::Receiver<ShutdownPhase>,
+        number: u32,
+        threads: u32,
     ) -> Self {
-        let nic = shared.nics.assign(nth, thread, threads);
+        let thread = number % threads;
+        let nic = shared.nics.assign(number / threads, thread, threads);
         Self {
             source: connector(nic),
             shared,
@@ -104,11 +86,9 @@ impl<C: Connection + 'static> Worker<C> {
             nic,
             is_new_connection: true,
             is_active: true,
-            // The lowest numbers, which are active when few connections are, are spread over the threads.
-            number: nth * threads + thread,
+            number,
             thread,
             request_sizer: RequestSizer::default(),
-            phase,
             verifications: JoinSet::new(),
         }
     }
@@ -136,6 +116,24 @@ impl<C: Connection + 'static> Worker<C> {
                 Ok(Work::Shutdown) => return drop(self.verifications.join_all().await),
                 Err(_) => self.connect(self.nic),
             }
+        }
+    }
+
+    /// Connects as soon as the load takes more connections than it began with, as it does for a distant store. The first reader
+    /// would otherwise wait for two more round trips.
+    async fn open_for_readers(&mut self) {
+        let shared = &*self.shared;
+        let Some(file) = shared.model.files().iter().max_by_key(|file| file.layout().size()) else { return };
+        // This connection counts for its NIC only while it is active.
+        shared.nics.release(self.nic);
+        self.is_active = false;
+        let open = async {
+            shared.connections.grown().await;
+            self.source.open(file.object()).await
+        };
+        tokio::select! {
+            is_open = open => self.is_new_connection = !is_open,
+            () = shared.reached(ShutdownPhase::Draining) => {}
         }
     }
 
@@ -187,7 +185,7 @@ impl<C: Connection + 'static> Worker<C> {
                 part = queue.next_awaited_part(!self.is_new_connection), if takes_parts => return Work::Part(part),
                 () = released, if !self.is_new_connection => self.is_new_connection = true,
                 () = tokio::time::sleep(POLL_INTERVAL), if polls => {}
-                _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => return Work::Shutdown,
+                () = self.shared.reached(ShutdownPhase::Draining) => return Work::Shutdown,
             }
         }
     }
@@ -198,7 +196,7 @@ impl<C: Connection + 'static> Worker<C> {
         let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
         if !self.shared.has_begun.swap(true, Ordering::Relaxed) {
-            spawn_local(watch_first_response(
+            spawn_local(watchers::first_response(
                 Arc::clone(&self.shared),
                 self.source.dial_stats(file.object()),
             ));
@@ -213,6 +211,40 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
+    /// Fetches a part, and tells the queue how that has ended. A part has one try, or a few on a lossy path, if a hedge stalls or if its
+    /// connection only trickles. After that, the whole block is fetched as any other, with all retries and reports.
+    async fn fetch_part(&mut self, part: Part) {
+        self.take_idle_connection();
+        let shared = &*self.shared;
+        let Some(file) = shared.model.file(part.file) else { return };
+        self.source.set_purpose(Priority::Demand, 1);
+        let transfer = Transfer::new(shared, file, part.extent(), None);
+        let result = transfer.fetch_part(&mut self.source, &part, self.is_new_connection).await;
+        self.is_new_connection = result.is_err();
+        let Err(error) = result else { return shared.queue.end_part(&part, true) };
+        tracing::debug!(
+            event = "part_failed",
+            object = file.object().key,
+            range = %part.range,
+            cause = error_chain(&error),
+            "request for a part of a block failed"
+        );
+        if error.action() == RetryAction::SlowDown {
+            shared.on_throttled();
+        }
+        let may_retry = match error {
+            RequestError::Stalled { .. } if part.is_awaited => true,
+            RequestError::Straggler { .. } => true,
+            // On a lossy path, some of many connections always stall, and a whole block takes long. So it does on a congested one.
+            _ => error.action() == RetryAction::TryAgain && shared.connections.with(|path| path.is_lossy()),
+        };
+        let is_retried = may_retry && shared.queue.retry_part(&part);
+        shared.queue.end_part(&part, is_retried);
+        if is_retried {
+            shared.queue.wake();
+        }
+    }
+
     /// Fetches an extent, or fails its first missing block after all retries.
     async fn fetch(&mut self, extent: Extent, priority: Priority) {
         let shared = Arc::clone(&self.shared);
@@ -222,16 +254,9 @@ impl<C: Connection + 'static> Worker<C> {
         if let Some(part) = last_part {
             return self.fetch_part(part).await;
         }
-        let mut transfer = Transfer::new(&shared, file, extent).preemptible(self.number);
+        let mut transfer = Transfer::new(&shared, file, extent, Some(self.number));
         // Peers may wait for these blocks as long as the lease is held.
-        let lease = match fetch_from_peers(&shared, file, &mut transfer, priority, &mut self.phase).await {
-            PeerFetch::ReadOrigin(lease) => lease,
-            PeerFetch::Done | PeerFetch::Shutdown => return,
-            PeerFetch::WriteFailed(error) => {
-                let cause = |key, range| Cause::Write { key, range, source: error.into() };
-                return shared.fail_extent(file, &transfer, cause);
-            }
-        };
+        let PeerFetch::ReadOrigin(lease) = fetch_from_peers(&mut transfer, priority).await else { return };
         let is_stream = Cell::new(false);
         let overtaken = async {
             if let Some(lease) = &lease {
@@ -244,7 +269,7 @@ impl<C: Connection + 'static> Worker<C> {
         };
         tokio::select! {
             biased;
-            () = self.read_origin(&shared, file, &mut transfer, priority, &is_stream) => return,
+            () = self.read_origin(&mut transfer, priority, &is_stream) => return,
             () = overtaken => {}
         }
         tracing::debug!(
@@ -256,163 +281,187 @@ impl<C: Connection + 'static> Worker<C> {
         self.connect(self.nic);
         // Before the blocks are handed out again.
         drop(lease);
-        shared.queue.give_back(transfer.remaining());
+        transfer.give_back();
     }
 
     /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server sends no ranges.
-    async fn read_origin<'a>(
-        &mut self,
-        shared: &'a FetchContext,
-        file: &'a Arc<File>,
-        transfer: &mut Transfer<'a>,
-        priority: Priority,
-        is_stream: &Cell<bool>,
-    ) {
+    async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
+        let shared = transfer.shared;
         transfer.choose_chunk_size(self.request_sizer.is_fast());
-        self.begin_request(file, file.layout().range_of_blocks(transfer.remaining().blocks.clone()).len());
+        self.begin_request(transfer.file, transfer.remaining_range().len());
         let nic = shared.nics.rebalance(self.nic, Instant::now());
         if nic != self.nic {
             self.connect(nic);
-            self.request_sizer = RequestSizer::default();
         }
         let mut retry = Retry::new(shared.retry_policy);
-        let (mut tries, mut moves, mut had_no_ranges) = (0, 0, false);
-        loop {
-            tries += 1;
-            self.take_idle_connection();
-            self.source.set_purpose(priority, tries);
-            if is_stream.get() {
-                self.source.accept_whole_object();
-            }
-            let (started, from, blocks) =
-                (Instant::now(), transfer.position(), transfer.remaining().blocks.len());
-            let result = transfer.fetch(&mut self.source, self.nic, self.is_new_connection).await;
-            let elapsed = started.elapsed();
-            let bytes = transfer.position() - from;
-            self.request_sizer.record(bytes, elapsed.saturating_sub(transfer.latency()));
-            shared.write_slots.record_contention(elapsed, transfer.take_contention());
-            self.is_new_connection &= transfer.position() == from;
-            if result.is_ok() && shared.nics.on_success(self.nic) {
-                tracing::info!(event = "nic_recovered", nic = self.nic, "NIC works again and is in use");
-            }
-            let error = match result {
-                Ok(_) => return,
-                Err(TransferError::Preempted) => return self.connect(self.nic),
-                Err(TransferError::Connection(error)) => error,
-                Err(TransferError::Moved { nic }) => {
-                    let (object, range) = (&file.object().key, transfer.failed_range());
-                    tracing::debug!(
-                        event = "request_moved",
-                        object,
-                        %range,
-                        from = self.nic,
-                        to = nic,
-                        "the request continues through a NIC that is faster, or that is tried again"
-                    );
+        let (mut moves, mut had_no_ranges) = (0, false);
+        for tries in 1.. {
+            let blocks = transfer.remaining.blocks.len();
+            let Err(error) = self.request(transfer, priority, tries, is_stream.get()).await else { return };
+            match error {
+                RequestError::Preempted => return self.connect(self.nic),
+                RequestError::Write(_) => return transfer.fail(error),
+                RequestError::Moved { nic } => {
                     moves += 1;
-                    self.request_sizer = RequestSizer::default();
-                    self.connect(nic);
-                    shared.queue.count_retry(false);
-                    continue;
+                    self.move_request(transfer, nic);
                 }
-                Err(error @ (TransferError::Stalled { .. } | TransferError::Straggler))
-                    if transfer.count_stall() =>
+                RequestError::Stalled { .. } | RequestError::Straggler { .. } if transfer.count_stall() => {
+                    self.replace_connection(transfer, &error);
+                }
+                // Once may be the fault of one cache.
+                RequestError::Origin(OriginError::NoRanges { .. })
+                    if std::mem::replace(&mut had_no_ranges, true) =>
                 {
-                    tracing::debug!(
-                        event = "request_stalled",
-                        object = file.object().key,
-                        range = %transfer.failed_range(),
-                        nic = self.nic,
-                        trouble = ?error,
-                        "request stalled or is too slow; requesting the remaining range on a new connection"
-                    );
-                    self.reconnect(match error {
-                        TransferError::Straggler => Some(nic_balancer::NicFailure::Slow),
-                        // The NIC still receives for other requests, so it has not failed.
-                        TransferError::Stalled { silent: false } => None,
-                        _ => Some(nic_balancer::NicFailure::Broken),
-                    });
-                    transfer.on_retryable_failure(&StalledError);
-                    shared.queue.count_retry(false);
-                    continue;
-                }
-                Err(TransferError::Stalled { .. } | TransferError::Straggler) => {
-                    RequestError { action: RetryAction::TryAgain, cause: StalledError.into() }
-                }
-                Err(TransferError::Write(error)) => {
-                    let cause = |key, range| Cause::Write { key, range, source: error.into() };
-                    return shared.fail_extent(file, transfer, cause);
-                }
-            };
-            let of_origin = error.cause.downcast_ref::<OriginError>();
-            let is_invalid = matches!(of_origin, Some(OriginError::Protocol { .. }));
-            // Once may be the fault of one cache.
-            if matches!(of_origin, Some(OriginError::NoRanges { .. }))
-                && std::mem::replace(&mut had_no_ranges, true)
-            {
-                let Some(rest) = shared.queue.claim_stream(file.id()) else { return };
-                tracing::warn!(
-                    event = "ranges_ignored",
-                    object = file.object().key,
-                    "the server ignores the header Range; fetching the file in order, over one connection"
-                );
-                *transfer = Transfer::new(shared, file, rest);
-                is_stream.set(true);
-                transfer.choose_chunk_size(self.request_sizer.is_fast());
-                continue;
-            }
-            if transfer.remaining().blocks.len() < blocks {
-                retry.progressed();
-            }
-            let wait = match error.action {
-                RetryAction::TryAgain => {
-                    if tries > moves + 1 && self.is_new_connection {
-                        shared.connections.with(|path| path.on_refused(Instant::now()));
+                    if !self.begin_stream(transfer) {
+                        return;
                     }
-                    retry.after_failure(fastrand::f64())
+                    is_stream.set(true);
                 }
-                RetryAction::SlowDown => {
-                    shared.on_throttled();
-                    retry.after_throttled(fastrand::f64())
+                _ => {
+                    if transfer.remaining.blocks.len() < blocks {
+                        retry.progressed();
+                    }
+                    match error.action() {
+                        RetryAction::TryAgain if tries > moves + 1 && self.is_new_connection => {
+                            shared.connections.with(|path| path.on_refused(Instant::now()));
+                        }
+                        RetryAction::SlowDown => shared.on_throttled(),
+                        // The store may refuse only a later block of the range.
+                        RetryAction::GiveUp if !is_stream.get() && transfer.keep_first_block() => continue,
+                        RetryAction::GiveUpFile => return shared.fail_changed_file(transfer.file, error),
+                        RetryAction::TryAgain | RetryAction::GiveUp => {}
+                    }
+                    if !self.prepare_retry(transfer, &mut retry, error).await {
+                        return;
+                    }
                 }
-                // The store may refuse only a later block of the range.
-                RetryAction::GiveUp if !is_stream.get() && transfer.keep_first_block() => continue,
-                RetryAction::GiveUp => None,
-                RetryAction::GiveUpFile => {
-                    let object = file.object();
-                    let (key, etag) = (object.key.clone(), object.etag.clone());
-                    return shared.fail_file(file.id(), Cause::Changed { key, etag, source: error.cause });
-                }
-            };
-            if error.action != RetryAction::GiveUp {
-                transfer.on_retryable_failure(&*error.cause);
-            }
-            let Some(wait) = wait else {
-                let readers_wait = shared.retry_policy.reader_timeout.is_some()
-                    && (error.action != RetryAction::GiveUp
-                        || shared.refusals.with(|refusals| refusals.add(Instant::now())));
-                // A load that ends when it is complete does not wait for a server whose responses are all invalid.
-                if error.action == RetryAction::GiveUp || is_invalid {
-                    shared.send_event(Event::Refused(file.id(), error_chain(&*error.cause)));
-                }
-                if readers_wait {
-                    return shared.queue.back_off(transfer.remaining(), shared.retry_policy.retry_pause);
-                }
-                let cause = |key, range| Cause::Origin { key, range, source: error.cause };
-                return shared.fail_extent(file, transfer, cause);
-            };
-            if !self.wait_before_retry(file, transfer, &error, wait).await {
-                return;
-            }
-            // The store may take no more connections than the others.
-            if shared.is_surplus(self.number) {
-                return shared.queue.give_back(transfer.remaining());
             }
         }
     }
 
+    /// Sends one request for the remaining blocks, and records how fast it was. `tries` counts it.
+    async fn request(
+        &mut self,
+        transfer: &mut Transfer<'_>,
+        priority: Priority,
+        tries: u32,
+        is_stream: bool,
+    ) -> Result<(), RequestError> {
+        self.take_idle_connection();
+        self.source.set_purpose(priority, tries);
+        if is_stream {
+            self.source.accept_whole_object();
+        }
+        let (started, from) = (Instant::now(), transfer.position);
+        let result = transfer.fetch(&mut self.source, self.nic, self.is_new_connection).await;
+        // The position goes back if the file has lost bytes.
+        let (elapsed, bytes) = (started.elapsed(), transfer.position.saturating_sub(from));
+        self.request_sizer.record(bytes, elapsed.saturating_sub(transfer.latency));
+        self.shared.write_slots.record_contention(elapsed, std::mem::take(&mut transfer.contention));
+        self.is_new_connection &= transfer.position == from;
+        result?;
+        if self.shared.nics.on_success(self.nic) {
+            tracing::info!(event = "nic_recovered", nic = self.nic, "NIC works again and is in use");
+        }
+        Ok(())
+    }
+
+    /// Lets the next request go through another NIC.
+    fn move_request(&mut self, transfer: &Transfer<'_>, nic: usize) {
+        tracing::debug!(
+            event = "request_moved",
+            object = transfer.file.object().key,
+            range = %transfer.failed_range(),
+            from = self.nic,
+            to = nic,
+            "the request continues through a NIC that is faster, or that is tried again"
+        );
+        self.connect(nic);
+        self.shared.queue.count_retry(false);
+    }
+
+    /// Replaces the connection of a request that has stalled or is a straggler.
+    fn replace_connection(&mut self, transfer: &mut Transfer<'_>, error: &RequestError) {
+        tracing::debug!(
+            event = "request_stalled",
+            object = transfer.file.object().key,
+            range = %transfer.failed_range(),
+            nic = self.nic,
+            trouble = ?error,
+            "request stalled or is too slow; requesting the remaining range on a new connection"
+        );
+        self.reconnect(match error {
+            RequestError::Straggler { of_nic: true } => Some(NicFailure::Slow),
+            RequestError::Stalled { silent: true } => Some(NicFailure::Broken),
+            // The NIC still receives for other requests, so it has not failed.
+            _ => None,
+        });
+        transfer.on_retryable_failure(error);
+        self.shared.queue.count_retry(false);
+    }
+
+    /// Exchanges the blocks of a transfer for the rest of its file, whose server sends no ranges. False if another request has that, and
+    /// with it these blocks.
+    fn begin_stream(&self, transfer: &mut Transfer<'_>) -> bool {
+        let (shared, file) = (transfer.shared, transfer.file);
+        let rest =
+            shared.queue.with_scheduler(|scheduler| scheduler.change(file.id(), |file| file.claim_stream()));
+        let Some(blocks) = rest.flatten() else { return false };
+        tracing::warn!(
+            event = "ranges_ignored",
+            object = file.object().key,
+            "the server ignores the header Range; fetching the file in order, over one connection"
+        );
+        *transfer = Transfer::new(shared, file, Extent { file: file.id(), blocks }, None);
+        transfer.choose_chunk_size(self.request_sizer.is_fast());
+        true
+    }
+
+    /// Waits before the next try of a failed request. False if there is none: the blocks have failed or are in the queue again, or the load
+    /// is shutting down.
+    async fn prepare_retry(
+        &mut self,
+        transfer: &mut Transfer<'_>,
+        retry: &mut Retry,
+        error: RequestError,
+    ) -> bool {
+        let (shared, action) = (transfer.shared, error.action());
+        if action != RetryAction::GiveUp {
+            transfer.on_retryable_failure(&error);
+        }
+        let Some(wait) = retry.after(action, fastrand::f64()) else {
+            give_up(transfer, error);
+            return false;
+        };
+        tracing::debug!(
+            event = "request_failed",
+            object = transfer.file.object().key,
+            range = %transfer.failed_range(),
+            ?wait,
+            cause = error_chain(&error),
+            "request failed; retrying after this wait"
+        );
+        let is_broken = action == RetryAction::TryAgain;
+        if is_broken {
+            self.reconnect(Some(NicFailure::Broken));
+        }
+        let is_awaited = is_broken && transfer.is_awaited();
+        tokio::select! {
+            () = tokio::time::sleep(if is_awaited { wait.min(MAX_READER_BACKOFF) } else { wait }) => {}
+            () = shared.queue.next_reader(transfer.file.id(), transfer.block()), if is_broken => {}
+            () = shared.reached(ShutdownPhase::Draining) => return false,
+        }
+        shared.queue.count_retry(action == RetryAction::SlowDown);
+        // The store may take no more connections than the others.
+        let is_surplus = shared.is_surplus(self.number);
+        if is_surplus {
+            transfer.give_back();
+        }
+        !is_surplus
+    }
+
     /// Replaces a connection that failed or stalled by a new one, through another NIC if there is one.
-    fn reconnect(&mut self, failure: Option<nic_balancer::NicFailure>) {
+    fn reconnect(&mut self, failure: Option<NicFailure>) {
         let nics = &self.shared.nics;
         if failure.is_some_and(|failure| nics.on_failure(self.nic, failure, Instant::now())) {
             tracing::warn!(
@@ -421,61 +470,31 @@ impl<C: Connection + 'static> Worker<C> {
                 "NIC fails or is far slower than the others; its connections use the others until it recovers"
             );
         }
-        let nic = nics.fail_over(self.nic);
+        self.connect(nics.fail_over(self.nic));
+    }
+
+    /// Replaces the connection by a new one through this NIC. The speed through another NIC is not known yet.
+    fn connect(&mut self, nic: usize) {
         if nic != self.nic {
             self.request_sizer = RequestSizer::default();
         }
-        self.connect(nic);
-    }
-
-    fn connect(&mut self, nic: usize) {
         self.source = (self.connector)(nic);
         (self.nic, self.is_new_connection) = (nic, true);
     }
-
-    /// Waits before the next try. False if the load is shutting down.
-    async fn wait_before_retry(
-        &mut self,
-        file: &File,
-        transfer: &Transfer<'_>,
-        error: &RequestError,
-        wait: Duration,
-    ) -> bool {
-        tracing::debug!(
-            event = "request_failed",
-            object = file.object().key,
-            range = %transfer.failed_range(),
-            ?wait,
-            cause = error_chain(&*error.cause),
-            "request failed; retrying after this wait"
-        );
-        let is_broken = error.action == RetryAction::TryAgain;
-        if is_broken {
-            self.reconnect(Some(nic_balancer::NicFailure::Broken));
-        }
-        let is_awaited = is_broken && transfer.is_awaited();
-        tokio::select! {
-            () = tokio::time::sleep(if is_awaited { wait.min(MAX_READER_BACKOFF) } else { wait }) => {}
-            () = self.shared.queue.next_reader(file.id(), transfer.block()), if is_broken => {}
-            _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => return false,
-        }
-        self.shared.queue.count_retry(error.action == RetryAction::SlowDown);
-        true
-    }
 }
 
-/// Tells the controller when the first response of the load is due.
-async fn watch_first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
-    let was_listing_late = dials.as_ref().is_some_and(DialStats::was_listing_late);
-    // Time in which this thread is busy or gets no processor says nothing about the store.
-    let mut waited = Duration::ZERO;
-    while !was_listing_late && waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
-        let began = Instant::now();
-        tokio::time::sleep(TICK).await;
-        waited += began.elapsed().min(2 * TICK);
+/// Ends a transfer after its last try. Its blocks go back to the queue if readers keep waiting, and otherwise the first one fails.
+fn give_up(transfer: &Transfer<'_>, error: RequestError) {
+    let (shared, is_refused) = (transfer.shared, error.action() == RetryAction::GiveUp);
+    let readers_wait = shared.retry_policy.reader_timeout.is_some()
+        && (!is_refused || shared.refusals.with(|refusals| refusals.add(Instant::now())));
+    // A load that ends when it is complete does not wait for a server whose responses are all invalid.
+    if is_refused || matches!(error, RequestError::Origin(OriginError::Protocol { .. })) {
+        shared.send_event(Event::Refused(transfer.file.id(), error_chain(&error)));
     }
-    let files = shared.model.files();
-    let size = files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
-    let rtt = dials.and_then(|dials| dials.min_rtt());
-    shared.connections.with(|path| path.on_late_first_response(size, rtt));
+    if readers_wait {
+        shared.queue.back_off(&transfer.remaining, shared.retry_policy.retry_pause);
+    } else {
+        transfer.fail(error);
+    }
 }

@@ -12,22 +12,20 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use tokio::runtime::Builder;
 use tokio::task::{JoinSet, LocalSet, spawn_local};
 
-use super::StartError;
 use super::connection::Connection;
 use super::context::{FetchContext, ShutdownPhase};
-use super::queue::Queue;
-use super::worker::{Connector, Position, SharedConnections, Worker};
-use super::{full_disk, reader_timeout};
+use super::error::StartError;
+use super::watchers;
+use super::worker::{Connector, SharedConnections, Worker};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
 /// The running threads. Dropping this aborts their tasks without waiting.
 pub(super) struct WorkerThreads {
-    phase: watch::Sender<ShutdownPhase>,
+    shared: Arc<FetchContext>,
     handles: Mutex<ThreadHandles>,
 }
 
@@ -43,150 +41,120 @@ impl WorkerThreads {
         connector: &Connector<C>,
         threads: u32,
     ) -> Result<Self, StartError> {
-        let (phase, _) = watch::channel(ShutdownPhase::Running);
         let (alive, ended) = channel();
-        let started = Self { phase, handles: ThreadHandles { handles: Vec::new(), ended }.into() };
+        let started =
+            Self { shared: Arc::clone(shared), handles: ThreadHandles { handles: Vec::new(), ended }.into() };
         for number in 0..threads + u32::from(!shared.connections.reserved().is_empty()) {
             let fail = |source| StartError { number, source };
             let runtime = Builder::new_current_thread().enable_all().build().map_err(fail)?;
-            let thread = WorkerThread {
-                number,
-                threads,
-                shared: Arc::clone(shared),
-                connector: Arc::clone(connector),
-                phase: started.phase.subscribe(),
-                _alive: alive.clone(),
+            let (shared, connector, alive) = (Arc::clone(shared), Arc::clone(connector), alive.clone());
+            let run = move || {
+                let tasks = LocalSet::new();
+                // In a task of its own, so that it is polled when a connection ends, and not whenever bytes arrive.
+                let supervisor = tasks.spawn_local(supervise(shared, connector, number, threads, alive));
+                if let Err(error) = tasks.block_on(&runtime, supervisor) {
+                    tracing::error!(
+                        event = "fetch_thread_panicked",
+                        %error,
+                        "a fetch thread panicked; restart the agent to fetch its blocks"
+                    );
+                }
             };
-            let run = move || thread.run(&runtime);
-            let handle = privileges::spawn(&format!("ossc-fetch-{number}"), privileges::FETCH, run);
-            let handle = handle.map_err(fail)?;
-            started.with_handles(|threads| threads.handles.push(handle));
+            started.join_on_drain(
+                privileges::spawn(&format!("ossc-fetch-{number}"), privileges::FETCH, run).map_err(fail)?,
+            );
         }
         Ok(started)
     }
 
     /// Ends and joins the threads. Blocks in flight have until the deadline to arrive. After a complete load, the
     /// remaining requests are aborted at once: they stalled, and their blocks came from elsewhere.
-    pub(super) fn drain(&self, queue: &Queue, is_load_complete: bool, timeout: Duration) {
+    pub(super) fn drain(&self, is_load_complete: bool, timeout: Duration) {
+        let FetchContext { queue, phase, .. } = &*self.shared;
         queue.close();
-        let phase = if is_load_complete { ShutdownPhase::Halted } else { ShutdownPhase::Draining };
-        self.phase.send_replace(phase);
-        self.with_handles(|threads| {
-            if threads.ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
-                tracing::warn!(
-                    event = "requests_aborted",
-                    ?timeout,
-                    "requests unfinished after the drain timeout are aborted; the next start fetches their blocks"
+        phase.send_replace(if is_load_complete { ShutdownPhase::Halted } else { ShutdownPhase::Draining });
+        let mut threads = lock(&self.handles);
+        if threads.ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!(
+                event = "requests_aborted",
+                ?timeout,
+                "requests unfinished after the drain timeout are aborted; the next start fetches their blocks"
+            );
+            phase.send_replace(ShutdownPhase::Halted);
+        }
+        // Before the join, because a thread that still reads from a slow disk must not delay readers.
+        queue.fail_waiters();
+        for handle in threads.handles.drain(..) {
+            if handle.join().is_err() {
+                tracing::error!(
+                    event = "fetch_thread_panicked",
+                    "a fetch thread panicked during the load; please report this bug"
                 );
-                self.phase.send_replace(ShutdownPhase::Halted);
             }
-            // Before the join, because a thread that still reads from a slow disk must not delay readers.
-            queue.fail_waiters();
-            for handle in threads.handles.drain(..) {
-                if handle.join().is_err() {
-                    tracing::error!(
-                        event = "fetch_thread_panicked",
-                        "a fetch thread panicked during the load; please report this bug"
-                    );
-                }
-            }
-        });
+        }
     }
 
-    /// Registers another thread for `drain` to join. It must end soon after the queue is closed.
+    /// Registers a thread for `drain` to join. It must end soon after the queue is closed.
     pub(super) fn join_on_drain(&self, thread: JoinHandle<()>) {
-        self.with_handles(|threads| threads.handles.push(thread));
-    }
-
-    fn with_handles<R>(&self, action: impl FnOnce(&mut ThreadHandles) -> R) -> R {
-        action(&mut lock(&self.handles))
+        lock(&self.handles).handles.push(thread);
     }
 }
 
 impl Drop for WorkerThreads {
     fn drop(&mut self) {
-        self.phase.send_replace(ShutdownPhase::Halted);
+        self.shared.phase.send_replace(ShutdownPhase::Halted);
     }
 }
 
-/// State of one thread.
-struct WorkerThread<C> {
-    number: u32,
-    /// Number of all threads but that of the reserved connections, which is the last one.
-    threads: u32,
+/// Starts the tasks of the connections of one `thread` as the limit grows, and waits for their end. `threads` does not count the
+/// thread of the reserved connections, which is the last one. `_alive` is dropped at the end.
+async fn supervise<C: Connection + 'static>(
     shared: Arc<FetchContext>,
     connector: Connector<C>,
-    phase: watch::Receiver<ShutdownPhase>,
-    /// Dropped when the thread ends.
+    thread: u32,
+    threads: u32,
     _alive: Sender<()>,
-}
-
-impl<C: Connection + 'static> WorkerThread<C> {
-    fn run(self, runtime: &Runtime) {
-        LocalSet::new().block_on(runtime, async {
-            // In a task of its own, so that it is polled when a connection ends, and not whenever bytes arrive.
-            let supervisor = spawn_local(self.supervise());
-            if let Err(error) = supervisor.await {
-                tracing::error!(
-                    event = "fetch_thread_panicked",
-                    %error,
-                    "a fetch thread panicked; restart the agent to fetch its blocks"
-                );
-            }
-        });
+) {
+    if thread == 0 {
+        if let Some(timeout) = shared.retry_policy.reader_timeout {
+            spawn_local(watchers::readers(Arc::clone(&shared), timeout));
+        }
+        spawn_local(watchers::hedging(Arc::clone(&shared)));
+        spawn_local(watchers::full_disk(Arc::clone(&shared)));
     }
-
-    /// Starts the tasks of this thread's connections as the limit grows, and waits for their end.
-    async fn supervise(self) {
-        let (shared, mut phase) = (&self.shared, self.phase.clone());
-        if let (0, Some(timeout)) = (self.number, shared.retry_policy.reader_timeout) {
-            spawn_local(reader_timeout::watch(Arc::clone(shared), timeout));
-        }
-        if self.number == 0 {
-            spawn_local(Arc::clone(shared).hedge_for_earlier_readers());
-            spawn_local(full_disk::watch(Arc::clone(shared)));
-        }
-        let (mut tasks, mut nth, mut limit) = (JoinSet::new(), 0, 0);
-        let idle = SharedConnections::default();
-        let worker = |number: u32| {
-            let threads = self.threads;
-            let position = Position { nth: number / threads, thread: number % threads, threads };
-            Worker::new(
-                Arc::clone(shared),
-                Arc::clone(&self.connector),
-                Rc::clone(&idle),
-                position,
-                self.phase.clone(),
-            )
-        };
-        let (reserved, has_reserved) = (shared.connections.reserved(), self.number == self.threads);
-        for number in reserved.clone().filter(|_| has_reserved) {
-            tasks.spawn_local(worker(number).run());
-        }
-        loop {
-            tokio::select! {
-                biased;
-                _ = phase.wait_for(|phase| *phase == ShutdownPhase::Halted) => return,
-                (active, with_spare) = shared.connections.next_limit(limit), if !has_reserved => {
-                    limit = active;
-                    if self.number == 0 {
-                        shared.set_active_connections(active);
-                    }
-                    while nth * self.threads + self.number < (with_spare + shared.peer_slots).min(reserved.start) {
-                        tasks.spawn_local(worker(nth * self.threads + self.number).run());
-                        nth += 1;
-                    }
+    let idle = SharedConnections::default();
+    let worker = |number| {
+        Worker::new(Arc::clone(&shared), Arc::clone(&connector), Rc::clone(&idle), number, threads).run()
+    };
+    let (reserved, has_reserved) = (shared.connections.reserved(), thread == threads);
+    // The lowest numbers, which are active when few connections are, are spread over the threads.
+    let (mut tasks, mut next, mut limit) = (JoinSet::new(), thread, 0);
+    for number in reserved.clone().filter(|_| has_reserved) {
+        tasks.spawn_local(worker(number));
+    }
+    loop {
+        tokio::select! {
+            biased;
+            () = shared.reached(ShutdownPhase::Halted) => return,
+            (active, with_spare) = shared.connections.next_limit(limit), if !has_reserved => {
+                limit = active;
+                if thread == 0 {
+                    shared.set_active_connections(active);
                 }
-                ended = tasks.join_next() => match ended {
-                    None => return,
-                    Some(Ok(())) => {}
-                    Some(Err(error)) => tracing::error!(
-                        event = "connection_panicked",
-                        %error,
-                        "the task of a connection panicked; restart the agent to fetch its blocks"
-                    ),
-                },
+                while next < (with_spare + shared.peer_slots).min(reserved.start) {
+                    tasks.spawn_local(worker(next));
+                    next += threads;
+                }
             }
+            ended = tasks.join_next() => match ended {
+                None => return,
+                Some(Ok(())) => {}
+                Some(Err(error)) => tracing::error!(
+                    event = "connection_panicked",
+                    %error,
+                    "the task of a connection panicked; restart the agent to fetch its blocks"
+                ),
+            },
         }
     }
 }

@@ -22,13 +22,9 @@ pub(super) struct Demand {
     until_ms: AtomicU64,
 }
 
-impl Demand {
-    pub(super) fn new() -> Self {
+impl Default for Demand {
+    fn default() -> Self {
         Self { start: Instant::now(), until_ms: AtomicU64::new(0) }
-    }
-
-    fn record(&self) {
-        self.until_ms.store(millis(self.start.elapsed()) + DEMAND_MS, Ordering::Relaxed);
     }
 }
 
@@ -68,7 +64,7 @@ impl Drop for Idle<'_> {
     fn drop(&mut self) {
         let Self { queue, count } = self;
         if count.fetch_sub(1, Ordering::SeqCst) == 1 && queue.state.with(|state| state.parts.has_awaited()) {
-            queue.signal.notify_one();
+            queue.wake();
             queue.part_signal.notify_all();
         }
     }
@@ -79,7 +75,6 @@ impl Queue {
     /// for the same range. Does nothing for a reader of the whole file. Among peers, the bytes are always hedged: the rest of
     /// the block comes from its owner, so that the cluster reads it once.
     pub(crate) fn request_parts(&self, file: FileId, range: ByteRange, policy: PartPolicy) {
-        let PartPolicy { part_bytes, may_hedge } = policy;
         let now = Instant::now();
         let peers = self.peers.as_ref().filter(|peers| peers.mode() == PeerMode::Sharing);
         let has_parts = self.state.with(|state| {
@@ -89,9 +84,7 @@ impl Queue {
             }
             for block in layout.blocks_of(range).map(BlockIndex) {
                 let is_claimed = peers.is_none() && state.scheduler.claim_block(file, block);
-                if is_claimed {
-                    state.counts.count_blocks(Priority::Demand, 1);
-                }
+                state.counts.started[Priority::Demand as usize] += u64::from(is_claimed);
                 let is_hedged = || match peers {
                     Some(peers) => {
                         let slices = layout.slices_of(block, range.clip(layout.size())).count_ones();
@@ -100,11 +93,11 @@ impl Queue {
                     }
                     None => state.scheduler.is_in_flight(file, block),
                 };
-                if is_claimed || may_hedge && is_hedged() {
+                if is_claimed || policy.may_hedge && is_hedged() {
                     state.parts.request(
                         (file, block, layout),
                         range.clip(layout.size()),
-                        part_bytes,
+                        policy.part_bytes,
                         is_claimed,
                     );
                 }
@@ -112,8 +105,10 @@ impl Queue {
             state.parts.has_awaited()
         });
         if has_parts {
-            self.part_demand.record();
-            self.signal.notify_one();
+            self.part_demand
+                .until_ms
+                .store(millis(self.part_demand.start.elapsed()) + DEMAND_MS, Ordering::Relaxed);
+            self.wake();
             self.part_signal.notify_all();
         }
     }
@@ -142,7 +137,7 @@ impl Queue {
     /// Exchanges one of the last blocks for its first part, and lets idle connections take the others.
     pub(crate) fn split_last(&self, extent: &Extent, part_bytes: u64) -> Option<Part> {
         let part = self.state.with(|state| state.parts.split_last(&state.scheduler, extent, part_bytes))?;
-        self.signal.notify_one();
+        self.wake();
         Some(part)
     }
 
@@ -197,17 +192,8 @@ impl Queue {
 
     /// Records the end of a part. A block that its parts have not completed is fetched as any other.
     pub(crate) fn end_part(&self, part: &Part, is_complete: bool) {
-        let is_missing = self.state.with(|state| {
-            let is_missing = state.parts.end(part, is_complete);
-            if is_missing {
-                let blocks = part.block.0..part.block.0 + 1;
-                state.scheduler.give_back(&Extent { file: part.file, blocks });
-                state.request_awaited(part.file);
-            }
-            is_missing
-        });
-        if is_missing {
-            self.signal.notify_one();
+        if self.state.with(|state| state.parts.end(part, is_complete)) {
+            self.give_back(&part.extent());
         }
     }
 

@@ -1,4 +1,4 @@
-//! Scheduled blocks of one file: missing or in flight. It does no I/O and reads no clock. `ModelFiles` knows which blocks
+//! Blocks of one file: missing, in flight, or from which source they came. It does no I/O and reads no clock. `ModelFiles` knows which blocks
 //! are ready. A block is handed out once. A block that is given back or has failed is missing again. After a failure the
 //! file also backs off: for long if no reader waits for it, briefly for readers, so that other files come in between.
 
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crate::progress::FileState;
+use crate::progress::{BlockState, FileState};
 use ossc_base::{BlockIndex, ByteRange, Layout, Priority};
 
 /// Longest demand of a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes a whole tensor
@@ -21,21 +21,20 @@ const SHORT_READ: u64 = 16 << 10;
 /// the other, in any order, and the loader uses the files in the order of their names.
 const SAME_MOMENT: Duration = Duration::from_millis(200);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// Nothing to do. The block is ready, unless `ModelFiles` has invalidated it since.
-    Idle,
-    Missing,
-    InFlight,
+impl BlockState {
+    /// Whether the block has to arrive. Otherwise it is ready, unless `ModelFiles` has invalidated it since.
+    fn is_pending(self) -> bool {
+        matches!(self, Self::Missing | Self::Fetching)
+    }
 }
 
 #[derive(Debug)]
-pub(super) struct FileBlocks {
+pub(crate) struct FileBlocks {
     layout: Layout,
-    states: Vec<State>,
+    states: Vec<BlockState>,
     /// Blocks in state `Missing`.
     missing: u32,
-    /// Blocks in state `Missing` or `InFlight`.
+    /// Blocks in state `Missing` or `Fetching`.
     pending: u32,
     /// No block before this one is missing.
     first_missing: u32,
@@ -63,7 +62,7 @@ impl FileBlocks {
     pub(super) fn new(layout: Layout, is_ready: impl Fn(BlockIndex) -> bool) -> Self {
         let mut file = Self {
             layout,
-            states: vec![State::Idle; layout.block_count() as usize],
+            states: vec![BlockState::AtStart; layout.block_count() as usize],
             missing: 0,
             pending: 0,
             first_missing: layout.block_count(),
@@ -81,17 +80,24 @@ impl FileBlocks {
         file
     }
 
-    /// Schedules the blocks that are not ready, and returns those that were not scheduled before.
-    pub(super) fn add_missing(&mut self, is_ready: impl Fn(BlockIndex) -> bool) -> Vec<BlockIndex> {
-        let idle = (0..).zip(&self.states).filter(|(_, state)| **state == State::Idle);
-        let added: Vec<_> =
-            idle.map(|(block, _)| BlockIndex(block)).filter(|block| !is_ready(*block)).collect();
-        added.iter().for_each(|block| self.set_missing(*block));
-        self.pending += count(added.len());
-        added
+    /// Schedules the blocks that are not ready. Returns the number of those that were not scheduled before.
+    pub(crate) fn add_missing(&mut self, is_ready: impl Fn(BlockIndex) -> bool) -> u32 {
+        let before = self.pending;
+        for block in (0..self.layout.block_count()).map(BlockIndex) {
+            if !self.block_state(block).is_pending() && !is_ready(block) {
+                self.set_missing(block);
+                self.pending += 1;
+            }
+        }
+        self.pending - before
     }
 
-    pub(super) fn layout(&self) -> Layout {
+    /// The state of a block. One behind the end of the file has nothing to fetch.
+    pub(crate) fn block_state(&self, block: BlockIndex) -> BlockState {
+        self.states.get(block.0 as usize).copied().unwrap_or(BlockState::AtStart)
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
         self.layout
     }
 
@@ -136,14 +142,14 @@ impl FileBlocks {
     }
 
     pub(super) fn is_in_flight(&self, block: BlockIndex) -> bool {
-        self.states.get(block.0 as usize) == Some(&State::InFlight)
+        self.block_state(block) == BlockState::Fetching
     }
 
     /// How many of these blocks are missing or in flight. A suspended file may lose all of them.
     pub(super) fn pending(&self, blocks: Range<u32>) -> u32 {
         let states = self.states.get(blocks.start as usize..blocks.end as usize).unwrap_or_default();
         let is_suspended = matches!(self.state, FileState::Suspended);
-        count(states.iter().filter(|state| is_suspended || **state != State::Idle).count())
+        count(states.iter().filter(|state| is_suspended || state.is_pending()).count())
     }
 
     /// No block before this one can be handed out.
@@ -155,14 +161,13 @@ impl FileBlocks {
     pub(super) fn missing_in(&self, within: Range<u32>) -> impl Iterator<Item = BlockIndex> + use<'_> {
         let end = if self.is_paused() { 0 } else { within.end.min(self.layout.block_count()) };
         let states = self.states.get(within.start as usize..end as usize).unwrap_or_default();
-        let missing = (within.start..).zip(states).filter(|(_, state)| **state == State::Missing);
+        let missing = (within.start..).zip(states).filter(|(_, state)| **state == BlockState::Missing);
         missing.map(|(block, _)| BlockIndex(block))
     }
 
     /// Blocks that were handed out and are not ready yet.
     pub(super) fn in_flight(&self) -> impl Iterator<Item = BlockIndex> + use<'_> {
-        let in_flight = (0..).zip(&self.states).filter(|(_, state)| **state == State::InFlight);
-        in_flight.map(|(block, _)| BlockIndex(block))
+        (0..self.layout.block_count()).map(BlockIndex).filter(|block| self.is_in_flight(*block))
     }
 
     /// Hands out the first run of missing blocks in a range, at most `max` of them.
@@ -172,10 +177,13 @@ impl FileBlocks {
         }
         let end = within.end.min(self.layout.block_count());
         let states = self.states.get_mut(within.start as usize..end as usize)?;
-        let skip = states.iter().position(|state| *state == State::Missing)?;
-        let run =
-            states[skip..].iter().take(max as usize).take_while(|state| **state == State::Missing).count();
-        states[skip..skip + run].fill(State::InFlight);
+        let skip = states.iter().position(|state| *state == BlockState::Missing)?;
+        let run = states[skip..]
+            .iter()
+            .take(max as usize)
+            .take_while(|state| **state == BlockState::Missing)
+            .count();
+        states[skip..skip + run].fill(BlockState::Fetching);
         self.missing -= count(run);
         let start = within.start + count(skip);
         if start == self.first_missing {
@@ -193,24 +201,24 @@ impl FileBlocks {
 
     /// Hands out the rest of the file from its first pending block on, also the blocks that other requests have, which must
     /// leave them to this one. `None` if a request has it already.
-    pub(super) fn claim_stream(&mut self) -> Option<Range<u32>> {
-        let first = self.states.iter().position(|state| *state != State::Idle)?;
+    pub(crate) fn claim_stream(&mut self) -> Option<Range<u32>> {
+        let first = self.states.iter().position(|state| state.is_pending())?;
         if std::mem::replace(&mut self.has_stream, true) {
             return None;
         }
         self.states
             .iter_mut()
-            .filter(|state| **state == State::Missing)
-            .for_each(|state| *state = State::InFlight);
+            .filter(|state| **state == BlockState::Missing)
+            .for_each(|state| *state = BlockState::Fetching);
         (self.missing, self.first_missing) = (0, self.layout.block_count());
         Some(count(first)..self.layout.block_count())
     }
 
     /// Records that a block is ready that was handed out. Returns how many blocks of the file are not ready yet, or
     /// `None` if the block was not in flight.
-    pub(super) fn block_ready(&mut self, block: BlockIndex) -> Option<u32> {
-        let state = self.states.get_mut(block.0 as usize).filter(|state| **state == State::InFlight)?;
-        *state = State::Idle;
+    pub(super) fn block_ready(&mut self, block: BlockIndex, source: BlockState) -> Option<u32> {
+        let state = self.states.get_mut(block.0 as usize).filter(|state| **state == BlockState::Fetching)?;
+        *state = source;
         self.pending -= 1;
         self.has_stream &= self.pending > 0;
         self.end_backoff();
@@ -233,7 +241,7 @@ impl FileBlocks {
     }
 
     /// Gives blocks back whose first one has failed for its readers. True if the file had no such block before.
-    pub(super) fn fail(&mut self, blocks: Range<u32>, retry_at: Instant) -> bool {
+    pub(crate) fn fail(&mut self, blocks: Range<u32>, retry_at: Instant) -> bool {
         self.failing_since.remove(&blocks.start);
         let is_first_failure = self.failed_blocks.is_empty();
         self.failed_blocks.insert(blocks.start);
@@ -243,13 +251,13 @@ impl FileBlocks {
     }
 
     /// Gives blocks back that cannot be fetched for now.
-    pub(super) fn back_off(&mut self, blocks: Range<u32>, retry_at: Instant, demand_retry_at: Instant) {
+    pub(crate) fn back_off(&mut self, blocks: Range<u32>, retry_at: Instant, demand_retry_at: Instant) {
         (self.retry_at, self.demand_retry_at) = (Some(retry_at), Some(demand_retry_at));
         self.give_back(blocks);
     }
 
     /// Records that a request for a block has failed and is sent again, or that its bytes arrive (`None`).
-    pub(super) fn set_failing(&mut self, block: u32, now: Option<Instant>) {
+    pub(crate) fn set_failing(&mut self, block: u32, now: Option<Instant>) {
         match now {
             Some(now) => drop(self.failing_since.entry(block).or_insert(now)),
             None => drop(self.failing_since.remove(&block)),
@@ -257,12 +265,12 @@ impl FileBlocks {
     }
 
     /// Since when the requests for one of these blocks fail.
-    pub(super) fn failing_since(&self, blocks: Range<u32>) -> Option<Instant> {
+    pub(crate) fn failing_since(&self, blocks: Range<u32>) -> Option<Instant> {
         self.failing_since.iter().filter(|(block, _)| blocks.contains(block)).map(|(_, since)| *since).min()
     }
 
     /// Records that a new reader waits for these blocks. If one of them fails, the backoff for demands ends.
-    pub(super) fn add_reader(&mut self, blocks: Range<u32>, now: Instant) {
+    pub(crate) fn add_reader(&mut self, blocks: Range<u32>, now: Instant) {
         if self.failing_since(blocks.clone()).is_some() {
             self.demand_retry_at = None;
         }
@@ -329,7 +337,7 @@ impl FileBlocks {
 
     fn set_missing(&mut self, block: BlockIndex) {
         if let Some(state) = self.states.get_mut(block.0 as usize) {
-            *state = State::Missing;
+            *state = BlockState::Missing;
             // The stream has ended, or may have passed this block.
             self.has_stream = false;
             self.missing += 1;

@@ -15,7 +15,7 @@ const BLOCK: u64 = 2 << 20;
 const UNLIMITED: u64 = u64::MAX;
 
 fn new_scheduler(connections: u32, files: &[u32]) -> BlockScheduler {
-    let mut scheduler = BlockScheduler::new(NonZeroU32::new(connections).unwrap());
+    let mut scheduler = BlockScheduler::new(connections);
     for blocks in files {
         let layout = Layout::new(u64::from(*blocks) * BLOCK, BlockSize::MIN_AUTOMATIC).unwrap();
         scheduler.add_file(layout, |_| false);
@@ -109,7 +109,7 @@ fn whole_files_follow_in_the_order_in_which_readers_asked() {
     // Some threads of a loader start a moment later than others.
     for (file, ms) in [(2, 0), (3, 1), (1, 150), (0, 900), (4, 901)] {
         let (file, now) = (FileId(file), start + Duration::from_millis(ms));
-        scheduler.add_reader(file, 0..20, now);
+        scheduler.change(file, |file| file.add_reader(0..20, now)).unwrap();
         scheduler.request(file, 0..20, Priority::Demand);
     }
     let order = ["demand 1:0..20", "demand 2:0..20", "demand 3:0..20", "demand 0:0..20", "demand 4:0..20"];
@@ -121,7 +121,11 @@ fn readers_of_whole_files_do_not_overtake_each_other_piece_by_piece() {
     let mut scheduler = new_scheduler(1, &[40, 40]);
     let start = Instant::now();
     let read = |scheduler: &mut BlockScheduler, file, blocks: Range<u32>| {
-        scheduler.add_reader(FileId(file), blocks.clone(), start + Duration::from_secs(file.into()));
+        scheduler
+            .change(FileId(file), |blocks_of_file| {
+                blocks_of_file.add_reader(blocks.clone(), start + Duration::from_secs(file.into()))
+            })
+            .unwrap();
         scheduler.request(FileId(file), blocks, Priority::Demand);
     };
     read(&mut scheduler, 0, 0..40);
@@ -196,7 +200,7 @@ fn operator_requests_precede_planned_ranges_and_follow_demand() {
         take_all(&mut scheduler, BLOCK * 2),
         ["demand 1:1..2", "planned 1:0..1", "planned 2:0..2", "planned 0:0..1"]
     );
-    scheduler.block_ready(FileId(2), BlockIndex(0));
+    scheduler.block_ready(FileId(2), BlockIndex(0), BlockState::Origin);
     let in_flight = |file| [0, 1].map(|block| scheduler.is_in_flight(FileId(file), BlockIndex(block)));
     assert_eq!([in_flight(2), in_flight(0)], [[false, true], [true, false]]);
 }
@@ -236,7 +240,7 @@ fn failed_file_backs_off_except_for_demand() {
     let (failed, priority) = scheduler.next(UNLIMITED, 0, now).unwrap();
     assert_eq!(priority, Priority::Planned);
     let retry_at = now + Duration::from_secs(30);
-    assert!(scheduler.fail(&failed, retry_at));
+    assert!(scheduler.change(failed.file, |file| file.fail(failed.blocks.clone(), retry_at)).unwrap());
     scheduler.request(FileId(0), 1..2, Priority::Planned);
     assert_eq!(scheduler.next_retry_at(now), Some(retry_at));
     assert_eq!(scheduler.next(UNLIMITED, 0, now).unwrap().0, Extent { file: FileId(1), blocks: 0..1 });
@@ -258,14 +262,21 @@ fn a_block_that_is_given_back_is_no_failure() {
     let now = Instant::now();
     let (failed, _) = scheduler.next(BLOCK, 0, now).unwrap();
     let (given_back, _) = scheduler.next(BLOCK, 0, now).unwrap();
-    assert!(scheduler.fail(&failed, now + Duration::from_secs(30)));
+    assert!(
+        scheduler
+            .change(failed.file, |file| file.fail(failed.blocks.clone(), now + Duration::from_secs(30)))
+            .unwrap()
+    );
     scheduler.give_back(&given_back);
     assert_eq!(scheduler.next(BLOCK, 0, now), None, "the file still backs off");
     scheduler.request(FileId(0), 0..2, Priority::Demand);
     scheduler.next(BLOCK, 0, now).unwrap();
-    scheduler.block_ready(FileId(0), BlockIndex(0));
+    scheduler.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
     let (extent, _) = scheduler.next(BLOCK, 0, now).unwrap();
-    assert!(scheduler.fail(&extent, now), "no block had failed before");
+    assert!(
+        scheduler.change(extent.file, |file| file.fail(extent.blocks.clone(), now)).unwrap(),
+        "no block had failed before"
+    );
 }
 
 #[test]
@@ -275,19 +286,19 @@ fn a_file_that_cannot_be_fetched_leaves_connections_to_others() {
     let (soon, later) = (now + Duration::from_secs(2), now + Duration::from_secs(30));
     scheduler.request(FileId(0), 0..1, Priority::Demand);
     let (failing, _) = scheduler.next(BLOCK, 0, now).unwrap();
-    scheduler.set_failing(FileId(0), BlockIndex(0), Some(now));
-    scheduler.back_off(&failing, later, soon);
+    scheduler.change(FileId(0), |file| file.set_failing(0, Some(now))).unwrap();
+    scheduler.change(failing.file, |file| file.back_off(failing.blocks.clone(), later, soon)).unwrap();
     scheduler.request(FileId(0), 0..1, Priority::Demand);
     scheduler.request(FileId(1), 0..1, Priority::Demand);
     assert_eq!(scheduler.next(BLOCK, 0, now).unwrap().0.file, FileId(1));
     assert_eq!(scheduler.next(BLOCK, 0, now), None);
     assert_eq!(scheduler.next_retry_at(now), Some(soon));
     assert_eq!(scheduler.next_retry_at(soon), Some(later));
-    assert_eq!(scheduler.failing_since(FileId(0), 0..1), Some(now));
+    assert_eq!(scheduler.file(FileId(0)).unwrap().failing_since(0..1), Some(now));
     // A new reader ends the pause.
-    scheduler.add_reader(FileId(0), 0..1, now);
+    scheduler.change(FileId(0), |file| file.add_reader(0..1, now)).unwrap();
     assert_eq!(scheduler.next(BLOCK, 0, now).unwrap().0, failing);
-    scheduler.block_ready(FileId(0), BlockIndex(0));
+    scheduler.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
     assert_eq!(scheduler.first_failing(), None);
 }
 
@@ -297,10 +308,12 @@ fn ready_block_ends_the_backoff() {
     scheduler.start_background();
     let now = Instant::now();
     let (failed, _) = scheduler.next(BLOCK, 0, now).unwrap();
-    scheduler.fail(&failed, now + Duration::from_secs(30));
+    scheduler
+        .change(failed.file, |file| file.fail(failed.blocks.clone(), now + Duration::from_secs(30)))
+        .unwrap();
     scheduler.request(FileId(0), 1..2, Priority::Demand);
     assert!(scheduler.next(BLOCK, 0, now).is_some());
-    scheduler.block_ready(FileId(0), BlockIndex(1));
+    scheduler.block_ready(FileId(0), BlockIndex(1), BlockState::Origin);
     assert_eq!(take_all(&mut scheduler, UNLIMITED), ["background 0:0..1"]);
 }
 
@@ -326,13 +339,36 @@ fn invalidated_files_are_refetched() {
     let mut scheduler = new_scheduler(1, &[2, 1]);
     scheduler.start_background();
     assert_eq!(take_all(&mut scheduler, UNLIMITED).len(), 2);
-    let arrivals = [0, 1, 1].map(|block| scheduler.block_ready(FileId(0), BlockIndex(block)));
+    let arrivals =
+        [0, 1, 1].map(|block| scheduler.block_ready(FileId(0), BlockIndex(block), BlockState::Origin));
     assert_eq!(arrivals, [Some(1), Some(0), None]);
-    assert_eq!(scheduler.add_missing(FileId(0), |_| true), []);
-    assert_eq!(scheduler.add_missing(FileId(0), |block| block.0 == 0), [BlockIndex(1)]);
+    assert_eq!(scheduler.change(FileId(0), |file| file.add_missing(|_| true)).unwrap(), 0);
+    assert_eq!(scheduler.change(FileId(0), |file| file.add_missing(|block| block.0 == 0)).unwrap(), 1);
     assert_eq!(take_all(&mut scheduler, UNLIMITED), ["background 0:1..2"]);
-    assert_eq!(scheduler.add_missing(FileId(0), |_| false), [BlockIndex(0)], "block 1 is in flight");
+    assert_eq!(
+        scheduler.change(FileId(0), |file| file.add_missing(|_| false)).unwrap(),
+        1,
+        "block 1 is in flight"
+    );
     assert_eq!(take_all(&mut scheduler, UNLIMITED), ["background 0:0..1"]);
+}
+
+#[test]
+fn a_block_has_the_source_from_which_it_came_last() {
+    let mut scheduler = new_scheduler(1, &[]);
+    scheduler.add_file(Layout::new(4 * BLOCK, BlockSize::MIN_AUTOMATIC).unwrap(), |block| block.0 == 0);
+    scheduler.start_background();
+    let states = |scheduler: &BlockScheduler| {
+        [0, 1, 2, 3].map(|block| scheduler.file(FileId(0)).unwrap().block_state(BlockIndex(block)))
+    };
+    use BlockState::{AtStart, Copy, Fetching, Missing, Origin, Peer};
+    assert_eq!(take_all(&mut scheduler, UNLIMITED), ["background 0:1..4"]);
+    for (block, source) in [(1, Peer), (2, Copy), (2, Origin)] {
+        scheduler.block_ready(FileId(0), BlockIndex(block), source);
+    }
+    assert_eq!(states(&scheduler), [AtStart, Peer, Copy, Fetching]);
+    scheduler.change(FileId(0), |file| file.add_missing(|block| block.0 == 2)).unwrap();
+    assert_eq!(states(&scheduler), [Missing, Missing, Copy, Fetching]);
 }
 
 #[test]
@@ -340,12 +376,13 @@ fn evicted_file_is_refetched_when_requested() {
     let mut scheduler = new_scheduler(1, &[2]);
     scheduler.start_background();
     assert_eq!(take_all(&mut scheduler, UNLIMITED), ["background 0:0..2"]);
-    let arrivals = [0, 1].map(|block| scheduler.block_ready(FileId(0), BlockIndex(block)));
+    let arrivals =
+        [0, 1].map(|block| scheduler.block_ready(FileId(0), BlockIndex(block), BlockState::Origin));
     assert_eq!((arrivals, scheduler.pending(FileId(0), 0..2)), ([Some(1), Some(0)], 0));
     scheduler.set_state(FileId(0), FileState::Suspended);
     assert_eq!(scheduler.pending(FileId(0), 0..2), 2, "a reader waits until the eviction ends");
     scheduler.reactivate(FileId(0));
-    scheduler.add_missing(FileId(0), |_| false);
+    scheduler.change(FileId(0), |file| file.add_missing(|_| false)).unwrap();
     assert_eq!(take_all(&mut scheduler, UNLIMITED), [""; 0]);
     scheduler.set_state(FileId(0), FileState::Evicted);
     assert_eq!(take_all(&mut scheduler, UNLIMITED), [""; 0]);
@@ -362,6 +399,57 @@ fn demands_are_dropped_by_file() {
     scheduler.request(FileId(1), 0..1, Priority::Demand);
     scheduler.drop_demands(FileId(0));
     assert_eq!(take_all(&mut scheduler, UNLIMITED), ["demand 1:0..1"]);
+}
+
+/// Two connections, and files of 100 blocks.
+fn with_files(files: u32) -> BlockScheduler {
+    let mut scheduler = BlockScheduler::new(2);
+    let layout = Layout::new(100 * BlockSize::MIN_AUTOMATIC.bytes(), BlockSize::MIN_AUTOMATIC).unwrap();
+    (0..files).for_each(|_| scheduler.add_file(layout, |_| false));
+    scheduler
+}
+
+fn read(scheduler: &mut BlockScheduler, file: u32, blocks: Range<u32>, now: Instant) {
+    scheduler.change(FileId(file), |file| file.add_reader(blocks.clone(), now)).unwrap();
+    scheduler.request(FileId(file), blocks, Priority::Demand);
+}
+
+/// Has the first 8 MiB of each file read at the same moment, and delivers them.
+fn begin_streams(scheduler: &mut BlockScheduler, files: u32, now: Instant) {
+    (0..files).for_each(|file| read(scheduler, file, 0..4, now));
+    while let Some((extent, _)) = scheduler.next(0, 0, now) {
+        scheduler.block_ready(extent.file, BlockIndex(extent.blocks.start), BlockState::Origin);
+    }
+}
+
+/// The files of the next blocks.
+fn next_files(scheduler: &mut BlockScheduler, count: usize, now: Instant) -> Vec<u32> {
+    std::iter::from_fn(|| scheduler.next(0, 0, now)).map(|(extent, _)| extent.file.0).take(count).collect()
+}
+
+#[test]
+fn a_waiting_stream_stays_ahead_of_later_readers_and_more_connections() {
+    let (mut scheduler, now) = (with_files(2), Instant::now());
+    begin_streams(&mut scheduler, 2, now);
+    read(&mut scheduler, 0, 4..8, now);
+    assert_eq!(next_files(&mut scheduler, 9, now), [0; 4], "a stream alone does not reach ahead");
+    read(&mut scheduler, 1, 4..8, now);
+    assert_eq!(next_files(&mut scheduler, 5, now), [0, 0, 0, 0, 1]);
+    scheduler.set_connections(3);
+    assert_eq!(next_files(&mut scheduler, 3, now), [0, 0, 1]);
+}
+
+#[test]
+fn streams_that_begin_together_go_in_the_order_of_their_files() {
+    let (mut scheduler, begin) = (with_files(4), Instant::now());
+    begin_streams(&mut scheduler, 4, begin);
+    // Their first reads return at different times.
+    for (file, seconds) in [2, 3, 0, 1].into_iter().zip(1..) {
+        read(&mut scheduler, file, 4..8, begin + Duration::from_secs(seconds));
+    }
+    let mut files = next_files(&mut scheduler, 100, begin);
+    files.dedup();
+    assert_eq!(files, [0, 1, 2, 3]);
 }
 
 /// A call of the scheduler, with random arguments.
@@ -461,7 +549,7 @@ proptest! {
                     for (file, block) in blocks(&extent) {
                         naive.taken.remove(&(file, block));
                         naive.ready.insert((file, block));
-                        let pending = scheduler.block_ready(FileId(file), BlockIndex(block));
+                        let pending = scheduler.block_ready(FileId(file), BlockIndex(block), BlockState::Origin);
                         let count = naive.ready.iter().filter(|ready| ready.0 == file).count();
                         prop_assert_eq!(pending.map(|pending| pending as usize + count), Some(SIZES[file as usize] as usize));
                     }
@@ -474,7 +562,7 @@ proptest! {
                     }
                     // Demands for the first block have failed, and the other demands remain.
                     naive.demands.retain(|demand| demand.0 != file || !demand.1.contains(&failed));
-                    scheduler.fail(&extent, now);
+                    scheduler.change(extent.file, |file| file.fail(extent.blocks.clone(), now)).unwrap();
                     scheduler.drop_demands(extent.file);
                     for (_, range) in naive.demands.iter().filter(|demand| demand.0 == file) {
                         scheduler.request(extent.file, range.clone(), Priority::Demand);

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use crc_fast::{CrcAlgorithm, Digest};
 use tokio::sync::watch;
 
-use crate::connection::{Body, Connection, RequestError, RetryAction};
-use crate::file_sink::FileSink;
+use crate::connection::{Body, Connection};
+use crate::error::{RequestError, RetryAction};
 use ossc_base::{ByteRange, ETag, Object};
 
 /// Length of the pattern that objects repeat. It is a prime, so that no two slices of an object are equal.
@@ -129,14 +129,6 @@ pub(super) struct FakeConnection {
     number: usize,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("scripted fault")]
-struct Scripted;
-
-fn fault(action: RetryAction) -> RequestError {
-    RequestError { action, cause: Scripted.into() }
-}
-
 impl Connection for FakeConnection {
     type Body<'a> = FakeBody;
 
@@ -158,7 +150,7 @@ impl Connection for FakeConnection {
             hold.wait_for(|is_released| *is_released).await.unwrap();
         }
         if let Some(action) = reply.fault {
-            return Err(fault(action));
+            return Err(RequestError::Scripted(action));
         }
         Ok(FakeBody {
             digest: object.digest_of(crc64(object)),
@@ -203,7 +195,11 @@ impl Body for FakeBody {
         false
     }
 
-    async fn receive_into(&mut self, _: &mut FileSink<'_>, _: usize) -> Result<usize, RequestError> {
+    async fn receive_into(
+        &mut self,
+        _: &mut impl ossc_origin::Sink,
+        _: usize,
+    ) -> Result<usize, RequestError> {
         unreachable!("the body is not plain")
     }
 
@@ -211,7 +207,7 @@ impl Body for FakeBody {
         // Lets other connections of the thread run, as a socket would.
         tokio::task::yield_now().await;
         if self.break_at.is_some_and(|at| self.at >= at) {
-            return Err(fault(RetryAction::TryAgain));
+            return Err(RequestError::Scripted(RetryAction::TryAgain));
         }
         let end = self.break_at.unwrap_or(self.end).min(self.end);
         let len = usize::try_from(end - self.at).unwrap().min(max).min(self.buf.len());

@@ -12,7 +12,6 @@
 )]
 
 use std::collections::VecDeque;
-use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,7 +22,7 @@ use shuttle::{future, thread};
 use self::queue::{Queue, Work};
 use self::ready_map::ReadyMap;
 // Imports of the files below, which use `super::`.
-use crate::{FetchCallback, error, progress, scheduler, waiters};
+use crate::{BlockState, FetchCallback, error, progress, scheduler, waiters};
 use ossc_base::{BlockIndex, BlockSize, ByteRange, FileId, Layout, Priority};
 
 mod primitives;
@@ -52,7 +51,7 @@ struct Load {
 impl Load {
     fn new() -> Arc<Self> {
         let layout = Layout::new(u64::from(BLOCKS) * BLOCK, BlockSize::MIN_AUTOMATIC).unwrap();
-        let mut scheduler = scheduler::BlockScheduler::new(NonZeroU32::new(2).unwrap());
+        let mut scheduler = scheduler::BlockScheduler::new(2);
         scheduler.add_file(layout, |_| false);
         Arc::new(Self {
             queue: Queue::new(scheduler, VecDeque::new(), None),
@@ -81,7 +80,7 @@ impl Load {
             self.fetches[block as usize].fetch_add(1, Ordering::Relaxed);
             self.written[block as usize].store(true, Ordering::Relaxed);
             self.ready.set(BlockIndex(block));
-            self.queue.block_ready(FILE, BlockIndex(block));
+            self.queue.block_ready(FILE, BlockIndex(block), BlockState::Origin);
         }
     }
 

@@ -139,7 +139,7 @@ fn hedging_has_a_budget_that_ready_blocks_refill() {
 
 #[test]
 fn the_last_blocks_are_split_until_a_part_fails() {
-    let mut scheduler = crate::scheduler::BlockScheduler::new(NonZeroU32::new(3).unwrap());
+    let mut scheduler = crate::scheduler::BlockScheduler::new(3);
     scheduler.add_file(ossc_base::Layout::new(4 * LARGE, BlockSize::new(LARGE).unwrap()).unwrap(), |_| false);
     scheduler.start_background();
     let mut parts = crate::parts::Parts::default();
@@ -157,27 +157,29 @@ fn the_last_blocks_are_split_until_a_part_fails() {
 
 #[test]
 fn only_its_own_request_ends_the_stream_of_a_server_without_ranges() {
-    let mut scheduler = crate::scheduler::BlockScheduler::new(NonZeroU32::MIN);
+    let mut scheduler = crate::scheduler::BlockScheduler::new(1);
     scheduler.add_file(ossc_base::Layout::new(4 * BLOCK, BlockSize::MIN_AUTOMATIC).unwrap(), |_| false);
     let file = FileId(0);
-    assert_eq!(scheduler.claim_stream(file), Some(0..4));
+    assert_eq!(scheduler.change(file, |file| file.claim_stream()).unwrap(), Some(0..4));
     scheduler.give_back(&ossc_base::Extent { file, blocks: 2..4 });
-    assert!(!scheduler.has_missing() && scheduler.claim_stream(file).is_none());
-    scheduler.block_ready(file, BlockIndex(0));
+    assert!(
+        !scheduler.has_missing() && scheduler.change(file, |file| file.claim_stream()).unwrap().is_none()
+    );
+    scheduler.block_ready(file, BlockIndex(0), BlockState::Origin);
     scheduler.give_back(&ossc_base::Extent { file, blocks: 1..4 });
-    assert_eq!(scheduler.claim_stream(file), Some(1..4));
+    assert_eq!(scheduler.change(file, |file| file.claim_stream()).unwrap(), Some(1..4));
 }
 
 #[test]
 fn the_oldest_stream_gets_all_connections_while_its_reader_keeps_up() {
-    let mut scheduler = crate::scheduler::BlockScheduler::new(NonZeroU32::new(4).unwrap());
+    let mut scheduler = crate::scheduler::BlockScheduler::new(4);
     let now = std::time::Instant::now();
     for _ in 0..2 {
         let layout = ossc_base::Layout::new(100 * BLOCK, BlockSize::MIN_AUTOMATIC).unwrap();
         scheduler.add_file(layout, |block| block.0 < 10);
     }
     for file in [0, 1, 0].map(FileId) {
-        scheduler.add_reader(file, 10..11, now);
+        scheduler.change(file, |file| file.add_reader(10..11, now)).unwrap();
         scheduler.request(file, 10..11, Priority::Demand);
     }
     let files: Vec<_> =

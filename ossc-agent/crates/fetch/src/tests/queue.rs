@@ -2,17 +2,16 @@
 //! `interleaving` tests random orders of a few steps.
 
 use std::collections::VecDeque;
-use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::FetchError;
 use crate::error::Cause;
 use crate::parts::PartPolicy;
 use crate::queue::{Queue, Work};
 use crate::scheduler::BlockScheduler;
+use crate::{BlockState, FetchError};
 use ossc_base::{BlockIndex, BlockSize, ByteRange, Extent, FileId, Layout, Priority};
 
 const SLICES: PartPolicy = PartPolicy { part_bytes: Layout::SLICE_BYTES, may_hedge: true };
@@ -30,7 +29,7 @@ fn consume(queue: &Queue, ready: &[AtomicBool]) {
                 Work::Fetch(extent, _) => {
                     for block in extent.blocks {
                         ready[block as usize].store(true, Ordering::Release);
-                        queue.block_ready(extent.file, BlockIndex(block));
+                        queue.block_ready(extent.file, BlockIndex(block), BlockState::Origin);
                     }
                     tokio::task::yield_now().await;
                 }
@@ -44,7 +43,7 @@ fn consume(queue: &Queue, ready: &[AtomicBool]) {
 
 #[test]
 fn no_lost_wakeups_under_contention() {
-    let mut scheduler = BlockScheduler::new(NonZeroU32::new(12).unwrap());
+    let mut scheduler = BlockScheduler::new(12);
     let size = u64::from(BLOCKS) * BlockSize::MIN_AUTOMATIC.bytes();
     scheduler.add_file(Layout::new(size, BlockSize::MIN_AUTOMATIC).unwrap(), |_| false);
     let queue = Queue::new(scheduler, VecDeque::new(), None);
@@ -76,7 +75,7 @@ fn no_lost_wakeups_under_contention() {
 
 #[test]
 fn a_block_that_comes_twice_counts_once_for_its_readers() {
-    let mut scheduler = BlockScheduler::new(NonZeroU32::new(1).unwrap());
+    let mut scheduler = BlockScheduler::new(1);
     let size = 3 * BlockSize::MIN_AUTOMATIC.bytes();
     scheduler.add_file(Layout::new(size, BlockSize::MIN_AUTOMATIC).unwrap(), |_| false);
     let queue = Queue::new(scheduler, VecDeque::new(), None);
@@ -95,7 +94,7 @@ fn a_block_that_comes_twice_counts_once_for_its_readers() {
     queue.block_copied(FileId(0), BlockIndex(1));
     let copied = 2 * BlockSize::MIN_AUTOMATIC.bytes();
     assert_eq!(queue.counts().bytes_copied, copied, "another thread has copied the same block");
-    queue.block_ready(FileId(0), BlockIndex(0));
+    queue.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
     assert!(receiver.try_recv().is_err(), "one block is missing");
     let failure = FetchError::new(Cause::ShuttingDown);
     let remaining = Extent { file: FileId(0), blocks: 1..3 };
@@ -104,7 +103,7 @@ fn a_block_that_comes_twice_counts_once_for_its_readers() {
 
     let again = runtime.block_on(queue.next(size, || 0, true));
     assert!(matches!(again, Work::Fetch(extent, _) if extent.blocks == (2..3)));
-    queue.block_ready(FileId(0), BlockIndex(2));
+    queue.block_ready(FileId(0), BlockIndex(2), BlockState::Origin);
     assert_eq!(receiver.try_recv(), Ok(true));
 }
 
@@ -113,7 +112,7 @@ fn a_reader_waits_for_the_end_of_an_eviction_and_for_lost_blocks() {
     let size = BlockSize::MIN_AUTOMATIC.bytes();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     for (is_evicting, is_lost) in [(true, false), (true, true), (false, true)] {
-        let mut scheduler = BlockScheduler::new(NonZeroU32::new(1).unwrap());
+        let mut scheduler = BlockScheduler::new(1);
         scheduler.add_file(Layout::new(size, BlockSize::MIN_AUTOMATIC).unwrap(), |_| true);
         let queue = Queue::new(scheduler, VecDeque::new(), None);
         if is_evicting {
@@ -129,14 +128,14 @@ fn a_reader_waits_for_the_end_of_an_eviction_and_for_lost_blocks() {
         if is_lost {
             let work = runtime.block_on(queue.next(size, || 0, true));
             assert!(matches!(work, Work::Fetch(_, Priority::Demand)), "{work:?}");
-            queue.block_ready(FileId(0), BlockIndex(0));
+            queue.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
         }
         assert_eq!(receiver.try_recv(), Ok(true));
     }
 }
 
 fn queue_of_slices() -> Queue {
-    let mut scheduler = BlockScheduler::new(NonZeroU32::MIN);
+    let mut scheduler = BlockScheduler::new(1);
     // Each block is one slice, so it has no other parts.
     let block = BlockSize::new(Layout::SLICE_BYTES).unwrap();
     scheduler.add_file(Layout::new(1 << 30, block).unwrap(), |_| false);

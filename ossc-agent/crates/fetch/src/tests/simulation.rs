@@ -5,13 +5,13 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
+use crate::config::MAX_CONNECTIONS;
+use crate::connections;
 use crate::parts::Parts;
 use crate::request_size::{RequestSizer, last_part_bytes};
 use crate::scheduler::BlockScheduler;
-use crate::{MAX_CONNECTIONS, connections};
 use ossc_base::{BlockSize, Layout};
 use ossc_flow::ConnectionController;
 
@@ -75,7 +75,7 @@ struct Load {
 
 impl Load {
     fn new(path: Path, bytes: u64) -> Self {
-        let (mut scheduler, block_size) = (BlockScheduler::new(NonZeroU32::MIN), BlockSize::for_model(bytes));
+        let (mut scheduler, block_size) = (BlockScheduler::new(1), BlockSize::for_model(bytes));
         for start in (0..bytes).step_by(usize::try_from(SHARD).unwrap()) {
             scheduler.add_file(Layout::new(SHARD.min(bytes - start), block_size).unwrap(), |_| false);
         }
@@ -132,7 +132,7 @@ impl Load {
         let (mut last_tick, mut bytes, mut body_time, mut limit) = (0.0, 0.0, 0.0, 0);
         loop {
             if std::mem::replace(&mut limit, self.controller.limit()) != limit {
-                self.scheduler.set_connections(NonZeroU32::new(limit).unwrap());
+                self.scheduler.set_connections(limit);
                 (0..limit as usize).for_each(|number| self.request(number));
             }
             if ends.0.is_empty() && self.responses.0.is_empty() {

@@ -9,11 +9,12 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use super::Worker;
-use crate::connection::{Connection, RetryAction};
+use crate::connection::Connection;
 use crate::context::{FetchContext, ShutdownPhase};
-use crate::error::{BoxError, Cause, FetchError, LastFailure};
+use crate::error::{BoxError, Cause, FetchError, RetryAction};
+use crate::nic_balancer::NicFailure;
+use crate::progress::Event;
 use crate::retry::Retry;
-use crate::{Event, nic_balancer};
 use ossc_base::{Algorithm, Certainty, Digest, FileId, error_chain};
 use ossc_modeldir::{File, FinalizeOutcome};
 
@@ -36,22 +37,18 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source.object_digest(object).await.map(|digest| checksums.answer(file, digest.as_ref()))
             };
             let Err(error) = answered else { continue };
-            self.shared.last_failure.with(|last| *last = LastFailure::of(&*error.cause));
-            let wait = match error.action {
-                RetryAction::TryAgain => retry.after_failure(fastrand::f64()),
-                RetryAction::SlowDown => retry.after_throttled(fastrand::f64()),
-                // Some caches in front of a store refuse each HEAD.
-                RetryAction::GiveUp if self.source.needs_digest_request(file.object()) => return true,
-                RetryAction::GiveUp => None,
-                RetryAction::GiveUpFile => {
-                    let object = file.object();
-                    let (key, etag) = (object.key.clone(), object.etag.clone());
-                    self.shared.fail_file(file.id(), Cause::Changed { key, etag, source: error.cause });
-                    return false;
-                }
-            };
-            let Some(wait) = wait else {
-                let cause = error_chain(&*error.cause);
+            self.shared.record_failure(&error);
+            let action = error.action();
+            if action == RetryAction::GiveUpFile {
+                self.shared.fail_changed_file(file, error);
+                return false;
+            }
+            // Some caches in front of a store refuse each HEAD.
+            if action == RetryAction::GiveUp && self.source.needs_digest_request(object) {
+                return true;
+            }
+            let Some(wait) = retry.after(action, fastrand::f64()) else {
+                let cause = error_chain(&error);
                 tracing::warn!(
                     event = "checksum_unavailable",
                     object = file.object().key,
@@ -65,10 +62,10 @@ impl<C: Connection + 'static> Worker<C> {
                 });
                 return false;
             };
-            self.reconnect(Some(nic_balancer::NicFailure::Broken));
+            self.reconnect(Some(NicFailure::Broken));
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                _ = self.phase.wait_for(|phase| *phase >= ShutdownPhase::Draining) => return false,
+                () = self.shared.reached(ShutdownPhase::Draining) => return false,
             }
         }
         true
@@ -153,7 +150,8 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     if !suspects.is_empty() {
         let what = "the suspect blocks, which peers sent, again from the object store";
         log_mismatch(file, &expected, &found, Some(suspects.len()), what);
-        shared.queue.invalidate(file, Some(&suspects));
+        file.invalidate_blocks(&suspects);
+        refetch(shared, file);
         return true;
     }
     let earlier = shared.checksums.record_mismatch(id, &found);
@@ -185,12 +183,18 @@ fn refetch_or_fail(shared: &FetchContext, file: &File, expected: Digest, found: 
     let (id, key) = (file.id(), file.object().key.clone());
     let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
     let has_failed = !is_first && shared.queue.fail_file(id, &failure);
-    shared.queue.invalidate(file, None);
+    file.invalidate();
+    refetch(shared, file);
     if has_failed {
         shared.report_failed_file(id, failure);
     } else {
         log_mismatch(file, &expected, &found, None, "the whole file again");
     }
+}
+
+/// Fetches the blocks of a file again that were invalidated.
+fn refetch(shared: &FetchContext, file: &File) {
+    shared.queue.refetch(file.id(), |block| file.ready().is_ready(block));
 }
 
 fn log_mismatch(file: &File, expected: &Digest, found: &Digest, blocks: Option<usize>, what: &str) {

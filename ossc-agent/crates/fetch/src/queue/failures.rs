@@ -1,14 +1,62 @@
-//! Queue operations for blocks that failed, were invalidated or evicted. They schedule the blocks again, and fail the
-//! waiters or request the blocks for them. `worker` calls them, and the agent for evictions.
+//! Queue operations for blocks that fail, are invalidated or evicted. They schedule the blocks again, and fail the waiters or
+//! request the blocks for them. `worker` and `watchers` call them, and the agent for evictions.
 
 use std::time::{Duration, Instant};
 
-use super::{Queue, run_callbacks};
-use crate::{FetchError, FileState};
+use super::{Queue, State, run_callbacks};
+use crate::error::FetchError;
+use crate::progress::FileState;
+use crate::waiters::FetchCallback;
 use ossc_base::{BlockIndex, Extent, FileId, Priority};
-use ossc_modeldir::File;
+
+/// Pause before readers' requests for a file are sent again after a whole round of tries, which leaves the connections to
+/// readers of other files.
+const DEMAND_PAUSE: Duration = Duration::from_secs(2);
 
 impl Queue {
+    /// Takes blocks back whose tries are used up. Their readers keep waiting, and planned and background work does not
+    /// fetch from the file for `retry_pause`.
+    pub(crate) fn back_off(&self, remaining: &Extent, retry_pause: Duration) {
+        let (now, blocks) = (Instant::now(), remaining.blocks.clone());
+        self.change(|state| {
+            state.counts.failed_blocks += 1;
+            state
+                .scheduler
+                .change(remaining.file, |file| file.back_off(blocks, now + retry_pause, now + DEMAND_PAUSE));
+            state.request_awaited(remaining.file);
+        });
+    }
+
+    /// Lets all files be fetched again at once.
+    pub(crate) fn end_backoffs(&self) {
+        self.change(|state| state.scheduler.end_backoffs());
+    }
+
+    /// Waits for the next new reader of a block. Cancel safe.
+    pub(crate) async fn next_reader(&self, file: FileId, block: BlockIndex) {
+        let began = Instant::now();
+        let has_reader = || self.state.with(|state| state.waiters.has_newer(file, block, began));
+        self.reader_signal.wait_until(|| if has_reader() { Ok(()) } else { Err(None) }).await;
+    }
+
+    /// Removes the held readers that have waited since before `deadline` while the requests for one of their blocks
+    /// failed, or while nothing arrived at all. Returns their callbacks, by file.
+    pub(crate) fn expire_readers(
+        &self,
+        deadline: Instant,
+        last_progress: Instant,
+    ) -> Vec<(FileId, Vec<FetchCallback>)> {
+        self.state.with(|state| {
+            let State { scheduler, waiters, .. } = state;
+            let expired = waiters.expire(deadline, |file, blocks| {
+                let failing_since = scheduler.file(file).and_then(|file| file.failing_since(blocks));
+                failing_since.map_or(last_progress, |since| since.min(last_progress))
+            });
+            expired.iter().for_each(|(file, _)| state.renew_demands(*file));
+            expired
+        })
+    }
+
     /// Fails the first block of an extent for its current waiters; a later demand retries it. The other blocks go back
     /// to the scheduler, which fetches them again for their own waiters. Planned and background work does not fetch
     /// from the file for `retry_pause`. A block that has arrived from the copy on a disk does not fail. True if the
@@ -19,23 +67,21 @@ impl Queue {
         failure: &FetchError,
         retry_pause: Duration,
     ) -> bool {
-        let file = remaining.file;
-        let (is_first_failure, done) = self.state.with(|state| {
+        let (file, first) = (remaining.file, remaining.blocks.start);
+        let (is_first_failure, done) = self.change(|state| {
             state.counts.failed_blocks += 1;
-            let first = BlockIndex(remaining.blocks.start);
-            let has_failed = state.scheduler.pending(file, first.0..first.0 + 1) > 0;
-            let is_first_failure = if has_failed {
-                state.scheduler.fail(remaining, Instant::now() + retry_pause)
+            let failed = if state.scheduler.pending(file, first..first + 1) > 0 {
+                let retry_at = Instant::now() + retry_pause;
+                let is_first =
+                    state.scheduler.change(file, |file| file.fail(remaining.blocks.clone(), retry_at));
+                (is_first == Some(true), state.waiters.fail_block(file, BlockIndex(first)))
             } else {
                 state.scheduler.give_back(remaining);
-                false
+                (false, Vec::new())
             };
-            let done = if has_failed { state.waiters.fail_block(file, first) } else { Vec::new() };
-            state.scheduler.drop_demands(file);
-            state.request_awaited(file);
-            (is_first_failure, done)
+            state.renew_demands(file);
+            failed
         });
-        self.signal.notify_one();
         run_callbacks(done, &Err(failure.clone()));
         is_first_failure
     }
@@ -55,30 +101,19 @@ impl Queue {
 
     /// Queues a full file again that could not be finalized.
     pub(crate) fn retry_finalize(&self, file: FileId) {
-        self.state.with(|state| state.full.push_back(file));
-        self.signal.notify_one();
+        self.change(|state| state.full.push_back(file));
         self.full_signal.notify_one();
-    }
-
-    /// Invalidates these blocks of a full file, or all, and fetches them again.
-    pub(crate) fn invalidate(&self, file: &File, blocks: Option<&[BlockIndex]>) {
-        match blocks {
-            Some(blocks) => file.invalidate_blocks(blocks),
-            None => file.invalidate(),
-        }
-        self.refetch(file.id(), |block| file.ready().is_ready(block));
     }
 
     /// Fetches the blocks of a full file that are no longer ready, before the background, unless the file has failed.
     /// `is_ready` asks `ModelFiles` about a block.
     pub(crate) fn refetch(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
-        self.state.with(|state| {
+        self.change(|state| {
             state.add_missing(file, is_ready);
             if let Some(layout) = state.scheduler.layout(file) {
                 state.scheduler.request(file, 0..layout.block_count(), Priority::Planned);
             }
         });
-        self.signal.notify_one();
     }
 
     /// Fetches a file that lacks blocks only when it is requested.
@@ -97,13 +132,10 @@ impl Queue {
 
     /// Ends [`Self::suspend_file`]. `is_ready` asks `ModelFiles` about a block.
     pub(crate) fn resume_file(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
-        let done = self.state.with(|state| {
+        let done = self.change(|state| {
             state.scheduler.set_state(file, FileState::Loading);
-            if state.scheduler.add_missing(file, is_ready).is_empty() {
+            if !state.add_missing(file, is_ready) {
                 return state.waiters.fail_file(file);
-            }
-            if let Some(sources) = state.block_sources.get_mut(file.index()) {
-                sources.clear_all();
             }
             if state.waiters.of_file(file).next().is_none() {
                 state.scheduler.set_state(file, FileState::Evicted);
@@ -111,7 +143,6 @@ impl Queue {
             state.request_awaited(file);
             Vec::new()
         });
-        self.signal.notify_one();
         run_callbacks(done, &Ok(()));
     }
 }

@@ -6,19 +6,18 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-use super::Connections;
-use crate::connection::Body;
+use super::connection::Body;
+use super::connections::Connections;
+use super::stragglers::{Pace, TRICKLE, is_straggler};
 
 /// How long a request counts its bytes by itself, so that the lock of the controller is taken rarely.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// Limits of the time between two samples of a connection that waits, which is a third of the round trip.
 const SAMPLE_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(100));
-/// A straggler gets fewer bytes than this, ...
-const STRAGGLER_BYTES: u64 = 256 << 10;
-/// ... in this time of waiting and in this many round trips, ...
-const STRAGGLER_TIME: (Duration, u32) = (Duration::from_secs(3), 15);
-/// ... and other connections get this many times as much.
-const STRAGGLER_RATIO: u64 = 8;
+/// A connection that gets this many bytes in the time of a comparison does not trickle.
+const TRICKLE_BYTES: u64 = 256 << 10;
+/// Round trips that a comparison lasts at least.
+const TRICKLE_RTTS: u32 = 15;
 
 /// The time in which a connection is compared with the others.
 #[derive(Clone, Copy, Default)]
@@ -31,7 +30,7 @@ struct Comparison {
 }
 
 /// Measures one request for the controller.
-pub(crate) struct RequestMeter<'a> {
+pub(super) struct RequestMeter<'a> {
     connections: &'a Connections,
     is_open: bool,
     /// Bytes that are not reported yet, and since when they have arrived.
@@ -45,8 +44,8 @@ pub(crate) struct RequestMeter<'a> {
 }
 
 impl<'a> RequestMeter<'a> {
-    /// For a request that is sent now.
-    pub(crate) fn start(connections: &'a Connections, is_new_connection: bool) -> Self {
+    /// For a request that is sent now. That of a new connection counts only from [`Self::on_response`] on.
+    pub(super) fn start(connections: &'a Connections, is_new_connection: bool) -> Self {
         connections.busy.fetch_add(u32::from(!is_new_connection), Ordering::Relaxed);
         let now = Instant::now();
         Self {
@@ -61,7 +60,7 @@ impl<'a> RequestMeter<'a> {
     }
 
     /// Records that the head of the response has arrived.
-    pub(crate) fn on_response(&mut self, body: &mut impl Body) {
+    pub(super) fn on_response(&mut self, body: &mut impl Body) {
         let now = Instant::now();
         let (_, sent_at) = self.unreported.replace((0, now));
         let is_new_connection = !std::mem::replace(&mut self.is_open, true);
@@ -77,7 +76,7 @@ impl<'a> RequestMeter<'a> {
     }
 
     /// Records bytes of the body.
-    pub(crate) fn on_bytes(&self, bytes: u64, now: Instant) {
+    pub(super) fn on_bytes(&self, bytes: u64, now: Instant) {
         let (before, since) = self.unreported.get();
         self.unreported.set((before + bytes, since));
         if now >= since + REPORT_INTERVAL {
@@ -86,7 +85,7 @@ impl<'a> RequestMeter<'a> {
     }
 
     /// Waits up to `limit` until `receive` has taken bytes of a body, and samples TCP meanwhile. `receive` may be called again.
-    pub(crate) async fn wait<B: Body, T>(
+    pub(super) async fn wait<B: Body, T>(
         &self,
         body: &mut B,
         receive: &mut impl AsyncFnMut(&mut B) -> T,
@@ -108,22 +107,21 @@ impl<'a> RequestMeter<'a> {
         }
     }
 
-    /// Whether the connection only trickles on a far path, although a new one would be fast. After heavy loss, BBR can take the
-    /// path for a policer and send a few segments in each round trip for many seconds.
+    /// Whether the connection only trickles on a far path, although a new one would be fast.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
-    pub(crate) fn is_straggler(&self) -> bool {
+    pub(super) fn is_trickling(&self) -> bool {
         let Comparison { waited, own_before, all_before } = self.comparison.get();
         let own = self.arrived() - own_before;
-        if own >= STRAGGLER_BYTES {
+        if own >= TRICKLE_BYTES {
             self.restart_comparison();
             return false;
         }
-        if waited < STRAGGLER_TIME.0 {
+        if waited < TRICKLE.min_time {
             return false;
         }
         let (rtt, speed, limit) =
             self.connections.with(|path| (path.loaded_rtt(), path.speed(), path.limit()));
-        if waited < rtt.saturating_mul(STRAGGLER_TIME.1) {
+        if waited < rtt.saturating_mul(TRICKLE_RTTS) {
             return false;
         }
         self.restart_comparison();
@@ -132,8 +130,8 @@ impl<'a> RequestMeter<'a> {
         // At the end of a load, too few are left to compare it with.
         let earlier =
             speed.filter(|_| busy <= limit / 2).map_or(0, |speed| (speed * waited.as_secs_f64()) as u64);
-        // Silence is for the stall detector to judge.
-        own > 0 && own * STRAGGLER_RATIO < mean.max(earlier)
+        // Silence is for the stall detector to judge. A request that waits lacks at least one byte.
+        own > 0 && is_straggler(Pace { time: waited, received: own, left: 1 }, mean.max(earlier), &TRICKLE)
     }
 
     fn restart_comparison(&self) {
@@ -142,12 +140,12 @@ impl<'a> RequestMeter<'a> {
     }
 
     /// A number that grows while segments arrive on a far path, in order or not.
-    pub(crate) fn arrived(&self) -> u64 {
+    pub(super) fn arrived(&self) -> u64 {
         self.arrived.get()
     }
 
     /// Whether TCP is sampled while the body arrives.
-    pub(crate) fn is_far(&self) -> bool {
+    pub(super) fn is_far(&self) -> bool {
         self.sample_interval.is_some()
     }
 

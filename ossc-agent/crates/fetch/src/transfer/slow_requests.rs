@@ -1,4 +1,6 @@
-//! Ends a long request on a far path early, and leaves its rest to others.
+//! Ends a slow request early, so that other connections continue it.
+//!
+//! A straggler (`stragglers`) continues on a new connection, or through another NIC. A long request on a far path may be preempted.
 //!
 //! A request is preempted if the controller has shed its connection from a congested link, or if other connections are idle at
 //! the end of a load that does not fill the link (work stealing). The written slices are kept. The bytes in flight are lost with
@@ -6,14 +8,19 @@
 //! cannot connect gives up its request on any path, and so does one whose file is deferred.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use super::{OriginRequest, Transfer, TransferError};
+use super::{OriginRequest, Transfer};
 use crate::connections::Role;
+use crate::error::RequestError;
+use crate::progress::BlockState;
 use crate::request_size::part_bytes;
+use crate::stragglers::{ENDGAME, Pace, SLOW_NIC, is_straggler};
 use ossc_base::Layout;
 use ossc_flow::ConnectionController;
 
+/// After this many stalls of a transfer, the store is slow for its object, and not one connection.
+const MAX_STALLS_OF_STRAGGLER: u32 = 3;
 /// Shortest rest of a request that is preempted, and the same in round trips.
 const MIN_TIME_LEFT: (Duration, u32) = (Duration::from_secs(1), 15);
 /// Duration of a request for the rest of a shed connection, and the same in round trips. Other connections use the link in between.
@@ -24,40 +31,70 @@ const MIN_LOAD_LEFT: u32 = 50;
 const SYN_RETRIED: Duration = Duration::from_secs(2);
 
 impl Transfer<'_> {
-    /// Allows the preemption of the requests, which are those of the connection with this number.
-    pub(crate) fn preemptible(self, connection: u32) -> Self {
-        Self { connection: Some(connection), ..self }
+    /// Whether a new connection may help a request that only trickles.
+    pub(super) fn may_replace_straggler(&self) -> bool {
+        self.connection.is_some() && self.stalls < MAX_STALLS_OF_STRAGGLER
+    }
+
+    /// Fails if a request, whose bytes have arrived up to `offset`, should continue through another NIC.
+    pub(super) fn check_speed(&self, request: &OriginRequest<'_>, offset: u64) -> Result<(), RequestError> {
+        let (received, left) = (offset - request.start, self.end.saturating_sub(offset));
+        let (nics, pace) = (&self.shared.nics, Pace { time: request.sent_at.elapsed(), received, left });
+        // Every candidate of `SLOW_NIC` is one of `ENDGAME` too.
+        if !is_straggler(pace, u64::MAX, &ENDGAME) {
+            return Ok(());
+        }
+        // No new request may begin for many seconds.
+        if is_straggler(pace, u64::MAX, &SLOW_NIC)
+            && let Some(nic) = nics.begin_trial(request.nic, Instant::now())
+        {
+            return Err(RequestError::Moved { nic });
+        }
+        let Some((fastest, others)) = nics.fastest_other(request.nic, &request.rx_before) else {
+            return Ok(());
+        };
+        if is_straggler(pace, others, &SLOW_NIC) {
+            return Err(RequestError::Straggler { of_nic: true });
+        }
+        // Among many connections some are slow by chance. If they all moved, they would leave an equal NIC idle.
+        if is_straggler(pace, others, &ENDGAME)
+            && nics.is_faster(fastest, request.nic, &request.rx_before)
+            && self.shared.queue.is_endgame()
+        {
+            nics.move_to(request.nic, fastest);
+            return Err(RequestError::Moved { nic: fastest });
+        }
+        Ok(())
     }
 
     /// Reports a new connection that has no response after a timeout, while so many dials have no answer. Fails if the controller
     /// has shed it, and its extent was returned to the queue.
-    pub(super) fn check_dial(&self, pending: u32, waited: Duration) -> Result<(), TransferError> {
+    pub(super) fn check_dial(&self, pending: u32, waited: Duration) -> Result<(), RequestError> {
         let connections = &self.shared.connections;
         connections.on_unanswered_dials(pending, self.consecutive_stalls > 0 || waited >= SYN_RETRIED);
         if pending == 0 || !self.connection.is_some_and(|number| self.shared.is_surplus(number)) {
             return Ok(());
         }
-        self.shared.queue.give_back(&self.remaining);
-        Err(TransferError::Preempted)
+        self.give_back();
+        Err(RequestError::Preempted)
     }
 
     /// Fails if the rest of the request was returned to the queue.
-    pub(super) fn check_preemption(&self, request: &OriginRequest<'_>) -> Result<(), TransferError> {
+    pub(super) fn check_preemption(&self, request: &OriginRequest<'_>) -> Result<(), RequestError> {
         let (shared, file, block) = (self.shared, self.file, self.block());
         if self.connection.is_some()
             && shared.has_deferred.load(Ordering::Relaxed)
             && shared.queue.is_deferred(file.id())
         {
-            shared.queue.give_back(&self.remaining);
-            return Err(TransferError::Preempted);
+            self.give_back();
+            return Err(RequestError::Preempted);
         }
         let Some(part_bytes) = self.parts_if_preempted(request) else { return Ok(()) };
         if self.position == self.layout.range_of(block).start() {
-            shared.queue.give_back(&self.remaining);
+            self.give_back();
         } else {
-            if file.keep_slices(self.generation, self.position).map_err(TransferError::Write)? {
-                shared.queue.block_ready(file.id(), block);
-                shared.on_block_ready(file);
+            if file.keep_slices(self.generation, self.position)? {
+                shared.block_ready(file, block, BlockState::Origin);
             }
             shared.queue.give_back_from(&self.remaining, self.position, part_bytes);
             shared.release_readers_of_parts(file);
@@ -68,7 +105,7 @@ impl Transfer<'_> {
             range = %self.remaining_range(),
             "other connections fetch the rest of a long request"
         );
-        Err(TransferError::Preempted)
+        Err(RequestError::Preempted)
     }
 
     /// The size of the parts for the rest of the block. `None` if the request continues.
@@ -80,10 +117,17 @@ impl Transfer<'_> {
             return None;
         }
         let speed = (self.position - request.start) as f64 / elapsed.as_secs_f64();
-        let speed = speed.min(shared.connections.with(|path| path.speed()).unwrap_or(speed));
-        let (rtt, congested_rate, part_bytes) = shared
-            .connections
-            .with(|path| (path.loaded_rtt(), path.congested_rate(), part_bytes(path, speed)));
+        let (speed, rtt, congested_rate, limit, has_room, part_bytes) = shared.connections.with(|path| {
+            let speed = speed.min(path.speed().unwrap_or(speed));
+            (
+                speed,
+                path.loaded_rtt(),
+                path.congested_rate(),
+                path.limit(),
+                path.has_room(),
+                part_bytes(path, speed),
+            )
+        });
         let bytes_in = |rate: f64, time: Duration| (rate * time.as_secs_f64()) as u64;
         let min_left = bytes_in(speed, MIN_TIME_LEFT.0.max(rtt.saturating_mul(MIN_TIME_LEFT.1)));
         if left < min_left.max(2 * part_bytes) || !shared.may_split() {
@@ -97,15 +141,12 @@ impl Transfer<'_> {
                     && (shared.connections.is_surplus(number) || is_long())
                     && shared.connections.with(ConnectionController::take_preemption);
                 // The request for a part is not preempted, so it must end by itself soon if its connection is shed.
-                let share = rate / f64::from(shared.connections.with(|path| path.limit()));
+                let share = rate / f64::from(limit);
                 let time = SHED_PART_TIME.0.max(rtt.saturating_mul(SHED_PART_TIME.1));
                 is_shed
                     .then(|| bytes_in(share, time).max(part_bytes).min(self.layout.block_size().bytes()))?
             }
-            None => {
-                let has_room = shared.connections.with(|path| path.has_room());
-                (has_room && shared.queue.has_idle_connections()).then_some(part_bytes)?
-            }
+            None => (has_room && shared.queue.has_idle_connections()).then_some(part_bytes)?,
         };
         shared.queue.may_split_rest().then_some(part_bytes)
     }

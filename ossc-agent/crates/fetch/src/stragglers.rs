@@ -1,0 +1,80 @@
+//! The rule for stragglers: requests that are so slow that another connection continues them. One pure function compares a request
+//! with other connections, and each occasion has its thresholds. A limit that all connections share slows all of them down, so that
+//! no request is a straggler. A request that receives nothing is for `stall_detector` to judge.
+
+use std::time::Duration;
+
+/// How far a request has come in the time in which it is compared.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pace {
+    pub(super) time: Duration,
+    pub(super) received: u64,
+    /// Bytes that are missing.
+    pub(super) left: u64,
+}
+
+/// When a request is a straggler.
+pub(super) struct Thresholds {
+    /// The comparison has lasted this long, ...
+    pub(super) min_time: Duration,
+    /// ... other connections are more than this many times as fast, ...
+    min_speedup: u64,
+    /// ... and the rest would take longer than this.
+    min_time_left: Duration,
+}
+
+/// Against another NIC, at any time: a reader may wait long for a block through a NIC that is far slower than the others.
+pub(super) const SLOW_NIC: Thresholds =
+    Thresholds { min_time: Duration::from_secs(1), min_speedup: 8, min_time_left: Duration::from_secs(1) };
+
+/// Against another NIC, when all missing blocks are in flight (BitTorrent's endgame, but no byte is requested twice). The rest must
+/// take longer than a new connection.
+pub(super) const ENDGAME: Thresholds = Thresholds {
+    min_time: Duration::from_millis(100),
+    min_speedup: 2,
+    min_time_left: Duration::from_millis(200),
+};
+
+/// Against the other connections of a far path. After heavy loss, BBR can take the path for a policer, and send a few segments in each
+/// round trip for many seconds.
+pub(super) const TRICKLE: Thresholds =
+    Thresholds { min_time: Duration::from_secs(3), min_speedup: 8, min_time_left: Duration::ZERO };
+
+/// Whether a request is a straggler, if another connection has received `others` bytes in the same time. With `u64::MAX`, the result
+/// says whether it is worth measuring the others.
+pub(super) fn is_straggler(pace: Pace, others: u64, thresholds: &Thresholds) -> bool {
+    pace.time >= thresholds.min_time
+        && pace.received < others / thresholds.min_speedup
+        && u128::from(pace.left).saturating_mul(pace.time.as_nanos())
+            > u128::from(pace.received) * thresholds.min_time_left.as_nanos()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_straggler_is_far_behind_others_for_long_enough_and_far_from_its_end() {
+        for (thresholds, millis, received, left, others, expected, case) in [
+            (ENDGAME, 150, 99, 300, 200, true, "others are more than twice as fast"),
+            (ENDGAME, 150, 100, 300, 200, false, "others are twice as fast"),
+            (ENDGAME, 99, 99, 300, 200, false, "it has just begun"),
+            (ENDGAME, 150, 99, 132, 200, false, "it is nearly complete"),
+            (ENDGAME, 150, 0, 1, 2, true, "only others receive"),
+            (ENDGAME, 150, 0, 1, 0, false, "others receive nothing either"),
+            (SLOW_NIC, 2000, 19, 100, 160, true, "others are more than 8 times as fast"),
+            (SLOW_NIC, 2000, 20, 100, 160, false, "others are 8 times as fast"),
+            (SLOW_NIC, 999, 19, 100, 160, false, "it has just begun"),
+            (SLOW_NIC, 2000, 19, 9, 160, false, "it is nearly complete"),
+            (SLOW_NIC, 2000, 0, 1, 8, true, "only others receive"),
+            (SLOW_NIC, 9000, 0, 1, 0, false, "others receive nothing either"),
+            (TRICKLE, 3000, 19, 1, 160, true, "four stall timeouts are enough, also near the end"),
+            (TRICKLE, 3000, 20, 100, 160, false, "others are 8 times as fast"),
+            (TRICKLE, 2999, 19, 100, 160, false, "it has not waited long"),
+        ] {
+            let pace =
+                Pace { time: Duration::from_millis(millis), received: received << 10, left: left << 10 };
+            assert_eq!(is_straggler(pace, others << 10, &thresholds), expected, "{case}: {pace:?}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Tasks that watch a whole load, beside those of its connections. They act when a time is over: the reader timeout, the wait for the
+//! first response, and the polls of a full disk and of the policy for parts. All but [`first_response`] run until their thread ends.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nix::sys::statvfs::statvfs;
+use tokio::time::sleep;
+
+use super::context::FetchContext;
+use super::error::{Cause, FetchError};
+use ossc_flow::ConnectionController;
+use ossc_origin::DialStats;
+
+/// The released `target` of the log lines of [`readers`].
+const READERS_TARGET: &str = "ossc_fetch::reader_timeout";
+/// How often the readers are checked, and the free space of a full disk.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long requests fail before the log says so. Most faults are over sooner.
+const REPORT_AFTER: Duration = Duration::from_secs(10);
+/// Free space that is worth a retry, unless less is missing.
+const MIN_FREE_BYTES: u64 = 64 << 20;
+/// Shortest time between two checks of the policy for parts, each of which searches the files.
+const POLICY_INTERVAL: Duration = Duration::from_millis(100);
+/// Resolution of tokio's timers.
+const TICK: Duration = Duration::from_millis(1);
+
+/// Ends the wait of readers whose bytes do not come, and logs when requests fail for long.
+///
+/// Only time without any success counts: while bytes arrive, a reader waits for its turn, however long that takes, unless
+/// the requests for its own bytes are those that fail.
+pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration) {
+    let (mut progress, mut last_progress) = (0, Instant::now());
+    let mut is_reported = false;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let now = Instant::now();
+        if std::mem::replace(&mut progress, shared.total_progress()) != progress {
+            last_progress = now;
+        }
+        let is_failing = shared
+            .queue
+            .with_scheduler(|scheduler| scheduler.first_failing())
+            .is_some_and(|since| now - since >= REPORT_AFTER);
+        if is_failing != std::mem::replace(&mut is_reported, is_failing) {
+            report(&shared, is_failing, reader_timeout);
+        }
+        let Some(deadline) = now.checked_sub(reader_timeout) else { continue };
+        for (file, readers) in shared.queue.expire_readers(deadline, last_progress) {
+            let Some(file) = shared.model.file(file) else { continue };
+            let failure = FetchError::new(Cause::Timeout {
+                key: file.object().key.clone(),
+                seconds: reader_timeout.as_secs(),
+                source: shared.last_failure.with(|last| last.cause.clone()).into(),
+            });
+            tracing::error!(
+                target: READERS_TARGET,
+                event = "block_failed",
+                errno = %failure.errno(),
+                cause = failure.error_chain(),
+                readers = readers.len(),
+                "readers have waited too long for bytes that do not arrive, and get an error"
+            );
+            readers.into_iter().for_each(|reader| reader(Err(failure.clone())));
+        }
+    }
+}
+
+fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
+    let readers = shared.queue.waiting_readers();
+    if is_failing {
+        tracing::warn!(
+            target: READERS_TARGET,
+            event = "requests_failing",
+            cause = shared.last_failure.with(|last| last.cause.clone()),
+            readers,
+            ?reader_timeout,
+            "requests have failed for {} s and are sent again; readers wait up to the reader timeout",
+            REPORT_AFTER.as_secs()
+        );
+    } else {
+        tracing::info!(target: READERS_TARGET, event = "requests_recovered", readers, "requests succeed again");
+    }
+}
+
+/// Continues a load as soon as its full disk has space again. A retry costs bytes from the store, so a file that cannot be written
+/// pauses for long. The free space costs nothing to poll.
+pub(super) async fn full_disk(shared: Arc<FetchContext>) {
+    let free_bytes = || {
+        let space = statvfs(shared.model.model_dir()).ok()?;
+        Some(space.blocks_available().saturating_mul(space.fragment_size()))
+    };
+    let mut pause = CHECK_INTERVAL;
+    loop {
+        shared.disk_full.notified().await;
+        // Some file systems refuse writes while they report free space.
+        sleep(pause).await;
+        pause = pause.saturating_mul(2).min(shared.retry_policy.retry_pause);
+        while free_bytes().is_some_and(|free| free < shared.queue.missing_bytes().min(MIN_FREE_BYTES)) {
+            sleep(CHECK_INTERVAL).await;
+        }
+        shared.queue.end_backoffs();
+    }
+}
+
+/// Whenever hedging begins, requests parts for the readers that already wait. They came before the path was measured.
+pub(super) async fn hedging(shared: Arc<FetchContext>) {
+    let mut was_hedging = false;
+    loop {
+        // A complete file may have the block size of an earlier load.
+        let file = shared.model.files().iter().find(|file| !file.is_complete());
+        let hedging = file.and_then(|file| shared.part_policy(file)).filter(|policy| policy.may_hedge);
+        if let (false, Some(policy)) = (std::mem::replace(&mut was_hedging, hedging.is_some()), hedging) {
+            shared.queue.request_parts_of_readers(policy);
+        }
+        sleep(POLICY_INTERVAL).await;
+        shared.connections.measured.notified().await;
+    }
+}
+
+/// Tells the controller when the first response of the load is due.
+pub(super) async fn first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
+    let was_listing_late = dials.as_ref().is_some_and(DialStats::was_listing_late);
+    // Time in which this thread is busy or gets no processor says nothing about the store.
+    let mut waited = Duration::ZERO;
+    while !was_listing_late && waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
+        let began = Instant::now();
+        sleep(TICK).await;
+        waited += began.elapsed().min(2 * TICK);
+    }
+    let files = shared.model.files();
+    let size = files.iter().map(|file| file.layout().size()).sum::<u64>() / files.len().max(1) as u64;
+    let rtt = dials.and_then(|dials| dials.min_rtt());
+    shared.connections.with(|path| path.on_late_first_response(size, rtt));
+}
