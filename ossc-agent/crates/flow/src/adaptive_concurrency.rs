@@ -26,7 +26,7 @@ pub struct ConcurrencyLimit {
     max: u32,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     limit: u32,
     /// Start of the current period; `None` until the first request has finished.
@@ -48,15 +48,7 @@ impl ConcurrencyLimit {
     #[must_use]
     pub fn new(max: u32, threads: u32) -> Self {
         let initial = INITIAL_LIMIT.max(threads).min(max);
-        let state = State {
-            limit: initial,
-            began: None,
-            bytes: 0,
-            best_throughput: 0,
-            best_limit: initial,
-            next_probe_at: None,
-            min_latency: None,
-        };
+        let state = State { limit: initial, best_limit: initial, ..State::default() };
         Self { state: Mutex::new(state), initial, max }
     }
 
@@ -73,20 +65,28 @@ impl ConcurrencyLimit {
     /// Records a finished request. `latency`: the current average time until a response arrives, or zero if it is not
     /// known yet.
     pub fn on_bytes(&self, bytes: u64, latency: Duration, now: Instant) {
-        self.update(|state| {
-            // The time before the first response says nothing about the throughput.
-            let Some(began) = state.began else {
-                state.began = Some(now);
-                return;
-            };
-            state.bytes += bytes;
-            let elapsed = now.saturating_duration_since(began);
-            if elapsed >= PERIOD {
-                let throughput = per_second(std::mem::take(&mut state.bytes), elapsed);
-                state.began = Some(now);
-                state.limit = self.decide(state, throughput, latency, now);
-            }
-        });
+        let state = &mut *lock(&self.state);
+        // The time before the first response says nothing about the throughput.
+        let Some(began) = state.began else {
+            state.began = Some(now);
+            return;
+        };
+        state.bytes += bytes;
+        let elapsed = now.saturating_duration_since(began);
+        if elapsed < PERIOD {
+            return;
+        }
+        let (before, throughput) = (state.limit, per_second(std::mem::take(&mut state.bytes), elapsed));
+        state.began = Some(now);
+        state.limit = self.decide(state, throughput, latency, now);
+        if state.limit != before {
+            tracing::debug!(
+                event = "concurrency_changed",
+                before,
+                now = state.limit,
+                "concurrency limit changed"
+            );
+        }
     }
 
     /// Returns the next limit after a period with this throughput.
@@ -118,20 +118,6 @@ impl ConcurrencyLimit {
             return (limit + limit.div_ceil(4)).min(self.max);
         }
         limit
-    }
-
-    fn update(&self, change: impl FnOnce(&mut State)) {
-        let state = &mut *lock(&self.state);
-        let before = state.limit;
-        change(state);
-        if state.limit != before {
-            tracing::debug!(
-                event = "concurrency_changed",
-                before,
-                now = state.limit,
-                "concurrency limit changed"
-            );
-        }
     }
 }
 

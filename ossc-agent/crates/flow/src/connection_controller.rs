@@ -19,7 +19,7 @@ mod tests;
 use std::time::{Duration, Instant};
 
 use self::congestion::{Advice, CongestionDetector};
-use self::measurement::{Latency, Sample, Window};
+use self::measurement::{Latency, Sample, Window, count};
 use ossc_base::TcpSample;
 
 /// Connections at the start, unless there are more threads. A near store needs no more.
@@ -481,10 +481,4 @@ impl ConnectionController {
         (self.limit, self.phase, self.window) = (limit.clamp(1, self.max), phase, None);
         self.deferred_limit = None;
     }
-}
-
-/// Rounds a number of connections up.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
-fn count(connections: f64) -> u32 {
-    connections.ceil() as u32
 }

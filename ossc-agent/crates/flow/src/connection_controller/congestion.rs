@@ -13,8 +13,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::count;
-use super::measurement::NEAR;
+use super::measurement::{NEAR, count};
 use super::receive_window::ReceiveWindow;
 use super::round::{Round, Signals, median_rate};
 use ossc_base::TcpSample;

@@ -129,3 +129,9 @@ impl Sample {
         self.throughput(request_bytes, own) / other.throughput(request_bytes, others)
     }
 }
+
+/// Rounds a number of connections up.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+pub(super) fn count(connections: f64) -> u32 {
+    connections.ceil() as u32
+}

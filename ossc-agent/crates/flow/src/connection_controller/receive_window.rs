@@ -3,6 +3,7 @@
 //! BBR does not yield to loss. Each pause between two requests makes the other connections overestimate their share, so even four of
 //! them keep the queue full. The receiver's window bounds their bytes in flight, as in rLEDBAT (RFC 9840).
 
+use super::measurement::count;
 use super::round::Signals;
 
 /// Bytes in flight of all connections, in bandwidth-delay products. The surplus fills the link while one connection waits for a response.
@@ -44,7 +45,7 @@ impl ReceiveWindow {
 
     /// The window of each of so many connections.
     pub(super) fn of_connection(&self, connections: u32) -> Option<u32> {
-        self.total.map(|total| super::count((total / f64::from(connections.max(1))).max(MIN_WINDOW)))
+        self.total.map(|total| count((total / f64::from(connections.max(1))).max(MIN_WINDOW)))
     }
 }
 
