@@ -58,8 +58,6 @@ pub(super) struct FetchContext {
     pub(super) block_buffers: Semaphore,
     /// A request was sent to the object store.
     pub(super) has_begun: AtomicBool,
-    /// A file was deferred, so its requests may have to end.
-    pub(super) has_deferred: AtomicBool,
     /// See [`Progress::bytes_arrived`](crate::Progress::bytes_arrived).
     pub(super) bytes_arrived: AtomicU64,
     pub(super) checksums: Checksums,
@@ -135,7 +133,6 @@ impl FetchContext {
             peer_slots: if peers.is_some() { config.peer_slots() } else { 0 },
             max_origin_reads: by_rate,
             block_buffers: Semaphore::new(BLOCK_BUFFERS),
-            has_deferred: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
             bytes_arrived: AtomicU64::new(0),
             rate_limiter: RateLimiter::new(config.bandwidth_limit, now),

@@ -185,12 +185,6 @@ impl Fetcher {
         size - stored.ready().bytes()
     }
 
-    /// Fetches this file only when it is requested, like an evicted one. Its requests in flight end, and lose their unfinished blocks.
-    pub fn defer(&self, file: FileId) {
-        self.shared.has_deferred.store(true, Ordering::Relaxed);
-        self.shared.queue.defer(file);
-    }
-
     /// Starts to fetch all other blocks, file by file. Called by the agent when the default order is planned.
     pub fn start_background(&self) {
         self.shared.queue.start_background();

@@ -65,7 +65,7 @@ pub enum FileState {
     Complete,
     /// The file is being evicted or compared. None of its blocks is fetched, and its readers wait.
     Suspended,
-    /// The file was evicted or deferred, and is not fetched until it is requested.
+    /// The file was evicted, and is not fetched until it is requested.
     Evicted,
     /// The file cannot be completed, for this reason.
     Failed(FetchError),

@@ -291,13 +291,9 @@ impl BlockScheduler {
 
     /// Allows an evicted file to be fetched again, because it was requested.
     pub(super) fn reactivate(&mut self, file: FileId) {
-        if self.is_evicted(file) {
+        if self.file(file).is_some_and(|file| matches!(file.state(), FileState::Evicted)) {
             self.set_state(file, FileState::Loading);
         }
-    }
-
-    pub(super) fn is_evicted(&self, file: FileId) -> bool {
-        self.file(file).is_some_and(|file| matches!(file.state(), FileState::Evicted))
     }
 
     /// State of each file, without those that are `Complete`, which `ModelFiles` knows.

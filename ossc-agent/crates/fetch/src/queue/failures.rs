@@ -116,15 +116,6 @@ impl Queue {
         });
     }
 
-    /// Fetches a file that lacks blocks only when it is requested.
-    pub(crate) fn defer(&self, file: FileId) {
-        self.state.with(|state| state.scheduler.set_state(file, FileState::Evicted));
-    }
-
-    pub(crate) fn is_deferred(&self, file: FileId) -> bool {
-        self.state.with(|state| state.scheduler.is_evicted(file))
-    }
-
     /// Called before `ModelFiles` evicts or compares a file. Requests for the file wait until [`Self::resume_file`].
     pub(crate) fn suspend_file(&self, file: FileId) {
         self.state.with(|state| state.scheduler.set_state(file, FileState::Suspended));

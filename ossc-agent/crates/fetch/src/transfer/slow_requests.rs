@@ -5,9 +5,8 @@
 //! A request is preempted if the controller has shed its connection from a congested link, or if other connections are idle at
 //! the end of a load that does not fill the link (work stealing). The written slices are kept. The bytes in flight are lost with
 //! the connection, so only requests that would last many more round trips are preempted. A shed connection that
-//! cannot connect gives up its request on any path, and so does one whose file is deferred.
+//! cannot connect gives up its request on any path.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::{OriginRequest, Transfer};
@@ -82,13 +81,6 @@ impl Transfer<'_> {
     /// Fails if the rest of the request was returned to the queue.
     pub(super) fn check_preemption(&self, request: &OriginRequest<'_>) -> Result<(), RequestError> {
         let (shared, file, block) = (self.shared, self.file, self.block());
-        if self.connection.is_some()
-            && shared.has_deferred.load(Ordering::Relaxed)
-            && shared.queue.is_deferred(file.id())
-        {
-            self.give_back();
-            return Err(RequestError::Preempted);
-        }
         let Some(part_bytes) = self.parts_if_preempted(request) else { return Ok(()) };
         if self.position == self.layout.range_of(block).start() {
             self.give_back();
