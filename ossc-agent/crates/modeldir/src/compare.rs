@@ -2,29 +2,28 @@
 //! its bytes are compared with what was loaded and with what is listed.
 //!
 //! `start_plan` calls this once for all such files, and it runs at the speed of the disk. The checksums are recorded
-//! meanwhile (`reading`), so that the next start continues if this one is killed. Large files that
-//! most likely are the listed objects need not hold up the start: `data_file::compare` reads them later.
-
-mod reading;
+//! meanwhile ([`Reading`]), so that the next start continues if this one is killed. Large files that
+//! most likely are the listed objects need not hold up the start: `File::compare` reads them later.
 
 use std::collections::HashMap;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-pub(super) use self::reading::{FileToRead, Reading};
-use super::crc_combine;
 use super::error::Error;
-use super::inherited_fds::InheritedFds;
 use super::model_dir::Entry;
 use super::object_path::ObjectPath;
-use super::ready_file::{Completion, Identity, ReadyRecord};
-use super::recover::{UnprovenFile, Validity, VersionRecords, is_same_version, validate};
+use super::ready_file::{Completion, Identity, ReadyRecord, combine_crcs};
+use super::recover::{InheritedFds, UnprovenFile, Validity, VersionRecords, is_same_version, validate};
 use super::rename::Directories;
-use super::state_dir::StateDir;
-use ossc_base::{BlockSize, ByteSize, Certainty, Digest, ETag, Layout, Object, Polynomial, SourceId};
+use super::state_dir::{self, StateDir};
+use super::verifier;
+use ossc_base::{
+    BlockIndex, BlockSize, ByteSize, Certainty, Digest, ETag, Layout, Object, Polynomial, SourceId, lock,
+};
 use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
@@ -187,7 +186,7 @@ impl FileChecksums {
         blocks: Vec<u64>,
         digest: Option<Digest>,
     ) -> Self {
-        let file_crc64 = crc_combine::combine(polynomial, layout, blocks.iter().copied());
+        let file_crc64 = combine_crcs(polynomial, layout, blocks.iter().copied());
         Self { polynomial, layout, block_crcs: blocks, file_crc64, digest }
     }
 
@@ -349,5 +348,174 @@ impl UnidentifiedFile {
             }
             _ => "a file with other bytes than the object",
         })
+    }
+}
+
+/// Work that a killed agent may lose. A comparison that takes less leaves no record of files that are not large.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A file whose checksums are needed.
+pub(super) struct FileToRead<'a> {
+    pub(super) file: &'a File,
+    pub(super) name: &'a ObjectPath,
+    pub(super) stat: &'a FileStat,
+    pub(super) polynomial: Polynomial,
+    pub(super) layout: Layout,
+    /// A digest of this kind is needed, too.
+    pub(super) digest: Option<&'a Digest>,
+}
+
+/// The blocks of some files that are not read yet. They are read in the order of the files. The record of a file that is not finished has
+/// the checksums of the blocks that were read, and the next start in the same cache epoch reads only the others.
+pub(super) struct Reading<'a> {
+    directories: &'a Directories,
+    cache_epoch: &'a str,
+    started: Instant,
+    files: Vec<ReadFile<'a>>,
+}
+
+type ReadFile<'a> = (FileToRead<'a>, Mutex<Progress>);
+
+/// What is known of one file.
+struct Progress {
+    block_crcs: Vec<Option<u64>>,
+    missing: usize,
+    recorded_at: Instant,
+    digest: Option<Digest>,
+    error: Option<io::Error>,
+}
+
+impl<'a> Reading<'a> {
+    /// Takes over what earlier starts have read of these files.
+    pub(super) fn resume(
+        directories: &'a Directories,
+        cache_epoch: &'a str,
+        files: Vec<FileToRead<'a>>,
+    ) -> Self {
+        let resume = |file: FileToRead<'a>| {
+            let is_current = |record: &ReadyRecord| {
+                validate(record, file.stat, cache_epoch) == Validity::Partial
+                    && file.digest.is_none()
+                    && (record.object.modified, record.object.polynomial, record.layout)
+                        == (file.stat.modified, file.polynomial, file.layout)
+            };
+            let record = state_dir::read_compared(&directories.model, file.name).filter(is_current);
+            let mut block_crcs = vec![None; file.layout.block_count() as usize];
+            for (block, crc64) in record.iter().flat_map(ReadyRecord::ready_blocks) {
+                if let Some(known) = block_crcs.get_mut(block.0 as usize) {
+                    *known = Some(crc64);
+                }
+            }
+            let missing = block_crcs.iter().filter(|crc64| crc64.is_none()).count();
+            let recorded_at = Instant::now();
+            (file, Mutex::new(Progress { block_crcs, missing, recorded_at, digest: None, error: None }))
+        };
+        Self {
+            directories,
+            cache_epoch,
+            started: Instant::now(),
+            files: files.into_iter().map(resume).collect(),
+        }
+    }
+
+    /// The blocks of these files that are not read.
+    fn missing_blocks<'f>(
+        files: impl Iterator<Item = &'f ReadFile<'a>>,
+    ) -> Vec<(&'f ReadFile<'a>, BlockIndex)> {
+        let mut missing = Vec::new();
+        for file in files {
+            let progress = lock(&file.1);
+            let blocks = (0..).map(BlockIndex).zip(&progress.block_crcs).filter(|(_, crc64)| crc64.is_none());
+            missing.extend(blocks.map(|(block, _)| (file, block)));
+        }
+        missing
+    }
+
+    /// Bytes that are not read.
+    pub(super) fn left(&self) -> ByteSize {
+        let missing = Self::missing_blocks(self.files.iter());
+        ByteSize(missing.iter().map(|((file, _), block)| file.layout.range_of(*block).len()).sum())
+    }
+
+    /// Reads the missing blocks, and returns the checksums of each file.
+    pub(super) fn finish(&self) -> Vec<io::Result<FileChecksums>> {
+        let (in_order, others): (Vec<_>, Vec<_>) =
+            self.files.iter().partition(|(file, _)| file.digest.is_some());
+        self.read(&others, None);
+        verifier::hash_files(&in_order, |one| {
+            let (file, progress) = one;
+            let digest = self.read(&[*one], file.digest);
+            let mut progress = lock(progress);
+            progress.digest = digest;
+            if progress.missing == 0 && file.stat.size >= MIN_RECORDED_FILE {
+                write_record(&self.directories.state, &file.record(&progress, self.cache_epoch));
+            }
+            file.stat.size
+        });
+        let found = |(file, progress): &ReadFile<'_>| {
+            let mut progress = lock(progress);
+            progress.error.take().map_or_else(|| Ok(file.checksums(&progress)), Err)
+        };
+        self.files.iter().map(found).collect()
+    }
+
+    /// Returns the digest of the kind of `expected`, which is for a single file.
+    fn read(&self, files: &[&ReadFile<'a>], expected: Option<&Digest>) -> Option<Digest> {
+        let blocks = Self::missing_blocks(files.iter().copied());
+        let pieces = blocks
+            .iter()
+            .map(|((file, _), block)| (file.file, file.layout.range_of(*block), file.polynomial));
+        let on_read = |piece: usize, crc64| {
+            if let Some((file, block)) = blocks.get(piece) {
+                self.add(file, *block, crc64);
+            }
+        };
+        let (outcomes, digest) = verifier::compute(&pieces.collect::<Vec<_>>(), expected, on_read);
+        for (((_, progress), _), outcome) in blocks.iter().zip(outcomes) {
+            if let Err(error) = outcome {
+                lock(progress).error = Some(error);
+            }
+        }
+        digest
+    }
+
+    fn add(&self, (file, progress): &ReadFile<'_>, block: BlockIndex, crc64: u64) {
+        let mut progress = lock(progress);
+        if let Some(known) = progress.block_crcs.get_mut(block.0 as usize) {
+            *known = Some(crc64);
+        }
+        progress.missing -= 1;
+        let (size, is_due) = (file.stat.size, progress.recorded_at.elapsed() >= RECORD_INTERVAL);
+        let is_slow = self.started.elapsed() >= RECORD_INTERVAL;
+        let is_last = progress.missing == 0 && (is_slow || size >= LARGE_FILE);
+        if size < MIN_RECORDED_FILE || file.digest.is_some() || !(is_due || is_last) {
+            return;
+        }
+        progress.recorded_at = Instant::now();
+        write_record(&self.directories.state, &file.record(&progress, self.cache_epoch));
+    }
+}
+
+impl FileToRead<'_> {
+    /// The checksums, with 0 for blocks that are not read.
+    fn checksums(&self, progress: &Progress) -> FileChecksums {
+        let blocks = progress.block_crcs.iter().map(|crc64| crc64.unwrap_or(0)).collect();
+        FileChecksums::new(self.polynomial, self.layout, blocks, progress.digest.clone())
+    }
+
+    fn record(&self, progress: &Progress, cache_epoch: &str) -> ReadyRecord {
+        let object = Object {
+            digest: progress.digest.clone(),
+            ..unnamed_object(self.name, self.stat, self.polynomial)
+        };
+        let whole = self.checksums(progress).to_record(self.name, object, false, self.stat, cache_epoch);
+        if progress.missing == 0 {
+            return whole;
+        }
+        let word = |blocks: &[Option<u64>]| {
+            blocks.iter().rev().fold(0, |word, crc64| word << 1 | u64::from(crc64.is_some()))
+        };
+        let bits = progress.block_crcs.chunks(u64::BITS as usize).map(word).collect();
+        ReadyRecord { completion: None, bits, ..whole }
     }
 }

@@ -19,7 +19,7 @@ use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr, sockop
 use nix::unistd::{UnlinkatFlags, geteuid, linkat, unlinkat};
 use sha2::{Digest, Sha256};
 
-use super::state_dir;
+use super::dir::{remove_if_exists, state_dir};
 use ossc_base::text::hex;
 use ossc_sys::{procfs, unix_socket};
 
@@ -103,7 +103,7 @@ impl ControlSocket {
             .and_then(|()| socket::connect(client.as_raw_fd(), &server));
         match (connected, linked) {
             (Err(errno), _) => {
-                remove(dir.as_fd(), &proof).unwrap_or_default();
+                remove_if_exists(dir, &proof).unwrap_or_default();
                 Err(errno.into())
             }
             (Ok(()), Err(Errno::EROFS)) => Err(Errno::EROFS.into()),
@@ -146,13 +146,13 @@ impl ControlSocket {
 
     /// Also removes the links of clients that no server has accepted.
     fn unlink_in(self, dir: BorrowedFd<'_>) -> io::Result<()> {
-        remove(dir, self.name)?;
+        remove_if_exists(dir, self.name)?;
         let prefix = format!("{}.", self.name);
         for entry in fs::read_dir(unix_socket::path_in(dir, "."))? {
             let name = entry?.file_name();
             name.to_str()
                 .filter(|name| name.starts_with(&prefix))
-                .map(|name| remove(dir, name))
+                .map(|name| remove_if_exists(dir, name))
                 .transpose()?;
         }
         Ok(())
@@ -169,13 +169,6 @@ impl ConnectOutcome {
                 _ => Err(error),
             },
         }
-    }
-}
-
-fn remove(dir: BorrowedFd<'_>, name: &str) -> io::Result<()> {
-    match unlinkat(dir, name, UnlinkatFlags::NoRemoveDir) {
-        Ok(()) | Err(Errno::ENOENT) => Ok(()),
-        Err(errno) => Err(errno.into()),
     }
 }
 

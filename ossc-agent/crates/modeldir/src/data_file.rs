@@ -6,18 +6,11 @@
 //! agent's own gate never holds an operation of this module. After a failed write the block is not ready, and `fetch`
 //! fetches it again or gives up; nothing is retried here.
 //!
-//! Each part of the state has a module: `blocks` (which are ready), `write`, `receive` and `parts` (their bytes), `journal` and `on_disk`
-//! (what the next run finds), `verification` (the checksums), `compare` (files of other programs) and `evict`.
+//! `blocks` says which blocks are ready, `write` takes their bytes, `verification` has the checksums, and `on_disk` what the next run finds.
 
 mod blocks;
-mod compare;
-mod descriptor;
-mod evict;
-mod journal;
 mod on_disk;
 mod parallel_writer;
-mod parts;
-mod receive;
 mod verification;
 mod write;
 
@@ -27,14 +20,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use self::blocks::Blocks;
-use self::compare::PendingComparison;
-use self::journal::Journal;
-use self::on_disk::RecordState;
+use self::on_disk::{Journal, RecordState};
 use self::parallel_writer::ParallelWriter;
-use self::verification::Verification;
+use self::verification::{PendingComparison, Verification};
 use self::write::WriteClock;
 use super::error::Error;
 use super::object_path::ObjectPath;
@@ -44,10 +35,9 @@ use super::rename::{Directories, VisibleFile};
 use ossc_base::{BlockIndex, FileId, Layout, Object, lock};
 use ossc_sys::file::FileStat;
 
-pub(crate) use descriptor::Descriptor;
-pub use evict::EvictOutcome;
-pub use receive::ReceiveError;
-pub use verification::FinalizeOutcome;
+pub use self::on_disk::EvictOutcome;
+pub use self::verification::FinalizeOutcome;
+pub use self::write::ReceiveError;
 
 /// Device and inode number, as fstat(2) gives them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -131,18 +121,7 @@ impl File {
     /// A file without ready blocks.
     pub(super) fn new(parts: Parts) -> Self {
         let Parts {
-            id,
-            object,
-            bucket,
-            name,
-            layout,
-            descriptor,
-            is_unchangeable,
-            stat,
-            visible,
-            former,
-            directories,
-            cache_epoch,
+            id, object, bucket, name, layout, descriptor, is_unchangeable, stat, directories, ..
         } = parts;
         let file = Self {
             id,
@@ -158,15 +137,15 @@ impl File {
             blocks: Blocks::new(layout),
             complete: AtomicBool::new(false),
             comparison: PendingComparison::default(),
-            visible: AtomicBool::new(visible),
+            visible: AtomicBool::new(parts.visible),
             is_moved: AtomicBool::new(false),
             record: RecordState::outdated(),
             journal: Journal::default(),
             parallel_writer: ParallelWriter::default(),
             write_clock: WriteClock::start(),
-            disk: Mutex::new(DiskState { former, completion: None }),
+            disk: Mutex::new(DiskState { former: parts.former, completion: None }),
             directories,
-            cache_epoch,
+            cache_epoch: parts.cache_epoch,
         };
         if let Some(digest) = &file.object.digest {
             file.set_object_digest(digest);
@@ -315,4 +294,53 @@ impl File {
     fn lock(&self) -> MutexGuard<'_, DiskState> {
         lock(&self.disk)
     }
+
+    /// Whether the file stays open. Otherwise it is opened by its name in the model directory.
+    #[must_use]
+    pub fn keeps_descriptor(&self) -> bool {
+        matches!(self.descriptor, Descriptor::Kept(_))
+    }
+
+    /// The descriptor for the operations of an agent. Without one, they fail on that of the model directory.
+    fn kept(&self) -> &fs::File {
+        match &self.descriptor {
+            Descriptor::Kept(file) => file,
+            Descriptor::OnDemand(_) => self.directories.model.root(),
+        }
+    }
+
+    /// A descriptor for one operation.
+    pub fn open(&self) -> io::Result<Arc<fs::File>> {
+        let mut shared = match &self.descriptor {
+            Descriptor::Kept(file) => return Ok(Arc::clone(file)),
+            Descriptor::OnDemand(shared) => lock(shared),
+        };
+        if let Some(file) = shared.upgrade() {
+            return Ok(file);
+        }
+        let (model, state) = (&self.directories.model, &self.directories.state);
+        // A download shows only complete files.
+        let opened = match (self.is_visible(), self.is_unchangeable) {
+            (true, _) => model.open_read_only(&self.name),
+            (false, true) => state.open_data_read_only(&self.name),
+            (false, false) => state.open_data(&self.name),
+        };
+        let file = Arc::new(opened.map_err(io::Error::other)?);
+        if model.is_local() && file.metadata()?.ino() != self.stat.ino {
+            return Err(io::Error::other("another process has replaced the file"));
+        }
+        *shared = Arc::downgrade(&file);
+        Ok(file)
+    }
+}
+
+/// Bytes of one read, which stay in the processor's cache.
+const READ_SIZE: usize = 128 << 10;
+
+/// How a file is reached. An agent keeps all descriptors, because its own gate would hold an open(2). A download may have more files.
+#[derive(Debug)]
+pub(crate) enum Descriptor {
+    Kept(Arc<fs::File>),
+    /// Threads share it while any of them uses it.
+    OnDemand(Mutex<Weak<fs::File>>),
 }

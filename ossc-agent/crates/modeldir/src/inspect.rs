@@ -6,21 +6,20 @@
 //! agent starts.
 
 use std::collections::HashSet;
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
-use nix::sys::stat::Mode;
 
+use super::dir::{find_foreign, open_in};
 use super::error::Error;
 use super::model_dir::ModelDir;
 use super::object_path::{self, ObjectPath};
 use super::ready_file::{Identity, ReadyRecord};
 use super::recover::{Validity, validate};
+use super::state_dir;
 use super::verifier::{self, Piece};
-use super::{foreign_files, state_dir};
 use ossc_base::{ByteRange, Digest, Object};
-use ossc_sys::file::{self, FileStat};
+use ossc_sys::file::FileStat;
 
 /// The state of a model directory, compared with a listing.
 #[derive(Debug, Default)]
@@ -141,8 +140,7 @@ pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<I
     unlisted.sort_by(|a, b| a.path.cmp(&b.path));
     let listed: HashSet<&str> = files.iter().map(|(object, _)| object.name.as_str()).collect();
     let named: HashSet<&str> = unlisted.iter().map(|found| found.object.name.as_str()).collect();
-    let foreign_files =
-        foreign_files::find_foreign(model.path(), |name| listed.contains(name) || named.contains(name));
+    let foreign_files = find_foreign(model.path(), |name| listed.contains(name) || named.contains(name));
     Ok(Inspection { files, unlisted, foreign_files })
 }
 
@@ -154,9 +152,8 @@ fn inspect_file(
 ) -> Result<Result<InspectedFile, InvalidReason>, Error> {
     let name = &record.name;
     let visible = match model.find(name) {
-        Ok(entry) => entry,
         Err(Error::PathOccupied { path, what }) => return Ok(Err(InvalidReason::ForeignFile { path, what })),
-        Err(error) => return Err(error),
+        entry => entry?,
     };
     let hidden = state_dir::find_data_unlocked(model, name)?;
     let candidates = [(visible, name.as_path().to_owned()), (hidden, state_dir::hidden_path(model, name))];
@@ -214,9 +211,7 @@ impl InspectedFile {
     /// The CRC-64 of the whole file, combined from its recorded blocks; `None` while some are missing.
     #[must_use]
     pub fn recorded_crc64(&self) -> Option<u64> {
-        let blocks = self.record.ready_blocks().count();
-        let full = usize::try_from(self.record.layout.block_count()).is_ok_and(|all| all == blocks);
-        full.then(|| self.record.file_crc64())
+        (self.record.ready_bytes() == self.object.size).then(|| self.record.file_crc64())
     }
 
     /// Whether its load has concluded that its ETag is not an MD5.
@@ -234,10 +229,7 @@ impl InspectedFile {
     /// Number of its ready bytes.
     #[must_use]
     pub fn ready_bytes(&self) -> u64 {
-        match self.state {
-            Completeness::Complete { .. } => self.object.size,
-            Completeness::Partial { ready } => ready,
-        }
+        self.record.ready_bytes()
     }
 
     /// Reads every recorded block from the disk, bypassing the page cache if the file system allows it, and calculates a
@@ -245,15 +237,10 @@ impl InspectedFile {
     /// removed or replaced meanwhile, for example by a newer version.
     pub fn scrub(&self, model_dir: &Path, expected: Option<&Digest>) -> Result<Scrub, Error> {
         let model = ModelDir::open_existing(model_dir)?;
-        let open = |extra| {
-            let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | extra;
-            file::open_beneath(model.root().as_fd(), &self.relative_path, flags, Mode::empty())
-        };
-        // EINVAL: the file system does not support O_DIRECT (open(2)).
-        let file = open(OFlag::O_DIRECT).or_else(|error| match error.raw_os_error() {
-            Some(raw) if raw == nix::errno::Errno::EINVAL as i32 => open(OFlag::empty()),
-            _ => Err(error),
-        });
+        let open =
+            |extra| open_in(model.root(), &self.relative_path, OFlag::O_RDONLY | OFlag::O_NOFOLLOW | extra);
+        // Some file systems do not support O_DIRECT (open(2)).
+        let file = open(OFlag::O_DIRECT).or_else(|_| open(OFlag::empty()));
         let file = file.map_err(Error::io("open", &self.path))?;
         let stat = FileStat::of(&file).map_err(Error::io("examine", &self.path))?;
         if Identity::of(&stat) != self.record.identity {

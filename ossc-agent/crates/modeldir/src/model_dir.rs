@@ -1,16 +1,15 @@
 //! Finds, opens, creates and removes files in the model directory by object name.
 //!
-//! All lookups start at one descriptor and use openat2, which never follows a symlink, leaves the directory, or crosses
-//! a mount, even if another process creates one at the same time. Files are examined with `O_PATH`, which causes no
-//! fanotify event. An owner mark on the inode identifies the files that an agent made, even if the ready file is lost
-//! or damaged.
+//! An agent marks its files with an attribute that only a process with CAP_SYS_ADMIN can set. So they are known even if the ready file is
+//! lost or damaged. A download that lacks this capability cannot, so a file whose ready file describes its very inode counts, too.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use crc_fast::{CrcAlgorithm, checksum};
 use nix::errno::Errno;
@@ -18,11 +17,14 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 use nix::unistd::{Gid, UnlinkatFlags, fchown, getegid, geteuid, getgroups, syncfs, unlinkat};
 
+use super::dir::{
+    is_placeholder, is_unsupported, open_dir, open_for_reading, open_path, open_read_write, unless_dictated,
+};
 use super::error::Error;
 use super::object_path::ObjectPath;
-use super::own_files::OwnFiles;
-use super::placeholder;
+use super::ready_file::{Identity, ReadyRecord};
 use super::rollback::Rollback;
+use ossc_base::lock;
 use ossc_sys::file::{self, FileStat, FileSystem};
 
 /// Mode of directories for nested keys: every user may read them, only root may change them.
@@ -75,7 +77,11 @@ impl ModelDir {
         let model = match root {
             Some(root) => Self::of_root(root, path.clone())?,
             None => {
-                create_with_parents(&path, rollback)?;
+                let undo = |directory: &Path| {
+                    let directory = directory.to_owned();
+                    rollback.push(move || fs::remove_dir(directory));
+                };
+                file::create_public_dirs(&path, undo).map_err(Error::io("create directory", &path))?;
                 Self::open_existing(&path)?
             }
         };
@@ -215,6 +221,11 @@ impl ModelDir {
             .map_err(|error| self.lookup_error(name, "examine", error))
     }
 
+    /// The inode of the regular file that has this name.
+    pub(super) fn identity_of(&self, name: &ObjectPath) -> Option<Identity> {
+        self.find(name).ok()?.filter(|entry| entry.stat.is_file).map(|entry| entry.identity())
+    }
+
     /// The error for a failed lookup, which names the obstacle if there is one.
     fn lookup_error(&self, name: &ObjectPath, action: &'static str, error: io::Error) -> Error {
         match error.raw_os_error().map(Errno::from_raw) {
@@ -246,17 +257,13 @@ impl ModelDir {
         if name.parent().is_empty() {
             return Ok(Arc::clone(&self.root));
         }
-        let parent = Path::new(name.parent());
-        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-        file::open_beneath(self.root.as_fd(), parent, flags, Mode::empty())
+        open_dir(&self.root, name.parent())
             .map(Arc::new)
             .map_err(|error| self.lookup_error(name, "open the directory of", error))
     }
 
     pub(super) fn open_read_only(&self, name: &ObjectPath) -> Result<File, Error> {
-        let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
-        file::open_beneath(self.root.as_fd(), name.as_path(), flags, Mode::empty())
-            .map_err(Error::io("open", &self.path_of(name)))
+        open_for_reading(&self.root, name.as_path()).map_err(Error::io("open", &self.path_of(name)))
     }
 
     pub(super) fn open_read_write(&self, name: &ObjectPath) -> Result<File, Error> {
@@ -283,8 +290,7 @@ impl ModelDir {
                 Err(Errno::EEXIST) => false,
                 Err(error) => return Err(Error::io("create directory", &path)(error)),
             };
-            let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-            parent = file::open_beneath(parent.as_fd(), Path::new(&leaf), flags, Mode::empty())
+            parent = open_dir(&parent, &leaf)
                 .map(Arc::new)
                 .map_err(|error| self.lookup_error(name, "open the directory of", error))?;
             if is_new {
@@ -299,8 +305,7 @@ impl ModelDir {
 
     /// Removes the folder with this name, if it has only empty folders.
     pub(super) fn remove_empty_folders(&self, name: &ObjectPath) {
-        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-        let Ok(folder) = file::open_beneath(self.root.as_fd(), name.as_path(), flags, Mode::empty()) else {
+        let Ok(folder) = open_dir(&self.root, name.as_path()) else {
             return;
         };
         for entry in
@@ -332,14 +337,18 @@ impl Entry {
         name: &ObjectPath,
         own_files: &OwnFiles,
     ) -> io::Result<Option<Self>> {
-        let found = match file::open_beneath(dir.as_fd(), path, path_only_flags(), Mode::empty()) {
+        let found = match open_path(dir, path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             found => found?,
         };
         let stat = FileStat::of(&found)?;
         let is_ours = own_files.contains(&found, name, &stat)?;
         let is_link = !stat.is_file && !stat.is_dir && found.metadata()?.is_symlink();
-        Ok((!is_link || !placeholder::is_at(&found, "")).then_some(Self { stat, is_ours, is_link }))
+        Ok((!is_link || !is_placeholder(&found, "")).then_some(Self { stat, is_ours, is_link }))
+    }
+
+    pub(super) fn identity(&self) -> Identity {
+        Identity::of(&self.stat)
     }
 
     /// Its kind, for messages.
@@ -353,53 +362,67 @@ impl Entry {
     }
 }
 
-/// Opens a data file for reading and writing. Its mode refuses that to an owner without privileges, who may change the
-/// mode for a moment.
-pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
-    let open = |flags| file::open_beneath(dir.as_fd(), path, flags | OFlag::O_NOFOLLOW, Mode::empty());
-    match open(OFlag::O_RDWR) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            // A keeper leaves a hidden file without any permission, and fchmod(2) takes no `O_PATH` descriptor.
-            let found = open(OFlag::O_PATH)?;
-            let stat = FileStat::of(&found)?;
-            if !stat.is_file {
-                return Err(error);
-            }
-            let path = format!("/proc/self/fd/{}", found.as_raw_fd());
-            let set_mode = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode));
-            set_mode(stat.mode | (Mode::S_IRUSR | Mode::S_IWUSR).bits())?;
-            let opened = open(OFlag::O_RDWR);
-            set_mode(stat.mode)?;
-            opened
+/// The files of one model directory that are known without a mark.
+#[derive(Debug, Default)]
+pub(super) struct OwnFiles {
+    /// Whether files may stay without a mark.
+    is_download: bool,
+    /// Inodes, by the hash of the name.
+    recorded: Mutex<HashMap<String, Vec<Identity>>>,
+}
+
+/// The mark of a file. A copy with the same attributes has another inode number, so its mark does not count.
+fn owner_mark(name: &ObjectPath, ino: u64) -> Vec<u8> {
+    format!("{} {ino}", name.hash()).into_bytes()
+}
+
+impl OwnFiles {
+    /// Knows no file yet.
+    pub(super) fn new(is_download: bool) -> Self {
+        Self { is_download, recorded: Mutex::default() }
+    }
+
+    /// Adds the inodes that these ready files describe.
+    pub(super) fn add_recorded<'a>(&self, records: impl Iterator<Item = &'a ReadyRecord>) {
+        for record in records {
+            self.insert(&record.name, record.identity);
         }
-        outcome => outcome,
     }
-}
 
-/// The result of a change of a mode. A share or a file system of Windows may take all modes from its mount options, and refuse that,
-/// which is an error only if the change `is_required`.
-pub(super) fn unless_dictated(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
-    match result {
-        Err(error) if !is_required && is_unsupported(error) => Ok(()),
-        result => Ok(result?),
+    /// Adds one inode.
+    pub(super) fn insert(&self, name: &ObjectPath, identity: Identity) {
+        lock(&self.recorded).entry(name.hash()).or_default().push(identity);
     }
-}
 
-/// Whether a file system refuses an operation that it does not have, such as chmod(2) or link(2).
-pub(super) fn is_unsupported(error: Errno) -> bool {
-    matches!(error, Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS)
-}
+    /// Whether an agent or a download made this file, which has the metadata `stat`. An `O_PATH` descriptor is enough.
+    pub(super) fn contains(&self, file: &File, name: &ObjectPath, stat: &FileStat) -> io::Result<bool> {
+        if !stat.is_file {
+            return Ok(false);
+        }
+        let identity = Identity::of(stat);
+        // Without a birth time, another file may have got the inode number since.
+        let is_proof = self.is_download || identity.born.is_some();
+        let is_recorded =
+            || lock(&self.recorded).get(&name.hash()).is_some_and(|own| own.contains(&identity));
+        Ok(file::owner_xattr(file)? == Some(owner_mark(name, stat.ino)) || is_proof && is_recorded())
+    }
 
-/// Flags to examine a file without opening it for reading.
-pub(super) fn path_only_flags() -> OFlag {
-    OFlag::O_PATH | OFlag::O_NOFOLLOW
-}
-
-/// Creates a directory and its missing parents.
-fn create_with_parents(path: &Path, rollback: &mut Rollback) -> Result<(), Error> {
-    let undo = |directory: &Path| {
-        let directory = directory.to_owned();
-        rollback.push(move || fs::remove_dir(directory));
-    };
-    file::create_public_dirs(path, undo).map_err(Error::io("create directory", path))
+    /// Marks a file, unless it is marked.
+    pub(super) fn mark(&self, file: &File, name: &ObjectPath) -> io::Result<()> {
+        let stat = FileStat::of(file)?;
+        let mark = owner_mark(name, stat.ino);
+        if file::owner_xattr(file)?.as_ref() == Some(&mark) {
+            return Ok(());
+        }
+        match file::set_owner_xattr(file, &mark) {
+            Err(error)
+                if self.is_download
+                    && error.raw_os_error().map(Errno::from_raw).is_some_and(is_unsupported) =>
+            {
+                self.insert(name, Identity::of(&stat));
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
 }

@@ -12,28 +12,36 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::apply_plan::{PlannedFile, apply_plan, block_layout};
-use super::config::Config;
-use super::control_socket::{ConnectOutcome, ControlSocket};
+use nix::sys::stat::fchmod;
+
+use super::data_file::{Descriptor, File, Parts};
+use super::dir::{all_files, unless_dictated};
 use super::error::Error;
-use super::inherited_fds::InheritedFds;
 use super::loaded::{Location, Scope};
 use super::model_dir::ModelDir;
+use super::model_files::{FileCount, ModelFiles, OpenReport, PendingStart};
 use super::object_path::{self, ObjectPath, STATE_DIR};
-use super::owner::Owner;
-use super::publish::PendingStart;
-use super::ready_file::{Identity, ReadyRecord};
-use super::recover::{self, FilePlan, VersionRecords};
-use super::rename::Directories;
-use super::report::OpenReport;
+use super::ready_file::ReadyRecord;
+use super::reclaim::{self, SpaceNeeded};
+use super::recover::{self, FileLocation, FilePlan, InheritedFds, VersionRecords};
+use super::rename::{Directories, VisibleFile};
 use super::reuse::LocalFiles;
 use super::rollback::Rollback;
-use super::space::SpaceNeeded;
 use super::start_plan::{self, PlanOptions, StartPlan};
-use super::state_dir::{self, Records, StateDir};
-use super::{ModelFiles, foreign_files, model_link, name_conflicts, previous_version, reclaim};
-use ossc_base::{BlockSize, FileId, Object};
+use super::state_dir::{self, DATA_MODE, Owner, Records, StateDir, earlier_name};
+use super::{model_link, previous_version};
+use ossc_base::{BlockSize, FileId, Layout, Object};
+use ossc_sys::file::{self, FileStat};
 use ossc_sys::pages::page_size;
+
+/// Location and block size of the model files.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Directory in which the files become visible.
+    pub model_dir: PathBuf,
+    /// Overrides `BlockSize::for_model`.
+    pub block_size: Option<BlockSize>,
+}
 
 /// How a start treats files that exist.
 #[derive(Debug, Default)]
@@ -71,28 +79,29 @@ pub struct StartOptions {
     pub is_sparse: bool,
 }
 
+impl ModelFiles {
+    /// Checks names and space, then creates hidden files or resumes those of an earlier run. Complete files of an
+    /// earlier run are ready at once, under their visible names. Blocks, for long if files must be compared by
+    /// checksum. A failure is rolled back.
+    pub fn open(config: &Config, objects: Vec<Object>) -> Result<Self, Error> {
+        Self::open_with(config, objects, StartOptions::default())
+    }
+
+    /// `open` with options.
+    pub fn open_with(config: &Config, objects: Vec<Object>, start: StartOptions) -> Result<Self, Error> {
+        let boot_id = file::boot_id().map_err(Error::io("read", Path::new(file::BOOT_ID)))?;
+        open(config, objects, start, &boot_id)
+    }
+}
+
 /// Creates or resumes the files of `objects`, in the boot `boot_id`.
 pub(super) fn open(
     config: &Config,
     objects: Vec<Object>,
-    start: StartOptions,
+    mut start: StartOptions,
     boot_id: &str,
 ) -> Result<ModelFiles, Error> {
-    let StartOptions {
-        directory,
-        inherited,
-        keep_edited,
-        excluded,
-        is_offline,
-        locations,
-        is_download,
-        is_sparse,
-        may_compare_later,
-        is_staging,
-        descriptors,
-        owner,
-        other_copies,
-    } = start;
+    let StartOptions { is_offline, is_download, is_staging, .. } = start;
     let base = std::path::absolute(&config.model_dir).map_err(Error::io("resolve", &config.model_dir))?;
     let tree = object_path::check(objects, base.as_os_str().len())?;
     if let Some((_, object)) = tree.files.iter().find(|(_, object)| object.size > Object::MAX_SIZE) {
@@ -102,13 +111,13 @@ pub(super) fn open(
     let block_size = config.block_size.unwrap_or_else(|| BlockSize::for_model(total));
 
     let mut rollback = Rollback::default();
-    let model = ModelDir::open(&config.model_dir, directory, is_download, &mut rollback)?;
+    let model = ModelDir::open(&config.model_dir, start.directory.take(), is_download, &mut rollback)?;
     let model = if is_download { model.shared_with_team() } else { model };
     let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
     state.record_load()?;
     let mut records = state.read_records(model.path_len())?;
-    if is_download && has_held_files(&model, &records) {
+    if is_download && previous_version::has_held_files(&model, &records) {
         return Err(Error::HeldByKeeper { path: model.path().to_owned() });
     }
     for (path, reason) in &records.damaged {
@@ -126,10 +135,10 @@ pub(super) fn open(
     for record in records.by_hash.values().filter(|record| record.cache_epoch == *cache_epoch) {
         state.claim_data(&record.name)?;
     }
-    let is_takeover = !inherited.is_empty();
-    let mut inherited = InheritedFds::new(inherited, &model)?;
+    let is_takeover = !start.inherited.is_empty();
+    let mut inherited = InheritedFds::new(std::mem::take(&mut start.inherited), &model)?;
     let directories = Arc::new(Directories { model, state });
-    let excluded: HashMap<String, String> = excluded.into_iter().map(|it| (it.name, it.key)).collect();
+    let excluded: HashMap<String, String> = start.excluded.drain(..).map(|it| (it.name, it.key)).collect();
     let mut scope = (is_offline || is_download).then(Scope::default);
     if !is_staging && !is_offline {
         let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
@@ -137,13 +146,13 @@ pub(super) fn open(
             Some(object) => !recover::is_same_version(record, object),
             None => !record.is_unlisted && !excluded.contains_key(record.name.as_str()),
         };
-        let start = previous_version::Start { changes: &changes, is_download, is_takeover };
-        if previous_version::prepare(&directories, &records, &start, &mut rollback)? {
+        let update = previous_version::Start { changes: &changes, is_download, is_takeover };
+        if previous_version::prepare(&directories, &records, &update, &mut rollback)? {
             records = directories.state.read_records(directories.model.path_len())?;
         }
-        scope = scope.map(|_| Scope::new(&records, &locations, objects.values().copied()));
+        scope = scope.map(|_| Scope::new(&records, &start.locations, objects.values().copied()));
         let may_go = |record: &ReadyRecord| scope.as_ref().is_none_or(|scope| scope.contains(record));
-        name_conflicts::resolve(
+        reclaim::free_names(
             &directories,
             objects.keys().copied(),
             (&records, &cache_epoch),
@@ -152,12 +161,13 @@ pub(super) fn open(
         )?;
     }
     // The cache of a hub has each blob once.
-    let local = if is_staging { LocalFiles::default() } else { LocalFiles::find(&records, &other_copies) };
+    let local =
+        if is_staging { LocalFiles::default() } else { LocalFiles::find(&records, &start.other_copies) };
     let options = PlanOptions {
         block_size,
         cache_epoch: &cache_epoch,
-        keep_edited,
-        may_compare_later,
+        keep_edited: start.keep_edited,
+        may_compare_later: start.may_compare_later,
         excluded_keys: &excluded,
         scope: scope.as_ref(),
     };
@@ -199,41 +209,29 @@ pub(super) fn open(
     let mut by_size: Vec<_> = plans.iter().map(|(_, object, _)| Reverse(object.size)).zip(0..).collect();
     by_size.sort_unstable();
     let on_demand: HashSet<usize> =
-        by_size.iter().skip(descriptors.unwrap_or(usize::MAX)).map(|(_, at)| *at).collect();
+        by_size.iter().skip(start.descriptors.unwrap_or(usize::MAX)).map(|(_, at)| *at).collect();
+    let shared = Start {
+        options: &start,
+        block_size,
+        directories: &directories,
+        cache_epoch: &cache_epoch,
+        local: &local,
+    };
     let mut files = Vec::with_capacity(plans.len());
-    for (at, (name, object, plan)) in plans.into_iter().enumerate() {
-        report.count(&object, &plan);
-        if matches!(plan, FilePlan::KeepEdited) {
-            continue;
+    for (at, planned) in plans.into_iter().enumerate() {
+        report.count(&planned.1, &planned.2);
+        if !matches!(planned.2, FilePlan::KeepEdited) {
+            let (id, keeps_descriptor) =
+                (FileId(u32::try_from(files.len()).unwrap_or(u32::MAX)), !on_demand.contains(&at));
+            files.push(Arc::new(apply_plan(
+                &shared,
+                id,
+                planned,
+                keeps_descriptor,
+                &mut inherited,
+                &mut rollback,
+            )?));
         }
-        let keeps_mode =
-            matches!(plan, FilePlan::Compare(_)) || is_staging && matches!(plan, FilePlan::Keep { .. });
-        let bucket = match (locations.get(usize::from(object.source.0)).filter(|_| !is_offline), &plan) {
-            (Some(location), _) => Some(location.bucket.clone()),
-            (None, FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. }) => record.bucket.clone(),
-            (None, _) => None,
-        };
-        let item = PlannedFile {
-            layout: block_layout(&object, &plan, block_size)?,
-            name,
-            object,
-            bucket,
-            plan,
-            keeps_mode,
-            keeps_descriptor: !on_demand.contains(&at),
-            is_download,
-            is_sparse,
-        };
-        let id = FileId(u32::try_from(files.len()).unwrap_or(u32::MAX));
-        files.push(Arc::new(apply_plan(
-            item,
-            id,
-            &directories,
-            &cache_epoch,
-            &local,
-            &mut inherited,
-            &mut rollback,
-        )?));
     }
     let excluded: HashSet<String> = excluded.iter().map(ObjectPath::hash).collect();
     let gone = unlisted.iter().map(|file| file.name.hash()).chain(stale_records.iter().cloned());
@@ -257,26 +255,12 @@ pub(super) fn open(
         kept_earlier,
         is_sync_cancelled: AtomicBool::new(false),
         needs_sync: AtomicBool::new(false),
-        owner,
+        owner: start.owner,
     };
     if !is_offline && !is_staging && (has_earlier || model_files.is_update()) {
         model_files.require_sync();
     }
     Ok(model_files)
-}
-
-/// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, with the lock that the keeper needs
-/// to release them.
-pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
-    let is_visible = |record: &ReadyRecord| {
-        model
-            .find(&record.name)
-            .ok()
-            .flatten()
-            .is_some_and(|entry| Identity::of(&entry.stat) == record.identity)
-    };
-    records.by_hash.values().filter(|record| record.completion.is_none()).any(is_visible)
-        && matches!(ControlSocket::KEEPER.connect_to_query(model.path()), Ok(ConnectOutcome::Connected(_)))
 }
 
 /// Hides every visible, incomplete file that an agent made. Called by a keeper whose agent died, and by an agent before
@@ -298,28 +282,25 @@ pub fn hide_incomplete_with(
     timeout: Duration,
     remove_link: impl FnOnce(&std::fs::File),
 ) -> Result<(), Error> {
-    let mut rollback = Rollback::default();
     if !model_dir.join(STATE_DIR).exists() {
         return Ok(());
     }
-    let model = ModelDir::open_existing(model_dir)?;
+    let directories = Directories::lock(ModelDir::open_existing(model_dir)?, timeout)?;
+    let Directories { model, state } = &directories;
     let cache_epoch = model.cache_epoch()?;
-    let state = StateDir::open(&model, timeout, &mut rollback)?;
-    rollback.disarm();
     let Records { by_hash, mut earlier, damaged, .. } = state.read_records(model.path_len())?;
     // Ready files that a power loss has emptied do not say which files they describe.
     let undescribed: Vec<_> = if damaged.is_empty() {
         Vec::new()
     } else {
-        let names = foreign_files::all_files(model.path());
+        let names = all_files(model.path());
         let names = names.filter_map(|name| ObjectPath::new(&name, model.path_len()).ok());
         names.filter(|name| !by_hash.contains_key(&name.hash())).map(|name| (name, None)).collect()
     };
-    let (none, directories) = (InheritedFds::new(Vec::new(), &model)?, Directories { model, state });
     let described = by_hash.into_values().map(|record| (record.name.clone(), Some(record)));
     let hide = |(name, current): (ObjectPath, Option<ReadyRecord>)| {
         let known = VersionRecords { current, earlier: earlier.remove(&name.hash()) };
-        recover::hide_incomplete(&directories, &name, &known, &cache_epoch, &none)
+        recover::hide_incomplete(&directories, &name, &known, &cache_epoch, &InheritedFds::default())
     };
     // Continues after a failure, and returns the first error.
     let mut is_any_hidden = false;
@@ -360,4 +341,212 @@ fn space_needed(start_plan: &StartPlan, directory_names: &[ObjectPath]) -> Space
     let above: HashSet<&str> = start_plan.plans.iter().flat_map(|(name, ..)| name.ancestors()).collect();
     (0..above.len() + directory_names.len()).for_each(|_| needed.add_directory());
     needed
+}
+
+impl FileCount {
+    fn add(&mut self, bytes: u64) {
+        self.files = self.files.saturating_add(1);
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+}
+
+impl OpenReport {
+    fn count(&mut self, object: &Object, plan: &FilePlan) {
+        match plan {
+            FilePlan::Keep { .. } => self.complete.add(object.size),
+            FilePlan::Resume { record, .. } => self.resumed.add(record.ready_bytes()),
+            FilePlan::Compare(_) => self.unproven.add(object.size),
+            FilePlan::New { .. } => self.new.add(object.size),
+            FilePlan::KeepEdited => self.edited.push(object.name.clone()),
+        }
+        if plan.former().is_some_and(|former| !former.is_edited) {
+            self.replaced.push(object.name.clone());
+        }
+    }
+}
+
+/// What the files of a start have in common.
+struct Start<'a> {
+    options: &'a StartOptions,
+    block_size: BlockSize,
+    directories: &'a Arc<Directories>,
+    cache_epoch: &'a Arc<str>,
+    local: &'a LocalFiles,
+}
+
+/// Carries out the plan for one object: opens or creates its file, and records it.
+fn apply_plan(
+    &Start { options, block_size, directories, cache_epoch, local }: &Start<'_>,
+    id: FileId,
+    (name, object, plan): (ObjectPath, Object, FilePlan),
+    keeps_descriptor: bool,
+    inherited: &mut InheritedFds,
+    rollback: &mut Rollback,
+) -> Result<File, Error> {
+    // A complete file keeps the block size that it was fetched with.
+    let (block_size, keeps_mode) = match &plan {
+        FilePlan::Keep { record, .. } => (record.layout.block_size(), options.is_staging),
+        FilePlan::Compare(unproven) => (unproven.layout.block_size(), true),
+        _ => (block_size, false),
+    };
+    let layout = Layout::new(object.size, block_size)
+        .ok_or_else(|| Error::TooLarge { key: object.key.clone(), size: object.size })?;
+    let location = options.locations.get(usize::from(object.source.0)).filter(|_| !options.is_offline);
+    let bucket = match (location, &plan) {
+        (Some(location), _) => Some(location.bucket.clone()),
+        (None, FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. }) => record.bucket.clone(),
+        (None, _) => None,
+    };
+    if matches!(plan, FilePlan::Keep { location: FileLocation::Earlier, .. }) {
+        let (earlier, current) = (earlier_name(&name.hash()), directories.state.data_name(&name));
+        directories.state.rename_data(&earlier, &current)?;
+        if plan.former().is_some() {
+            directories.state.make_record_earlier(&name.hash())?;
+        }
+        let directories = Arc::clone(directories);
+        rollback
+            .push(move || directories.state.rename_data(&current, &earlier).map_err(std::io::Error::other));
+    }
+    let (former, model) = (plan.former(), &directories.model);
+    let kept = match plan {
+        FilePlan::Keep { location: FileLocation::Visible, .. } if options.is_download => model.find(&name)?,
+        FilePlan::Keep { .. } if options.is_download && model.is_team() => {
+            directories.state.find_data(&name)?
+        }
+        _ => None,
+    };
+    let is_unchangeable = kept.is_some_and(|entry| model.is_unchangeable(&entry.stat));
+    let (handle, visible) = match &plan {
+        FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. } => {
+            let visible = matches!(
+                plan,
+                FilePlan::Keep { location: FileLocation::Visible, .. }
+                    | FilePlan::Resume { visible: true, .. }
+            );
+            let handle = match inherited.take(record.identity.ino) {
+                Some(handle) => handle,
+                None if is_unchangeable && visible => model.open_read_only(&name)?,
+                None if is_unchangeable => directories.state.open_data_read_only(&name)?,
+                None if visible => model.open_read_write(&name)?,
+                None => directories.state.open_data(&name)?,
+            };
+            (handle, visible)
+        }
+        FilePlan::New { .. } => {
+            (create_data_file(directories, &name, object.size, options.is_sparse, rollback)?, false)
+        }
+        FilePlan::Compare(unproven) => {
+            (inherited.take(unproven.stat.ino).map_or_else(|| model.open_read_write(&name), Ok)?, true)
+        }
+        FilePlan::KeepEdited => (model.open_read_write(&name)?, true),
+    };
+    if !visible {
+        model.make_directories(&name, false, rollback)?;
+    }
+    let copy = || local.copy(model, (&name, &object, bucket.as_deref()), &handle, inherited);
+    let copied = matches!(plan, FilePlan::New { .. }).then(copy).flatten();
+    let layout = copied.as_ref().map_or(layout, |record| record.layout);
+    let path = model.path_of(&name);
+    let stat = FileStat::of(&handle).map_err(Error::io("examine", &path))?;
+    if stat.mode != DATA_MODE.bits() && !is_unchangeable && (!keeps_mode || stat.mode == 0 && !visible) {
+        // The umask or a chmod removed a bit, or a keeper all of them.
+        unless_dictated(fchmod(&handle, DATA_MODE), model.is_local())
+            .map_err(Error::io("set the mode of", &path))?;
+    }
+    let file = File::new(Parts {
+        id,
+        object,
+        bucket,
+        name: name.clone(),
+        layout,
+        descriptor: if keeps_descriptor {
+            Descriptor::Kept(Arc::new(handle))
+        } else {
+            Descriptor::OnDemand(Mutex::default())
+        },
+        is_unchangeable,
+        stat,
+        visible,
+        former,
+        directories: Arc::clone(directories),
+        cache_epoch: Arc::clone(cache_epoch),
+    });
+    match plan {
+        FilePlan::Keep { record, .. } => {
+            file.ensure_owner_mark()?;
+            file.restore(&record)?;
+            if !file.is_on_disk() {
+                // Its temporary ready file would take a page from the new files. The next checkpoint reports a failure.
+                file.persist().unwrap_or_default();
+            }
+        }
+        FilePlan::Resume { record, .. } => file.restore(&record)?,
+        FilePlan::New { known, .. } => {
+            // An edited file may be another inode than the one that was loaded.
+            let is_of = |former: VisibleFile, record: &ReadyRecord| {
+                former.identity == record.identity || known.earlier.is_none()
+            };
+            let loaded = known.current.as_ref().filter(|record| record.completion.is_some());
+            let loaded = loaded.filter(|record| former.is_some_and(|former| is_of(former, record)));
+            if let Some(record) = loaded {
+                directories.state.write_earlier(record)?;
+            }
+            let (directories, name) = (Arc::clone(directories), name.clone());
+            rollback.push(move || restore_records(&directories, &name, &known));
+            if let Some(record) = &copied {
+                file.restore(record)?;
+            } else if layout.block_count() == 0 {
+                file.finalize()?;
+            }
+            file.persist()?;
+        }
+        FilePlan::Compare(unproven) => file.set_unproven(*unproven),
+        FilePlan::KeepEdited => return Ok(file),
+    }
+    // The ready file has taken over what `verify` found, or the file is another one.
+    directories.state.remove_wrong_mark(&name.hash())?;
+    if file.lacks_bytes() {
+        file.open_journal()?;
+    }
+    Ok(file)
+}
+
+/// Creates the hidden data file of a new object: full size, with the owner mark, and with preallocated space on disks.
+fn create_data_file(
+    directories: &Directories,
+    name: &ObjectPath,
+    size: u64,
+    is_sparse: bool,
+    rollback: &mut Rollback,
+) -> Result<std::fs::File, Error> {
+    let handle = directories.state.create_data(name, rollback)?;
+    let path = directories.model.path_of(name);
+    let failed = |action| Error::io(action, &path);
+    let marked = directories.model.own_files().mark(&handle, name);
+    marked.map_err(failed("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on"))?;
+    handle.set_len(size).map_err(failed("set the size of"))?;
+    if size > 0 && !is_sparse && directories.model.is_on_disk() {
+        file::preallocate(&handle, size).map_err(failed("reserve space for"))?;
+    }
+    Ok(handle)
+}
+
+/// Restores the ready files of `name` from before this start.
+fn restore_records(
+    directories: &Directories,
+    name: &ObjectPath,
+    known: &VersionRecords,
+) -> std::io::Result<()> {
+    let state = &directories.state;
+    let current = match &known.current {
+        Some(record) => {
+            state.write_record(record, false).and_then(|()| state.remove_temporaries(&name.hash()))
+        }
+        None => state.remove_record(&name.hash()),
+    };
+    let earlier = match &known.earlier {
+        Some(record) => state.write_earlier(record),
+        None => state.remove_earlier_record(&name.hash()),
+    };
+    current.and(earlier).map_err(std::io::Error::other)
 }

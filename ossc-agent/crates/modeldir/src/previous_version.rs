@@ -11,19 +11,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::control_socket::{ConnectOutcome, ControlSocket};
 use super::error::Error;
 use super::file_role::FileRole;
-use super::model_dir::{Entry, ModelDir};
+use super::model_dir::ModelDir;
 use super::object_path::ObjectPath;
-use super::open::has_held_files;
+use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
-use super::state_dir::{self, Records, StateDir};
-use super::{ModelFiles, model_link, placeholder, update_readers};
+use super::state_dir::{self, Records};
+use ossc_sys::{file, procfs};
 
 /// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
-const PREVIOUS: &str = "files.old";
+pub(super) const PREVIOUS: &str = "files.old";
 
 /// A file of the previous version, as it is stored.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,16 +43,12 @@ pub enum NewFiles {
     Discard,
 }
 
-fn identity_of(found: Result<Option<Entry>, Error>) -> Option<Identity> {
-    found.ok().flatten().filter(|entry| entry.stat.is_file).map(|entry| Identity::of(&entry.stat))
-}
-
 /// The visible files, unless a load is unfinished.
 fn whole_version(directories: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
     let file = |record: &ReadyRecord| {
         let is_shown =
             record.completion.is_some() && directories.state.find_data(&record.name).ok()?.is_none();
-        let identity = identity_of(directories.model.find(&record.name)).filter(|_| is_shown)?;
+        let identity = directories.model.identity_of(&record.name).filter(|_| is_shown)?;
         Some(PreviousFile { name: record.name.as_str().to_owned(), key: record.object.key.clone(), identity })
     };
     records.by_hash.values().filter(|record| !record.is_unlisted).map(file).collect()
@@ -98,28 +95,25 @@ pub(super) fn prepare(
         Some(_) => state.remove_ready(PREVIOUS).map(|()| false),
         // An agent continues its update where it is.
         None if !changes && !start.is_download => Ok(false),
-        None if start.is_takeover || !update_readers::living(model).is_empty() => {
+        None if start.is_takeover || !living(model).is_empty() => {
             hide_superseded(directories, records, start.changes).map(|()| false)
         }
-        None => switch_back(directories, records, &read(model)),
+        None => restore(directories),
     }
 }
 
 /// The previous version, if all of its files exist, visible or hidden.
-fn available(directories: &Directories, previous: &[PreviousFile]) -> Option<HashMap<ObjectPath, Identity>> {
+pub(super) fn available(directories: &Directories) -> Option<HashMap<ObjectPath, Identity>> {
+    let previous = read(&directories.model);
     let found = |file: &PreviousFile| {
         let name = ObjectPath::new(&file.name, directories.model.path_len()).ok()?;
-        let exists = is_visible(directories, &name, file.identity)
+        let exists = directories.model.identity_of(&name) == Some(file.identity)
             || directories.find_backup(&name, file.identity).is_some();
         exists.then_some((name, file.identity))
     };
     // Other file systems cannot exchange names, and no agent fills them.
     let is_possible = directories.model.is_local() && !previous.is_empty();
     is_possible.then(|| previous.iter().map(found).collect())?
-}
-
-fn is_visible(directories: &Directories, name: &ObjectPath, identity: Identity) -> bool {
-    identity_of(directories.model.find(name)) == Some(identity)
 }
 
 /// The visible files that are not of the `old` version.
@@ -130,7 +124,7 @@ fn new_files<'a>(
 ) -> Vec<&'a ReadyRecord> {
     let is_new = |record: &&ReadyRecord| {
         old.get(&record.name) != Some(&record.identity)
-            && is_visible(directories, &record.name, record.identity)
+            && directories.model.identity_of(&record.name) == Some(record.identity)
     };
     records.by_hash.values().filter(is_new).collect()
 }
@@ -146,7 +140,7 @@ fn hide_superseded(
     records: &Records,
     changes: &dyn Fn(&ReadyRecord) -> bool,
 ) -> Result<(), Error> {
-    let Some(old) = available(directories, &read(&directories.model)) else { return Ok(()) };
+    let Some(old) = available(directories) else { return Ok(()) };
     let mut new = new_files(directories, records, &old);
     new.retain(|record| record.completion.is_some() && changes(record));
     [FileRole::Configuration, FileRole::Data, FileRole::Index]
@@ -154,19 +148,16 @@ fn hide_superseded(
         .try_for_each(|role| hide(directories, &new, role))
 }
 
-/// Shows the hidden ones of these files in place of the new version, in the order of `publish`. Returns whether there were any.
-fn switch_back(
-    directories: &Directories,
-    records: &Records,
-    previous: &[PreviousFile],
-) -> Result<bool, Error> {
+/// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns whether there were any.
+pub(super) fn restore(directories: &Directories) -> Result<bool, Error> {
     let Directories { model, state } = directories;
-    let Some(mut old) = available(directories, previous) else { return Ok(false) };
+    let Some(mut old) = available(directories) else { return Ok(false) };
+    let records = &state.read_records(model.path_len())?;
     let new = new_files(directories, records, &old);
-    old.retain(|name, identity| !is_visible(directories, name, *identity));
+    old.retain(|name, identity| directories.model.identity_of(name) != Some(*identity));
     // A file that a user has put there is not this program's to replace.
     let replaced: HashSet<_> = new.iter().map(|record| &record.name).collect();
-    let is_taken = |name: &ObjectPath| !replaced.contains(name) && identity_of(model.find(name)).is_some();
+    let is_taken = |name: &ObjectPath| !replaced.contains(name) && model.identity_of(name).is_some();
     if old.is_empty() || old.keys().any(is_taken) {
         return Ok(false);
     }
@@ -201,18 +192,17 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
     if !read(&model).iter().any(|file| file.key.starts_with(prefix)) {
         return Ok(false);
     }
-    let model = model.shared_with_team();
-    let state = StateDir::open(&model, Duration::ZERO, &mut Rollback::default())?;
-    let (previous, directories) = (read(&model), Directories { model, state });
+    let directories = Directories::lock(model.shared_with_team(), Duration::ZERO)?;
     let Directories { model, state } = &directories;
+    let previous = read(model);
     let records = state.read_records(model.path_len())?;
     if has_held_files(model, &records) || whole_version(&directories, &records).is_some() {
         return Ok(false);
     }
-    switch_back(&directories, &records, &previous)?;
+    restore(&directories)?;
     let is_shown = previous.iter().all(|file| {
         ObjectPath::new(&file.name, model.path_len())
-            .is_ok_and(|it| is_visible(&directories, &it, file.identity))
+            .is_ok_and(|it| directories.model.identity_of(&it) == Some(file.identity))
     });
     if is_shown && new_files == NewFiles::Discard {
         discard_hidden(&directories)?;
@@ -224,7 +214,7 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
 fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Error> {
     let Records { by_hash, earlier, .. } = state.read_records(model.path_len())?;
     for (hash, record) in by_hash.iter().filter(|(_, record)| !record.is_unlisted) {
-        let visible = identity_of(model.find(&record.name));
+        let visible = model.identity_of(&record.name);
         match (visible, earlier.get(hash)) {
             (None, _) => state.remove_record(hash)?,
             (Some(visible), Some(earlier)) if visible != record.identity => {
@@ -238,31 +228,44 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Erro
     Ok(())
 }
 
-impl ModelFiles {
-    /// Rolls this load back if it is an unfinished update. Its last step: the ready files are written, and no gate holds readers.
-    pub fn roll_back_update(&self) -> Result<(), Error> {
-        let Directories { model, state } = &*self.directories;
-        let previous = read(model);
-        if !previous.is_empty()
-            && switch_back(&self.directories, &state.read_records(model.path_len())?, &previous)?
-        {
-            model_link::create_for(model.root());
-        }
-        Ok(())
-    }
+/// The file among the ready files, with one line for each process. It goes with the earlier ready files.
+pub(super) const READERS: &str = "readers.old";
 
-    /// Whether a rollback would have a version to return to.
-    #[must_use]
-    pub fn has_previous_version(&self) -> bool {
-        available(&self.directories, &read(&self.directories.model)).is_some()
-    }
+/// Tells a living process from all others that have had its id.
+fn line_of(pid: u32) -> Option<String> {
+    let started = procfs::start_time(pid).ok().filter(|_| procfs::is_alive(pid))?;
+    Some(format!("{pid} {started} {}", file::boot_id().ok()?))
+}
 
-    /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
-    pub fn confirm_update(&self) -> Result<(), Error> {
-        self.pending().undo_steps.clear();
-        if self.files.iter().any(|file| file.is_unsynced()) {
-            return Ok(());
-        }
-        self.directories.state.remove_ready(PREVIOUS)
-    }
+/// The living programs that have read a part of the update. They would read on in the old version after a rollback.
+fn living(model: &ModelDir) -> Vec<u32> {
+    let text =
+        String::from_utf8(state_dir::read_note(model, READERS).unwrap_or_default()).unwrap_or_default();
+    let pid = |line: &str| {
+        line.split(' ').next()?.parse().ok().filter(|pid| line_of(*pid).as_deref() == Some(line))
+    };
+    text.lines().filter_map(pid).collect()
+}
+
+/// A living program that has read a part of an unfinished update.
+#[must_use]
+pub fn reader_of_update(model_dir: &Path) -> Option<u32> {
+    living(&ModelDir::open_existing(model_dir).ok()?).pop()
+}
+
+/// Adds these processes to the programs that have read the update.
+pub(super) fn add_readers(directories: &Directories, pids: &[u32]) -> Result<(), Error> {
+    let mut pids = [pids, &living(&directories.model)].concat();
+    pids.sort_unstable();
+    pids.dedup();
+    let lines: Vec<_> = pids.into_iter().filter_map(line_of).collect();
+    directories.state.write_note(READERS, lines.join("\n").as_bytes())
+}
+
+/// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, with the lock that the keeper needs
+/// to release them.
+pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
+    let is_visible = |record: &ReadyRecord| model.identity_of(&record.name) == Some(record.identity);
+    records.by_hash.values().filter(|record| record.completion.is_none()).any(is_visible)
+        && matches!(ControlSocket::KEEPER.connect_to_query(model.path()), Ok(ConnectOutcome::Connected(_)))
 }

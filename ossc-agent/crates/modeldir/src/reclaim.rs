@@ -1,4 +1,4 @@
-//! Frees space for the model by removing files that the start does not use.
+//! Frees the space and the names that the new files of a start need.
 //!
 //! `open` calls this before it creates any file. Nothing is removed if the space is sufficient. Edited files, and files
 //! that no agent made, are never removed. The old version goes as a whole, and only if that frees enough.
@@ -10,21 +10,18 @@ use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 
-use nix::fcntl::OFlag;
-use nix::sys::stat::Mode;
-
+use super::dir::{open_for_reading, open_path};
 use super::error::Error;
 use super::file_role::FileRole;
-use super::inherited_fds::InheritedFds;
-use super::model_dir::path_only_flags;
 use super::object_path::ObjectPath;
-use super::ready_file::Identity;
-use super::recover::{FileLocation, FilePlan};
+use super::ready_file::ReadyRecord;
+use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
 use super::rename::{Directories, VisibleFile};
-use super::space::SpaceNeeded;
+use super::rollback::Rollback;
 use super::start_plan::StartPlan;
-use super::state_dir::{self, earlier_name};
+use super::state_dir::{self, Records, earlier_name};
 use ossc_sys::file::{self, FreeSpace};
 use ossc_sys::lease;
 
@@ -78,8 +75,7 @@ pub(super) fn free_space(
     }
     // A file keeps its space while a program has it open, while it has another name or a clone, and in a lower layer of overlayfs.
     let is_pinned = |dir: &File, path: &Path| {
-        let open = |flags| file::open_beneath(dir.as_fd(), path, flags, Mode::empty());
-        let Ok(about) = open(path_only_flags()).and_then(|found| found.metadata()) else { return false };
+        let Ok(about) = open_path(dir, path).and_then(|found| found.metadata()) else { return false };
         // Only the owner may ask for a lease (fcntl(2)), so the file of another user may be open.
         let may_be_open = |file: &File| {
             lease::is_open_elsewhere(file.as_fd())
@@ -90,8 +86,7 @@ pub(super) fn free_space(
         // Opening the file of a keeper would wait for a gate.
         about.nlink() > 1
             || model.is_on_overlay()
-            || !inherited.contains(about.ino())
-                && open(OFlag::O_RDONLY | OFlag::O_NONBLOCK).is_ok_and(is_in_use)
+            || !inherited.contains(about.ino()) && open_for_reading(dir, path).is_ok_and(is_in_use)
     };
     let earlier =
         unused.earlier.iter().filter(|(name, _)| !is_pinned(directories.state.incoming(), name.as_ref()));
@@ -102,8 +97,8 @@ pub(super) fn free_space(
     if !has_enough {
         let (mut with_pinned, mut pinned) = (needed, None);
         for (name, former) in replaced_files(start_plan) {
-            let entry = model.find(name).ok().flatten();
-            let entry = entry.filter(|entry| entry.is_ours && Identity::of(&entry.stat) == former.identity);
+            let entry =
+                model.find(name).ok().flatten().filter(|it| it.is_ours && it.identity() == former.identity);
             let bytes = entry.map_or(0, |entry| entry.stat.allocated);
             with_pinned.add_reclaimed(bytes);
             if bytes > 0 && is_pinned(model.root(), name.as_path()) {
@@ -148,4 +143,166 @@ fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
     let mut files: Vec<_> = replaced.chain(unlisted).filter(|(_, former)| !former.is_edited).collect();
     files.sort_by_key(|(name, _)| Reverse(FileRole::of(name.as_str())));
     files
+}
+
+/// Space for directories, journals and the log of the file system, besides the data.
+const RESERVE_BYTES: u64 = 1 << 20;
+/// The same for a load that creates no file. Its first start has used a part of the reserve.
+const RESUME_RESERVE_BYTES: u64 = RESERVE_BYTES / 4;
+/// A new file takes a page for its ready file, and one for the temporary file that replaces it.
+const RECORD_PAGES: u64 = 2;
+/// Space for extent trees and checksums, which grow with the data: 1/1024 (btrfs's crc32c of each 4 KiB).
+const RESERVE_DIVISOR: u64 = 1024;
+/// A new file takes an inode for its data and one for its ready file.
+const INODES_PER_FILE: u64 = 2;
+/// A temporary ready file exists beside the one that it will replace.
+const INODES_RESERVED: u64 = 1;
+
+/// Space and inodes that a load needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SpaceNeeded {
+    /// Size of a page. Data in memory occupies whole pages, and blocks of a disk are no larger.
+    page_size: u64,
+    bytes: u64,
+    new_files: u64,
+    new_directories: u64,
+    reclaimed: u64,
+}
+
+impl SpaceNeeded {
+    /// Nothing yet, on a kernel with pages of this size.
+    pub(super) fn new(page_size: u64) -> Self {
+        Self { page_size, bytes: 0, new_files: 0, new_directories: 0, reclaimed: 0 }
+    }
+
+    /// Adds a new file of `size` bytes.
+    pub(super) fn add_file(&mut self, size: u64) {
+        self.new_files += 1;
+        self.add_missing(size.saturating_add(RECORD_PAGES * self.page_size));
+    }
+
+    /// Adds `missing` bytes of an existing file.
+    pub(super) fn add_missing(&mut self, missing: u64) {
+        self.bytes =
+            self.bytes.saturating_add(missing.div_ceil(self.page_size).saturating_mul(self.page_size));
+    }
+
+    /// Adds a directory that may have to be created.
+    pub(super) fn add_directory(&mut self) {
+        self.new_directories += 1;
+    }
+
+    /// Subtracts the bytes of a file that will be removed first.
+    pub(super) fn add_reclaimed(&mut self, bytes: u64) {
+        self.reclaimed = self.reclaimed.saturating_add(bytes);
+    }
+
+    /// Fails if the load does not fit.
+    pub(super) fn check(self, space: FreeSpace, path: &Path) -> Result<(), Error> {
+        if self.new_files > 0 || self.bytes > 0 {
+            let fixed = if self.new_files > 0 { RESERVE_BYTES } else { RESUME_RESERVE_BYTES };
+            let reserve = fixed + self.bytes / RESERVE_DIVISOR;
+            let need = self.bytes.saturating_add(reserve).saturating_sub(self.reclaimed);
+            if let Some(have) = space.bytes.filter(|have| *have < need) {
+                let path = path.to_owned();
+                return Err(match space.is_memory {
+                    true => Error::NoMemory { path, need, have },
+                    false => Error::NoSpace { path, need, have },
+                });
+            }
+            let need = self.new_files * INODES_PER_FILE + self.new_directories + INODES_RESERVED;
+            if let Some(have) = space.inodes.filter(|have| *have < need) {
+                return Err(Error::NoInodes { path: path.to_owned(), need, have });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Hides the complete, unedited files that `may_go` and that are in the way of these names, because a name changes between file and folder.
+/// The new files need their folders from the start.
+pub(super) fn free_names<'a>(
+    directories: &Arc<Directories>,
+    listed: impl Iterator<Item = &'a ObjectPath> + Clone,
+    (records, cache_epoch): (&Records, &str),
+    may_go: impl Fn(&ReadyRecord) -> bool,
+    rollback: &mut Rollback,
+) -> Result<(), Error> {
+    let Directories { model, state } = &**directories;
+    let files: HashSet<&str> = listed.clone().map(ObjectPath::as_str).collect();
+    let folders: HashSet<&str> = listed.flat_map(ObjectPath::ancestors).collect();
+    let conflicts = |record: &&ReadyRecord| {
+        folders.contains(record.name.as_str()) || record.name.ancestors().any(|above| files.contains(above))
+    };
+    for record in records.by_hash.values().filter(conflicts).filter(|record| may_go(record)) {
+        let entry = model.find(&record.name).ok().flatten();
+        if let Some(entry) = entry.filter(|it| validate(record, &it.stat, cache_epoch) == Validity::Complete)
+        {
+            state.write_earlier(record)?;
+            let former = VisibleFile { identity: entry.identity(), is_edited: false };
+            if directories.withdraw(&record.name, former)?.is_some() {
+                let (directories, name) = (Arc::clone(directories), record.name.clone());
+                rollback.push(move || {
+                    directories.show_backup(&name, former.identity).map_err(std::io::Error::other)
+                });
+            }
+        }
+    }
+    for name in
+        records.by_hash.values().flat_map(|record| record.name.ancestors()).filter(|it| files.contains(it))
+    {
+        if let Ok(name) = ObjectPath::new(name, model.path_len()) {
+            model.remove_empty_folders(&name);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod space_tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn refuses_only_what_does_not_fit() {
+        let space = |bytes, inodes| FreeSpace { bytes: Some(bytes), inodes: Some(inodes), is_memory: false };
+        let mut needed = SpaceNeeded::new(4096);
+        needed.add_file(MIB - 8192 - 1);
+        needed.add_missing(MIB);
+        needed.add_directory();
+        // 2 MiB of data and ready files, 1 MiB and 2 KiB in reserve; 2 + 1 + 1 inodes.
+        let need = 3 * MIB + 2048;
+        let path = Path::new("/m");
+        assert!(needed.check(space(need, 4), path).is_ok());
+        assert!(needed.check(FreeSpace { bytes: None, inodes: None, is_memory: false }, path).is_ok());
+        assert!(matches!(
+            needed.check(space(need - 1, 4), path),
+            Err(Error::NoSpace { need: n, have, .. }) if n == need && have == need - 1
+        ));
+        let memory = FreeSpace { is_memory: true, ..space(1, 4) };
+        assert!(matches!(needed.check(memory, path), Err(Error::NoMemory { have: 1, .. })));
+        assert!(matches!(needed.check(space(need, 3), path), Err(Error::NoInodes { need: 4, have: 3, .. })));
+        needed.add_reclaimed(MIB);
+        assert!(needed.check(space(2 * MIB + 2048, 4), path).is_ok());
+    }
+
+    #[test]
+    fn small_files_and_their_ready_files_occupy_whole_pages() {
+        let needed = [4, 64].map(|kib| {
+            let mut needed = SpaceNeeded::new(kib << 10);
+            (0..100).for_each(|_| needed.add_file(1));
+            needed.bytes >> 10
+        });
+        assert_eq!(needed, [3 * 400, 3 * 6400]);
+    }
+
+    #[test]
+    fn needs_nothing_when_nothing_is_missing() {
+        assert!(
+            SpaceNeeded::new(4096)
+                .check(FreeSpace { bytes: Some(0), inodes: Some(0), is_memory: false }, Path::new("/m"))
+                .is_ok()
+        );
+    }
 }

@@ -5,12 +5,16 @@
 //! size, it was written in this cache epoch or synced, and its modification time has not changed. Another file that may
 //! be complete stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file
 //! whose object moved to a store with other checksums.
+//!
+//! The inodes of a keeper's files have fanotify marks, so they are used through its descriptors ([`InheritedFds`]), and never opened.
+
+use std::fs::File;
+use std::os::fd::OwnedFd;
 
 use nix::unistd::geteuid;
 
 use super::error::Error;
-use super::inherited_fds::InheritedFds;
-use super::model_dir::Entry;
+use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
@@ -289,7 +293,7 @@ pub(super) fn plan_file(
                 PlanOutcome::NeedsComparison(Box::new(known), entry)
             }
             Some((Validity::Complete, _)) => {
-                let former = Some(VisibleFile { identity: Identity::of(&entry.stat), is_edited: false });
+                let former = Some(VisibleFile { identity: entry.identity(), is_edited: false });
                 decided(plan_hidden(directories, expected, known, former)?)
             }
             _ => PlanOutcome::NeedsComparison(Box::new(known), entry),
@@ -342,4 +346,48 @@ fn has_hole(
 ) -> Result<bool, Error> {
     let file = inherited.open_read_only(&directories.model, name, stat.ino)?;
     file::has_hole(&file).map_err(Error::io("examine", &directories.model.path_of(name)))
+}
+
+/// Descriptors on the file system of the model directory, with their inode numbers, until they are taken.
+#[derive(Debug, Default)]
+pub(super) struct InheritedFds(Vec<(u64, File)>);
+
+impl InheritedFds {
+    /// Selects the regular files on the file system of `model`.
+    pub(super) fn new(descriptors: Vec<OwnedFd>, model: &ModelDir) -> Result<Self, Error> {
+        let failed = || Error::io("examine", model.path());
+        let root = FileStat::of(model.root()).map_err(failed())?;
+        let mut files = Vec::with_capacity(descriptors.len());
+        for file in descriptors.into_iter().map(File::from) {
+            let stat = FileStat::of(&file).map_err(failed())?;
+            if stat.dev == root.dev && stat.is_file {
+                files.push((stat.ino, file));
+            }
+        }
+        Ok(Self(files))
+    }
+
+    /// Whether there is a descriptor for this inode number.
+    pub(super) fn contains(&self, ino: u64) -> bool {
+        self.0.iter().any(|(known, _)| *known == ino)
+    }
+
+    /// Opens the visible file `name` with this inode number for reading, without waiting for a gate.
+    pub(super) fn open_read_only(
+        &self,
+        model: &ModelDir,
+        name: &ObjectPath,
+        ino: u64,
+    ) -> Result<File, Error> {
+        match self.0.iter().find(|(known, _)| *known == ino) {
+            Some((_, file)) => file.try_clone().map_err(Error::io("open", &model.path_of(name))),
+            None => model.open_read_only(name),
+        }
+    }
+
+    /// Removes and returns the descriptor for this inode number.
+    pub(super) fn take(&mut self, ino: u64) -> Option<File> {
+        let at = self.0.iter().position(|(known, _)| *known == ino)?;
+        Some(self.0.swap_remove(at).1)
+    }
 }

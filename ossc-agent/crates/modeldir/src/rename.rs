@@ -5,20 +5,22 @@
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, RenameFlags, renameat2};
+use nix::fcntl::{AtFlags, RenameFlags, renameat, renameat2};
 use nix::sys::stat::fstatat;
 use nix::unistd::linkat;
 
+use super::dir::{file_names, is_unsupported};
 use super::error::Error;
-use super::model_dir::{Entry, ModelDir, is_unsupported};
+use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::Identity;
 use super::rollback::{Rollback, UndoStep};
-use super::state_dir::{StateDir, earlier_name, file_names};
+use super::state_dir::{StateDir, earlier_name};
 
 /// Longest name of a file, bytes (NAME_MAX, limits.h).
 const NAME_MAX: usize = 255;
@@ -44,6 +46,14 @@ pub(super) struct VisibleFile {
 }
 
 impl Directories {
+    /// Locks a model directory for a process that loads nothing.
+    pub(super) fn lock(model: ModelDir, timeout: Duration) -> Result<Self, Error> {
+        let mut rollback = Rollback::default();
+        let state = StateDir::open(&model, timeout, &mut rollback)?;
+        rollback.disarm();
+        Ok(Self { model, state })
+    }
+
     /// Gives a hidden file its visible name. The file `former`, which may have that name, is kept under another one;
     /// the returned step restores it.
     pub(super) fn publish(
@@ -81,11 +91,7 @@ impl Directories {
                 // The exchange moves the old file to the hidden name, where no other process can replace it before the
                 // check.
                 rename(RenameFlags::RENAME_EXCHANGE).map_err(Error::io("publish", &path))?;
-                if self
-                    .state
-                    .find_data(name)?
-                    .is_some_and(|entry| Identity::of(&entry.stat) == former.identity)
-                {
+                if self.state.find_data(name)?.is_some_and(|entry| entry.identity() == former.identity) {
                     return self.state.remove_data(&hidden).map(|()| Some(undo));
                 }
                 rename(RenameFlags::RENAME_EXCHANGE).map_err(Error::io("move back", &path))?;
@@ -102,7 +108,7 @@ impl Directories {
             // Also for the file of another user (`protected_hardlinks`, proc_sys_fs(5)).
             Err(error) if is_unsupported(error) && (!self.model.is_local() || self.model.is_team()) => {
                 match fstatat(to_dir, to, AtFlags::AT_SYMLINK_NOFOLLOW) {
-                    Err(Errno::ENOENT) => renameat2(from_dir, from, to_dir, to, RenameFlags::empty()),
+                    Err(Errno::ENOENT) => renameat(from_dir, from, to_dir, to),
                     found => found.and(Err(Errno::EEXIST)),
                 }
             }
@@ -112,7 +118,7 @@ impl Directories {
 
     /// Whether `former` still has the visible name.
     fn is_still_visible(&self, name: &ObjectPath, former: VisibleFile) -> Result<bool, Error> {
-        Ok(self.model.find(name)?.is_some_and(|entry| Identity::of(&entry.stat) == former.identity))
+        Ok(self.model.find(name)?.is_some_and(|entry| entry.identity() == former.identity))
     }
 
     /// Takes its name from a complete file that is not part of the model, and keeps it as [`Self::keep_backup`] does. The returned step
@@ -135,7 +141,7 @@ impl Directories {
         }
         let (_closed, leaf) = (self.state.close()?, earlier_name(&name.hash()));
         self.state.remove_data(&leaf)?;
-        renameat2(&*parent, name.file_name(), self.state.incoming(), leaf.as_str(), RenameFlags::empty())
+        renameat(&*parent, name.file_name(), self.state.incoming(), leaf.as_str())
             .map_err(Error::io("hide", &path))?;
         let (directories, visible_name) = (Arc::clone(self), name.clone());
         let restore = move || {
@@ -144,7 +150,7 @@ impl Directories {
             Ok(renameat2(incoming, leaf.as_str(), &*parent, visible_name.file_name(), flags)?)
         };
         // Elsewhere a rename may change the inode number.
-        let is_other = |moved: Entry| self.model.is_local() && Identity::of(&moved.stat) != former.identity;
+        let is_other = |moved: Entry| self.model.is_local() && moved.identity() != former.identity;
         if self.state.find_earlier(name)?.is_some_and(is_other) {
             return restore().map(|()| None).map_err(Error::io::<std::io::Error>("move back", &path));
         }
@@ -196,7 +202,7 @@ impl Directories {
 
     /// The folder and the name under which [`Self::keep_backup`] has kept this file.
     pub(super) fn find_backup(&self, name: &ObjectPath, identity: Identity) -> Option<(Arc<File>, String)> {
-        let is_it = |entry: Option<Entry>| entry.is_some_and(|entry| Identity::of(&entry.stat) == identity);
+        let is_it = |entry: Option<Entry>| entry.is_some_and(|entry| entry.identity() == identity);
         if is_it(self.state.find_earlier(name).ok()?) {
             return Some((Arc::new(self.state.incoming().try_clone().ok()?), earlier_name(&name.hash())));
         }

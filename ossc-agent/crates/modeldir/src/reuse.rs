@@ -5,18 +5,16 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _};
+use std::io::{self, Seek as _};
 use std::path::PathBuf;
 
-use super::inherited_fds::InheritedFds;
 use super::loaded::has_blocks_of;
 use super::model_dir::ModelDir;
 use super::object_path::ObjectPath;
 use super::ready_file::{Completion, Identity, ReadyRecord};
-use super::recover::{Validity, is_same_version, validate};
+use super::recover::{InheritedFds, Validity, is_same_version, validate};
 use super::state_dir::{self, Records};
-use super::verifier;
-use ossc_base::{Algorithm, BlockIndex, ByteSize, Object};
+use ossc_base::{Algorithm, ByteSize, Object};
 use ossc_sys::file::{self, FileStat};
 
 /// The complete files that may have the bytes of an object.
@@ -78,32 +76,6 @@ impl LocalFiles {
             let completion = Completion { modified: stat.modified.into(), verified: record.is_verified(), durable: false };
             Some(ReadyRecord { name: name.clone(), identity: Identity::of(&stat), completion: Some(completion), ..record.clone() })
         })
-    }
-}
-
-impl super::File {
-    /// Fills this new, hidden file from one that no ready file describes, if the copy has the digest of the object. Returns whether it did.
-    pub fn fill_from(&self, mut source: File) -> io::Result<bool> {
-        let (object, layout) = (self.object(), self.layout());
-        let is_new = self.lacks_bytes() && !self.is_visible() && self.ready().bytes() == 0;
-        let Some(expected) = object.digest.as_ref().filter(|_| is_new && object.size > 0) else {
-            return Ok(false);
-        };
-        let (opened, blocks) = (self.open()?, || (0..layout.block_count()).map(BlockIndex));
-        let mut target: &File = &opened;
-        let copied =
-            target.rewind().and_then(|()| io::copy(&mut source.by_ref().take(object.size), &mut target));
-        let pieces: Vec<_> =
-            blocks().map(|block| (target, layout.range_of(block), object.polynomial)).collect();
-        let (crcs, digest) = verifier::compute(&pieces, Some(expected), |_, _| ());
-        if copied.is_err() || digest.as_ref() != Some(expected) {
-            // The bytes may be those of a file that is closed to the readers.
-            return target.set_len(0).and(target.set_len(object.size)).and(copied).map(|_| false);
-        }
-        blocks()
-            .zip(crcs.into_iter().collect::<io::Result<Vec<_>>>()?)
-            .for_each(|(block, crc)| self.commit(block, crc));
-        Ok(true)
     }
 }
 

@@ -14,13 +14,13 @@ use std::time::Duration;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::linkat;
 
-use super::ModelFiles;
 use super::error::Error;
 use super::model_dir::ModelDir;
+use super::model_files::ModelFiles;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
-use super::state_dir::{self, StateDir};
+use super::state_dir;
 use ossc_base::Object;
 use ossc_sys::file::{self, FileStat};
 
@@ -126,11 +126,8 @@ impl ModelFiles {
 impl Staging {
     /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has ended.
     pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self, Error> {
-        let mut rollback = Rollback::default();
-        let model = ModelDir::open(model_dir, Some(root), true, &mut rollback)?.shared_with_team();
-        let state = StateDir::open(&model, timeout, &mut rollback)?;
-        rollback.disarm();
-        Ok(Self(Arc::new(Directories { model, state })))
+        let model = ModelDir::open(model_dir, Some(root), true, &mut Rollback::default())?;
+        Ok(Self(Arc::new(Directories::lock(model.shared_with_team(), timeout)?)))
     }
 
     /// See [`file_records`].

@@ -7,14 +7,13 @@ use std::path::Path;
 
 use super::compare::{self, CompareOutcome, UnidentifiedFile};
 use super::error::Error;
-use super::inherited_fds::InheritedFds;
 use super::loaded::Scope;
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
-use super::ready_file::{Identity, ReadyRecord};
+use super::ready_file::ReadyRecord;
 use super::recover::{
-    self, ExpectedFile, FileLocation, FilePlan, PlanOutcome, Validity, VersionRecords, is_same_version,
-    validate,
+    self, ExpectedFile, FileLocation, FilePlan, InheritedFds, PlanOutcome, Validity, VersionRecords,
+    is_same_version, validate,
 };
 use super::rename::{Directories, VisibleFile};
 use super::state_dir::{self, Records};
@@ -91,7 +90,7 @@ pub(super) fn plan_start(
         let stays_excluded =
             is_excluded && stays_as_it_is(directories, &name, &known, entry.as_ref(), cache_epoch)?;
         if stays_excluded || !is_in_scope {
-            let visible = entry.map(|entry| Identity::of(&entry.stat));
+            let visible = entry.map(|entry| entry.identity());
             if known.earlier.is_some_and(|earlier| Some(earlier.identity) == visible) {
                 start_plan.kept_earlier.insert(hash);
             }
@@ -116,7 +115,7 @@ pub(super) fn plan_start(
         let is_complete =
             |record: &&ReadyRecord| validate(record, &entry.stat, cache_epoch) == Validity::Complete;
         if let Some(record) = known.for_inode(&entry.stat).filter(is_complete).cloned() {
-            let former = VisibleFile { identity: Identity::of(&entry.stat), is_edited: false };
+            let former = VisibleFile { identity: entry.identity(), is_edited: false };
             start_plan.unlisted.push(UnlistedFile { name, former, record: Some(record) });
         } else {
             unidentified.push(UnidentifiedFile { name, object: None, known, entry, block_size });
@@ -152,7 +151,7 @@ pub(super) fn plan_start(
         compare::compare_files(directories, unidentified, inherited, cache_epoch, &compared)?
     {
         let UnidentifiedFile { name, object, known, entry, .. } = file;
-        let former = |is_edited| VisibleFile { identity: Identity::of(&entry.stat), is_edited };
+        let former = |is_edited| VisibleFile { identity: entry.identity(), is_edited };
         let is_listed = object.is_some();
         let plan = match outcome {
             CompareOutcome::ListedObject(record) => {

@@ -8,64 +8,45 @@
 
 mod access;
 mod adopt;
-mod incoming;
+mod layout;
 mod lock;
 mod trust;
-mod wrong_mark;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use nix::dir::Dir;
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, RenameFlags, renameat2};
-use nix::sys::stat::{Mode, mkdirat};
-use nix::unistd::{UnlinkatFlags, unlinkat};
+use nix::fcntl::{OFlag, RenameFlags, renameat, renameat2};
+use nix::sys::stat::fchmod;
 
+use self::access::Access;
+use self::layout::{
+    COMPARED_SUFFIX, EARLIER_SUFFIX, FILE_MODE, JOURNAL_SUFFIX, READY_DIR, SHARED_FILE_MODE,
+    TEMPORARY_SUFFIX, WRONG_SUFFIX, open_directory, read_whole,
+};
+use self::lock::Lock;
+use super::dir::{
+    create_in, file_names, open_dir, open_for_reading, open_in, open_path, open_read_write, remove_if_exists,
+};
 use super::error::Error;
-use super::model_dir::{ModelDir, path_only_flags};
+use super::model_dir::{Entry, ModelDir, OwnFiles};
 use super::object_path::{ObjectPath, STATE_DIR};
-use super::own_files::OwnFiles;
-use super::owner::Owner;
 use super::ready_file::ReadyRecord;
 use super::rollback::Rollback;
-use super::usage_lock::UsageLock;
-use ossc_sys::file;
+use ossc_sys::file::FileStat;
 
-use access::{Access, SHARED_FILE_MODE};
-pub(super) use incoming::{find_data_unlocked, hash_of, hidden_path};
-use lock::Lock;
-pub(super) use lock::{LOCK_TIMEOUT, is_locked};
-use wrong_mark::WRONG_SUFFIX;
-pub(super) use wrong_mark::mark_wrong;
+pub use self::access::Owner;
+pub(super) use self::layout::DATA_MODE;
+pub use self::layout::INCOMING_DIR;
+pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
-/// Mode of its directories: closed to other users, so that hidden data files stay hidden.
-const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
-const FILE_MODE: Mode = Mode::from_bits_truncate(0o600);
-/// Mode of a model file: every user may read it, none may write it.
-pub(super) const DATA_MODE: Mode = Mode::from_bits_truncate(0o444);
-/// Folder of the state directory that has the hidden files.
-pub const INCOMING_DIR: &str = "incoming";
-const READY_DIR: &str = "ready";
-/// Suffix of a ready file that is being written.
-const TEMPORARY_SUFFIX: &str = ".tmp";
-/// Suffix of the journal of a ready file.
-const JOURNAL_SUFFIX: &str = ".journal";
-/// Suffix of the checksums of a file that was compared. They stay until its ready file has them.
-const COMPARED_SUFFIX: &str = ".compared";
-/// Suffix of the data file and the ready file of an earlier complete version, which stay until the model is complete.
-const EARLIER_SUFFIX: &str = ".old";
 /// A write of one page is never interrupted.
 const PAGE_BYTES: usize = 4096;
-/// Largest ready file that is read: 25 million blocks, which is an object of 48.8 TiB (the limit of OSS) in blocks of 2 MiB.
-const MAX_READY_FILE_BYTES: u64 = 256 << 20;
-
 /// The open and locked state directory.
 #[derive(Debug)]
 pub(super) struct StateDir {
@@ -146,7 +127,7 @@ impl StateDir {
     pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<(), Error> {
         let give = |dir: &File| {
             for name in file_names(dir)? {
-                let entry = file::open_beneath(dir.as_fd(), name.as_ref(), path_only_flags(), Mode::empty())?;
+                let entry = open_path(dir, &name)?;
                 if entry.metadata()?.is_file() {
                     owner.take(&entry, is_team)?;
                 }
@@ -184,7 +165,7 @@ impl StateDir {
         let overwrite = || -> io::Result<bool> {
             let bytes = record.encode()?;
             let flags = OFlag::O_WRONLY | OFlag::O_NOFOLLOW;
-            let out = file::open_beneath(self.ready.as_fd(), Path::new(&hash), flags, Mode::empty())?;
+            let out = open_in(&self.ready, &hash, flags)?;
             let is_same_size = bytes.len() <= PAGE_BYTES && out.metadata()?.len() == bytes.len() as u64;
             if is_same_size {
                 out.write_all_at(&bytes, 0)?;
@@ -204,9 +185,9 @@ impl StateDir {
 
     /// Makes the current ready file of a name, if there is one, that of its earlier version.
     pub(super) fn make_record_earlier(&self, hash: &str) -> Result<(), Error> {
-        match renameat2(&*self.ready, hash, &*self.ready, earlier_name(hash).as_str(), RenameFlags::empty()) {
+        match renameat(&*self.ready, hash, &*self.ready, earlier_name(hash).as_str()) {
             Err(Errno::ENOENT) => Ok(()),
-            renamed => renamed.map_err(Error::io("rename", &self.path.join(READY_DIR).join(hash))),
+            renamed => renamed.map_err(Error::io("rename", &self.ready_path(hash))),
         }
     }
 
@@ -222,8 +203,7 @@ impl StateDir {
         sync: bool,
         is_last: bool,
     ) -> Result<(), Error> {
-        let bytes =
-            record.encode().map_err(Error::io("write ready file", &self.path.join(READY_DIR).join(hash)))?;
+        let bytes = record.encode().map_err(Error::io("write ready file", &self.ready_path(hash)))?;
         self.write_ready(hash, &bytes, sync, is_last)
     }
 
@@ -234,12 +214,12 @@ impl StateDir {
     }
 
     fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<(), Error> {
-        let path = self.path.join(READY_DIR).join(hash);
+        let path = self.ready_path(hash);
         let attempt = || -> io::Result<()> {
             // Another node may write the same ready file.
             let temporary = format!("{hash}{}{TEMPORARY_SUFFIX}", self.data_suffix);
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
-            let mut out = file::open_beneath(self.ready.as_fd(), Path::new(&temporary), flags, FILE_MODE)?;
+            let mut out = create_in(&self.ready, &temporary, flags, FILE_MODE)?;
             self.access.open_up(&out)?;
             out.write_all(bytes)?;
             out.set_len(bytes.len() as u64)?;
@@ -260,8 +240,7 @@ impl StateDir {
     pub(super) fn open_journal(&self, hash: &str) -> Result<File, Error> {
         let name = format!("{hash}{JOURNAL_SUFFIX}");
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_APPEND | OFlag::O_NOFOLLOW;
-        file::open_beneath(self.ready.as_fd(), Path::new(&name), flags, FILE_MODE)
-            .map_err(Error::io("open", &self.path.join(READY_DIR).join(&name)))
+        create_in(&self.ready, &name, flags, FILE_MODE).map_err(Error::io("open", &self.ready_path(&name)))
     }
 
     /// Removes the journal, the temporary ready file and the checksums of a comparison, which a complete file does not
@@ -279,10 +258,129 @@ impl StateDir {
         self.remove_ready(hash)
     }
 
+    /// The path of a file among the ready files, for messages.
+    fn ready_path(&self, name: &str) -> PathBuf {
+        self.path.join(READY_DIR).join(name)
+    }
+
     /// Removes a file among the ready files, if it exists.
     pub(super) fn remove_ready(&self, name: &str) -> Result<(), Error> {
-        remove_if_exists(&self.ready, name)
-            .map_err(Error::io("remove", &self.path.join(READY_DIR).join(name)))
+        remove_if_exists(&self.ready, name).map_err(Error::io("remove", &self.ready_path(name)))
+    }
+
+    /// File name of the hidden data file of a name.
+    pub(super) fn data_name(&self, name: &ObjectPath) -> String {
+        name.hash() + &self.data_suffix
+    }
+
+    /// Gives a hidden data file that has only the hash as its name the name of this cache epoch. Some releases make such files.
+    pub(super) fn claim_data(&self, name: &ObjectPath) -> Result<(), Error> {
+        if self.data_suffix.is_empty()
+            || self.find_data(name)?.is_some()
+            || self.find_hidden(name, &name.hash())?.is_none()
+        {
+            return Ok(());
+        }
+        self.rename_data(&name.hash(), &self.data_name(name))
+    }
+
+    /// The hidden data file of a name, if there is one.
+    pub(super) fn find_data(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
+        self.find_hidden(name, &self.data_name(name))
+    }
+
+    fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>, Error> {
+        Entry::find(&self.incoming, Path::new(hash), name, &self.own_files)
+            .map_err(Error::io("examine", &self.data_path(hash)))
+    }
+
+    /// The hidden data file of an earlier version.
+    pub(super) fn find_earlier(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
+        self.find_hidden(name, &earlier_name(&name.hash()))
+    }
+
+    /// Renames a hidden data file. The new name must be free.
+    pub(super) fn rename_data(&self, from: &str, to: &str) -> Result<(), Error> {
+        let rename = |flags| renameat2(&*self.incoming, from, &*self.incoming, to, flags);
+        // NFS and others only rename without flags.
+        rename(RenameFlags::RENAME_NOREPLACE)
+            .or_else(|error| if error == Errno::EINVAL { rename(RenameFlags::empty()) } else { Err(error) })
+            .map_err(Error::io("rename", &self.data_path(from)))
+    }
+
+    /// Removes the ready file of an earlier version, if there is one.
+    pub(super) fn remove_earlier_record(&self, hash: &str) -> Result<(), Error> {
+        self.remove_ready(&earlier_name(hash))
+    }
+
+    /// Removes all earlier versions but those with these hashes, and returns the number of their data files.
+    pub(super) fn remove_all_earlier(&self, kept: &HashSet<String>) -> Result<usize, Error> {
+        let list = |dir| file_names(dir).map_err(Error::io("list", &self.path));
+        let data = list(&self.incoming)?.into_iter().filter(|name| name.ends_with(EARLIER_SUFFIX)).count();
+        for name in list(&self.ready)?.into_iter().chain(list(&self.incoming)?) {
+            if let Some(hash) = name.strip_suffix(EARLIER_SUFFIX).filter(|hash| !kept.contains(*hash)) {
+                self.remove_data(&name)?;
+                self.remove_earlier_record(hash)?;
+            }
+        }
+        Ok(data)
+    }
+
+    /// Opens the hidden data file of a name for reading and writing.
+    pub(super) fn open_data(&self, name: &ObjectPath) -> Result<File, Error> {
+        let hash = self.data_name(name);
+        open_read_write(&self.incoming, Path::new(&hash)).map_err(Error::io("open", &self.data_path(&hash)))
+    }
+
+    /// Opens it for reading.
+    pub(super) fn open_data_read_only(&self, name: &ObjectPath) -> Result<File, Error> {
+        let hash = self.data_name(name);
+        open_for_reading(&self.incoming, &hash).map_err(Error::io("open", &self.data_path(&hash)))
+    }
+
+    /// Creates the hidden data file of a name, which must not exist. The file is empty and read-only for its readers.
+    pub(super) fn create_data(&self, name: &ObjectPath, rollback: &mut Rollback) -> Result<File, Error> {
+        let hash = self.data_name(name);
+        let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL;
+        let file = create_in(&self.incoming, &hash, flags, DATA_MODE)
+            .map_err(Error::io("create", &self.data_path(&hash)))?;
+        let incoming = Arc::clone(&self.incoming);
+        rollback.push(move || remove_if_exists(&incoming, &hash));
+        Ok(file)
+    }
+
+    /// Removes a hidden data file, if there is one.
+    pub(super) fn remove_data(&self, hash: &str) -> Result<(), Error> {
+        remove_if_exists(&self.incoming, hash).map_err(Error::io("remove", &self.data_path(hash)))
+    }
+
+    /// Every hidden data file: its file name and the bytes it occupies.
+    pub(super) fn list_data(&self) -> Result<Vec<(String, u64)>, Error> {
+        let mut sized = Vec::new();
+        for name in file_names(&self.incoming).map_err(Error::io("list", &self.path.join(INCOMING_DIR)))? {
+            match open_path(&self.incoming, &name).and_then(|found| FileStat::of(&found)) {
+                Ok(stat) => sized.push((name, stat.allocated)),
+                // The load of another node may have published it meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(Error::io("examine", &self.data_path(&name))(error)),
+            }
+        }
+        Ok(sized)
+    }
+
+    /// The directory of hidden data files.
+    pub(super) fn incoming(&self) -> &File {
+        &self.incoming
+    }
+
+    /// The path of a hidden data file, for messages.
+    pub(super) fn data_path(&self, hash: &str) -> PathBuf {
+        self.path.join(INCOMING_DIR).join(hash)
+    }
+
+    /// Removes the mark of one object, if it has one.
+    pub(super) fn remove_wrong_mark(&self, hash: &str) -> Result<(), Error> {
+        self.remove_ready(&format!("{hash}{WRONG_SUFFIX}"))
     }
 }
 
@@ -298,8 +396,7 @@ pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records, Error> {
 
 /// Opens the directory of the ready files without the lock.
 fn open_ready(model: &ModelDir) -> io::Result<File> {
-    let (relative, flags) = (Path::new(STATE_DIR).join(READY_DIR), OFlag::O_RDONLY | OFlag::O_DIRECTORY);
-    file::open_beneath(model.root().as_fd(), &relative, flags, Mode::empty())
+    open_dir(model.root(), Path::new(STATE_DIR).join(READY_DIR))
 }
 
 /// Reads what [`StateDir::write_note`] has stored. Needs no lock.
@@ -347,7 +444,8 @@ fn read_records(
     for mark in marks {
         let record = records.by_hash.get_mut(mark.trim_end_matches(WRONG_SUFFIX));
         if let Some(record) = record {
-            record.is_wrong |= wrong_mark::applies(ready, &mark, record);
+            record.is_wrong |=
+                read_whole(ready, &mark).is_ok_and(|bytes| bytes == record.identity.to_text().as_bytes());
         }
     }
     own_files.add_recorded(records.by_hash.values().chain(records.earlier.values()));
@@ -376,56 +474,6 @@ fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Result<ReadyR
     Ok(record)
 }
 
-fn read_whole(ready: &File, name: &str) -> io::Result<Vec<u8>> {
-    let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
-    let file = file::open_beneath(ready.as_fd(), Path::new(name), flags, Mode::empty())?;
-    let mut bytes = Vec::new();
-    file.take(MAX_READY_FILE_BYTES).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-/// Opens a directory below `parent`, and creates it if it does not exist.
-fn open_directory(
-    parent: &Arc<File>,
-    name: &str,
-    path: &Path,
-    rollback: &mut Rollback,
-) -> Result<Arc<File>, Error> {
-    match mkdirat(&**parent, name, DIRECTORY_MODE) {
-        Ok(()) => {
-            let (parent, name) = (Arc::clone(parent), name.to_owned());
-            rollback.push(move || Ok(unlinkat(&*parent, name.as_str(), UnlinkatFlags::RemoveDir)?));
-        }
-        Err(Errno::EEXIST) => {}
-        Err(error) => return Err(Error::io("create directory", path)(error)),
-    }
-    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-    match file::open_beneath(parent.as_fd(), Path::new(name), flags, Mode::empty()) {
-        Ok(dir) => Ok(Arc::new(dir)),
-        Err(error)
-            if matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::ENOTDIR | Errno::ELOOP)) =>
-        {
-            Err(Error::UntrustedStateDir { path: path.to_owned(), problem: "it is not a directory" })
-        }
-        Err(error) => Err(Error::io("open directory", path)(error)),
-    }
-}
-
-/// Names in a directory, without `.` and `..`.
-pub(super) fn file_names(dir: &File) -> io::Result<Vec<String>> {
-    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-    let again = file::open_beneath(dir.as_fd(), Path::new("."), flags, Mode::empty())?;
-    let mut names = Vec::new();
-    for entry in Dir::from_fd(again.into())?.iter() {
-        match entry?.file_name().to_str() {
-            Ok("." | "..") => {}
-            Ok(name) => names.push(name.to_owned()),
-            Err(_) => {}
-        }
-    }
-    Ok(names)
-}
-
 /// Name of the data file or ready file of an earlier version.
 pub(super) fn earlier_name(hash: &str) -> String {
     format!("{hash}{EARLIER_SUFFIX}")
@@ -436,9 +484,33 @@ pub(super) fn is_earlier(name: &str) -> bool {
     name.ends_with(EARLIER_SUFFIX)
 }
 
-fn remove_if_exists(dir: &File, name: &str) -> io::Result<()> {
-    match unlinkat(dir, name, UnlinkatFlags::NoRemoveDir) {
-        Ok(()) | Err(Errno::ENOENT) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+/// Finds the hidden data file of a name without the lock.
+pub(super) fn find_data_unlocked(model: &ModelDir, name: &ObjectPath) -> Result<Option<Entry>, Error> {
+    let relative = hidden_path(model, name);
+    Entry::find(model.root(), &relative, name, model.own_files())
+        .map_err(Error::io("examine", &model.path().join(relative)))
+}
+
+/// Path of the hidden data file of a name, below the model directory.
+pub(super) fn hidden_path(model: &ModelDir, name: &ObjectPath) -> PathBuf {
+    Path::new(STATE_DIR).join(INCOMING_DIR).join(name.hash() + model.data_suffix())
+}
+
+/// The hash in the name of a hidden data file of any version or cache epoch.
+pub(super) fn hash_of(data_name: &str) -> &str {
+    data_name.split('.').next().unwrap_or(data_name)
+}
+
+/// Tells the next start that the file of `record` has wrong bytes. `verify` has no lock, so it cannot write ready files. The mark is a file
+/// beside the ready file, with the identity of the inode.
+pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<()> {
+    let (ready, name) = (open_ready(model)?, format!("{}{WRONG_SUFFIX}", record.name.hash()));
+    remove_if_exists(&ready, &name)?;
+    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
+    let mut mark = create_in(&ready, &name, flags, FILE_MODE)?;
+    mark.write_all(record.identity.to_text().as_bytes())?;
+    fchmod(&mark, SHARED_FILE_MODE)?;
+    // Root may verify the download of another user.
+    fchown(&mark, Some(ready.metadata()?.uid()), None)?;
+    mark.sync_all().and_then(|()| ready.sync_all())
 }

@@ -1,21 +1,25 @@
-//! Resumes, publishes, records and syncs a model file. These are the rare disk operations of a file: restoring the
+//! Resumes, publishes, records, syncs and evicts a model file. These are the rare disk operations of a file: restoring the
 //! state that an earlier run recorded, setting the visible name, writing the ready file, and the sync that makes the
 //! file survive a power loss.
 //!
 //! `ModelFiles` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation. A
 //! disk error that reports lost bytes overrides every ready bit: no block of that file is ready any more.
 
+use std::fs;
+use std::io::Write as _;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use super::{DiskState, File};
 use crate::error::Error;
+use crate::journal::JournalKey;
 use crate::model_dir::Entry;
 use crate::ready_file::{Completion, Identity, ReadyRecord};
 use crate::rollback::UndoStep;
-use ossc_base::{ByteRange, Object, SourceId, lock};
-use ossc_sys::file;
+use ossc_base::{BlockIndex, ByteRange, Object, SourceId, ignore_poison, lock};
+use ossc_sys::{file, lease};
 
 /// Bytes that are written to the disk at once before a sync: some hundred milliseconds for a slow disk.
 const WRITEBACK_STEP: usize = 32 << 20;
@@ -136,7 +140,7 @@ impl File {
     /// See [`ModelFiles::is_overtaken`](crate::ModelFiles::is_overtaken).
     pub(crate) fn is_overtaken(&self) -> bool {
         let (former, directories) = (self.lock().former.map(|former| former.identity), &self.directories);
-        let is_other = |found: Entry| found.stat.is_file && Some(Identity::of(&found.stat)) != former;
+        let is_other = |found: Entry| found.stat.is_file && Some(found.identity()) != former;
         !self.is_visible()
             && (matches!(directories.state.find_data(&self.name), Ok(None))
                 || directories.model.find(&self.name).ok().flatten().is_some_and(is_other))
@@ -352,4 +356,156 @@ impl File {
             crcs: self.blocks.crcs().collect(),
         }
     }
+
+    /// Opens the journal, unless the file has a single block. Committing a block then opens no file: open(2) may wait
+    /// for a virus scanner, which may be waiting for this very block.
+    pub(crate) fn open_journal(&self) -> Result<(), Error> {
+        if self.layout.block_count() > 1 && self.keeps_descriptor() {
+            let journal = self.directories.state.open_journal(&self.name.hash())?;
+            *ignore_poison(self.journal.file.write()) = Some(journal);
+        }
+        Ok(())
+    }
+
+    /// Records a committed block for the next agent, in case this one is killed before it writes the ready file.
+    pub(super) fn append_to_journal(&self, block: BlockIndex, crc64: u64) {
+        let journal = ignore_poison(self.journal.file.read());
+        let Some(mut journal) = journal.as_ref() else { return };
+        let key = self.journal.key.get_or_init(|| JournalKey::of(&self.to_record(None)));
+        // One write(2), which is torn only if the kernel crashes.
+        if let Err(error) = journal.write_all(&key.encode_entry(block, crc64)) {
+            tracing::debug!(
+                event = "journal_write_failed",
+                file = ?self.path,
+                %error,
+                "cannot add a block to the journal; the next write of the ready file records it"
+            );
+        }
+    }
+
+    /// Empties the journal, because its blocks are no longer ready. New blocks will be committed.
+    pub(super) fn truncate_journal(&self) -> Result<(), Error> {
+        if let Some(journal) = &*ignore_poison(self.journal.file.read()) {
+            return journal.set_len(0).map_err(Error::io("empty the journal of", &self.path));
+        }
+        self.remove_temporaries()?;
+        self.open_journal()
+    }
+
+    /// Empties the journal; a failure is only logged.
+    pub(super) fn try_truncate_journal(&self) {
+        if let Err(error) = self.truncate_journal() {
+            tracing::warn!(
+                event = "journal_truncate_failed",
+                %error,
+                "cannot empty a journal; a restart may take its invalid blocks as ready"
+            );
+        }
+    }
+
+    /// Removes the journal and the temporary files, which a complete file does not need.
+    pub(super) fn remove_temporaries(&self) -> Result<(), Error> {
+        drop(ignore_poison(self.journal.file.write()).take());
+        self.directories.state.remove_temporaries(&self.name.hash())
+    }
+
+    /// Whether another process has the file open or mapped. This process must not die of SIGIO, which it gets if the
+    /// file is opened during the check.
+    pub fn is_in_use(&self) -> Result<bool, Error> {
+        lease::is_open_elsewhere(self.kept().as_fd()).map_err(Error::io("ask for a lease on", &self.path))
+    }
+
+    /// Bytes of the file in memory: in the page cache, or on a file system in memory. `None` if the kernel does not
+    /// report them.
+    #[must_use]
+    pub fn resident_bytes(&self) -> Option<u64> {
+        if self.is_on_disk() { file::cached_bytes(self.kept()) } else { self.allocated_bytes().ok() }
+    }
+
+    /// Whether the file is on a disk, not only in memory.
+    #[must_use]
+    pub fn is_on_disk(&self) -> bool {
+        self.directories.model.is_on_disk()
+    }
+
+    /// Drops the file from the page cache, if it is complete, synced, and not open elsewhere.
+    pub fn drop_page_cache(&self) -> Result<EvictOutcome, Error> {
+        let disk = self.lock();
+        if !disk.completion.is_some_and(|completion| completion.durable) {
+            return Ok(EvictOutcome::NotEvictable);
+        }
+        if self.is_in_use()? {
+            return Ok(EvictOutcome::InUse);
+        }
+        let before = file::cached_bytes(self.kept());
+        file::drop_page_cache(self.kept()).map_err(Error::io("release the page cache of", &self.path))?;
+        let after = file::cached_bytes(self.kept());
+        Ok(EvictOutcome::Freed(before.unwrap_or(0).saturating_sub(after.unwrap_or(0))))
+    }
+
+    /// Frees all bytes of a complete file that is not open elsewhere. The gate must hold its readers already, and none
+    /// of its blocks may be fetched until this returns. After an error either no block is ready, or all are as before.
+    ///
+    /// Safe if the agent dies at any step. First all blocks are marked as missing, so that each process that opens the file is held. Then
+    /// the kernel confirms that none has it open. Then the ready file records that no block is ready. Only then are the bytes freed.
+    pub fn evict(&self) -> Result<EvictOutcome, Error> {
+        let mut disk = self.lock();
+        // An abandoned request may still be writing.
+        let exclusive = self.blocks.lock_exclusive();
+        let Some(completion) = disk.completion.filter(|_| self.layout.size() > 0) else {
+            return Ok(EvictOutcome::NotEvictable);
+        };
+        // Its entries match the same version and inode, so a restart would take the evicted blocks as ready.
+        self.truncate_journal()?;
+        self.complete.store(false, Ordering::Release);
+        exclusive.invalidate(None);
+        let in_use = self.is_in_use();
+        if !matches!(in_use, Ok(false)) {
+            self.restore_ready();
+            return in_use.map(|_| EvictOutcome::InUse);
+        }
+        disk.completion = None;
+        self.record.set_dirty(true);
+        if let Err(error) = self.write_record(&disk, true) {
+            disk.completion = Some(completion);
+            self.restore_ready();
+            return Err(error);
+        }
+        let before = self.allocated_bytes().unwrap_or(0);
+        file::punch_hole(self.kept(), self.layout.size())
+            .map_err(Error::io("free the space of", &self.path))?;
+        self.set_modified()?;
+        Ok(EvictOutcome::Freed(before.saturating_sub(self.allocated_bytes().unwrap_or(0))))
+    }
+
+    /// Marks every block as ready again if no byte was freed. The journal is unused again.
+    fn restore_ready(&self) {
+        self.record.needs_cleanup.store(true, Ordering::Release);
+        for block in (0..self.layout.block_count()).map(BlockIndex) {
+            self.blocks.ready.set(block);
+        }
+        self.complete.store(true, Ordering::Release);
+    }
+
+    fn allocated_bytes(&self) -> std::io::Result<u64> {
+        Ok(file::FileStat::of(self.kept())?.allocated)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    key: OnceLock<JournalKey>,
+    /// Open while it is needed, see [`File::open_journal`].
+    file: RwLock<Option<fs::File>>,
+}
+
+/// Result of an eviction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EvictOutcome {
+    /// Number of bytes that were freed on the disk or in memory.
+    Freed(u64),
+    /// Nothing was freed: a process has the file open or mapped.
+    InUse,
+    /// Nothing was freed: the file is not complete, or not synced to the disk yet.
+    NotEvictable,
 }

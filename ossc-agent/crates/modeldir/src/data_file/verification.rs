@@ -8,12 +8,17 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-use super::File;
-use super::parts::READ_SIZE;
+use nix::sys::stat::fchmod;
+
+use super::{File, READ_SIZE};
+use crate::compare::{FileToRead, Reading};
 use crate::error::Error;
-use crate::ready_file::{Completion, ReadyRecord};
+use crate::ready_file::{Completion, ReadyRecord, combine_crcs};
+use crate::recover::UnprovenFile;
+use crate::state_dir::DATA_MODE;
 use crate::verifier::{self, Hasher};
 use ossc_base::{Algorithm, BlockIndex, ByteRange, Digest, lock};
+use ossc_sys::file::FileStat;
 
 /// [`File::finalize`] hashes a file up to this size itself, in about 2 ms with MD5.
 const MAX_INLINE_HASH: u64 = 1 << 20;
@@ -250,7 +255,7 @@ impl File {
         }
         // An abandoned request may still be writing a block that is ready, which would change the modification time.
         let no_writes = self.blocks.lock_exclusive();
-        let crc64 = crate::crc_combine::combine(self.object.polynomial, self.layout, self.blocks.crcs());
+        let crc64 = combine_crcs(self.object.polynomial, self.layout, self.blocks.crcs());
         let expected_crc64 = self.verification.expected_crc64();
         if let Some(expected) = expected_crc64.filter(|expected| *expected != crc64) {
             let [expected, found] = [expected, crc64].map(|crc64| self.object.digest_of(crc64));
@@ -277,8 +282,81 @@ impl File {
         Ok(outcome(verified))
     }
 
-    /// Forgets that `verify` has found wrong bytes under the name of this file.
-    pub(crate) fn remove_wrong_mark(&self) -> Result<(), Error> {
-        self.directories.state.remove_wrong_mark(&self.name.hash())
+    /// Says that the file has all its bytes, but perhaps not those of the object.
+    pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
+        if let Some(record) = &expected.loaded {
+            _ = self.restore_digests(record);
+        }
+        self.comparison.expected.get_or_init(|| expected);
+        // Whatever its ready file says stays as it is.
+        self.record.set_dirty(false);
+    }
+
+    /// Whether the file has to be compared with its object first ([`Self::compare`]). Until then none of its blocks is ready. But it is
+    /// neither written, nor hidden, nor truncated, because its bytes may be the only copy.
+    #[must_use]
+    pub fn is_unproven(&self) -> bool {
+        self.comparison.expected().is_some()
+    }
+
+    /// Whether bytes are missing, which would read as zeros.
+    #[must_use]
+    pub fn lacks_bytes(&self) -> bool {
+        !self.is_complete() && !self.is_unproven()
+    }
+
+    /// Reads the whole file. If it is the listed object, it is complete from now on; otherwise nothing changes, and the
+    /// next start knows that without reading it again.
+    pub fn compare(&self) -> Result<bool, Error> {
+        let Some(expected) = self.comparison.expected() else { return Ok(true) };
+        let blocks = || (0..self.layout.block_count()).map(BlockIndex);
+        let polynomial = self.object.polynomial;
+        let examine = || FileStat::of(self.kept()).map_err(Error::io("examine", &self.path));
+        let mut stat = examine()?;
+        let sums = loop {
+            let file = FileToRead {
+                file: self.kept(),
+                name: &self.name,
+                stat: &stat,
+                polynomial,
+                layout: self.layout,
+                digest: None,
+            };
+            let read = Reading::resume(&self.directories, &self.cache_epoch, vec![file]).finish().pop();
+            let read = read.transpose().map_err(Error::io("read", &self.path))?;
+            let before = std::mem::replace(&mut stat, examine()?);
+            // Another program may still write to it.
+            if stat.size != expected.stat.size {
+                return Ok(false);
+            }
+            if let Some(sums) = read.filter(|_| stat.modified == before.modified) {
+                break sums;
+            }
+        };
+        if sums.file_crc64 != expected.crc64 {
+            return Ok(false);
+        }
+        self.ensure_owner_mark()?;
+        fchmod(self.kept(), DATA_MODE).map_err(Error::io("set the mode of", &self.path))?;
+        blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
+        self.finalize_with(None)?;
+        // Last, because from now on the file is recorded, and could be hidden if it were incomplete.
+        self.comparison.has_matched.store(true, Ordering::Release);
+        self.flush_record()?;
+        Ok(true)
+    }
+}
+
+/// What a file is compared with.
+#[derive(Debug, Default)]
+pub(super) struct PendingComparison {
+    expected: OnceLock<UnprovenFile>,
+    has_matched: AtomicBool,
+}
+
+impl PendingComparison {
+    /// `None` if the file needs no comparison, or has passed it.
+    fn expected(&self) -> Option<&UnprovenFile> {
+        self.expected.get().filter(|_| !self.has_matched.load(Ordering::Acquire))
     }
 }

@@ -4,14 +4,22 @@
 //! at once while writes are rare, and with the next commit in a fast load. The time of the last status
 //! change (ctime) cannot be set.
 
-use std::io;
+use std::fs;
+use std::io::{self, Read as _, Seek as _};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::File;
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, recv};
+
+use super::{File, READ_SIZE};
 use crate::error::Error;
-use ossc_base::BlockIndex;
+use crate::verifier;
+use ossc_base::{BlockIndex, ByteRange, Layout};
+use ossc_sys::crc64::Crc64;
+use ossc_sys::pages::PIECE_SIZE;
 
 /// Setting the time back locks the inode once more, for about 10 µs while other threads write. At this mean distance of the writes,
 /// that is 1 % of a processor.
@@ -127,4 +135,130 @@ impl File {
         self.append_to_journal(block, crc64);
         self.parallel_writer.release(self.layout.range_of(block));
     }
+
+    /// Writes the next bytes of a part, which begins with the slice at `start` and was requested in this generation. Readers
+    /// may access each slice that is whole. Commits the block with its last slice, and returns true then.
+    ///
+    /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded on the disk.
+    pub fn write_part(&self, generation: u32, start: u64, offset: u64, bytes: &[u8]) -> Result<bool, Error> {
+        let (layout, ready, block) = (self.layout, &self.blocks.ready, self.block_at(start));
+        let _alone = self.blocks.lock_block(block);
+        if self.generation() != generation || !self.lacks_bytes() || ready.is_ready(block) {
+            return Ok(false);
+        }
+        // Before the write, which may fail after some bytes.
+        ready.set_slices(block, 0);
+        if !bytes.is_empty() {
+            self.write(offset, bytes)?;
+        }
+        let end = offset + bytes.len() as u64;
+        let end = if end == layout.size() { end } else { end - end % Layout::SLICE_BYTES };
+        let slices = ready.slices(block).unwrap_or(0) | layout.slices_of(block, ByteRange::new(start, end));
+        if slices != layout.slices_of(block, layout.range_of(block)) {
+            ready.set_slices(block, slices);
+            return Ok(false);
+        }
+        self.commit(block, self.read_crc64(block).map_err(Error::io("read", &self.path))?);
+        Ok(true)
+    }
+
+    /// Keeps the slices that a request for the whole block has written before `end`, so that parts can complete the block.
+    /// True if they were all that the block lacked.
+    pub fn keep_slices(&self, generation: u32, end: u64) -> Result<bool, Error> {
+        self.write_part(generation, self.layout.range_of(self.block_at(end)).start(), end, &[])
+    }
+
+    /// Checksum of the bytes that the file has in a block.
+    pub(super) fn read_crc64(&self, block: BlockIndex) -> io::Result<u64> {
+        let file = self.open()?;
+        let piece = (&*file, self.layout.range_of(block), self.object.polynomial);
+        verifier::piece_crc64(piece, &mut vec![0; READ_SIZE], None)
+    }
+
+    /// Whether the file is in memory with huge pages, so that it is filled fastest by [`Self::receive_at`]. With small
+    /// pages, page faults cost more time than a copy.
+    #[must_use]
+    pub fn takes_from_sockets(&self) -> bool {
+        self.has_parallel_writes() && self.stat.write_size.min(self.layout.size()) >= PIECE_SIZE
+    }
+
+    /// Receives at most `max` bytes of one block at this offset, without waiting. As with [`Self::write_at`], only
+    /// `commit` makes the block ready, and bytes of a ready block are discarded.
+    pub fn receive_at(&self, socket: BorrowedFd<'_>, offset: u64, max: usize) -> Result<usize, ReceiveError> {
+        let block = self.block_at(offset);
+        let _writing = self.blocks.lock_shared(block);
+        if !self.is_complete()
+            && !self.blocks.ready.is_ready(block)
+            && let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.layout.size())
+        {
+            match mapping.receive_at(socket, offset, max) {
+                Err(error) if error.raw_os_error() == Some(Errno::EFAULT as i32) => {}
+                outcome => {
+                    self.after_write();
+                    return outcome.map_err(ReceiveError::Socket);
+                }
+            }
+        }
+        // The socket still has the bytes, and `write` gives the reason why the file does not take them.
+        let mut buffer = [0; BUFFER_BYTES];
+        let room = buffer.get_mut(..max.min(BUFFER_BYTES)).unwrap_or_default();
+        let count = recv(socket.as_raw_fd(), room, MsgFlags::MSG_DONTWAIT);
+        let count = count.map_err(|error| ReceiveError::Socket(error.into()))?;
+        self.write(offset, room.get(..count).unwrap_or_default()).map_err(ReceiveError::File)?;
+        Ok(count)
+    }
+
+    /// Adds received bytes to a checksum. Returns false if the file has lost them, because another program has shortened
+    /// it.
+    #[must_use]
+    pub fn add_to_checksum(&self, offset: u64, len: usize, crc64: &mut Crc64) -> bool {
+        let _writing = self.blocks.lock_shared(self.block_at(offset));
+        if self.is_complete() {
+            // Another source was faster, so this checksum is not needed. A new mapping would prevent the eviction.
+            return true;
+        }
+        let mapping = self.parallel_writer.mapping(self.kept(), self.layout.size());
+        let is_complete = mapping.is_some_and(|mapping| mapping.add_to_checksum(offset, len, crc64));
+        if !is_complete {
+            // The next call maps the file again.
+            self.parallel_writer.unmap();
+        }
+        is_complete
+    }
+
+    /// Fills this new, hidden file from one that no ready file describes, if the copy has the digest of the object. Returns whether it did.
+    pub fn fill_from(&self, mut source: fs::File) -> io::Result<bool> {
+        let (object, layout) = (self.object(), self.layout());
+        let is_new = self.lacks_bytes() && !self.is_visible() && self.ready().bytes() == 0;
+        let Some(expected) = object.digest.as_ref().filter(|_| is_new && object.size > 0) else {
+            return Ok(false);
+        };
+        let (opened, blocks) = (self.open()?, || (0..layout.block_count()).map(BlockIndex));
+        let mut target: &fs::File = &opened;
+        let copied =
+            target.rewind().and_then(|()| io::copy(&mut source.by_ref().take(object.size), &mut target));
+        let pieces: Vec<_> =
+            blocks().map(|block| (target, layout.range_of(block), object.polynomial)).collect();
+        let (crcs, digest) = verifier::compute(&pieces, Some(expected), |_, _| ());
+        if copied.is_err() || digest.as_ref() != Some(expected) {
+            // The bytes may be those of a file that is closed to the readers.
+            return target.set_len(0).and(target.set_len(object.size)).and(copied).map(|_| false);
+        }
+        blocks()
+            .zip(crcs.into_iter().collect::<io::Result<Vec<_>>>()?)
+            .for_each(|(block, crc)| self.commit(block, crc));
+        Ok(true)
+    }
+}
+
+/// Bytes that are received at once if the file does not take them from the socket.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Why no bytes were received into a file.
+#[derive(Debug)]
+pub enum ReceiveError {
+    /// As recv(2) returned it.
+    Socket(io::Error),
+    /// The received bytes cannot be written.
+    File(Error),
 }

@@ -5,26 +5,20 @@
 //! What it has then are ready files, which describe files that everybody may read, the lock file, and sockets, which stay
 //! closed to other users. The members of a team always have access, so that each can take over from another.
 
-use std::fs::File;
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use nix::fcntl::OFlag;
+use nix::fcntl::AtFlags;
 use nix::sys::stat::{FchmodatFlags, Mode, fchmod, fchmodat};
+use nix::unistd::{Gid, Uid, fchownat};
 
-use super::lock::LOCK_FILE;
-use super::{DIRECTORY_MODE, file_names};
-use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE, unless_dictated};
+use super::layout::{DIRECTORY_MODE, LOCK_FILE, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE, TEAM_FILE_MODE};
+use crate::dir::{file_names, open_for_reading, unless_dictated};
+use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use ossc_base::lock;
-use ossc_sys::file;
-
-/// Modes while other users may read everything.
-const SHARED_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
-pub(super) const SHARED_FILE_MODE: Mode = Mode::from_bits_truncate(0o644);
-/// Mode of the lock and the ready files of a team, which each member overwrites.
-pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o664);
 
 /// The directories whose modes change.
 #[derive(Debug)]
@@ -107,9 +101,8 @@ impl Access {
     /// Follows no link, which a member of the team may have put there.
     fn set_file_mode(&self, dir: &File, name: &str) -> io::Result<()> {
         let mode = self.file_mode();
-        let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
         let changed = match self.is_team {
-            true => fchmod(file::open_beneath(dir.as_fd(), name.as_ref(), flags, Mode::empty())?, mode),
+            true => fchmod(open_for_reading(dir, name)?, mode),
             false => fchmodat(dir.as_fd(), name, mode, FchmodatFlags::FollowSymlink),
         };
         unless_dictated(changed, self.can_change_modes)
@@ -125,5 +118,35 @@ impl Access {
         self.directories()
             .into_iter()
             .try_for_each(|dir| unless_dictated(fchmod(dir, mode), self.can_change_modes))
+    }
+}
+
+/// A user and the user's group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Owner {
+    /// User id.
+    pub user: u32,
+    /// Group id.
+    pub group: u32,
+}
+
+impl Owner {
+    /// Becomes the owner of a directory of root, or of such a file with one name. An inherited group stays, and a team gets the
+    /// owner's rights. An `O_PATH` descriptor is enough.
+    pub(crate) fn take(self, entry: &File, is_team: bool) -> io::Result<()> {
+        let about = entry.metadata()?;
+        if about.uid() == 0 && (about.is_dir() || about.is_file() && about.nlink() == 1) {
+            if is_team {
+                let inherited = if about.is_dir() { Mode::S_ISGID.bits() } else { 0 };
+                let mode = about.mode() | (about.mode() & Mode::S_IRWXU.bits()) >> 3 | inherited;
+                fs::set_permissions(
+                    format!("/proc/self/fd/{}", entry.as_raw_fd()),
+                    Permissions::from_mode(mode),
+                )?;
+            }
+            let group = (about.gid() == 0).then_some(Gid::from_raw(self.group));
+            fchownat(entry, "", Some(Uid::from_raw(self.user)), group, AtFlags::AT_EMPTY_PATH)?;
+        }
+        Ok(())
     }
 }

@@ -6,23 +6,21 @@
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
-use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, RenameFlags, renameat2};
-use nix::sys::stat::Mode;
+use nix::fcntl::{AtFlags, OFlag, RenameFlags, renameat, renameat2};
 use nix::unistd::{UnlinkatFlags, fchownat, geteuid, unlinkat};
 
-use super::lock::{LOCK_FILE, busy};
-use super::{FILE_MODE, INCOMING_DIR, READY_DIR, file_names, open_directory, read_whole, remove_if_exists};
+use super::layout::{FILE_MODE, INCOMING_DIR, LOCK_FILE, READY_DIR, open_directory, read_whole};
+use super::lock::busy;
+use crate::dir::{create_in, file_names, open_dir, open_for_reading, open_path, remove_if_exists};
 use crate::error::Error;
-use crate::model_dir::{ModelDir, path_only_flags};
+use crate::model_dir::ModelDir;
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
-use ossc_sys::file;
 
 /// The new directory, until it replaces the old one.
 const NEW_STATE_DIR: &str = ".ossc.new";
@@ -48,13 +46,13 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
 
 /// Whether a user cannot lock a state directory, because an agent of 0.1.0 has given away the directories but not the files.
 pub(super) fn has_files_of_root(state: &File) -> bool {
-    let lock = file::open_beneath(state.as_fd(), Path::new(LOCK_FILE), path_only_flags(), Mode::empty());
+    let lock = open_path(state, LOCK_FILE);
     !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)
 }
 
 /// Whether the lock is closed to a team, and so are the ready files. Root leaves them so in the cache of a hub, and so do releases.
 pub(super) fn has_closed_lock(state: &File) -> bool {
-    let lock = file::open_beneath(state.as_fd(), Path::new(LOCK_FILE), path_only_flags(), Mode::empty());
+    let lock = open_path(state, LOCK_FILE);
     lock.and_then(|lock| lock.metadata())
         .is_ok_and(|lock| lock.len() > 0 && lock.mode() & WRITABLE_BY_GROUP == 0)
 }
@@ -62,8 +60,7 @@ pub(super) fn has_closed_lock(state: &File) -> bool {
 /// Moves the files of the state directory `old` into a new one, which gets its name, and returns that.
 pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>, Error> {
     let failed = || Error::io("take over", path);
-    let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
-    let locked = file::open_beneath(old.as_fd(), Path::new(LOCK_FILE), flags, Mode::empty()).ok();
+    let locked = open_for_reading(old, LOCK_FILE).ok();
     if let Some(lock) = locked.as_ref().filter(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock))) {
         return Err(busy(lock, path));
     }
@@ -80,8 +77,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     for name in [READY_DIR, INCOMING_DIR] {
         let to = open_directory(&new, name, &path.join(name), &mut rollback)?;
         model.pass_group_on(&to).unwrap_or_default();
-        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
-        let Ok(from) = file::open_beneath(old.as_fd(), Path::new(name), flags, Mode::empty()) else {
+        let Ok(from) = open_dir(old, name) else {
             continue;
         };
         move_files(&from, &to).map_err(failed())?;
@@ -93,13 +89,12 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     let root = &**model.root();
     let empty_old = || -> io::Result<()> {
         for name in file_names(old)? {
-            let found = file::open_beneath(old.as_fd(), Path::new(&name), path_only_flags(), Mode::empty());
+            let found = open_path(old, &name);
             // A keeper may still listen there.
             let is_kept = found.and_then(|found| found.metadata());
             let is_kept =
                 is_kept.is_ok_and(|it| it.file_type().is_socket() && it.uid() == geteuid().as_raw());
-            if !is_kept || renameat2(old, name.as_str(), &*new, name.as_str(), RenameFlags::empty()).is_err()
-            {
+            if !is_kept || renameat(old, name.as_str(), &*new, name.as_str()).is_err() {
                 remove_if_exists(old, &name).unwrap_or_default();
             }
         }
@@ -110,8 +105,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         // NFS and others only rename without flags.
         drop(locked);
         empty_old().map_err(failed())?;
-        renameat2(root, NEW_STATE_DIR, root, STATE_DIR, RenameFlags::empty())
-            .map_err(Error::io("take over", path))?;
+        renameat(root, NEW_STATE_DIR, root, STATE_DIR).map_err(Error::io("take over", path))?;
     } else {
         exchanged.map_err(Error::io("take over", path))?;
         empty_old().map_err(failed())?;
@@ -131,8 +125,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
 /// Moves the regular files of one directory into another, and removes those that have further names.
 fn move_files(from: &File, to: &File) -> io::Result<()> {
     for name in file_names(from)? {
-        renameat2(from, name.as_str(), to, name.as_str(), RenameFlags::empty())?;
-        let moved = file::open_beneath(to.as_fd(), Path::new(&name), path_only_flags(), Mode::empty())?;
+        renameat(from, name.as_str(), to, name.as_str())?;
+        let moved = open_path(to, &name)?;
         let stat = moved.metadata()?;
         if !stat.is_file() || stat.nlink() != 1 {
             remove_if_exists(to, &name)?;
@@ -145,8 +139,7 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
 /// root have no capabilities. Removes those that it cannot read.
 fn copy_files_of_others(ready: &File) -> io::Result<()> {
     for name in file_names(ready)? {
-        let open = |flags| file::open_beneath(ready.as_fd(), Path::new(&name), flags, FILE_MODE);
-        if open(path_only_flags())?.metadata()?.uid() == geteuid().as_raw()
+        if open_path(ready, &name)?.metadata()?.uid() == geteuid().as_raw()
             || fchownat(ready, name.as_str(), Some(geteuid()), None, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok()
         {
             continue;
@@ -154,7 +147,8 @@ fn copy_files_of_others(ready: &File) -> io::Result<()> {
         let bytes = read_whole(ready, &name);
         remove_if_exists(ready, &name)?;
         if let Ok(bytes) = bytes {
-            open(OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?.write_all(&bytes)?;
+            create_in(ready, &name, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL, FILE_MODE)?
+                .write_all(&bytes)?;
         }
     }
     Ok(())

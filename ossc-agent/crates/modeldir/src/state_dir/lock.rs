@@ -13,23 +13,20 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::fcntl::{AtFlags, OFlag};
+use nix::fcntl::{AtFlags, FcntlArg, OFlag, fcntl, openat};
 use nix::sys::stat::{Mode, fchmod, fstatat, major, minor};
 
-use super::access::TEAM_FILE_MODE;
-use super::{FILE_MODE, remove_if_exists};
+use super::layout::{FILE_MODE, LOCK_FILE, TEAM_FILE_MODE};
+use crate::dir::{create_in, open_for_reading, remove_if_exists, state_dir, unless_dictated};
 use crate::error::Error;
-use crate::model_dir::unless_dictated;
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
-use ossc_sys::file::{self, FileStat};
+use ossc_sys::file::FileStat;
 
-/// Name of the lock file in the state directory.
-pub(super) const LOCK_FILE: &str = "lock";
 /// All file locks, with the processes that hold them.
 const LOCK_TABLE: &str = "/proc/locks";
 /// How long a starting agent waits for the lock of an agent that has ended: a thousand times what a fork takes.
-pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Stands for the pid of a holder that is not a load. An empty file would be that of a killed creator.
@@ -64,7 +61,7 @@ impl Lock {
     ) -> Result<Arc<Self>, Error> {
         let failed = |error: io::Error| Error::io("lock", &path.join(LOCK_FILE))(error);
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
-        let open_once = || file::open_beneath(dir.as_fd(), Path::new(LOCK_FILE), flags, FILE_MODE);
+        let open_once = || create_in(dir, LOCK_FILE, flags, FILE_MODE);
         let is_empty =
             || fstatat(&**dir, LOCK_FILE, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok_and(|it| it.st_size == 0);
         let open = || {
@@ -149,11 +146,11 @@ pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T,
     }
 }
 
-/// Whether a process has locked this state directory.
-pub(crate) fn is_locked(dir: &File) -> bool {
-    let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
-    file::open_beneath(dir.as_fd(), Path::new(LOCK_FILE), flags, Mode::empty())
-        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+/// Whether a process has locked a model directory whose state this user can read.
+#[must_use]
+pub fn is_locked(model_dir: &Path) -> bool {
+    let lock = state_dir(model_dir).and_then(|dir| open_for_reading(&dir, LOCK_FILE));
+    lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
 }
 
 /// Whether a process of another user has the lock. Any process can lock a file that it can read (`access`).
@@ -202,6 +199,39 @@ fn has_open(pid: u32, lock: &File) -> bool {
         }
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
+}
+
+const FLAGS: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
+
+/// A read lock on the model directory itself, which shows every user that an agent, a download or a keeper looks after it. The state
+/// directory is closed to other users during a load. No process can block this lock, because a write lock needs a descriptor that is open
+/// for writing (fcntl(2)). It lasts until it is dropped or its process ends.
+#[derive(Debug)]
+pub struct UsageLock {
+    _directory: File,
+}
+
+impl UsageLock {
+    /// Locks an open model directory. `None` if its file system has no locks; such a one holds no readers either.
+    pub fn acquire(model_dir: impl AsFd) -> Option<Self> {
+        let directory = File::from(openat(model_dir, ".", FLAGS, Mode::empty()).ok()?);
+        fcntl(&directory, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_RDLCK))).ok()?;
+        Some(Self { _directory: directory })
+    }
+
+    /// Whether any process has the lock.
+    #[must_use]
+    pub fn is_held(model_dir: &Path) -> bool {
+        let mut conflict = whole_file(libc::F_WRLCK);
+        nix::fcntl::open(model_dir, FLAGS, Mode::empty())
+            .and_then(|directory| fcntl(directory, FcntlArg::F_OFD_GETLK(&mut conflict)))
+            .is_ok_and(|_| libc::c_int::from(conflict.l_type) != libc::F_UNLCK)
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the types of locks are 0 to 2")]
+fn whole_file(kind: libc::c_int) -> libc::flock {
+    libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
 #[cfg(test)]
@@ -316,5 +346,25 @@ mod tests {
 
     fn owner_of(scratch: &tempfile::TempDir) -> Option<u32> {
         owner_pid(&File::open(scratch.path().join(LOCK_FILE)).unwrap())
+    }
+}
+
+#[cfg(test)]
+mod usage_lock_tests {
+    use super::*;
+
+    #[test]
+    fn the_lock_is_held_until_its_last_holder_drops_it() {
+        let scratch = tempfile::tempdir().unwrap();
+        let directory = File::open(scratch.path()).unwrap();
+        // Any reader can take this kind of lock.
+        directory.lock().unwrap();
+        let mut locks =
+            vec![UsageLock::acquire(&directory).unwrap(), UsageLock::acquire(&directory).unwrap()];
+        while !locks.is_empty() {
+            assert!(UsageLock::is_held(scratch.path()));
+            locks.pop();
+        }
+        assert!(!UsageLock::is_held(scratch.path()));
     }
 }

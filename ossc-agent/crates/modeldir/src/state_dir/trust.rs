@@ -6,7 +6,6 @@
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,14 +14,14 @@ use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::{Mode, fchmod, fstatat};
 use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
 
-use super::{
-    DIRECTORY_MODE, FILE_MODE, JOURNAL_SUFFIX, TEMPORARY_SUFFIX, WRONG_SUFFIX, adopt, file_names,
-    open_directory, remove_if_exists,
+use super::adopt;
+use super::layout::{
+    DIRECTORY_MODE, FILE_MODE, JOURNAL_SUFFIX, TEMPORARY_SUFFIX, WRONG_SUFFIX, open_directory,
 };
+use crate::dir::{create_in, file_names, remove_if_exists, unless_dictated};
 use crate::error::Error;
-use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE, unless_dictated};
+use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use crate::rollback::Rollback;
-use ossc_sys::file;
 
 /// The state directory `dir` or the one that replaces it, and whether other users may lock it for a load of their own.
 pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result<(Arc<File>, bool), Error> {
@@ -99,6 +98,6 @@ pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
 fn probe(model: &ModelDir) -> io::Result<std::fs::Metadata> {
     let name = format!(".ossc-probe-{:016x}", RandomState::new().hash_one(std::process::id()));
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
-    let about = file::open_beneath(model.root().as_fd(), Path::new(&name), flags, FILE_MODE)?.metadata();
+    let about = create_in(model.root(), &name, flags, FILE_MODE)?.metadata();
     remove_if_exists(model.root(), &name).and(about)
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+use super::super::model_files::MAX_SINGLE_SYNCS;
 use super::super::{
-    Error, FileCount, FinalizeOutcome, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, hide_incomplete,
-    recorded_objects,
+    Error, FileCount, FinalizeOutcome, ModelFiles, OpenReport, hide_incomplete, recorded_objects,
 };
 use super::scratch::{
     B, BOOT, KINDS, Kind, Scratch, blocks, complete, fill, fill_block, loaded, object,

@@ -186,3 +186,17 @@ pub(super) fn blocks(name: &str, blocks: u64) -> Object {
 pub(super) fn version(object: &Object, etag: &str) -> Object {
     Object { etag: ETag::new(etag), ..object.clone() }
 }
+
+impl ModelFiles {
+    /// `open` with a given boot id, which simulates a reboot.
+    pub(super) fn open_in_boot(config: &Config, objects: Vec<Object>, boot_id: &str) -> Result<Self, Error> {
+        open::open(config, objects, StartOptions::default(), boot_id)
+    }
+
+    /// The end of a load: hides every incomplete file, calls `on_hidden`, then persists.
+    pub(super) fn close(&self, on_hidden: impl FnOnce()) -> Result<(), Error> {
+        let outcome = self.hide_incomplete();
+        on_hidden();
+        outcome.and(self.persist())
+    }
+}

@@ -1,0 +1,151 @@
+//! Opens, lists and removes the entries of a directory, by its descriptor.
+//!
+//! No lookup follows a symlink, leaves the directory, or crosses a mount, even if another process creates one at the same time (openat2(2)).
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+
+use nix::dir::Dir;
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, readlinkat};
+use nix::sys::stat::Mode;
+use nix::unistd::{UnlinkatFlags, unlinkat};
+
+use super::object_path::STATE_DIR;
+use ossc_sys::file::{self, FileStat};
+
+/// A placeholder leads to its own name with this suffix, so a path through it fails with ELOOP.
+pub(super) const PLACEHOLDER_SUFFIX: &str = "/ossc-load-was-interrupted";
+
+/// Opens an entry that exists.
+pub(super) fn open_in(dir: &File, path: impl AsRef<Path>, flags: OFlag) -> io::Result<File> {
+    create_in(dir, path, flags, Mode::empty())
+}
+
+/// Opens an entry, which `O_CREAT` creates with this mode.
+pub(super) fn create_in(dir: &File, path: impl AsRef<Path>, flags: OFlag, mode: Mode) -> io::Result<File> {
+    file::open_beneath(dir.as_fd(), path.as_ref(), flags, mode)
+}
+
+pub(super) fn open_dir(dir: &File, path: impl AsRef<Path>) -> io::Result<File> {
+    open_in(dir, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
+}
+
+/// Opens an entry of any kind only to examine it, which causes no fanotify event.
+pub(super) fn open_path(dir: &File, path: impl AsRef<Path>) -> io::Result<File> {
+    open_in(dir, path, OFlag::O_PATH | OFlag::O_NOFOLLOW)
+}
+
+/// Opens a file for reading, and does not wait for the writer of a FIFO in its place.
+pub(super) fn open_for_reading(dir: &File, path: impl AsRef<Path>) -> io::Result<File> {
+    open_in(dir, path, OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK)
+}
+
+/// Opens the state directory of a model directory, for modules that have a socket there.
+///
+/// # Errors
+/// Those of open(2); `NotFound` if no agent has used the model directory yet.
+pub fn state_dir(model_dir: &Path) -> io::Result<File> {
+    let root = File::options().read(true).custom_flags(libc::O_DIRECTORY).open(model_dir)?;
+    open_in(&root, STATE_DIR, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)
+}
+
+/// Whether this entry of a directory is a placeholder. With an empty name, `at` is an `O_PATH` descriptor of the entry.
+pub(super) fn is_placeholder(at: &File, name: &str) -> bool {
+    readlinkat(at, name).is_ok_and(|target| target.as_bytes().ends_with(PLACEHOLDER_SUFFIX.as_bytes()))
+}
+
+/// Opens a data file for reading and writing. Its mode refuses that to an owner without privileges, who may change the
+/// mode for a moment.
+pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
+    let open = |flags| open_in(dir, path, flags | OFlag::O_NOFOLLOW);
+    match open(OFlag::O_RDWR) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            // A keeper leaves a hidden file without any permission, and fchmod(2) takes no `O_PATH` descriptor.
+            let found = open(OFlag::O_PATH)?;
+            let stat = FileStat::of(&found)?;
+            if !stat.is_file {
+                return Err(error);
+            }
+            let path = format!("/proc/self/fd/{}", found.as_raw_fd());
+            let set_mode = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode));
+            set_mode(stat.mode | (Mode::S_IRUSR | Mode::S_IWUSR).bits())?;
+            let opened = open(OFlag::O_RDWR);
+            set_mode(stat.mode)?;
+            opened
+        }
+        outcome => outcome,
+    }
+}
+
+/// The result of a change of a mode. A share or a file system of Windows may take all modes from its mount options, and refuse that,
+/// which is an error only if the change `is_required`.
+pub(super) fn unless_dictated(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
+    match result {
+        Err(error) if !is_required && is_unsupported(error) => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+/// Whether a file system refuses an operation that it does not have, such as chmod(2) or link(2).
+pub(super) fn is_unsupported(error: Errno) -> bool {
+    matches!(error, Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS)
+}
+
+/// Names in a directory, without `.` and `..`.
+pub(super) fn file_names(dir: &File) -> io::Result<Vec<String>> {
+    let again = open_dir(dir, ".")?;
+    let mut names = Vec::new();
+    for entry in Dir::from_fd(again.into())?.iter() {
+        match entry?.file_name().to_str() {
+            Ok("." | "..") => {}
+            Ok(name) => names.push(name.to_owned()),
+            Err(_) => {}
+        }
+    }
+    Ok(names)
+}
+
+pub(super) fn remove_if_exists(dir: impl AsFd, name: &str) -> io::Result<()> {
+    match unlinkat(dir, name, UnlinkatFlags::NoRemoveDir) {
+        Ok(()) | Err(Errno::ENOENT) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Most files that a report names.
+const MAX_NAMES: usize = 100;
+
+/// Names below `root` for which `is_listed` returns false, in order. Unreadable directories are skipped, and no file is
+/// opened.
+pub(super) fn find_foreign(root: &Path, is_listed: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut found: Vec<_> = all_files(root).filter(|name| !is_listed(name)).take(MAX_NAMES).collect();
+    found.sort();
+    found
+}
+
+/// Names of all files below `root`, directory by directory. Unreadable directories are skipped.
+pub fn all_files(root: &Path) -> impl Iterator<Item = String> {
+    let mut directories = vec![String::new()];
+    let next_directory = move || {
+        let directory = directories.pop()?;
+        let mut names = Vec::new();
+        for entry in fs::read_dir(root.join(&directory)).into_iter().flatten().flatten() {
+            let name = format!("{directory}{}", entry.file_name().to_string_lossy());
+            if name == STATE_DIR {
+                continue;
+            }
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                directories.push(name + "/");
+            } else {
+                names.push(name);
+            }
+        }
+        Some(names)
+    };
+    std::iter::from_fn(next_directory).flatten()
+}

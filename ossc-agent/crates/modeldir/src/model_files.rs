@@ -1,0 +1,382 @@
+//! The files of one load: makes them visible, stores their state, or undoes their start.
+//!
+//! The files of the old version lose their names before those of the new one get theirs. So the directory never has files of both, also
+//! after a kill at any step. Only an index is exchanged in one step, because it makes an engine miss the shards that are absent.
+
+use std::collections::HashSet;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use super::data_file::File;
+use super::dir::{find_foreign, open_path};
+use super::error::Error;
+use super::file_role::FileRole;
+use super::object_path::ObjectPath;
+use super::rename::Directories;
+use super::rollback::{Rollback, UndoStep};
+use super::start_plan::UnlistedFile;
+use super::state_dir::Owner;
+use super::{model_link, placeholder, previous_version};
+use ossc_base::{FileId, lock, natural_order};
+
+/// Up to this number, complete files are synced one by one, which costs the disk two cache flushes each; 10 000 small
+/// files took 100 s that way. More files are synced together, with their whole file system.
+pub(super) const MAX_SINGLE_SYNCS: usize = 64;
+
+/// All files of one load. Keeps the model directory locked.
+#[derive(Debug)]
+pub struct ModelFiles {
+    pub(super) files: Vec<Arc<File>>,
+    pub(super) report: OpenReport,
+    /// Holds the lock, even if the load has no files.
+    pub(super) directories: Arc<Directories>,
+    /// Steps that remain until the model is visible.
+    pub(super) pending: Mutex<PendingStart>,
+    /// Whether files of earlier versions may exist.
+    pub(super) has_earlier: AtomicBool,
+    /// Hashes of names outside of the load whose earlier version is still the visible one.
+    pub(super) kept_earlier: HashSet<String>,
+    pub(super) is_sync_cancelled: AtomicBool,
+    /// See [`Self::require_sync`].
+    pub(super) needs_sync: AtomicBool,
+    pub(super) owner: Option<Owner>,
+}
+
+impl ModelFiles {
+    /// The absolute path of the model directory.
+    #[must_use]
+    pub fn model_dir(&self) -> &Path {
+        self.directories.model.path()
+    }
+
+    /// What `open` found and did.
+    #[must_use]
+    pub fn report(&self) -> &OpenReport {
+        &self.report
+    }
+
+    /// The files, indexed by `FileId`, in natural order of their names.
+    #[must_use]
+    pub fn files(&self) -> &[Arc<File>] {
+        &self.files
+    }
+
+    /// One file.
+    #[must_use]
+    pub fn file(&self, id: FileId) -> Option<&Arc<File>> {
+        self.files.get(id.index())
+    }
+
+    /// The file of the object with this name.
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<&Arc<File>> {
+        let at = self.files.binary_search_by(|file| natural_order(&file.object().name, name)).ok()?;
+        self.files.get(at)
+    }
+
+    /// Names of files in the model directory that are not part of the model; at most 100.
+    #[must_use]
+    pub fn foreign_files(&self) -> Vec<String> {
+        let OpenReport { edited, excluded, .. } = &self.report;
+        find_foreign(self.directories.model.path(), |name| {
+            self.find(name).is_some() || edited.iter().chain(excluded).any(|known| known == name)
+        })
+    }
+
+    /// Writes the ready files that changed. They survive a restart of the agent, but not yet a power loss. Continues
+    /// after a failure and returns the first error.
+    pub fn flush_records(&self) -> Result<(), Error> {
+        for_each_file(&self.files, File::persist)
+    }
+
+    /// `flush_records`, and syncs complete files so that they survive a power loss. Blocks for as long as the disk
+    /// needs; call it off the data path.
+    pub fn persist(&self) -> Result<(), Error> {
+        self.flush_records().and(self.make_durable(&self.is_sync_cancelled))?;
+        self.remove_earlier()
+    }
+
+    /// Ends a sync that runs, and has later calls of [`Self::persist`] sync nothing. Complete files that the kernel has not
+    /// written to the disk yet are valid until the next boot; then they are compared by their checksums.
+    pub fn cancel_sync(&self) {
+        self.is_sync_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    /// Has [`Self::persist`] sync the model when it is complete, also after [`Self::cancel_sync`], because it replaces another version.
+    pub fn require_sync(&self) {
+        self.needs_sync.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until the disk has stored the complete files, all ready files and all names, if the model replaces another version.
+    pub fn sync_update(&self) -> Result<(), Error> {
+        if !self.needs_sync.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.flush_records()?;
+        self.make_durable(&AtomicBool::new(false))?;
+        self.directories.model.sync()
+    }
+
+    fn make_durable(&self, is_cancelled: &AtomicBool) -> Result<(), Error> {
+        if is_cancelled.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let pending: Vec<_> = self.files.iter().filter(|file| file.is_unsynced()).cloned().collect();
+        let sync_all = || self.directories.model.sync();
+        // A failed sync of the file system does not say which file lost bytes; a sync of each file does.
+        if pending.len() > MAX_SINGLE_SYNCS && sync_all().is_ok() {
+            for_each_file(&pending, |file| file.make_durable(true, is_cancelled)).and(sync_all())
+        } else {
+            for_each_file(&pending, |file| file.make_durable(false, is_cancelled))
+        }
+    }
+
+    /// Creates the link of the model directory ([`model_link`]). All files must be visible.
+    pub fn create_link(&self) {
+        model_link::create_for(self.directories.model.root());
+    }
+
+    /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN to recognize the files.
+    pub fn hide_incomplete(&self) -> Result<(), Error> {
+        if self.files.iter().any(|file| !file.is_complete()) {
+            model_link::remove_for(self.directories.model.root());
+        }
+        for_each_file(&self.files, File::hide_incomplete)
+    }
+
+    /// Makes the files of the model visible, and hides all other files that agents made. The caller has marked each
+    /// incomplete file for the gate. After an error the caller has to call `roll_back`.
+    pub fn publish_all(&self) -> Result<(), Error> {
+        let PendingStart { unlisted, mut stale_records, unused, .. } = {
+            let mut pending = self.pending();
+            let steps = std::mem::take(&mut pending.undo_steps);
+            std::mem::replace(&mut *pending, PendingStart { undo_steps: steps, ..PendingStart::default() })
+        };
+        let state = &self.directories.state;
+        for record in unlisted.iter().filter_map(|file| file.record.as_ref()) {
+            state.write_earlier(record)?;
+            let (directories, hash) = (Arc::clone(&self.directories), record.name.hash());
+            let remove = move || directories.state.remove_earlier_record(&hash).map_err(io::Error::other);
+            self.pending().undo_steps.push(Box::new(remove));
+        }
+        // After a power loss, a new name must have its bytes, or the old version its ready files.
+        self.sync_update()?;
+        let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
+        hidden.sort_by_cached_key(|file| FileRole::of(&file.object().name));
+        let with_role = |role| hidden.iter().filter(move |file| FileRole::of(&file.object().name) == role);
+        let withdraw_unlisted = |role| {
+            for file in unlisted.iter().filter(|file| FileRole::of(file.name.as_str()) == role) {
+                let undo = self.directories.withdraw(&file.name, file.former)?;
+                self.pending().undo_steps.extend(undo);
+            }
+            Ok::<_, Error>(())
+        };
+        // A single file is exchanged, so that its name never is missing.
+        let is_single = hidden.len() + unlisted.len() == 1;
+        for role in [FileRole::Configuration, FileRole::Data] {
+            for file in with_role(role).filter(|_| !is_single) {
+                let undo = file.withdraw_former()?;
+                self.pending().undo_steps.extend(undo);
+            }
+            withdraw_unlisted(role)?;
+        }
+        with_role(FileRole::Index).try_for_each(|file| self.publish(file.id()))?;
+        withdraw_unlisted(FileRole::Index)?;
+        hidden.iter().try_for_each(|file| self.publish(file.id()))?;
+        stale_records.extend(unlisted.iter().map(|file| file.name.hash()));
+        self.pending().undo_steps.clear();
+        placeholder::remove_all(&self.directories.model);
+        // The model is visible, and leftover files do no harm.
+        let removed = stale_records.iter().map(|hash| state.remove_record(hash));
+        let removed =
+            removed.chain(unused.iter().map(|name| state.remove_data(name))).fold(Ok(()), Result::and);
+        if let Err(error) = removed {
+            tracing::warn!(
+                event = "unused_files_remove_failed",
+                %error,
+                "cannot remove unused files of an earlier load; the next start tries again"
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether [`Self::publish_all`] takes a name from a file of an earlier version.
+    #[must_use]
+    pub fn is_update(&self) -> bool {
+        let has_unlisted = !self.pending().unlisted.is_empty();
+        has_unlisted || self.files.iter().any(|file| file.has_former())
+    }
+
+    /// Whether the load of another node has removed a hidden file, or has taken its name. That needs locks that hold only within a node.
+    #[must_use]
+    pub fn is_overtaken(&self) -> bool {
+        !self.directories.model.is_local() && self.files.iter().any(|file| file.is_overtaken())
+    }
+
+    /// Makes one file visible under its name. The caller has marked it for the gate, or it is complete. Does nothing if
+    /// it is visible already, or if the id is unknown.
+    pub fn publish(&self, id: FileId) -> Result<(), Error> {
+        let undo = self.file(id).map_or(Ok(None), |file| file.publish())?;
+        self.pending().undo_steps.extend(undo);
+        Ok(())
+    }
+
+    /// Hides incomplete files, calls `on_hidden`, and undoes what this start has changed. The directory is then as before,
+    /// except that incomplete files are hidden. Does nothing the second time.
+    pub fn roll_back(&self, on_hidden: impl FnOnce()) -> Result<(), Error> {
+        if std::mem::replace(&mut self.pending().is_rolled_back, true) {
+            return Ok(());
+        }
+        let hidden = self.hide_incomplete();
+        on_hidden();
+        let flushed = self.flush_records();
+        drop(Rollback::from(std::mem::take(&mut self.pending().undo_steps)));
+        hidden.and(flushed)
+    }
+
+    /// Removes earlier versions once the model is complete and synced, and lets other users walk through the whole model
+    /// directory.
+    fn remove_earlier(&self) -> Result<(), Error> {
+        if !self.files.iter().all(|file| file.is_complete()) || !self.pending().undo_steps.is_empty() {
+            return Ok(());
+        }
+        if self.has_earlier.load(Ordering::Acquire) {
+            self.sync_update()?;
+            self.has_earlier.store(false, Ordering::Release);
+            let files = self.directories.state.remove_all_earlier(&self.kept_earlier)?;
+            if files > 0 {
+                tracing::info!(
+                    event = "earlier_versions_removed",
+                    files,
+                    "removed files of an earlier version or of another model"
+                );
+            }
+        }
+        self.directories.state.share()
+    }
+
+    fn pending(&self) -> MutexGuard<'_, PendingStart> {
+        lock(&self.pending)
+    }
+
+    /// Gives the files, their directories and the state to [`StartOptions::owner`](crate::StartOptions::owner), if the model directory
+    /// is this user's. No reader may be waiting any more. The next agent takes the state over again.
+    pub fn give_to_owner(&self) -> Result<(), Error> {
+        let (model, state) = (&self.directories.model, &self.directories.state);
+        let has_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
+        let Some(owner) = self.owner.filter(has_directory) else { return Ok(()) };
+        let team = model.team();
+        let (owner, is_team) = (Owner { group: team.unwrap_or(owner.group), ..owner }, team.is_some());
+        for file in &self.files {
+            let give = || {
+                let name =
+                    ObjectPath::new(&file.object().name, model.path_len()).map_err(io::Error::other)?;
+                for directory in name.ancestors() {
+                    // The user may have removed it.
+                    if let Ok(entry) = open_path(model.root(), directory)
+                        && entry.metadata()?.is_dir()
+                    {
+                        owner.take(&entry, is_team)?;
+                    }
+                }
+                // Programs may still have an incomplete file open.
+                if file.is_complete() { owner.take(&*file.open()?, is_team) } else { Ok(()) }
+            };
+            give().map_err(Error::io("change the owner of", file.path()))?;
+        }
+        state.give_to(owner, is_team)
+    }
+
+    /// Rolls this load back if it is an unfinished update. Its last step: the ready files are written, and no gate holds readers.
+    pub fn roll_back_update(&self) -> Result<(), Error> {
+        if previous_version::restore(&self.directories)? {
+            self.create_link();
+        }
+        Ok(())
+    }
+
+    /// Whether a rollback would have a version to return to.
+    #[must_use]
+    pub fn has_previous_version(&self) -> bool {
+        previous_version::available(&self.directories).is_some()
+    }
+
+    /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
+    pub fn confirm_update(&self) -> Result<(), Error> {
+        self.pending().undo_steps.clear();
+        if self.files.iter().any(|file| file.is_unsynced()) {
+            return Ok(());
+        }
+        self.directories.state.remove_ready(previous_version::PREVIOUS)
+    }
+
+    /// Adds these processes to the programs that have read the update.
+    pub fn add_update_readers(&self, pids: &[u32]) -> Result<(), Error> {
+        previous_version::add_readers(&self.directories, pids)
+    }
+
+    /// Forgets these programs, because the update is complete.
+    pub fn forget_update_readers(&self) -> Result<(), Error> {
+        self.directories.state.remove_ready(previous_version::READERS)
+    }
+}
+
+/// Runs `step` for every file, also after a failure, and returns the first error.
+fn for_each_file(files: &[Arc<File>], step: impl Fn(&File) -> Result<(), Error>) -> Result<(), Error> {
+    files.iter().map(|file| step(file)).fold(Ok(()), Result::and)
+}
+
+/// The remaining steps of a start, and the undo steps for those that are done.
+#[derive(Default)]
+pub(super) struct PendingStart {
+    /// Complete files that are not part of the model.
+    pub(super) unlisted: Vec<UnlistedFile>,
+    /// Ready files, by hash, that describe no existing file.
+    pub(super) stale_records: Vec<String>,
+    /// Hidden data files that are not used.
+    pub(super) unused: Vec<String>,
+    /// Undo steps, oldest first.
+    pub(super) undo_steps: Vec<UndoStep>,
+    pub(super) is_rolled_back: bool,
+}
+
+impl std::fmt::Debug for PendingStart {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.unlisted.fmt(f)
+    }
+}
+
+/// Counts and names of the files at a start.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OpenReport {
+    /// Files that have no bytes yet.
+    pub new: FileCount,
+    /// Incomplete files of an earlier run that are resumed; `bytes` counts their ready blocks.
+    pub resumed: FileCount,
+    /// Complete files of an earlier run, used as they are.
+    pub complete: FileCount,
+    /// Files that are visible and still have to be compared with their objects.
+    pub unproven: FileCount,
+    /// Names of complete files whose object has changed: replaced when the new version is published.
+    pub replaced: Vec<String>,
+    /// Names of complete files whose object is not listed: hidden when the model becomes visible.
+    pub unlisted: Vec<String>,
+    /// Names of files that earlier loads have made and that patterns leave out of this one; they stay as they are.
+    pub excluded: Vec<String>,
+    /// Names of visible files that were loaded from another URL, or from an unknown one; a download leaves them as they are.
+    pub of_other_urls: Vec<String>,
+    /// Names of edited files that stay as they are.
+    pub edited: Vec<String>,
+}
+
+/// A number of files and of bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FileCount {
+    /// Files.
+    pub files: u32,
+    /// Bytes.
+    pub bytes: u64,
+}

@@ -1,0 +1,79 @@
+//! Names and modes of the entries of a state directory.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::errno::Errno;
+use nix::sys::stat::{Mode, mkdirat};
+use nix::unistd::{UnlinkatFlags, unlinkat};
+
+use crate::dir::{open_dir, open_for_reading};
+use crate::error::Error;
+use crate::rollback::Rollback;
+
+/// Mode of its directories: closed to other users, so that hidden data files stay hidden.
+pub(super) const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
+pub(super) const FILE_MODE: Mode = Mode::from_bits_truncate(0o600);
+/// Mode of a model file: every user may read it, none may write it.
+pub(crate) const DATA_MODE: Mode = Mode::from_bits_truncate(0o444);
+/// Folder of the state directory that has the hidden files.
+pub const INCOMING_DIR: &str = "incoming";
+pub(super) const READY_DIR: &str = "ready";
+/// Suffix of a ready file that is being written.
+pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
+/// Suffix of the journal of a ready file.
+pub(super) const JOURNAL_SUFFIX: &str = ".journal";
+/// Suffix of the checksums of a file that was compared. They stay until its ready file has them.
+pub(super) const COMPARED_SUFFIX: &str = ".compared";
+/// Suffix of the data file and the ready file of an earlier complete version, which stay until the model is complete.
+pub(super) const EARLIER_SUFFIX: &str = ".old";
+
+/// Largest ready file that is read: 25 million blocks, which is an object of 48.8 TiB (the limit of OSS) in blocks of 2 MiB.
+const MAX_READY_FILE_BYTES: u64 = 256 << 20;
+
+/// Modes while other users may read everything.
+pub(super) const SHARED_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
+pub(super) const SHARED_FILE_MODE: Mode = Mode::from_bits_truncate(0o644);
+/// Mode of the lock and the ready files of a team, which each member overwrites.
+pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o664);
+
+/// Name of the lock file in the state directory.
+pub(super) const LOCK_FILE: &str = "lock";
+
+/// Suffix of a mark. Releases that know no marks skip it as a temporary file.
+pub(super) const WRONG_SUFFIX: &str = ".wrong.tmp";
+
+pub(super) fn read_whole(ready: &File, name: &str) -> io::Result<Vec<u8>> {
+    let file = open_for_reading(ready, name)?;
+    let mut bytes = Vec::new();
+    file.take(MAX_READY_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Opens a directory below `parent`, and creates it if it does not exist.
+pub(super) fn open_directory(
+    parent: &Arc<File>,
+    name: &str,
+    path: &Path,
+    rollback: &mut Rollback,
+) -> Result<Arc<File>, Error> {
+    match mkdirat(&**parent, name, DIRECTORY_MODE) {
+        Ok(()) => {
+            let (parent, name) = (Arc::clone(parent), name.to_owned());
+            rollback.push(move || Ok(unlinkat(&*parent, name.as_str(), UnlinkatFlags::RemoveDir)?));
+        }
+        Err(Errno::EEXIST) => {}
+        Err(error) => return Err(Error::io("create directory", path)(error)),
+    }
+    match open_dir(parent, name) {
+        Ok(dir) => Ok(Arc::new(dir)),
+        Err(error)
+            if matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::ENOTDIR | Errno::ELOOP)) =>
+        {
+            Err(Error::UntrustedStateDir { path: path.to_owned(), problem: "it is not a directory" })
+        }
+        Err(error) => Err(Error::io("open directory", path)(error)),
+    }
+}
