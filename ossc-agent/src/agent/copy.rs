@@ -16,15 +16,12 @@ use std::time::{Duration, Instant};
 use ossc_base::{BlockIndex, ByteSize, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
-use ossc_modeldir::{File, FinalizeOutcome, ModelFiles};
-use ossc_sys::crc64::Crc64;
-use ossc_sys::file::FileSystem;
+use ossc_modeldir::{CopyError, File, FinalizeOutcome, ModelFiles};
+use ossc_sys::file::{AlignedBuffer, FileSystem};
 use ossc_sys::privileges;
 
 /// Threads that each write one block at a time.
 const THREADS: usize = 4;
-/// Bytes of one write.
-const CHUNK: u64 = 1 << 20;
 /// Bytes that a thread writes between two syncs.
 const FLUSH_BYTES: u64 = 16 << 20;
 /// Interval of the checks whether the load is complete.
@@ -201,13 +198,19 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
     }
     let next = AtomicUsize::new(0);
     let write = || -> Result<u64, BoxError> {
-        let (mut buffer, mut written, mut unflushed) = (vec![0; usize::try_from(CHUNK)?], 0, 0);
+        let (mut buffer, mut written, mut unflushed) = (AlignedBuffer::default(), 0, 0);
         while let Some((id, block)) = missing.get(next.fetch_add(1, Relaxed)).copied() {
             if state.is_cancelled.load(Relaxed) {
                 break;
             }
             let (Some(source), Some(target)) = (model.file(id), copy.file(id)) else { continue };
-            let bytes = write_block(source, target, block, &mut buffer)?;
+            // The file may be evicted at any time.
+            let Some(expected) = source.block_crc64(block) else { continue };
+            match target.copy_block(&*source.open()?, block, Some(expected), &mut buffer) {
+                Err(CopyError::Checksum) => continue,
+                copied => copied?,
+            }
+            let bytes = target.layout().range_of(block).len();
             (written, unflushed) = (written + bytes, unflushed + bytes);
             if unflushed >= FLUSH_BYTES {
                 target.sync_and_drop_page_cache()?;
@@ -226,26 +229,6 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
         .filter(|file| !file.is_complete() && file.ready().is_full())
         .try_for_each(finalize)?;
     Ok(written)
-}
-
-/// Copies one block. Returns 0 if its bytes are gone, because the file may be evicted at any time.
-fn write_block(source: &File, target: &File, block: BlockIndex, buffer: &mut [u8]) -> Result<u64, BoxError> {
-    let range = target.layout().range_of(block);
-    let generation = target.generation();
-    let (mut offset, mut crc64) = (range.start(), Crc64::new(target.object().polynomial));
-    while offset < range.end() {
-        let chunk_len = usize::try_from((range.end() - offset).min(CHUNK))?;
-        let len = source.read_at(offset, &mut buffer[..chunk_len])?;
-        if len == 0 {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-        }
-        crc64.update(&buffer[..len]);
-        target.write_at(offset, &buffer[..len])?;
-        offset += len as u64;
-    }
-    let is_valid = source.block_crc64(block) == Some(crc64.value());
-    let is_committed = is_valid && target.commit_if_current(generation, block, crc64.value());
-    Ok(if is_committed { range.len() } else { 0 })
 }
 
 fn finalize(file: &Arc<File>) -> Result<(), BoxError> {

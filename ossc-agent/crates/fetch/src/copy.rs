@@ -8,25 +8,21 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 
 use super::context::FetchContext;
 use super::queue::AfterBlock;
 use super::scheduler::BlockPicker;
 use super::{Fetcher, StartError};
-use ossc_base::{BlockIndex, Extent, FileId, lock};
-use ossc_modeldir::{File, ModelFiles};
-use ossc_sys::crc64::Crc64;
-use ossc_sys::file::{ALIGNMENT, AlignedBuffer, reopen_direct};
-use ossc_sys::{pages, privileges};
+use ossc_base::{BlockIndex, FileId, lock};
+use ossc_modeldir::{CopyError, File, ModelFiles};
+use ossc_sys::file::{AlignedBuffer, reopen_direct};
+use ossc_sys::privileges;
 
 /// Concurrent reads: cloud disks need several for their full throughput.
 const THREADS: u32 = 8;
-/// Bytes of one read: a whole huge page of the memory, which the kernel need not clear before it is written.
-#[expect(clippy::cast_possible_truncation, reason = "these are 2 MiB")]
-const READ_SIZE: usize = pages::PIECE_SIZE as usize;
+/// A smaller file is not worth a second descriptor.
+const MIN_DIRECT_BYTES: u64 = 2 << 20;
 
 /// The copy of one file.
 #[derive(Debug)]
@@ -44,8 +40,6 @@ struct ModelCopy {
     files: Vec<Option<FileCopy>>,
     /// Blocks that were read although a connection was already fetching them.
     hedged: Mutex<HashSet<(FileId, BlockIndex)>>,
-    /// Bytes of one hedged block.
-    hedge_buffer: Mutex<Vec<u8>>,
 }
 
 impl ModelCopy {
@@ -53,22 +47,72 @@ impl ModelCopy {
         let find = |file: &Arc<File>| {
             let copied = copy.find(&file.object().name)?;
             let is_same = copied.object().etag == file.object().etag && copied.layout() == file.layout();
-            // A small file is not worth a second descriptor.
             let open =
-                || reopen_direct(copied.fd()).ok().filter(|_| copied.layout().size() > READ_SIZE as u64);
+                || reopen_direct(copied.fd()).ok().filter(|_| copied.layout().size() > MIN_DIRECT_BYTES);
             is_same.then(|| FileCopy { file: Arc::clone(copied), direct: open() })
         };
         Self {
             shared: Arc::clone(shared),
             files: shared.model.files().iter().map(find).collect(),
             hedged: Mutex::default(),
-            hedge_buffer: Mutex::default(),
         }
     }
 
     /// The copy of a file, if it has this block.
     fn file_with_block(&self, file: FileId, block: BlockIndex) -> Option<&FileCopy> {
         self.files.get(file.index())?.as_ref().filter(|copy| copy.file.ready().is_ready(block))
+    }
+
+    /// Copies one block. `None`: the copy lacks it, or turns out to be damaged.
+    ///
+    /// # Errors
+    /// If the model file cannot be written.
+    fn copy_block(
+        &self,
+        id: FileId,
+        block: BlockIndex,
+        buffer: &mut AlignedBuffer,
+    ) -> Result<Option<AfterBlock>, ossc_modeldir::Error> {
+        let (Some(file), Some(copy)) = (self.shared.model.file(id), self.file_with_block(id, block)) else {
+            return Ok(None);
+        };
+        let Some(expected) = copy.file.block_crc64(block) else { return Ok(None) };
+        file.copy_digests(&copy.file);
+        let copied = copy.file.open().map_err(CopyError::Read).and_then(|cached| {
+            file.copy_block(copy.direct.as_ref().unwrap_or(&cached), block, Some(expected), buffer)
+        });
+        match copied {
+            Ok(()) => return Ok(Some(self.shared.queue.block_copied(id, block))),
+            Err(CopyError::Write(error)) => return Err(error),
+            Err(damage) => tracing::warn!(
+                event = "disk_copy_damaged",
+                name = copy.file.object().name,
+                %damage,
+                "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from the object store"
+            ),
+        }
+        copy.file.invalidate();
+        Ok(None)
+    }
+
+    /// Copies blocks from the queue, and then those in flight. Returns each block that it cannot copy to the connections.
+    fn fill(&self) -> Result<(), ossc_modeldir::Error> {
+        let (queue, mut buffer) = (&self.shared.queue, AlignedBuffer::default());
+        while let Some(extent) = queue.next_from_copy(self) {
+            let copied = self.copy_block(extent.file, BlockIndex(extent.blocks.start), &mut buffer);
+            if !matches!(copied, Ok(Some(_))) {
+                queue.give_back(&extent);
+            }
+            if copied? == Some(AfterBlock::Break) {
+                return Ok(());
+            }
+        }
+        while let Some((id, block)) = self.next_hedge(&queue.in_flight()) {
+            if self.shared.model.file(id).is_some_and(|file| !file.ready().is_ready(block)) {
+                self.copy_block(id, block, &mut buffer)?;
+            }
+        }
+        Ok(())
     }
 
     /// The next block in flight that the copy has. Each block is returned once.
@@ -95,18 +139,6 @@ impl BlockPicker for ModelCopy {
     }
 }
 
-/// Why a block of the copy could not be used.
-#[derive(Debug, thiserror::Error)]
-enum CopyError {
-    #[error("the bytes of a block do not match its recorded checksum")]
-    Checksum,
-    #[error(transparent)]
-    Disk(#[from] io::Error),
-    /// The model file cannot be written. The copy is not damaged.
-    #[error(transparent)]
-    Write(#[from] ossc_modeldir::Error),
-}
-
 impl Fetcher {
     /// Starts threads that fill the files from this copy of the model, until no block is missing that the copy has.
     /// That ends a [pause](super::Config::is_paused). Called by the agent.
@@ -116,16 +148,14 @@ impl Fetcher {
     pub fn fill_from(&self, copy: &ModelFiles) -> Result<(), StartError> {
         let copies = Arc::new(ModelCopy::new(&self.shared, copy));
         for number in 0..THREADS {
-            let (shared, copies) = (Arc::clone(&self.shared), Arc::clone(&copies));
+            let copies = Arc::clone(&copies);
             let fill = move || {
-                let mut buffer = AlignedBuffer::new(READ_SIZE);
-                while let Some(extent) = shared.queue.next_from_copy(&*copies) {
-                    if copy_block(&shared, &copies, &extent, &mut buffer) == AfterBlock::Break {
-                        return;
-                    }
-                }
-                while let Some((file, block)) = copies.next_hedge(&shared.queue.in_flight()) {
-                    hedge_block(&shared, &copies, file, block, &mut buffer);
+                if let Err(error) = copies.fill() {
+                    tracing::warn!(
+                        event = "copied_block_failed",
+                        %error,
+                        "cannot write a block from the copy on the disk; the rest of the model comes from the object store"
+                    );
                 }
             };
             let thread = privileges::spawn(&format!("ossc-copy-{number}"), privileges::NONE, fill);
@@ -133,112 +163,4 @@ impl Fetcher {
         }
         Ok(())
     }
-}
-
-/// Copies an extent of one block, or returns it to the queue for the connections.
-fn copy_block(
-    shared: &FetchContext,
-    copies: &ModelCopy,
-    extent: &Extent,
-    buffer: &mut AlignedBuffer,
-) -> AfterBlock {
-    let (id, block) = (extent.file, BlockIndex(extent.blocks.start));
-    if let (Some(file), Some(copy)) = (shared.model.file(id), copies.file_with_block(id, block)) {
-        // The block may be written before its checksum is complete, because readers wait until it is committed.
-        let generation = file.generation();
-        match read(copy, block, buffer, |at, bytes| file.write_at(at, bytes)) {
-            Ok(crc64) => {
-                file.copy_digests(&copy.file);
-                if file.commit_if_current(generation, block, crc64) {
-                    return shared.queue.block_copied(id, block);
-                }
-            }
-            Err(CopyError::Write(error)) => {
-                tracing::warn!(
-                    event = "copied_block_failed",
-                    %error,
-                    "cannot write a block from the copy on the disk; the rest of the model comes from the object store"
-                );
-                shared.queue.give_back(extent);
-                return AfterBlock::Break;
-            }
-            Err(damage) => discard_copy(copy, &damage),
-        }
-    }
-    shared.queue.give_back(extent);
-    AfterBlock::Continue
-}
-
-/// Copies a block that a connection is also fetching. The connection may have written a part of it already, so the
-/// whole block is read and verified before its first byte is written.
-fn hedge_block(
-    shared: &FetchContext,
-    copies: &ModelCopy,
-    id: FileId,
-    block: BlockIndex,
-    buffer: &mut AlignedBuffer,
-) {
-    let (Some(file), Some(copy)) = (shared.model.file(id), copies.file_with_block(id, block)) else { return };
-    if file.ready().is_ready(block) {
-        return;
-    }
-    // One block at a time, because it may have 16 MiB.
-    let mut block_bytes = lock(&copies.hedge_buffer);
-    block_bytes.clear();
-    let read = read(copy, block, buffer, |_, bytes| {
-        block_bytes.extend_from_slice(bytes);
-        Ok(())
-    });
-    match read {
-        Ok(crc64) => match file.write_block_if_missing(block, &block_bytes, crc64) {
-            Ok(()) => drop(shared.queue.block_copied(id, block)),
-            Err(error) => tracing::debug!(
-                event = "copied_block_failed",
-                %error,
-                "cannot write a block from the copy on the disk; a connection is already fetching it"
-            ),
-        },
-        Err(damage) => discard_copy(copy, &damage),
-    }
-}
-
-fn discard_copy(copy: &FileCopy, damage: &CopyError) {
-    let name = &copy.file.object().name;
-    tracing::warn!(
-        event = "disk_copy_damaged",
-        name,
-        %damage,
-        "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from the object store"
-    );
-    copy.file.invalidate();
-}
-
-/// Reads a block in parts and passes them to `sink`. Returns the recorded checksum, which the bytes must match.
-fn read(
-    copy: &FileCopy,
-    block: BlockIndex,
-    buffer: &mut AlignedBuffer,
-    mut sink: impl FnMut(u64, &[u8]) -> Result<(), ossc_modeldir::Error>,
-) -> Result<u64, CopyError> {
-    let FileCopy { file, direct } = copy;
-    let range = file.layout().range_of(block);
-    let expected = file.block_crc64(block).ok_or(CopyError::Checksum)?;
-    let mut crc64 = Crc64::new(file.object().polynomial);
-    let mut at = range.start();
-    while at < range.end() {
-        let max = usize::try_from(range.end() - at).unwrap_or(READ_SIZE).min(READ_SIZE);
-        let len = match direct {
-            // A whole number of sectors, also at the end of the file.
-            Some(direct) => direct.read_at(&mut buffer[..max.next_multiple_of(ALIGNMENT)], at)?,
-            None => file.read_at(at, &mut buffer[..max]).map_err(io::Error::other)?,
-        };
-        let bytes = &buffer[..len.min(max)];
-        if bytes.is_empty() {
-            return Err(CopyError::Checksum);
-        }
-        crc64.update(bytes);
-        sink(at, bytes)?;
-        at += bytes.len() as u64;
-    }
-    if crc64.value() == expected { Ok(expected) } else { Err(CopyError::Checksum) }
 }

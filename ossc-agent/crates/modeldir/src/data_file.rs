@@ -37,7 +37,7 @@ use ossc_sys::file::FileStat;
 
 pub use self::on_disk::EvictOutcome;
 pub use self::verification::FinalizeOutcome;
-pub use self::write::ReceiveError;
+pub use self::write::{CopyError, ReceiveError};
 
 /// Device and inode number, as fstat(2) gives them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -53,7 +53,7 @@ mod verifier;
 use std::sync::atomic;
 
 pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
-pub use data_file::{EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
+pub use data_file::{CopyError, EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
 pub use dir::{all_files, state_dir};
 pub use error::Error;
 pub use file_role::{FileRole, extension_of, is_weights, series_of, unsharded_name};

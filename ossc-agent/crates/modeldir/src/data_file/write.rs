@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::verifier;
 use ossc_base::{BlockIndex, ByteRange, Layout};
 use ossc_sys::crc64::Crc64;
+use ossc_sys::file::{ALIGNMENT, AlignedBuffer};
 use ossc_sys::pages::PIECE_SIZE;
 
 /// Setting the time back locks the inode once more, for about 10 µs while other threads write. At this mean distance of the writes,
@@ -51,7 +52,52 @@ impl WriteClock {
     }
 }
 
+/// Why [`File::copy_block`] has not made a block ready.
+#[derive(Debug, thiserror::Error)]
+pub enum CopyError {
+    /// The source has other bytes.
+    #[error("the bytes of a block do not match its recorded checksum")]
+    Checksum,
+    /// The source cannot be read.
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    /// The model file cannot be written.
+    #[error(transparent)]
+    Write(#[from] Error),
+}
+
 impl File {
+    /// Fills a block from a local file, which has the bytes at the same offsets and may be open with `O_DIRECT`. They must have the
+    /// CRC-64 `expected`, if that is known. A connection may be fetching the same block, so all of it is read and checked before its
+    /// first byte is written. `buffer` grows to the size of a block.
+    pub fn copy_block(
+        &self,
+        source: &fs::File,
+        block: BlockIndex,
+        expected: Option<u64>,
+        buffer: &mut AlignedBuffer,
+    ) -> Result<(), CopyError> {
+        let range = self.layout.range_of(block);
+        let length = usize::try_from(range.len()).map_err(io::Error::other)?;
+        // Whole sectors, also at the end of the file.
+        let (room, mut filled) = (length.next_multiple_of(ALIGNMENT), 0);
+        if buffer.len() < room {
+            *buffer = AlignedBuffer::new(room);
+        }
+        while filled < length {
+            match source.read_at(&mut buffer[filled..room], range.start() + filled as u64)? {
+                0 => return Err(CopyError::Checksum),
+                count => filled += count,
+            }
+        }
+        let mut crc64 = Crc64::new(self.object.polynomial);
+        crc64.update(&buffer[..length]);
+        if expected.is_some_and(|expected| expected != crc64.value()) {
+            return Err(CopyError::Checksum);
+        }
+        Ok(self.write_block_if_missing(block, &buffer[..length], crc64.value())?)
+    }
+
     /// Writes fetched bytes; only `commit` makes their blocks ready. Called by many workers at a time. Bytes of a ready
     /// block or a complete file are discarded.
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
