@@ -247,11 +247,11 @@ async fn start(
     let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(config.fetch.reader_timeout);
     let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
     let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };
-    let load = layout.start(config, client, fetch, Ok::<_, Error>)?;
+    let load = layout.start(config, client.clone(), fetch, Ok::<_, Error>)?;
     // Files that a cache had are otherwise compared again after each boot.
     let sync = config.sync_at_exit || lacks_nothing;
     let timeouts = of_client.unwrap_or(IdleTimeouts::all(reader_timeout.unwrap_or(IDLE_TIMEOUT)));
-    Ok(Start::Running(Box::new(RunningDownload { load, started, whole, sync, timeouts })))
+    Ok(Start::Running(Box::new(RunningDownload { load, client, started, whole, sync, timeouts })))
 }
 
 /// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
@@ -313,6 +313,7 @@ fn publish(
 /// A download whose files are laid out.
 struct RunningDownload {
     load: Load,
+    client: Client,
     started: Instant,
     /// The progress of the complete model. The cache of a hub's clients may have files that the load lacks.
     whole: LoadProgress,
@@ -332,11 +333,12 @@ impl RunningDownload {
     ) -> Result<Download, Error> {
         on_progress(Some(&self.progress()));
         self.fetch_next(demanded);
-        let result =
-            self.fetch(observer, on_progress).await.map_err(|error| match self.load.model.is_overtaken() {
+        let result = self.fetch(observer, on_progress, config).await.map_err(|error| {
+            match self.load.model.is_overtaken() {
                 true => Error::Overtaken { model_dir: self.load.destination.model_dir().to_owned() },
                 false => error,
-            });
+            }
+        });
         on_progress(None);
         if let Some(peers) = &self.load.peers {
             peers.drain();
@@ -385,6 +387,7 @@ impl RunningDownload {
         &mut self,
         observer: &mut impl DownloadObserver,
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
+        config: &Config,
     ) -> Result<bool, Error> {
         let mut publisher = Publisher::new(&self.load);
         for file in self.load.pending.others() {
@@ -414,7 +417,7 @@ impl RunningDownload {
                 }
             }
         }
-        publisher.finish(&self.load)?;
+        publisher.finish(&self.load, config, &self.client).await?;
         Ok(true)
     }
 

@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
-use super::{Destination, Load};
+use super::{Destination, Load, update};
 use crate::error::Error;
+use ossc_config::Config;
 use ossc_modeldir::{File, FileRole};
+use ossc_origin::Client;
 
 /// The complete files that wait for their names.
 pub(super) struct Publisher {
@@ -47,10 +49,19 @@ impl Publisher {
     }
 
     /// Switches to the new version, whose files are all complete.
-    pub(super) fn finish(&mut self, load: &Load) -> Result<(), Error> {
+    pub(super) async fn finish(
+        &mut self,
+        load: &Load,
+        config: &Config,
+        client: &Client,
+    ) -> Result<(), Error> {
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
+        }
+        // A hub lists one commit.
+        if self.is_update && !config.sources.iter().all(|source| source.is_hub()) {
+            update::check_unchanged(config, client, &load.model).await?;
         }
         if let Some(hub) = load.hub.as_ref().filter(|_| self.is_update) {
             load.model.sync_update()?;

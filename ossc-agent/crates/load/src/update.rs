@@ -5,7 +5,7 @@
 
 mod rules;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ use crate::error::Error;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_config::Config;
-use ossc_modeldir::{LoadedFile, is_weights, series_of};
+use ossc_modeldir::{FileRole, LoadedFile, ModelFiles, is_weights, series_of};
 use ossc_origin::Client;
 use ossc_sys::file::FreeSpace;
 
@@ -76,8 +76,7 @@ pub async fn check(
         }
     }
     if let Some(missing) = update.find_fault().filter(|_| !config.force_update) {
-        let missing = escape_control(&missing);
-        return Err(Error::IncompleteUpdate { url: config.urls(), missing, model_dir: directory });
+        return Err(refusal(config, &missing, &directory));
     }
     if !is_replacement || listing.hub.is_some() {
         return Ok(());
@@ -97,6 +96,35 @@ pub async fn check(
         );
     }
     Ok(())
+}
+
+/// Lists the source again, before a download switches to its files. Fails if an upload has changed weights, an index or a configuration
+/// meanwhile, because those that it had not reached at the first listing are of the version before.
+pub(super) async fn check_unchanged(
+    config: &Config,
+    client: &Client,
+    model: &ModelFiles,
+) -> Result<(), Error> {
+    if config.force_update {
+        return Ok(());
+    }
+    let listing = client.list_with_archived().await?;
+    let current: HashSet<_> = listing.objects.iter().map(|it| (&it.key, it.etag.as_str())).collect();
+    let is_changed = |it: &&Object| {
+        (is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data)
+            && !current.contains(&(&it.key, it.etag.as_str()))
+    };
+    model.files().iter().map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
+        Err(refusal(config, &format!("{} has changed during the update", object.name), model.model_dir()))
+    })
+}
+
+fn refusal(config: &Config, cause: &str, directory: &Path) -> Error {
+    Error::IncompleteUpdate {
+        url: config.urls(),
+        missing: escape_control(cause),
+        model_dir: directory.to_owned(),
+    }
 }
 
 /// Whether the load changes the version that programs find in the cache of a hub.

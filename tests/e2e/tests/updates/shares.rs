@@ -320,3 +320,19 @@ fn peers_share_a_directory_that_they_mount_at_different_paths() -> anyhow::Resul
     expect_in(&cluster.model_dir(1), &files)?;
     [second, first].into_iter().try_for_each(|agent| agent.terminate().map(drop))
 }
+
+#[test]
+fn a_link_that_moves_during_a_load_gives_the_version_that_it_named_first() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let (latest, next) = (share.with_file_name("latest"), share.with_file_name("next"));
+    fs::create_dir(&next)?;
+    checkpoint("two", 2).iter().try_for_each(|(name, text)| fs::write(next.join(name), text))?;
+    symlink(&share, &latest)?;
+    let slow = site.download_from(&latest.to_string_lossy()).option("--bandwidth-limit", "2M");
+    let running = slow.option("--block-size", "128K").option("--connections", "1").spawn()?;
+    running.wait_for("objects_listed")?;
+    symlink(&next, share.with_file_name("moved"))?;
+    fs::rename(share.with_file_name("moved"), &latest)?;
+    running.wait()?.expect_status(exit::OK)?;
+    site.expect(&files)
+}

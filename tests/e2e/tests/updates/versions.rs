@@ -4,9 +4,9 @@ use std::fs::File;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{AgentCommand, exit};
+use e2e::agent::{AgentCommand, TIMEOUT, exit};
 use e2e::scratch::run;
-use oss_server::{Dialect, Object};
+use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
 use super::{Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
 use crate::download::MISSING;
@@ -174,4 +174,35 @@ fn an_update_survives_a_power_loss() -> anyhow::Result<()> {
         expect_in(&folder, &version("v2")).with_context(|| format!("{store:?}, agent: {is_agent}"))?;
     }
     Ok(())
+}
+
+#[test]
+fn shards_that_are_overwritten_during_an_update_replace_nothing() -> anyhow::Result<()> {
+    let (old, new, first) = (checkpoint("v1", 3), checkpoint("v2", 3), shard(1, 3));
+    let mut site = Site::with_download(&old)?;
+    site.upload(&with(&old, &first, &new[&first]));
+    let server = site.node.origin().server();
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+    let held = server.faults().add(stall.key(&format!("*{first}")));
+    let running = site.download().spawn()?;
+    ensure!(held.wait_held(1, TIMEOUT), "no request");
+    site.upload_to("test", &without(&new, &[&first]));
+    held.remove();
+    let ended = running.wait()?;
+    site.expect(&old)?;
+    ended.expect_status(MISSING)?;
+    site.download().run()?.expect_status(exit::OK)?;
+    site.expect(&new)
+}
+
+#[test]
+fn pointers_of_git_lfs_replace_no_weights() -> anyhow::Result<()> {
+    let (mut site, old) = (Site::with_share()?, checkpoint("v1", 0));
+    site.publish(&old)?;
+    site.download().run()?.expect_status(exit::OK)?;
+    let pointer =
+        format!("version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 4000000000\n", 0);
+    site.publish(&with(&old, SINGLE, &pointer))?;
+    super::shares::expect_error(&site.download(), MISSING, &["git lfs pull"])?;
+    site.expect(&old)
 }

@@ -118,7 +118,7 @@ struct Shared {
     /// The parent of the source, and its name.
     bucket: String,
     prefix: String,
-    /// The folder of the last listing, which pins the snapshot of a hub's cache.
+    /// The folder of the first listing, which pins the target of a link, and the snapshot of a hub's cache.
     root: Mutex<Option<Root>>,
     pool: ThreadPool,
     access: DirectoryAccess,
@@ -142,7 +142,7 @@ impl Directory {
     pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
         let (directory, prefix) = (self.clone(), &self.0.prefix);
         let mut observed = self.0.observer.start(RequestInfo::control(Operation::List, prefix, 1));
-        let walk = move || directory.walk(&directory.find_root()?);
+        let walk = move || directory.walk(&directory.root()?);
         let walked = self.0.pool.spawn(walk).wait(self.0.timeout).await;
         let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
         observed.on_response(200, None);
@@ -154,21 +154,18 @@ impl Directory {
     pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
         let (directory, key) = (self.clone(), object.key.clone());
         let stat = move || {
-            let path = directory.path_of(&key)?;
+            let path = directory.root()?.path_of(&key)?;
             directory.describe(&path, key, &directory.0.access.metadata(&path)?)
         };
         let current = self.0.pool.spawn(stat).wait(self.0.timeout).await;
         Ok(Object { name: object.name.clone(), ..current.map_err(|error| self.read_error(object, error))? })
     }
 
-    fn find_root(&self) -> io::Result<Root> {
-        Root::find(format!("{}/{}", self.0.bucket, self.0.prefix).into(), &self.0.prefix, &self.0.access)
-    }
-
-    /// The path of an object. Asks the share if nothing was listed.
-    fn path_of(&self, key: &str) -> io::Result<PathBuf> {
-        let listed = lock(&self.0.root).clone();
-        listed.map_or_else(|| self.find_root(), Ok)?.path_of(key)
+    /// Asks the share if nothing was listed.
+    fn root(&self) -> io::Result<Root> {
+        let Shared { bucket, prefix, access, root, .. } = &*self.0;
+        let listed = lock(root).clone();
+        listed.map_or_else(|| Root::find(format!("{bucket}/{prefix}").into(), prefix, access), Ok)
     }
 
     /// A listed file that is gone counts as replaced. NFS says so by `ESTALE` (nfs(5)).

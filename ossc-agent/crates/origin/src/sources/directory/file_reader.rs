@@ -43,7 +43,7 @@ impl Directory {
     ) -> Result<Body<'a>, Error> {
         let (directory, key, mut observed) = (self.clone(), object.key.clone(), self.0.observer.start(info));
         let open = move || {
-            let file = directory.0.access.open(&directory.path_of(&key)?)?;
+            let file = directory.0.access.open(&directory.root()?.path_of(&key)?)?;
             // Some file systems refuse `O_DIRECT`.
             let set_flags = |flags| fcntl(&file, FcntlArg::F_SETFL(flags));
             set_flags(OFlag::O_DIRECT).or_else(|_| set_flags(OFlag::empty()))?;

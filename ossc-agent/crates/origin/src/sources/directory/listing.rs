@@ -37,8 +37,10 @@ pub(super) struct Root {
 }
 
 impl Root {
-    /// The folder of a model in a hub's cache stands for the snapshot of `main`, or else for its only one.
+    /// Resolves the links to a folder, which may be moved to another version during a load. The folder of a model in a hub's cache stands
+    /// for the snapshot of `main`, or else for its only one.
     pub(super) fn find(path: PathBuf, key: &str, access: &DirectoryAccess) -> io::Result<Self> {
+        let path = if path.is_dir() { path.canonicalize()? } else { path };
         let (snapshots, key) = (path.join("snapshots"), key.to_owned());
         if !(key.starts_with("models--") && snapshots.is_dir()) {
             return Ok(Self { path, key });
