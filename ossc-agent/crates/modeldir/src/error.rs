@@ -20,7 +20,7 @@ pub enum Error {
     InvalidName { key: String, problem: InvalidObjectName },
     /// Two objects have the same name, or one is a file where the other needs a directory.
     #[error(
-        "objects {first:?} and {second:?} conflict: both have the same path, or one is a file where the other \
+        "objects {first:?} and {second:?} conflict: both have the same path on this file system, or one is a file where the other \
          needs a directory; rename one of them"
     )]
     Conflict { first: String, second: String },

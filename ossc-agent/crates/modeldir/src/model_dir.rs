@@ -21,7 +21,7 @@ use super::dir::{
     is_placeholder, is_unsupported, open_dir, open_for_reading, open_path, open_read_write, unless_dictated,
 };
 use super::error::Error;
-use super::object_path::ObjectPath;
+use super::object_path::{ObjectPath, STATE_DIR};
 use super::ready_file::{Identity, ReadyRecord};
 use super::rollback::Rollback;
 use ossc_base::lock;
@@ -219,6 +219,11 @@ impl ModelDir {
     pub(super) fn find(&self, name: &ObjectPath) -> Result<Option<Entry>, Error> {
         Entry::find(&self.root, name.as_path(), name, &self.own_files)
             .map_err(|error| self.lookup_error(name, "examine", error))
+    }
+
+    /// Whether names that differ only in case lead to the same file, as on exFAT and SMB. The state directory must exist.
+    pub(super) fn ignores_case(&self) -> bool {
+        open_path(&self.root, STATE_DIR.to_uppercase()).is_ok()
     }
 
     /// The inode of the regular file that has this name.

@@ -71,6 +71,13 @@ pub(super) fn plan_start(
     let PlanOptions { block_size, cache_epoch, keep_edited, may_compare_later, excluded_keys, scope } =
         options;
     let compared = std::mem::take(&mut records.compared);
+    // The listed names by their lower case, if that leads to the same file.
+    let (mut folded, ignores_case) = (HashMap::new(), directories.model.ignores_case());
+    for (name, object) in files.iter().filter(|_| ignores_case) {
+        if let Some(first) = folded.insert(name.as_str().to_lowercase(), object.key.clone()) {
+            return Err(Error::Conflict { first, second: object.key.clone() });
+        }
+    }
     let mut known = |hash: &str| VersionRecords {
         current: records.by_hash.remove(hash),
         earlier: records.earlier.remove(hash),
@@ -81,6 +88,11 @@ pub(super) fn plan_start(
     let mut unidentified = Vec::new();
     // Incomplete files without a gate are hidden first, even if a later step fails.
     for (hash, record) in records.by_hash {
+        // Its file is examined under the listed name.
+        if folded.contains_key(&record.name.as_str().to_lowercase()) && record.completion.is_some() {
+            start_plan.stale_records.push(hash);
+            continue;
+        }
         let (name, earlier) = (record.name.clone(), records.earlier.remove(&hash));
         let is_excluded = excluded_keys.get(name.as_str()) == Some(&record.object.key);
         let is_in_scope = scope.is_none_or(|scope| scope.contains(&record));

@@ -102,12 +102,27 @@ fn a_share_that_sets_the_mode_takes_a_download() -> anyhow::Result<()> {
     expect_usable(script, &user::SETPRIV)
 }
 
+/// Mounts exFAT. A device that is in use is detached when it is closed (losetup(8)).
+const EXFAT: &str = r#"truncate -s 16M image; mkfs.exfat image; device=$(losetup --find --show image)
+    trap 'losetup --detach $device' EXIT; mount.exfat-fuse $device "$1""#;
+
 #[test]
 fn exfat_takes_a_download() -> anyhow::Result<()> {
-    // A device that is in use is detached when it is closed (losetup(8)).
-    let script = r#"truncate -s 16M image; mkfs.exfat image; device=$(losetup --find --show image)
-        trap 'losetup --detach $device' EXIT; mount.exfat-fuse $device "$1""#;
-    expect_usable(script, &user::SETPRIV)
+    expect_usable(EXFAT, &user::SETPRIV)
+}
+
+#[test]
+fn a_name_in_another_case_costs_no_weights_where_case_is_ignored() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
+    let _mount = site.mount(EXFAT)?;
+    for (names, status) in
+        [("Model.gguf", exit::OK), ("model.gguf", exit::OK), ("model.gguf MODEL.gguf", exit::LOCAL)]
+    {
+        site.upload(&names.split(' ').map(|name| (name.to_owned(), "weights".to_owned())).collect());
+        site.download().run()?.expect_status(status)?;
+        ensure!(fs::read(site.node.model_dir().join("model.gguf"))? == b"weights", "after {names}");
+    }
+    Ok(())
 }
 
 /// A bucket whose model is large enough to be told from the state.

@@ -51,7 +51,7 @@ fn invalid_object_names_are_rejected() {
     assert_rejected(
         &scratch,
         &[object("a", 1), object("a/b", 1)],
-        "objects \"models/q/a\" and \"models/q/a/b\" conflict: both have the same path, or one is a file where the \
+        "objects \"models/q/a\" and \"models/q/a/b\" conflict: both have the same path on this file system, or one is a file where the \
          other needs a directory; rename one of them",
     );
     assert_rejected(
