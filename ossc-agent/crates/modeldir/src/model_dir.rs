@@ -321,6 +321,11 @@ impl ModelDir {
                 .iter()
                 .for_each(|below| self.remove_empty_folders(below));
         }
+        self.remove_if_empty(name);
+    }
+
+    /// Removes the folder with this name, if it has no entry.
+    pub(super) fn remove_if_empty(&self, name: &ObjectPath) {
         if let Ok(parent) = self.parent_of(name) {
             unlinkat(&*parent, name.file_name(), UnlinkatFlags::RemoveDir).unwrap_or_default();
         }

@@ -150,7 +150,7 @@ impl ModelFiles {
     /// Makes the files of the model visible, and hides all other files that agents made. The caller has marked each
     /// incomplete file for the gate. After an error the caller has to call `roll_back`.
     pub fn publish_all(&self) -> Result<(), Error> {
-        let PendingStart { unlisted, mut stale_records, unused, .. } = {
+        let PendingStart { unlisted, old_folders, mut stale_records, unused, .. } = {
             let mut pending = self.pending();
             let steps = std::mem::take(&mut pending.undo_steps);
             std::mem::replace(&mut *pending, PendingStart { undo_steps: steps, ..PendingStart::default() })
@@ -189,6 +189,7 @@ impl ModelFiles {
         stale_records.extend(unlisted.iter().map(|file| file.name.hash()));
         self.pending().undo_steps.clear();
         placeholder::remove_all(&self.directories.model);
+        old_folders.iter().rev().for_each(|name| self.directories.model.remove_if_empty(name));
         // The model is visible, and leftover files do no harm.
         let removed = stale_records.iter().map(|hash| state.remove_record(hash));
         let removed =
@@ -334,6 +335,8 @@ fn for_each_file(files: &[Arc<File>], step: impl Fn(&File) -> Result<(), Error>)
 pub(super) struct PendingStart {
     /// Complete files that are not part of the model.
     pub(super) unlisted: Vec<UnlistedFile>,
+    /// Folders of those files that the listing does not have, the deepest last.
+    pub(super) old_folders: Vec<ObjectPath>,
     /// Ready files, by hash, that describe no existing file.
     pub(super) stale_records: Vec<String>,
     /// Hidden data files that are not used.

@@ -5,7 +5,7 @@
 //! failure undoes that. New files are hidden: the gate marks them, and `ModelFiles::publish` gives them their names.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -239,7 +239,10 @@ pub(super) fn open(
     let is_unused = |hash: &str| if is_download { own.contains(hash) } else { !excluded.contains(hash) };
     let unused = unused.other_objects.into_iter().map(|(name, _)| name);
     let unused = unused.filter(|name| is_unused(state_dir::hash_of(name))).collect();
+    let above: BTreeSet<_> = unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
+    let above = above.into_iter().filter_map(|name| ObjectPath::new(name, directories.model.path_len()).ok());
     let pending = Mutex::new(PendingStart {
+        old_folders: above.filter(|name| !directory_names.contains(name)).collect(),
         unlisted,
         stale_records,
         unused,

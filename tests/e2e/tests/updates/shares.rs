@@ -336,3 +336,19 @@ fn a_link_that_moves_during_a_load_gives_the_version_that_it_named_first() -> an
     running.wait()?.expect_status(exit::OK)?;
     site.expect(&files)
 }
+
+#[test]
+fn the_folders_of_a_copy_are_those_of_its_source() -> anyhow::Result<()> {
+    let site = Site::with_share()?;
+    let (share, dir) = (site.share.clone().context("no share")?, site.node.model_dir());
+    for folder in ["ensemble/1", "resnet/1"] {
+        fs::create_dir_all(share.join(folder))?;
+    }
+    fs::write(share.join("resnet/1/model.onnx"), "weights")?;
+    site.download().run()?.expect_status(exit::OK)?;
+    fs::rename(share.join("resnet/1"), share.join("resnet/2"))?;
+    site.download().run()?.expect_status(exit::OK)?;
+    let found = ["ensemble/1", "resnet/1", "resnet/2/model.onnx"].map(|name| dir.join(name).exists());
+    ensure!(found == [true, false, true], "{found:?}");
+    Ok(())
+}

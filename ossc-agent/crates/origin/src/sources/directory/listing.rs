@@ -161,6 +161,10 @@ impl Directory {
                 }
                 entries => entries?,
             };
+            let mut entries = entries.peekable();
+            if entries.peek().is_none() {
+                walked.add(format!("{above}/"), Ok(empty_object(format!("{above}/"))));
+            }
             for entry in entries {
                 let entry = entry?;
                 pool.record_answer();
@@ -193,6 +197,10 @@ impl Directory {
                 };
                 walked.add(key, object);
             }
+        }
+        // Folders alone are no model, but may be what a share that is not mounted shows.
+        if walked.listed.iter().all(|one| one.object.key.ends_with('/')) {
+            walked.listed.clear();
         }
         walked.listed.sort_by(|a, b| a.object.key.cmp(&b.object.key));
         Ok(walked)
