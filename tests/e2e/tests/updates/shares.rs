@@ -157,15 +157,15 @@ fn an_entry_that_is_no_file_is_named_unless_it_is_left_out() -> anyhow::Result<(
         (|path| Ok(nix::unistd::mkfifo(path, Mode::S_IRWXO)?), "FIFO"),
         (|path| Ok(symlink("/dev/zero", path)?), "device"),
         (|path| Ok(symlink(".", path)?), "folder above"),
-        (|path| Ok(symlink("odd", path)?), "symbolic links"),
+        (|path| Ok(symlink("odd.bin", path)?), "symbolic links"),
         (|path| Ok(symlink("gone", path)?), "No such file"),
     ];
     for (create, cause) in rows {
-        create(&share.join("odd"))?;
-        expect_error(&site.download(), exit::REFUSED, &["qwen/odd", cause])?;
-        site.download().option("--exclude", "odd").run()?.expect_status(exit::OK)?;
+        create(&share.join("odd.bin"))?;
+        expect_error(&site.download(), exit::REFUSED, &["qwen/odd.bin", cause])?;
+        site.download().option("--exclude", "odd.bin").run()?.expect_status(exit::OK)?;
         site.expect(&files)?;
-        fs::remove_file(share.join("odd"))?;
+        fs::remove_file(share.join("odd.bin"))?;
     }
     // A share that is not mounted must not empty the copy.
     fs::rename(&share, share.with_extension("gone"))?;
@@ -350,5 +350,36 @@ fn the_folders_of_a_copy_are_those_of_its_source() -> anyhow::Result<()> {
     site.download().run()?.expect_status(exit::OK)?;
     let found = ["ensemble/1", "resnet/1", "resnet/2/model.onnx"].map(|name| dir.join(name).exists());
     ensure!(found == [true, false, true], "{found:?}");
+    Ok(())
+}
+
+#[test]
+fn the_folder_of_a_running_training_is_loaded() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let listed = "step 1\n".repeat(700_000);
+    fs::write(share.join("train.log"), &listed)?;
+    symlink("run-that-was-removed", share.join("latest-run"))?;
+    let slow = site.download().option("--bandwidth-limit", "4M").option("--block-size", "128K");
+    let running = slow.option("--connections", "1").spawn()?;
+    running.wait_for("objects_listed")?;
+    std::io::Write::write_all(&mut File::options().append(true).open(share.join("train.log"))?, b"step 2\n")?;
+    let ended = running.wait()?;
+    ended.expect_status(exit::OK)?;
+    ended.expect_event("broken_links_skipped", &["latest-run"])?;
+    site.expect(&with(&files, "train.log", &listed))
+}
+
+#[test]
+fn a_load_outlasts_a_short_outage_of_its_share() -> anyhow::Result<()> {
+    for errno in ["ECONNABORTED", "ESHUTDOWN", "ESTALE"] {
+        let (site, share, files) = share()?;
+        // Only the reads of this file fail, once in each thread.
+        let (fault, file) = (format!("inject=pread64:error={errno}:when=1"), share.join(CONFIG));
+        let strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", &fault, "-P", &file.to_string_lossy()];
+        let ended =
+            site.download().option("--connections", "1").option("--threads", "1").wrapped_by(strace).run()?;
+        ended.expect_status(exit::OK)?;
+        site.expect(&files)?;
+    }
     Ok(())
 }

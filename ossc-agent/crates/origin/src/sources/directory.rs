@@ -158,7 +158,9 @@ impl Directory {
             directory.describe(&path, key, &directory.0.access.metadata(&path)?)
         };
         let current = self.0.pool.spawn(stat).wait(self.0.timeout).await;
-        Ok(Object { name: object.name.clone(), ..current.map_err(|error| self.read_error(object, error))? })
+        let current = current.map_err(|error| self.read_error(object, error))?;
+        let is_same = listing::is_grown_log(object, current.size);
+        Ok(if is_same { object.clone() } else { Object { name: object.name.clone(), ..current } })
     }
 
     /// Asks the share if nothing was listed.
@@ -168,9 +170,9 @@ impl Directory {
         listed.map_or_else(|| Root::find(format!("{bucket}/{prefix}").into(), prefix, access), Ok)
     }
 
-    /// A listed file that is gone counts as replaced. NFS says so by `ESTALE` (nfs(5)).
+    /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that out.
     fn read_error(&self, object: &Object, error: io::Error) -> Error {
-        if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle) {
+        if error.kind() == io::ErrorKind::NotFound {
             return self.changed(object, "no such file");
         }
         self.error(&object.key, "read", error)
@@ -182,13 +184,13 @@ impl Directory {
         Error::Changed { target, expected, found: found.to_owned(), advice }
     }
 
-    /// A share that hangs or has lost its server is an outage. A soft mount of NFS gives `EIO` or `ETIMEDOUT` then (nfs(5)), and a
-    /// lease of another program `EAGAIN`.
+    /// A share that hangs or has lost its server is an outage. A soft mount of NFS gives `EIO` or `ETIMEDOUT` then (nfs(5)), a FUSE
+    /// mount whose daemon ends `ECONNABORTED`, and a lease of another program `EAGAIN`.
     fn error(&self, key: &str, step: &'static str, source: io::Error) -> Error {
-        use Errno::{EAGAIN, EHOSTDOWN, EIO, ENOTCONN, ESTALE};
+        use Errno::{EAGAIN, ECONNABORTED, EHOSTDOWN, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
         let (target, errno) = (self.url(key), source.raw_os_error().map(Errno::from_raw));
         if source.kind() == io::ErrorKind::TimedOut
-            || matches!(errno, Some(EAGAIN | EIO | ENOTCONN | EHOSTDOWN | ESTALE))
+            || matches!(errno, Some(EAGAIN | EIO | ENOTCONN | ECONNABORTED | ESHUTDOWN | EHOSTDOWN | ESTALE))
         {
             return Error::Transport { target, step, source };
         }

@@ -71,7 +71,7 @@ impl FileReader {
         *reading = None;
         let (buffer, received, about) = piece.map_err(|error| directory.read_error(object, error))?;
         let etag = directory.etag_of(&about);
-        if etag != object.etag {
+        if etag != object.etag && !super::listing::is_grown_log(object, about.len()) {
             return Err(directory.changed(object, etag.as_str()));
         }
         if received.is_empty() {

@@ -13,7 +13,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use super::{Directory, DirectoryAccess, PROVIDER};
 use crate::error::Error;
-use crate::list::choose::{Selection, select_some};
+use crate::list::choose::{Selection, is_weight, select_some, summarize_names};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use ossc_base::{Algorithm, Digest, ETag, Object, SourceId};
@@ -24,6 +24,8 @@ use ossc_sys::small_file;
 const MAX_ENTRIES: usize = 200_000;
 /// Folders that file systems add, such as NetApp's snapshots. NFS also renames open files that were removed to `.nfs` and a number.
 const OF_SERVERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
+/// Ends of the names of logs, to which a training only appends. Those of TensorBoard have `.tfevents.` in the middle.
+const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
 /// Longest header that safetensors accepts.
 const MAX_HEADER_BYTES: u64 = 100_000_000;
 /// Longest file with the commit of a branch.
@@ -120,6 +122,12 @@ fn safetensors_bytes(mut file: fs::File) -> io::Result<u64> {
         serde_json::from_reader(io::BufReader::with_capacity(1 << 16, file.take(length)))?;
     let data = tensors.values().filter_map(|tensor| Some(tensor.data_offsets?.1)).max();
     Ok(data.unwrap_or(0).saturating_add(8 + length))
+}
+
+/// Whether a file that has this size now is a log that still begins with the listed bytes.
+pub(super) fn is_grown_log(listed: &Object, size: u64) -> bool {
+    size >= listed.size
+        && (LOGS.iter().any(|end| listed.key.ends_with(end)) || listed.key.contains(".tfevents."))
 }
 
 fn refuse<T>(reason: &str) -> io::Result<T> {
@@ -223,7 +231,18 @@ impl Walked {
 
     pub(super) fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection, Error> {
         let refuse = |reason| Error::Listing { target: directory.url(&self.root.key), reason };
-        let (chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
+        let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
+        let is_dangling = |ListedObject { object, .. }: &mut ListedObject| {
+            self.errors.get(&object.key).is_some_and(|error| error.kind() == io::ErrorKind::NotFound)
+                && !is_weight(&object.name)
+                && !object.name.ends_with(".json")
+        };
+        let names: Vec<_> =
+            chosen.extract_if(.., is_dangling).map(|one| directory.url(&one.object.key)).collect();
+        if !names.is_empty() {
+            let links = summarize_names(&names, names.len());
+            tracing::warn!(event = "broken_links_skipped", links, "left out links that lead to no file");
+        }
         if let Some((key, error)) = chosen.iter().find_map(|one| self.errors.remove_entry(&one.object.key)) {
             return Err(directory.error(&key, "read", error));
         }
