@@ -13,8 +13,9 @@ use super::verify;
 use crate::agent::{self, Outcome};
 use ossc_base::ByteSize;
 use ossc_config::{AccessFlags, Flags, LogLevel, Process};
-use ossc_load::download::{Download as Downloaded, DownloadOptions};
+use ossc_load::download::{Download as Downloaded, DownloadOptions, dry_run};
 use ossc_load::unverified_note;
+use ossc_load::update::Preview;
 use ossc_sys::privileges;
 
 /// Flags of a load that have a use here, besides those for access to the store.
@@ -40,6 +41,10 @@ pub(super) struct Download {
     /// SOURCE]. One object also takes a file name with its extension
     #[arg(conflicts_with = "model_dir")]
     dir: Option<PathBuf>,
+
+    /// Print the files that would be fetched and removed, and change nothing
+    #[arg(long)]
+    dry_run: bool,
 
     /// The same as --credentials anonymous
     #[arg(long, conflicts_with = "credentials")]
@@ -93,6 +98,10 @@ impl Download {
         };
         // The settings have the secrets now.
         privileges::wipe_env_vars(&ossc_config::secret_variables());
+        if self.dry_run {
+            let preview = agent::download::block_on(async { Ok(dry_run(&config, options).await?) });
+            return preview.map_or_else(|error| exit::report(&error, true), print_preview);
+        }
         match agent::download::download(&config, options) {
             Ok((outcome, downloaded)) => {
                 report(outcome, &downloaded, started);
@@ -115,6 +124,13 @@ fn unusable_option(flags: &Flags) -> Option<(&'static str, &'static str)> {
     let agent = "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`";
     let own = options.into_iter().find_map(|(is_given, option, advice)| is_given.then_some((option, advice)));
     own.or_else(|| Some((agent_options(flags).next()?, agent)))
+}
+
+fn print_preview(Preview { fetched, removed }: Preview) -> Exit {
+    fetched.iter().for_each(|(name, size)| print_result(format_args!("fetch {name} ({})", ByteSize(*size))));
+    removed.iter().for_each(|name| print_result(format_args!("remove {name}")));
+    print_result(format_args!("dry run: {} to fetch, {} to remove", fetched.len(), removed.len()));
+    Exit::SUCCESS
 }
 
 fn report(outcome: Outcome, downloaded: &Downloaded, started: Instant) {

@@ -139,6 +139,16 @@ pub async fn download(
     }
 }
 
+/// Tells what [`download`] would change, without a write.
+///
+/// # Errors
+/// Those of the listing, and the refusal of an update.
+pub async fn dry_run(config: &Config, options: DownloadOptions) -> Result<update::Preview, Error> {
+    let (client, destination, listing) = list(config, options, Instant::now()).await?;
+    update::check(config, &destination, &client, &listing, Loader::Download).await?;
+    Ok(update::preview(config, &destination, &listing))
+}
+
 /// Does `work`, unless the observer ends the download first. Collects its demands meanwhile.
 async fn unless_ended<T>(
     observer: &mut impl DownloadObserver,

@@ -277,18 +277,15 @@ fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
         ms = millis(started.elapsed()),
         "files laid out"
     );
-    for name in &report.replaced {
+    let (replaced, removed) = (report.replaced.len(), &report.unlisted);
+    if replaced + removed.len() > 0 {
+        let names = &removed[..removed.len().min(shards::MAX_NAMED)];
         tracing::warn!(
-            event = "file_replaced",
-            file = %name,
-            "object changed in the bucket since it was loaded; the new version replaces the file"
-        );
-    }
-    for name in &report.unlisted {
-        tracing::warn!(
-            event = "file_unlisted",
-            file = %name,
-            "file belongs to no object of the model; it is removed by the time the new version is visible"
+            event = "update_started",
+            replaced,
+            removed = removed.len(),
+            first_removed = ?names,
+            "the source has another version, which takes the place of the loaded one"
         );
     }
     // Objects that are downloaded one by one belong together.

@@ -225,3 +225,21 @@ pub fn keep_loaded_version(
     );
     Ok(complete)
 }
+
+/// What a download would change.
+#[derive(Debug)]
+pub struct Preview {
+    /// The new and changed files, with their sizes.
+    pub fetched: Vec<(String, u64)>,
+    /// The loaded files that programs would no longer find.
+    pub removed: Vec<String>,
+}
+
+/// Compares a listing with the destination of a download.
+pub(super) fn preview(config: &Config, destination: &Destination, listing: &Listing) -> Preview {
+    let update = compare(config, destination.model_dir(), listing, Loader::Download).update;
+    let removes = listing.hub.is_none() || replaces_commit(config, listing);
+    let removed = update.removed().filter(|_| removes).map(|(name, _)| name.clone()).collect();
+    let is_fetched = |(name, _): &(String, u64)| update.fetched.contains(name) && !name.ends_with('/');
+    Preview { fetched: update.listed.into_iter().filter(is_fetched).collect(), removed }
+}

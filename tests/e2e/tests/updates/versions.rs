@@ -206,3 +206,21 @@ fn pointers_of_git_lfs_replace_no_weights() -> anyhow::Result<()> {
     super::shares::expect_error(&site.download(), MISSING, &["git lfs pull"])?;
     site.expect(&old)
 }
+
+#[test]
+fn a_dry_run_names_the_changes_of_an_update_and_makes_none() -> anyhow::Result<()> {
+    let old = with(&checkpoint("v1", 0), "notes.md", "old");
+    let mut site = Site::with_download(&old)?;
+    let new = with(&without(&old, &["notes.md"]), SINGLE, "1234");
+    site.upload(&new);
+    let ended = site.download().arg("--dry-run").run()?;
+    ended.expect_status(exit::OK)?;
+    let expected = "fetch model.safetensors (4 B)\nremove notes.md\ndry run: 1 to fetch, 1 to remove";
+    ensure!(ended.output.trim() == expected, "{}", ended.output);
+    site.expect(&old)?;
+    let ended = site.download().run()?;
+    ended.expect_event("update_started", &["notes.md"])?;
+    ensure!(ended.log_text().matches("WARN").count() == 1, "{}", ended.log_text());
+    site.upload(&without(&new, &[SINGLE]));
+    site.download().arg("--dry-run").run()?.expect_status(MISSING)
+}
