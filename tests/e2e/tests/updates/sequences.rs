@@ -80,6 +80,8 @@ enum Event {
     SecondLoad,
     FullDisk,
     HalfUpload,
+    /// The source was emptied, and has got some files of the next version, in any order.
+    BegunUpload,
     /// The source refuses the bytes of the last file with weights.
     Denial,
 }
@@ -236,11 +238,14 @@ impl Sequence<'_> {
             Event::SecondLoad,
             Event::FullDisk,
             Event::HalfUpload,
+            Event::BegunUpload,
             Event::Denial,
             Event::Nothing,
         ]) {
             _ if step + 1 == STEPS => Event::Nothing,
             Event::HalfUpload if self.weights.len() == 1 => Event::Nothing,
+            // A first load has nothing to lose, and takes what is there.
+            Event::BegunUpload if !was_whole => Event::Nothing,
             Event::Denial if self.site.share.is_some() => Event::Nothing,
             // An agent does not wait for another load.
             Event::SecondLoad if way.has_gate() => Event::Nothing,
@@ -249,6 +254,13 @@ impl Sequence<'_> {
         history.push(format!("{way:?} of {:?}: {event:?}", self.weights));
         if event == Event::HalfUpload {
             version = without(&version, &[&shard(self.weights.len(), self.weights.len())]);
+        }
+        if event == Event::BegunUpload {
+            let weights: Vec<_> = version.keys().filter(|name| *name != CONFIG).cloned().collect();
+            let absent = &weights[self.below(weights.len())];
+            version.retain(|name, _| name != absent && self.below(3) > 0);
+            version.insert("README.md".to_owned(), "comes first".to_owned());
+            history.push(format!("the source has {:?}", version.keys()));
         }
         self.site.publish(&version)?;
         let statuses = self.load(way, event)?;
@@ -274,6 +286,9 @@ impl Sequence<'_> {
                         line.contains("SIGKILL") && (line.contains("Agent") || line.contains("Root"))
                     };
                     history.iter().any(is_kill) && (!was_whole || after == before)
+                }
+                (Event::BegunUpload, Some(status)) => {
+                    (status == MISSING || status == exit::OK && is_run) && after == before
                 }
                 (Event::HalfUpload, Some(status)) => {
                     (status == MISSING
