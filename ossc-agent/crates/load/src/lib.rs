@@ -279,12 +279,10 @@ fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
     );
     let (replaced, removed) = (report.replaced.len(), &report.unlisted);
     if replaced + removed.len() > 0 {
-        let names = &removed[..removed.len().min(shards::MAX_NAMED)];
         tracing::warn!(
             event = "update_started",
             replaced,
-            removed = removed.len(),
-            first_removed = ?names,
+            removed = ossc_origin::summarize_names(removed, removed.len()),
             "the source has another version, which takes the place of the loaded one"
         );
     }

@@ -16,11 +16,10 @@ use ossc_base::text::escape_control;
 use ossc_config::{Config, Hub};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{FileRole, ModelFiles, is_weights};
+use ossc_origin::summarize_names;
 
 /// Largest index that is read. That of DeepSeek-V3 has 9 MB.
 const MAX_INDEX_BYTES: u64 = 40 << 20;
-/// Most files that a message names.
-pub(super) const MAX_NAMED: usize = 10;
 
 /// Paths of files.
 pub(super) type Names = BTreeSet<String>;
@@ -163,15 +162,13 @@ pub(super) fn shards_of(index: &str, bytes: &[u8]) -> Names {
 /// `None` also if the folder has the unsplit file that the index stands for, which engines prefer.
 pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> {
     let shards = shards_of(index, bytes);
-    let missing: Vec<_> = shards.difference(names).map(String::as_str).collect();
+    let missing: Vec<_> = shards.difference(names).cloned().collect();
     if missing.is_empty() || index.rsplit_once(".index.").is_some_and(|(unsplit, _)| names.contains(unsplit))
     {
         return None;
     }
-    let more =
-        missing.len().checked_sub(MAX_NAMED).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
-    let named = missing.iter().take(MAX_NAMED).copied().collect::<Vec<_>>().join(", ");
-    let description = format!("{index} names shards that are absent: {named}{}", more.unwrap_or_default());
+    let description =
+        format!("{index} names shards that are absent: {}", summarize_names(&missing, missing.len()));
     let has_weights = names.iter().any(|name| folder_of(name) == folder_of(index) && is_weights(name, 0));
     Some(Gap {
         description: escape_control(&description),

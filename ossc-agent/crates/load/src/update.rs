@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use self::rules::Update;
-use super::shards::{self, MAX_NAMED, Names};
+use super::shards::{self, Names};
 use super::{Destination, Listing, listing};
 use crate::error::Error;
 use ossc_base::Object;
@@ -63,7 +63,7 @@ pub async fn check(
         return Ok(());
     };
     let (is_replacement, has_all_shards) = (update.is_replacement(), !shards::names_objects(config, listing));
-    for object in all_objects(listing).filter(|_| !config.force_update) {
+    for object in all_objects(listing) {
         let is_fetched = update.fetched.contains(&object.name);
         let is_index = shards::is_index(object) && has_all_shards && (is_fetched || is_replacement);
         let may_be_pointer = POINTER_BYTES.contains(&object.size) && is_weights(&object.name, 0);
@@ -88,10 +88,10 @@ pub async fn check(
     {
         client.check_readable(largest).await?;
     }
-    for name in outdated.iter().take(MAX_NAMED) {
+    if !outdated.is_empty() {
         tracing::warn!(
             event = "excluded_file_outdated",
-            file = %name,
+            file = ossc_origin::summarize_names(&outdated, outdated.len()),
             "file is left out of this load, and stays at its earlier version; load or remove it, or engines may read two versions"
         );
     }
@@ -166,7 +166,7 @@ fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader)
         listing.excluded.iter().chain(&listing.objects).map(|object| (&object.name, object)).collect();
     let mut loaded = loaded_files(config, model_dir, listing);
     loaded.retain(|file| loader != Loader::Takeover || file.is_previous);
-    let mixed = find_mixed_shards(&loaded, listing);
+    let mixed = mixed_shards(config, model_dir, listing);
     for LoadedFile { object, is_intact, is_in_scope, .. } in loaded {
         let successor = listed.get(&object.name);
         let is_excluded = update.excluded.contains(&object.name)
@@ -196,10 +196,7 @@ pub(super) fn mixed_shards(config: &Config, model_dir: &Path, listing: &Listing)
     if listing.hub.is_some() || !listing.excluded.iter().any(|object| series_of(&object.name).is_some()) {
         return Names::new();
     }
-    find_mixed_shards(&loaded_files(config, model_dir, listing), listing)
-}
-
-fn find_mixed_shards(loaded: &[LoadedFile], listing: &Listing) -> Names {
+    let loaded = loaded_files(config, model_dir, listing);
     let etags: HashMap<_, _> = loaded.iter().map(|file| (&file.object.name, &file.object.etag)).collect();
     let is_current = |object: &Object| etags.get(&object.name).map(|etag| **etag == object.etag);
     let fetched =

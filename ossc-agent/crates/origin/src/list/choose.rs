@@ -62,7 +62,8 @@ impl SkippedObjects {
 }
 
 /// The first names of `count` objects, for a log line.
-pub(crate) fn summarize_names(first: &[String], count: usize) -> String {
+#[must_use]
+pub fn summarize_names(first: &[String], count: usize) -> String {
     let names = first.iter().take(MAX_LOGGED_NAMES).cloned().collect::<Vec<_>>().join(", ");
     match count.saturating_sub(MAX_LOGGED_NAMES) {
         0 => names,
