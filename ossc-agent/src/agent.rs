@@ -12,13 +12,13 @@ mod checkpoint;
 mod command;
 mod comparison;
 mod copy;
+pub(crate) mod dependents;
 mod disk;
 pub(crate) mod download;
 mod evictor;
 mod header_prefetch;
 mod holes;
 mod in_memory;
-mod joined_programs;
 mod learn;
 mod listing;
 mod load;
@@ -28,7 +28,6 @@ mod model_dirs;
 mod observe;
 mod protection;
 mod reexec;
-mod remaining_programs;
 mod rotation;
 mod service;
 mod shared_order;
@@ -41,7 +40,6 @@ mod volume;
 mod warmup;
 
 pub use crate::error::{Error, ManifestError};
-pub use joined_programs::{has_joined_program, join_load};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use ossc_hub_cache::leave_abandoned_cache;
 pub use service::ListenFds;
@@ -85,9 +83,10 @@ pub enum Outcome {
 /// object changed in the object store and the config asks for a restart, executes the program again and does not return.
 /// `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
 /// `log` is the log file, which is reopened on SIGHUP. Sets `has_started` when the files have been visible, and the PROGRAM
-/// may have run.
+/// may have run. `launcher` is the process of `run --sudo` that starts the PROGRAM in place of this one.
 pub fn run(
     config: &Config,
+    launcher: Option<u32>,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     has_started: &mut bool,
@@ -125,7 +124,7 @@ pub fn run(
     // The tmpfs of an earlier agent has the files of the version that is there.
     let earlier = in_memory.as_ref().filter(|it| it.is_new_mount).and_then(|_| destination.version());
     let mut is_visible = false;
-    let result = load(config, &destination, listen_fds, log, &mut is_visible);
+    let result = load(config, launcher, &destination, listen_fds, log, &mut is_visible);
     *has_started |= is_visible;
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
@@ -139,13 +138,7 @@ pub fn run(
         ),
         _ => {}
     }
-    if config.in_memory {
-        destination.restore_version(earlier.as_deref());
-        destination.finish(None);
-    }
-    if let Some(cache) = &config.hub_cache {
-        ossc_hub_cache::remove_moved_blobs(cache);
-    }
+    destination.close(config, earlier.as_deref());
     if let Err(Error::Interrupted(signal)) = result {
         ossc_sys::process::end_by_signal(signal as i32);
         return Ok(Outcome::Interrupted(signal));
@@ -182,6 +175,7 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
 /// once the files are visible.
 fn load(
     config: &Config,
+    launcher: Option<u32>,
     destination: &Destination,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
@@ -213,14 +207,14 @@ fn load(
         let parts = startup::prepare(config, destination, inherited, observers);
         let parts = service::extend_start_timeout(parts).await?;
         *is_visible = true;
-        load::run(config, parts).await
+        load::run(config, launcher, parts).await
     });
     rotation.flush_audit();
     if let Some(spans) = &spans {
         spans.shutdown(rotation::FLUSH_TIMEOUT);
     }
     if !*is_visible && !is_takeover {
-        destination.finish(None);
+        destination.release(None);
     }
     match end? {
         load::LoadEnd::Finished { outcome, is_model_unneeded } => Ok((outcome, is_model_unneeded)),

@@ -178,7 +178,7 @@ pub fn run() -> Exit {
         Err(error) => return report(&error, false),
     };
     let log_on_stderr = log.is_none();
-    match agent::run(&config, listen_fds, log, &mut false) {
+    match agent::run(&config, None, listen_fds, log, &mut false) {
         Ok(outcome) => Exit::from(outcome),
         Err(error) => {
             let exit = report(&error, log_on_stderr);

@@ -13,12 +13,11 @@ use std::process::ExitStatus;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::joined_programs::has_joined_program;
+use super::dependents::{self, Evidence, Need, RemainingPrograms, has_joined_program};
 use super::reexec::{self, StartKind};
-use super::remaining_programs::{self, Remaining, RemainingPrograms};
-use super::start_mode::{READY_LINE, RUN_TARGET, StartMode};
+use super::start_mode::{READY_LINE, StartMode};
 use super::{Error, Outcome};
-use ossc_config::{Config, Process};
+use ossc_config::{Config, Waiter};
 use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
 use ossc_sys::signals::{CaughtSignal, Signals};
 use ossc_sys::systemd;
@@ -39,32 +38,24 @@ pub(super) struct LoadCommand<'a> {
     is_stopped: bool,
     /// Its exit status, and the programs that it left behind.
     ended: Option<(ExitStatus, RemainingPrograms)>,
-    /// Whether the log has said that the load continues for the program of another `run`.
-    is_join_logged: bool,
 }
 
 impl<'a> LoadCommand<'a> {
-    pub(super) fn new(config: &'a Config, waits_at_locks: bool) -> Self {
+    pub(super) fn new(config: &'a Config, launcher: Option<u32>, waits_at_locks: bool) -> Self {
         let (is_waiting, inherited) = match reexec::start_kind() {
             StartKind::Fresh => (!config.command.is_empty(), None),
             StartKind::Reexec => (false, None),
             StartKind::ReexecWithCommand(pid) => (true, Some(pid)),
         };
-        let launcher = match config.process {
-            Process::RunElevated(launcher) => Some(launcher),
-            _ => None,
-        };
-        let (child, is_stopped, ended, is_join_logged) = Default::default();
         Self {
             config,
             launcher,
             waits_at_locks,
             is_waiting,
             inherited,
-            child,
-            is_stopped,
-            ended,
-            is_join_logged,
+            child: None,
+            is_stopped: false,
+            ended: None,
         }
     }
 
@@ -87,14 +78,13 @@ impl<'a> LoadCommand<'a> {
             StartMode::Locks.announce(format_args!(
                 "loading {url} while the program starts; it waits for each file that it needs"
             ));
-        } else if self.config.process.is_run() && self.inherited.is_none() {
+        } else if is_of_run(self.config) && self.inherited.is_none() {
             StartMode::Gate.announce(format_args!(
                 "the files of {url} are visible; reads of missing bytes wait in the kernel"
             ));
         }
         let own = std::process::id();
-        let on_death =
-            if self.config.process.is_run() { OnParentDeath::Kill } else { OnParentDeath::Continue };
+        let on_death = if is_of_run(self.config) { OnParentDeath::Kill } else { OnParentDeath::Continue };
         match (self.launcher, self.inherited) {
             (Some(launcher), inherited) => {
                 watch(launcher);
@@ -108,7 +98,7 @@ impl<'a> LoadCommand<'a> {
                 ChildProcess::from_pid(pid, on_death).map(Some)
             }
             (None, None) => {
-                remaining_programs::adopt_orphans();
+                dependents::adopt_orphans();
                 ChildProcess::start(
                     &self.config.command,
                     &agent_only_variables(self.config),
@@ -148,44 +138,32 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Waits for the program after the end of the load, and forwards signals to it. Also returns what remains of it.
-    pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> (Outcome, Remaining) {
+    /// Waits for the program after the end of the load, and forwards signals to it. Also returns what still needs the model.
+    pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> (Outcome, Option<Need>) {
         while self.child.is_some() {
             tokio::select! {
                 caught = signals.next() => drop(self.on_signal(caught)),
-                status = self.exited() => self.on_exit(status, true),
+                status = self.exited() => self.on_exit(status),
             }
         }
-        let Some((status, remaining)) = self.ended(&[], false) else {
-            return (Outcome::Stopped, Remaining::Nothing);
-        };
-        (Outcome::CommandExited(status), remaining)
+        self.ended(&[], true, false)
+            .map_or((Outcome::Stopped, None), |(status, need)| (Outcome::CommandExited(status), need))
     }
 
     /// The program has exited.
-    pub(super) fn on_exit(&mut self, status: ExitStatus, is_load_complete: bool) {
+    pub(super) fn on_exit(&mut self, status: ExitStatus) {
         self.child = None;
         // A launcher that was killed asks for nothing: the load continues for the programs that remain.
         if self.launcher.is_some() && status.code().is_some() {
             interrupt_when_launcher_asks();
         }
-        self.ended = Some((
-            status,
-            RemainingPrograms::after_command(status.success() && !self.config.has_online_client()),
-        ));
-        if self.has_promised_model() && !is_load_complete {
-            tracing::info!(
-                target: RUN_TARGET,
-                event = "load_continued",
-                "the program has ended; completing the model for the processes that it may have started"
-            );
-        }
+        self.ended = Some((status, RemainingPrograms::new()));
     }
 
     /// Whether a program with a hub's client has succeeded, as `hf download` or a start script does. Its client has returned paths that must stay
     /// readable, so the load has to be completed.
-    pub(super) fn has_promised_model(&self) -> bool {
-        self.config.has_online_client() && self.has_succeeded()
+    fn has_promised_model(&self) -> bool {
+        self.config.waiter.policy().client.is_online() && self.has_succeeded()
     }
 
     /// Whether the program has ended by itself with status 0.
@@ -193,23 +171,25 @@ impl<'a> LoadCommand<'a> {
         !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.success())
     }
 
-    /// The status of a program that has exited, and what remains of it. After a signal that ended the program, that is
-    /// only the program of another `run`. `is_awaited`: the load is incomplete and continues for programs that remain.
-    pub(super) fn ended(&mut self, readers: &[u32], is_awaited: bool) -> Option<(ExitStatus, Remaining)> {
+    /// The status of a program that has exited, and what still needs the model. `is_awaited`: the load could deliver further files.
+    pub(super) fn ended(
+        &mut self,
+        readers: &[u32],
+        is_complete: bool,
+        is_awaited: bool,
+    ) -> Option<(ExitStatus, Option<Need>)> {
+        self.ended.as_ref()?;
+        let config = self.config;
+        let may_be_joined = (is_awaited || config.in_memory) && is_of_run(config);
+        let known = Evidence {
+            has_returned_paths: !is_complete && self.has_promised_model(),
+            has_joined_program: may_be_joined && has_joined_program(&config.files.model_dir),
+            is_stopped: self.is_stopped,
+            expects_reader: self.has_succeeded() && !config.waiter.policy().client.is_online(),
+            has_programs: false,
+        };
         let (status, programs) = self.ended.as_mut()?;
-        let may_be_needed = (is_awaited || self.config.in_memory) && self.config.process.is_run();
-        if may_be_needed && has_joined_program(&self.config.files.model_dir) {
-            if is_awaited && !std::mem::replace(&mut self.is_join_logged, true) {
-                tracing::info!(
-                    target: RUN_TARGET,
-                    event = "load_continued",
-                    "the program has ended; completing the files for the program of another `run`; a signal ends the load now"
-                );
-            }
-            return Some((*status, Remaining::Programs));
-        }
-        let remaining = if self.is_stopped { Remaining::Nothing } else { programs.find(readers, is_awaited) };
-        Some((*status, remaining))
+        Some((*status, programs.need(known, readers, is_awaited)))
     }
 
     /// Whether the program has exited so recently that its remaining processes may be about to end, too.
@@ -230,7 +210,7 @@ impl<'a> LoadCommand<'a> {
     /// Reaps processes that the program left behind and that have ended. To be called every few seconds.
     pub(super) fn reap_orphans(&self) {
         if self.child.is_some() {
-            remaining_programs::reap_orphans(self.pid());
+            dependents::reap_orphans(self.pid());
         }
     }
 
@@ -238,6 +218,11 @@ impl<'a> LoadCommand<'a> {
     pub(super) fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(ChildProcess::pid)
     }
+}
+
+/// Whether `run` has started this agent, so that its caller takes it for the program.
+fn is_of_run(config: &Config) -> bool {
+    config.waiter != Waiter::Service
 }
 
 /// Waits for the exit status that the launcher sends. A launcher that sends none was killed.
@@ -259,9 +244,8 @@ fn interrupt_when_launcher_asks() {
 /// Environment variables that the program does not inherit.
 fn agent_only_variables(config: &Config) -> Vec<&'static str> {
     // Those that the agent has used are empty.
-    let is_used = |name: &&str| {
-        !config.process.is_run() && std::env::var_os(name).is_some_and(|value| value.is_empty())
-    };
+    let is_used =
+        |name: &&str| !is_of_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty());
     let secrets =
         ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(is_used);
     systemd::ENV_VARS.into_iter().chain(secrets).collect()
@@ -280,7 +264,8 @@ mod tests {
             ossc_config::resolve(&Flags { command, ..Flags::default() }, &environment).unwrap()
         };
         let (with, without) = (config(vec!["true".into()]), config(Vec::new()));
-        let (mut waiting, mut absent) = (LoadCommand::new(&with, false), LoadCommand::new(&without, false));
+        let (mut waiting, mut absent) =
+            (LoadCommand::new(&with, None, false), LoadCommand::new(&without, None, false));
         let Some(Outcome::CommandExited(status)) = waiting.on_signal(CaughtSignal(Signal::SIGTERM)) else {
             panic!("the load goes on")
         };

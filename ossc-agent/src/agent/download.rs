@@ -8,20 +8,17 @@ use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
 use super::disk::DiskBottleneckDetector;
 use super::{Error, Outcome};
-use ossc_base::Object;
 use ossc_config::Config;
-use ossc_load::download::{Download, DownloadObserver, DownloadOptions};
+use ossc_load::download::{Download, DownloadObserver, Target};
 use ossc_status::{LoadProgress, ProgressReporter};
 use ossc_sys::{signals, start_state};
 
 /// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`].
-pub(crate) fn download(config: &Config, options: DownloadOptions) -> Result<(Outcome, Download), Error> {
+pub(crate) fn download(config: &Config, target: Target) -> Result<(Outcome, Download), Error> {
     block_on(async {
         let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
-        let download = with_progress(config, options, &mut stop).await;
-        if let Some(cache) = &config.hub_cache {
-            ossc_hub_cache::remove_moved_blobs(cache);
-        }
+        let download = with_progress(config, target, &mut stop).await;
+        ossc_load::Destination::of(config).close(config, None);
         let download = download?;
         Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
     })
@@ -30,7 +27,7 @@ pub(crate) fn download(config: &Config, options: DownloadOptions) -> Result<(Out
 /// Downloads, and shows the progress on the terminal or in the log.
 pub(crate) async fn with_progress(
     config: &Config,
-    options: DownloadOptions,
+    target: Target,
     observer: &mut impl DownloadObserver,
 ) -> Result<Download, Error> {
     let mut reporter = None;
@@ -48,7 +45,7 @@ pub(crate) async fn with_progress(
         (None, Some((reporter, _))) => reporter.finish(),
         (None, None) => {}
     };
-    Ok(ossc_load::download::download(config, options, observer, &mut show).await?)
+    Ok(ossc_load::download::download(config, target, observer, &mut show).await?)
 }
 
 /// Runs a download on an event loop of its own.
@@ -91,12 +88,6 @@ impl StopSignals {
 }
 
 impl DownloadObserver for StopSignals {
-    fn claim(&mut self, _: &Config, _: &mut Vec<Object>) -> Result<(), ossc_load::Error> {
-        Ok(())
-    }
-
-    fn completed(&mut self, _: &Object) {}
-
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         self.received = Some(tokio::select! {
             _ = self.interrupt.recv() => Signal::SIGINT,

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::Error;
-use super::remaining_programs::{self, END_TIMEOUT};
+use super::dependents::{self, END_TIMEOUT};
 use ossc_base::ByteSize;
 use ossc_modeldir::model_link;
 use ossc_sys::file::{FileSystem, create_public_dirs};
@@ -141,7 +141,7 @@ impl TmpfsModelDir {
                 Err(error)
                     if error.kind() == io::ErrorKind::ResourceBusy
                         && (started.elapsed() < UNMOUNT_TIMEOUT
-                            || started.elapsed() < END_TIMEOUT && remaining_programs::has_children()) =>
+                            || started.elapsed() < END_TIMEOUT && dependents::has_children()) =>
                 {
                     thread::sleep(UNMOUNT_RETRY_INTERVAL);
                 }

@@ -1,7 +1,6 @@
 //! Event loop of a running load. `events` handles the events, from fetched files to signals, and `end` shuts the parts
 //! down in order.
 
-mod client_locks;
 mod completion;
 mod end;
 mod events;
@@ -18,12 +17,12 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use super::checkpoint::Checkpointer;
 use super::command::LoadCommand;
 use super::copy::DiskCopy;
+use super::dependents::Need;
 use super::disk::DiskBottleneckDetector;
 use super::evictor::Evictor;
 use super::header_prefetch::{HeaderPrefetch, opens_wait};
 use super::load_parts::LoadParts;
 use super::protection::ReaderProtection;
-use super::remaining_programs::Remaining;
 use super::service::ServiceNotifier;
 use super::status_server::OperatorCommands;
 use super::warmup::Warmup;
@@ -73,7 +72,7 @@ enum Exit {
     Ended(Outcome),
     Failed(Error),
     /// The client of the program fetches the rest, because the load cannot.
-    LeftToClient(Error),
+    Fallback(Error),
     /// The agent must restart, because an object changed in the object store.
     Restart,
 }
@@ -114,13 +113,11 @@ struct Load<'a> {
     shutdown_mode: ShutdownMode,
     /// Neither another agent nor later readers need the model.
     is_model_unneeded: bool,
-    /// The client of the program waits for the files that this load gives up.
-    is_client_next: bool,
 }
 
 /// Runs the load until an event ends it, and shuts it down.
-pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Error> {
-    let (mut load, _server) = Load::start(config, parts);
+pub(super) async fn run(config: &Config, launcher: Option<u32>, parts: LoadParts) -> Result<LoadEnd, Error> {
+    let (mut load, _server) = Load::start(config, launcher, parts);
     let exit = loop {
         if let Some(exit) = load.advance() {
             break exit;
@@ -135,17 +132,17 @@ pub(super) async fn run(config: &Config, parts: LoadParts) -> Result<LoadEnd, Er
             // The kernel needs some time for this, and the shutdown as well.
             load.parts.probes.detach();
             let is_model_unneeded = load.is_model_unneeded && outcome != Outcome::Complete;
-            load.shut_down().await?;
+            load.shut_down(false).await.0?;
             Ok(LoadEnd::Finished { outcome, is_model_unneeded })
         }
         Exit::Failed(error) => {
-            load.shut_down().await?;
+            load.shut_down(false).await.0?;
             Err(error)
         }
-        Exit::LeftToClient(cause) => Ok(load.leave_to_client(&cause).await),
+        Exit::Fallback(cause) => Ok(load.fall_back_to_client(&cause).await),
         Exit::Restart => {
             let command = load.command.pid();
-            load.leave_to_keeper().await;
+            load.stop_for_restart().await;
             Ok(LoadEnd::ObjectChanged { command })
         }
     }
@@ -170,7 +167,7 @@ async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Opt
 
 impl<'a> Load<'a> {
     /// Starts everything that needs visible files. The load continues until the status server is dropped.
-    fn start(config: &'a Config, mut parts: LoadParts) -> (Self, Option<Server>) {
+    fn start(config: &'a Config, launcher: Option<u32>, mut parts: LoadParts) -> (Self, Option<Server>) {
         let (cancel, cancelled) = unbounded_channel();
         let (evict, evictions) = unbounded_channel();
         let evictor = Evictor::start(config, &parts.model);
@@ -181,7 +178,7 @@ impl<'a> Load<'a> {
         tracing::info!(
             event = "files_visible",
             files = parts.model.files().len(),
-            model_dir = %parts.destination.model_dir().display(),
+            model_dir = %parts.placement.destination.model_dir().display(),
             ms = millis(parts.started.elapsed()),
             "files visible"
         );
@@ -203,7 +200,7 @@ impl<'a> Load<'a> {
             copy: DiskCopy::start(config, model, &parts.fetcher),
             service: ServiceNotifier::ready(&progress(&parts)),
             warmup: Warmup::start(config, model, std::mem::take(&mut parts.downloaded), learner, &view),
-            command: LoadCommand::new(config, parts.locks.is_some()),
+            command: LoadCommand::new(config, launcher, parts.placement.holds_locks()),
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
@@ -216,7 +213,6 @@ impl<'a> Load<'a> {
             has_setup_capabilities: true,
             shutdown_mode: ShutdownMode::FailReaders,
             is_model_unneeded: true,
-            is_client_next: false,
             config,
             parts,
             cancelled,
@@ -245,19 +241,19 @@ impl<'a> Load<'a> {
             self.drop_setup_capabilities();
         }
         if let Some(error) = self.serve_client() {
-            return Some(Exit::LeftToClient(error));
-        }
-        if self.command.has_promised_model() && !self.is_complete() {
-            self.parts.pending.give_up_if_idle(&self.parts.fetcher, IdleTimeouts::all(IDLE_TIMEOUT));
-            return self.parts.pending.completion_error().map(|error| Exit::Failed(error.into()));
+            return Some(Exit::Fallback(error.into()));
         }
         let is_awaited = self.command.has_ended() && self.is_awaited();
         let readers = self.parts.learner.positions().readers();
-        if let Some((status, remaining)) = self.command.ended(&readers, is_awaited) {
-            self.is_model_unneeded = remaining != Remaining::Programs;
+        if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
+            if need == Some(Need::ReturnedPaths) {
+                self.parts.pending.give_up_if_idle(&self.parts.fetcher, IdleTimeouts::all(IDLE_TIMEOUT));
+                return self.parts.pending.completion_error().map(|error| Exit::Failed(error.into()));
+            }
+            self.is_model_unneeded = matches!(need, None | Some(Need::FirstReader));
             // If only the worker processes of an engine remain, the memory of the model can be freed in a moment.
             let is_freeing = self.config.in_memory && !self.is_model_unneeded && self.command.may_be_ending();
-            if remaining == Remaining::Nothing || !is_awaited && !is_freeing {
+            if need.is_none() || !is_awaited && !is_freeing {
                 return Some(Exit::Ended(Outcome::CommandExited(status)));
             }
         }
@@ -291,7 +287,7 @@ impl<'a> Load<'a> {
         tokio::select! {
             biased;
             caught = self.parts.signals.next() => return self.on_signal(caught),
-            status = self.command.exited() => self.command.on_exit(status, self.is_complete()),
+            status = self.command.exited() => self.command.on_exit(status),
             () = self.parts.probes.attached() => {}
             Some(event) = self.parts.events.recv() => self.on_fetch(event),
             ready = self.headers.next() => self.headers.on_ready(&self.parts.model, &self.parts.fetcher, ready),

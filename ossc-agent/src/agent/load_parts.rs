@@ -12,9 +12,8 @@ use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
 use ossc_fetch::Fetcher;
-use ossc_hub_cache::BlobLocks;
 use ossc_load::shards::ShardCheck;
-use ossc_load::{Destination, PendingFiles};
+use ossc_load::{PendingFiles, Placement};
 use ossc_modeldir::ModelFiles;
 use ossc_peer::Peers;
 use ossc_sys::signals::Signals;
@@ -24,7 +23,7 @@ use ossc_telemetry::spans::TraceExporter;
 /// The parts of a load whose files are visible.
 pub(super) struct LoadParts {
     pub(super) model: Arc<ModelFiles>,
-    pub(super) destination: Destination,
+    pub(super) placement: Placement,
     /// Files that the fetcher will report as complete or failed.
     pub(super) pending: PendingFiles,
     pub(super) shards: ShardCheck,
@@ -36,8 +35,6 @@ pub(super) struct LoadParts {
     pub(super) protection: Option<ReaderProtection>,
     /// Complete files of the model that the cache of a hub's clients has outside of the load: names, sizes, descriptors.
     pub(super) downloaded: Vec<(String, u64, File)>,
-    /// The locks of the incomplete files, if the client of the program waits there and not at the gate.
-    pub(super) locks: Option<BlobLocks>,
     /// Files that are compared with their objects.
     pub(super) comparison: Arc<Comparison>,
     pub(super) events: UnboundedReceiver<ossc_fetch::Event>,

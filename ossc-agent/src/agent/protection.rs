@@ -238,7 +238,7 @@ impl ReaderProtection {
     }
 
     /// Leaves the readers held until this process has executed itself anew, for up to `deadline`.
-    pub(super) fn leave_for_restart(self, deadline: Duration) {
+    pub(super) fn announce_restart(self, deadline: Duration) {
         self.keeper.announce_exit(deadline);
         // Dropping the gate would fail the held readers.
         std::mem::forget(self);

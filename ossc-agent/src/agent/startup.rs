@@ -20,7 +20,7 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_load::{Destination, FetchOptions, IdleTimeouts, Layout, Listing, Load, PeerUse};
+use ossc_load::{Destination, FetchOptions, IdleTimeouts, Layout, Listing, Load, PeerUse, Prepared};
 use ossc_modeldir::{Condition, Inode, ModelFiles};
 use ossc_sys::signals::Signals;
 use ossc_telemetry::spans::TraceExporter;
@@ -68,7 +68,7 @@ pub(super) async fn prepare(
             // The thread that lays out the files has their lock until it is done.
             if let Ok((Ok(layout), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
                 layout.model.roll_back(|| ())?;
-                destination.finish(Some(&layout.model));
+                destination.release(Some(&layout.model));
             }
             return Err(stopped);
         }
@@ -77,7 +77,7 @@ pub(super) async fn prepare(
     let layout = layout?;
     // The store may not be reachable then.
     let is_from_copy = is_recorded && needs_copy(config, destination, &layout.model)?;
-    let of_client = config.waits_at_locks().then(|| IdleTimeouts::for_client(config).within_file);
+    let of_client = config.waiter.policy().holds_locks.then(|| IdleTimeouts::for_client(config).within_file);
     let reader_timeout = of_client.or(config.fetch.reader_timeout);
     let fetch = FetchOptions {
         settings: ossc_fetch::Config { is_paused: is_from_copy, reader_timeout, ..config.fetch.clone() },
@@ -88,15 +88,15 @@ pub(super) async fn prepare(
     // From here on, a signal must not end the process before it has dealt with its readers.
     let signals =
         early_signals.map_or_else(Signals::listen, Ok).map_err(ossc_sys::Error::context("receive signals"));
-    layout.start(config, client, fetch, move |load| {
+    layout.start(config, client, fetch, move |mut load| {
         let signals = signals?;
         let initial_bytes_ready = load.fetcher.progress().bytes_ready;
         let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
         let publish_started = SystemTime::now();
         let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
-        let locks = load.show_gated()?;
-        let downloaded = load.open_other_files();
-        let Load { model, destination, fetcher, peers, pending, events, sender, shards, .. } = load;
+        load.placement.show_gated()?;
+        let downloaded = load.placement.open_other_files();
+        let Load { model, placement, fetcher, peers, pending, events, sender, shards } = load;
         if let Some(peers) = &peers {
             shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
         }
@@ -108,7 +108,7 @@ pub(super) async fn prepare(
         }
         Ok(LoadParts {
             model,
-            destination,
+            placement,
             pending,
             shards,
             fetcher,
@@ -117,7 +117,6 @@ pub(super) async fn prepare(
             probes,
             protection,
             downloaded,
-            locks,
             comparison,
             events,
             signals,
@@ -155,7 +154,7 @@ async fn lay_out(
     started: Instant,
 ) -> Result<Layout, Error> {
     let is_intact = |condition| matches!(condition, Condition::Complete { .. } | Condition::Unsynced);
-    destination.prepare(&mut listing, is_intact)?;
+    let prepared = Prepared::new(destination, &mut listing, is_intact)?;
     if let Some(inherited) = inherited {
         release_other_files(destination.model_dir(), &listing.objects, inherited);
     }
@@ -167,11 +166,10 @@ async fn lay_out(
     let start = ossc_modeldir::StartOptions {
         inherited,
         keep_edited: config.keep_edited,
-        is_sparse: config.waits_at_locks(),
         may_compare_later: !listing.is_recorded && !is_gate_disabled(config),
         ..Default::default()
     };
-    Ok(ossc_load::lay_out(config, destination, listing, start, started).await?)
+    Ok(ossc_load::lay_out(config, prepared, listing, start, started).await?)
 }
 
 /// Whether a start without the store has incomplete files. Fails, and undoes the layout, unless the copy on a disk has them all.

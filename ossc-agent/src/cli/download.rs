@@ -12,8 +12,8 @@ use super::message::{print_message, print_result};
 use super::verify;
 use crate::agent::{self, Outcome};
 use ossc_base::ByteSize;
-use ossc_config::{AccessFlags, Flags, LogLevel, Process};
-use ossc_load::download::{Download as Downloaded, DownloadOptions, dry_run};
+use ossc_config::{AccessFlags, Flags, LogLevel, Subcommand};
+use ossc_load::download::{Download as Downloaded, Target, dry_run};
 use ossc_load::unverified_note;
 use ossc_load::update::Preview;
 use ossc_sys::privileges;
@@ -81,14 +81,14 @@ impl Download {
             return Exit::USAGE;
         }
         let dir = self.dir.or(given.model_dir);
-        let options = DownloadOptions { names_folder: dir.is_none(), ..DownloadOptions::default() };
+        let target = if dir.is_some() { Target::Path } else { Target::Unnamed };
         // A terminal shows a progress bar.
         let level = if io::stderr().is_terminal() { LogLevel::Warn } else { LogLevel::Info };
         let flags = Flags {
             from: std::iter::once(self.source).chain(given.from).collect(),
             model_dir: dir,
             credentials: self.no_sign_request.then(|| "anonymous".to_owned()).or(given.credentials),
-            process: Process::Download,
+            subcommand: Subcommand::Download,
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
         };
@@ -99,10 +99,10 @@ impl Download {
         // The settings have the secrets now.
         privileges::wipe_env_vars(&ossc_config::secret_variables());
         if self.dry_run {
-            let preview = agent::download::block_on(async { Ok(dry_run(&config, options).await?) });
+            let preview = agent::download::block_on(async { Ok(dry_run(&config, target).await?) });
             return preview.map_or_else(|error| exit::report(&error, true), print_preview);
         }
-        match agent::download::download(&config, options) {
+        match agent::download::download(&config, target) {
             Ok((outcome, downloaded)) => {
                 report(outcome, &downloaded, started);
                 Exit::from(outcome)

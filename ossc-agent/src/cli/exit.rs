@@ -54,8 +54,8 @@ impl Exit {
     pub(super) const NOT_EXECUTABLE: Self = Self(126);
 
     /// Whether the store has refused a request, cannot be reached, or has no whole model.
-    pub(super) fn is_of_origin(self) -> bool {
-        matches!(self.0, 3 | 6 | 10)
+    pub(super) fn is_of_source(status: u8) -> bool {
+        matches!(status, 3 | 6 | 10)
     }
 
     /// The status of a program that this process has run.

@@ -21,7 +21,7 @@ use ossc_sys::file_tree::FileTree;
 ///
 /// # Errors
 /// If the program would read holes.
-pub(crate) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> {
+pub(super) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, Error> {
     let model_dir = &config.files.model_dir;
     if !is_abandoned(model_dir) {
         return Ok(None);
@@ -59,12 +59,15 @@ impl ShownFiles {
         let (model_dir, mut tree) = (config.files.model_dir.clone(), FileTree::default());
         // The files that were found before an error are listed.
         match &config.hub_cache {
-            Some(_) if config.has_online_client() => None,
+            Some(_) if config.waiter.policy().client.is_online() => None,
             Some(cache) => tree.add(&cache.folder, |name| name == HubCache::MODEL_DIR).ok(),
             None => tree.add(&model_dir, |name| name == STATE_DIR).ok(),
         };
-        let blobs =
-            config.hub_cache.as_ref().filter(|_| config.waits_at_locks()).map(|it| it.folder.join("blobs"));
+        let blobs = config
+            .hub_cache
+            .as_ref()
+            .filter(|_| config.waiter.policy().holds_locks)
+            .map(|it| it.folder.join("blobs"));
         Self { model_dir, paths: tree.files.into_iter().map(|(path, _)| path).collect(), blobs }
     }
 

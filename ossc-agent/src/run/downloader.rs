@@ -8,15 +8,16 @@ use std::time::Duration;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::agent::download::with_progress;
-use crate::agent::download::{StopSignals, block_on};
-use crate::agent::{RUN_TARGET, StartMode, has_joined_program};
+use super::role::{Role, spawn_beside};
+use crate::agent::dependents::{Evidence, has_joined_program};
+use crate::agent::download::{StopSignals, block_on, with_progress};
+use crate::agent::{RUN_TARGET, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::text::parse_bool;
-use ossc_base::{ByteSize, Object};
-use ossc_config::{Config, Environment, HubCache, Process};
+use ossc_base::{ByteSize, Object, error_chain};
+use ossc_config::{Config, Environment, HubCache, Waiter};
 use ossc_hub_cache::BlobLocks;
-use ossc_load::download::{DownloadObserver, DownloadOptions};
+use ossc_load::download::{DownloadObserver, Target};
 use ossc_load::unverified_note;
 use ossc_sys::procfs;
 
@@ -26,36 +27,44 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
 const FIRST_DESCRIPTOR: RawFd = 10;
 
-/// This program with the same arguments, as the downloader for this process.
+/// Starts the downloader for this process.
 ///
 /// Its standard input is a pipe whose other end stays open in this process, so the program and its background processes inherit it.
-pub(crate) fn start_downloader() -> io::Result<()> {
-    let (reader, writer) = io::pipe()?;
-    super::spawn_beside(Process::RunDownloader(std::process::id()), reader.into())?;
-    if std::process::id() != 1 {
-        fcntl(writer, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
-    }
-    Ok(())
+pub(super) fn start() -> Result<(), Error> {
+    let start = || -> io::Result<()> {
+        let (reader, writer) = io::pipe()?;
+        spawn_beside(Role::Downloader(std::process::id()), reader.into())?;
+        if std::process::id() != 1 {
+            fcntl(writer, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
+        }
+        Ok(())
+    };
+    Ok(start().map_err(ossc_sys::Error::context("start the download"))?)
 }
 
 /// Whether the program is alive, or a process that it has left in the background, as a start script does.
-fn has_clients(program: u32) -> bool {
+fn has_processes(program: u32) -> bool {
     let input = io::stdin();
     procfs::is_alive(program)
         || poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
 }
 
-/// Downloads the model into `cache` until it is complete, or until the process `program` and its background processes and the programs of
-/// other runs have ended, and no client waits. If another `run` downloads it, continues when that one ends.
-///
-/// # Errors
-/// Those of a download, and [`ossc_modeldir::Error::Busy`] if an agent or `download` loads this model.
-pub(crate) fn download_behind_locks(
-    config: &Config,
-    options: DownloadOptions,
-    cache: &HubCache,
-    program: u32,
-) -> Result<(), Error> {
+/// The work of the downloader for the process `program`. Logs its error.
+pub(crate) fn download(config: Config, program: u32) -> Result<(), Error> {
+    let config = Config { waiter: Waiter::DownloadLocks, ..config };
+    let Some(cache) = &config.hub_cache else { return Ok(()) };
+    download_behind_locks(&config, cache, program).inspect_err(|error| match error {
+        Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })) => {
+            StartMode::announce_other_load(&config.url())
+        }
+        _ => StartMode::Alone
+            .announce(format_args!("the program downloads the model itself: {}", error_chain(error))),
+    })
+}
+
+/// Downloads the model into `cache` until it is complete, or no program needs it. If another `run` downloads it, continues when that
+/// one ends. Fails with [`ossc_modeldir::Error::Busy`] if an agent or `download` loads it.
+fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Result<(), Error> {
     let locks = BlobLocks::new(cache);
     // Two downloads would share the blobs among them, but only one can have the model directory.
     let is_taken = || !locks.try_reserve();
@@ -64,7 +73,7 @@ pub(crate) fn download_behind_locks(
         StartMode::announce_other_load(&config.url());
     }
     while is_taken() {
-        if !has_clients(program) {
+        if !has_processes(program) {
             return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -74,7 +83,7 @@ pub(crate) fn download_behind_locks(
     block_on(async {
         let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         let mut downloader = Downloader { cache, locks, program, stop, is_announced };
-        let download = with_progress(config, options, &mut downloader).await?;
+        let download = with_progress(config, Target::ModelDir, &mut downloader).await?;
         if download.is_complete && download.progress.fetched > 0 {
             let (size, note) = (ByteSize(download.progress.fetched), unverified_note(download.unverified));
             tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
@@ -100,7 +109,7 @@ struct Downloader<'a> {
     locks: BlobLocks,
     program: u32,
     stop: StopSignals,
-    /// Whether the line of the way is printed.
+    /// Whether the log has said how the program gets its files.
     is_announced: bool,
 }
 
@@ -151,10 +160,9 @@ impl DownloadObserver for Downloader<'_> {
                 return Some(names);
             }
             // The client of an engine in the background, or of a second server, would have to begin the file again.
-            let is_awaited = self.locks.is_awaited();
-            if !is_awaited && !has_clients(self.program) && !has_joined_program(&self.cache.model_dir()) {
-                return None;
-            }
+            let has_programs = self.locks.is_awaited() || has_processes(self.program);
+            let has_joined_program = !has_programs && has_joined_program(&self.cache.model_dir());
+            Evidence { has_programs, has_joined_program, ..Evidence::default() }.need()?;
             if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {
                 return stopped;
             }

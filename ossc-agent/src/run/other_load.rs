@@ -7,13 +7,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::agent::download::with_progress;
-use crate::agent::download::{StopSignals, block_on};
+use crate::agent::download::{StopSignals, block_on, with_progress};
 use crate::agent::{Outcome, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::{ByteSize, Object};
-use ossc_config::Config;
-use ossc_load::download::{DownloadObserver, DownloadOptions};
+use ossc_config::{Config, HubClient};
+use ossc_load::download::{DownloadObserver, Target};
 use ossc_load::other_users::is_loaded_by_other_user;
 use ossc_load::{Destination, listing, update};
 use ossc_modeldir::Error as DirError;
@@ -29,11 +28,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Those of a download.
-pub(crate) fn download_or_join(
-    config: &Config,
-    options: DownloadOptions,
-    advice: &str,
-) -> Result<Outcome, Error> {
+pub(super) fn download_or_join(config: &Config, advice: &str) -> Result<Outcome, Error> {
     block_on(async {
         let listen = || StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"));
         let (mut stop, mut listed) =
@@ -41,7 +36,7 @@ pub(crate) fn download_or_join(
         // A running download gets the signal first, and ends in order.
         let result = tokio::select! {
             biased;
-            result = provide(config, options, &mut listed) => result,
+            result = provide(config, &mut listed) => result,
             _ = stop.next_demand() => Ok(()),
         };
         // Also after an error, because the program would start without the load.
@@ -52,17 +47,17 @@ pub(crate) fn download_or_join(
     })
 }
 
-async fn provide(config: &Config, options: DownloadOptions, listed: &mut Listed<'_>) -> Result<(), Error> {
+async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> {
     let (url, model_dir) = (config.url(), config.files.model_dir.clone());
     loop {
         if is_served(config).await? {
-            if !config.is_load_optional() {
+            if config.waiter.policy().client == HubClient::None {
                 warn_if_outdated(config, list(config).await);
             }
             StartMode::announce_other_load(&url);
             return Ok(());
         }
-        match with_progress(config, options, listed).await {
+        match with_progress(config, Target::ModelDir, listed).await {
             Ok(_) => return Ok(()),
             Err(_) if is_loaded_by_other_user(&model_dir) && listed.is_visible(&model_dir) => {
                 warn_if_outdated(config, std::mem::take(&mut listed.objects));
@@ -167,8 +162,6 @@ impl DownloadObserver for Listed<'_> {
         }
         Ok(())
     }
-
-    fn completed(&mut self, _: &Object) {}
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         self.stop.next_demand().await

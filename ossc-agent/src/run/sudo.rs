@@ -28,9 +28,11 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
-use crate::agent::{READY_LINE, has_joined_program, join_load};
+use super::role::Role;
+use crate::agent::READY_LINE;
+use crate::agent::dependents::{Evidence, has_joined_program, join_load};
 use crate::error::Error;
-use ossc_config::{Config, Process};
+use ossc_config::{Config, HubClient};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::signals::{Signals, defer_interrupt};
 use ossc_sys::{systemd, unix_socket};
@@ -54,7 +56,7 @@ impl Request {
         let is_passed = |(name, _): &(OsString, OsString)| {
             !name.as_bytes().starts_with(b"LD_") && !systemd::ENV_VARS.iter().any(|variable| name == variable)
         };
-        let (name, role) = Process::RunElevated(std::process::id()).variable();
+        let (name, role) = Role::Elevated(std::process::id()).variable();
         let environment = std::env::vars_os().filter(is_passed).chain([(name.into(), role.into())]).collect();
         let mask = umask(Mode::empty());
         umask(mask);
@@ -188,13 +190,20 @@ impl ElevatedAgent {
             }
         };
         // The agent completes a hub's model after a program that has succeeded, and `run` fails if it cannot.
-        let is_agent_decisive =
-            status.success() && !is_stopped && config.is_load_optional() && !agent.is_finished();
+        let is_agent_decisive = status.success()
+            && !is_stopped
+            && config.waiter.policy().client != HubClient::None
+            && !agent.is_finished();
         // The agent may continue for programs that remain. The write fails if it has ended already.
         if let Some(pipe) = &mut pipe {
             pipe.write_all(&[shell_status(status)]).unwrap_or_default();
         }
-        let is_unneeded = is_stopped && !has_joined_program(&config.files.model_dir);
+        let has_joined_program = has_joined_program(&config.files.model_dir);
+        // Only the agent knows the other programs.
+        let is_unneeded =
+            Evidence { is_stopped, has_joined_program, has_programs: true, ..Evidence::default() }
+                .need()
+                .is_none();
         let mut last = None;
         let of_agent = tokio::select! {
             ended = &mut agent => ended,

@@ -300,10 +300,10 @@ pub struct Flags {
     #[serde(skip)]
     pub command: Vec<OsString>,
 
-    /// Set by the subcommand.
+    /// The command that has these flags.
     #[arg(skip)]
     #[serde(skip)]
-    pub process: super::Process,
+    pub subcommand: Subcommand,
 
     /// Which of the models of `run` to load, below `Config::model_count`.
     #[arg(skip)]
@@ -419,6 +419,33 @@ pub fn unquote_values(given: impl IntoIterator<Item = OsString>) -> Vec<OsString
         arguments.push(cleaned.unwrap_or(argument));
     }
     arguments
+}
+
+/// The commands that load a model. They differ in the settings that they take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Subcommand {
+    /// The agent without a subcommand, or a command that examines its load.
+    #[default]
+    Service,
+    /// `ossc-agent download`.
+    Download,
+    /// `ossc-agent run`.
+    Run,
+    /// The agent that `run --sudo` has started.
+    ElevatedRun,
+}
+
+impl Subcommand {
+    pub(super) fn is_run(self) -> bool {
+        matches!(self, Self::Run | Self::ElevatedRun)
+    }
+}
+
+/// Only the command line gives it.
+impl super::layer::Value for Subcommand {
+    fn is_given(&self) -> bool {
+        *self != Self::default()
+    }
 }
 
 #[cfg(test)]

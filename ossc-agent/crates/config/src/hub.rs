@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User};
 
 use super::hub_command::{Program, script};
-use super::{Config, Environment, Process};
+use super::{Config, Environment, HubClient};
 use ossc_origin::{Hub, Variables as _};
 
 /// Where the clients of a hub keep a model, and engines look for it by its name.
@@ -83,41 +83,6 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
 }
 
 impl Config {
-    /// Whether the program of `run` finds the model through its own client, so that it can start without the load.
-    #[must_use]
-    pub fn is_load_optional(&self) -> bool {
-        self.process.is_run() && self.hub_cache.is_some()
-    }
-
-    /// Whether that client may ask the hub, and so fetches what the load lacks.
-    #[must_use]
-    pub fn has_online_client(&self) -> bool {
-        self.is_load_optional() && !self.is_command_offline
-    }
-
-    /// Whether such a client is huggingface_hub, which waits at the lock of a blob, and links the blobs that it finds.
-    #[must_use]
-    pub fn has_locking_client(&self) -> bool {
-        let takes_locks = |cache: &HubCache| cache.hub == Hub::HuggingFace && !cache.is_for_llama_cpp;
-        self.has_online_client() && self.hub_cache.as_ref().is_some_and(takes_locks)
-    }
-
-    /// Whether such a client continues the load after a kill. No agent follows then, unless it restarts itself for a changed object.
-    #[must_use]
-    pub fn is_continued_by_client(&self) -> bool {
-        self.has_online_client() && self.on_change == crate::OnChange::default()
-    }
-
-    /// Whether an agent holds that client at its locks, and not in the kernel. A kill of all processes then leaves no link to an
-    /// incomplete file.
-    #[must_use]
-    pub fn waits_at_locks(&self) -> bool {
-        self.has_locking_client()
-            && self.is_continued_by_client()
-            && !self.has_local_files_only
-            && !self.eviction.is_limited()
-    }
-
     /// The cache in which the clients of the model's hub would have it.
     pub(super) fn find_hub_cache(&self, env: &Environment) -> Option<HubCache> {
         let source = self.sources.first()?;
@@ -128,15 +93,27 @@ impl Config {
     }
 
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
-    /// in their folders there. `own_env` may forbid the agent any request.
-    pub(super) fn use_hub_cache(&mut self, program: &Program, own_env: &Environment) {
+    /// in their folders there. `own_env` may forbid the agent any request. Returns the client of the program.
+    pub(super) fn use_hub_cache(
+        &mut self,
+        program: &Program,
+        own_env: &Environment,
+        has_user_umask: bool,
+    ) -> HubClient {
         let env = &program.env;
         let (Some(found), Some(source)) = (self.find_hub_cache(env), self.sources.first_mut()) else {
-            return;
+            return HubClient::None;
         };
         let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
-        let has_user_umask = matches!(self.process, Process::RunElevated(_));
         let is_for_llama_cpp = program.has_own_client;
+        let client =
+            if script::sets_any(&self.command, &[offline_variables, &[script::LOCAL_FILES_ONLY]].concat()) {
+                HubClient::Offline
+            } else if found.hub == Hub::HuggingFace && !program.has_own_client {
+                HubClient::Locking
+            } else {
+                HubClient::Online
+            };
         let has_no_symlinks = found.hub == Hub::HuggingFace
             && !is_for_llama_cpp
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
@@ -150,14 +127,10 @@ impl Config {
         self.files.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
-        self.has_local_files_only = script::sets_any(&self.command, &[script::LOCAL_FILES_ONLY]);
-        // Programs of `run` often try the cache with that argument before they ask the hub.
-        self.is_command_offline = script::sets_any(&self.command, offline_variables)
-            || !self.process.is_run() && self.has_local_files_only;
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');
         if part.is_empty() {
-            return;
+            return client;
         }
         for pattern in source.include.iter_mut().chain(&mut source.exclude) {
             *pattern = format!("{part}/{pattern}");
@@ -165,6 +138,7 @@ impl Config {
         if source.include.is_empty() {
             source.include.push(part.to_owned());
         }
+        client
     }
 }
 
@@ -178,7 +152,7 @@ pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Flags, model_dir, resolve};
+    use crate::{Flags, Subcommand, Waiter, model_dir, resolve};
     use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, MODELSCOPE, Secret};
 
     fn resolved(flags: Flags, pairs: &[(&str, &str)]) -> Config {
@@ -238,12 +212,11 @@ mod tests {
     #[test]
     fn only_run_goes_offline_with_its_program() {
         let command: Vec<_> = ["env", "HF_HUB_OFFLINE=1", "vllm", "serve", "a/b"].map(Into::into).into();
-        for process in [Process::Service, Process::Run] {
-            let config = resolved(Flags { command: command.clone(), process, ..Flags::default() }, &[]);
-            assert_eq!(
-                (config.offline, config.is_command_offline, config.weights),
-                (process.is_run(), true, None)
-            );
+        for (subcommand, waiter) in
+            [(Subcommand::Service, Waiter::Service), (Subcommand::Run, Waiter::Launcher(HubClient::Offline))]
+        {
+            let config = resolved(Flags { command: command.clone(), subcommand, ..Flags::default() }, &[]);
+            assert_eq!((config.offline, config.waiter, config.weights), (subcommand.is_run(), waiter, None));
         }
     }
 

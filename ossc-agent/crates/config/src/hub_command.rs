@@ -64,7 +64,7 @@ struct Start<'a> {
 /// How the PROGRAM reads any model of a hub, and those that it names, the main model first.
 pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<NamedModel>, NoModel>) {
     let words = command_line::words(&flags.command);
-    let Some(start) = Start::find(&words, flags.process.is_run(), env) else {
+    let Some(start) = Start::find(&words, flags.subcommand.is_run(), env) else {
         let (wrappers, rest) = command_line::split_wrappers(&words);
         // A whole command in quotes may have a secret.
         let word = rest.first().map_or("", String::as_str);

@@ -17,10 +17,10 @@ mod lenient;
 mod merge;
 mod paths;
 mod peers;
-mod process;
 mod resolve;
 mod source;
 mod source_url;
+mod waiter;
 
 use std::ffi::OsString;
 use std::fmt;
@@ -33,14 +33,14 @@ use zeroize::Zeroizing;
 
 pub use env::Environment;
 pub use error::Error;
-pub use flags::{AccessFlags, Flags, PrefetchFlags, unquote_values};
+pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
 pub use hub::{HubCache, is_commit};
 pub use hub_command::Weights;
 pub use ossc_origin::Hub;
-pub use process::Process;
 pub use resolve::{model_dir, resolve, resolve_json, state_dir, warmup};
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;
+pub use waiter::{HubClient, Policy, Waiter};
 
 /// Configuration file that is read without `--config`, if it exists.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
@@ -60,10 +60,6 @@ pub struct Config {
     pub named_by: Option<String>,
     /// The weights that the PROGRAM reads from the cache of a hub; None = the choice of files does not depend on a PROGRAM.
     pub weights: Option<Weights>,
-    /// Whether the PROGRAM keeps the client of the hub offline, so that it gets only the files of the load.
-    pub is_command_offline: bool,
-    /// Whether the PROGRAM asks the client for `local_files_only`.
-    pub has_local_files_only: bool,
     /// Threads, connections, source addresses.
     pub fetch: ossc_fetch::Config,
     /// Sharing blocks with other nodes; None = off.
@@ -111,8 +107,8 @@ pub struct Config {
     pub sync_at_exit: bool,
     /// Program to start once the files are visible; empty = none.
     pub command: Vec<OsString>,
-    /// The job of this process.
-    pub process: Process,
+    /// Who waits for the load, and how.
+    pub waiter: Waiter,
     /// The user who has called sudo, for `run --sudo` and `sudo ossc-agent download`.
     pub caller: Option<ossc_modeldir::Owner>,
     /// Log settings.

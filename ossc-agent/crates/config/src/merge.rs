@@ -65,7 +65,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     if let Some(old) = take(&mut file, "ossPath").filter(|url| !lenient::is_unset(url)) {
         set(&mut file, "from", old);
     }
-    if flags.process.is_run() && flags.config.is_none() && is_for_hub {
+    if flags.subcommand.is_run() && flags.config.is_none() && is_for_hub {
         keep_machine_keys(&mut file);
     }
     let of_file = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
@@ -81,7 +81,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         let model = selected(named, flags)?;
         (urls, merged.named_by, merged.program.weights) =
             (vec![model.url], Some(model.argument), model.weights);
-    } else if flags.process.is_run()
+    } else if flags.subcommand.is_run()
         && urls.len() > 1
         && !has_model_dir
         && urls.iter().all(|url| source_url::is_of_hub(url))

@@ -12,8 +12,9 @@ use zeroize::Zeroizing;
 
 use super::merge::{Merged, given_urls, merge};
 use super::{
-    Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, Log, LogFormat, LogLevel,
-    Process, SecretVariables, Targets, Volume, Weights, config_file, hub, paths, source, source_url,
+    Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, HubClient, Log, LogFormat,
+    LogLevel, SecretVariables, Subcommand, Targets, Volume, Waiter, Weights, config_file, hub, paths, source,
+    source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -39,14 +40,14 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
     let with = |(file, path): (Json, PathBuf)| check(flags, &merge(flags, env, file, &path)?, env);
     match read_file(flags, env) {
         // The file of the node's service does not stand in the way of a user's program.
-        Err(error) if flags.process.is_run() && flags.config.is_none() => {
+        Err(error) if flags.subcommand.is_run() && flags.config.is_none() => {
             match with((Json::Null, PathBuf::new())) {
                 Ok(config) if config.hub_cache.is_some() => Ok(config),
                 without if matches!(error, Error::Read { .. }) => without,
                 _ => Err(error),
             }
         }
-        file if flags.process.is_run() => with(file?),
+        file if flags.subcommand.is_run() => with(file?),
         file => with(file?).map_err(|error| explain_missing(error, env)),
     }
 }
@@ -68,7 +69,7 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
             let why = "it does not begin with oss://, s3:// or gs://; name a directory with --from";
             return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
         }
-        let has_no_target = flags.process == Process::Download && flags.model_dir.is_none();
+        let has_no_target = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
         let model_dir =
             if has_no_target { PathBuf::from(&source.prefix) } else { config.files.model_dir.clone() };
         let mut written = [&model_dir].into_iter().chain(&config.copy_dir);
@@ -112,7 +113,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     };
     let reader_timeout_of_flag = flags
         .reader_timeout_sec
-        .filter(|_| flags.process.is_run())
+        .filter(|_| flags.subcommand.is_run())
         .map(|_| fetch.reader_timeout.unwrap_or(Duration::MAX));
     if settings.exit_when_complete && !settings.command.is_empty() {
         warnings.push(
@@ -128,7 +129,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), &mut warnings)
     };
     let sources = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
-    let is_download = flags.process == Process::Download;
+    let (is_download, is_elevated) =
+        (flags.subcommand == Subcommand::Download, flags.subcommand == Subcommand::ElevatedRun);
     // A download takes no directory of the node's service.
     let model_dir = if is_download {
         Some(flags.model_dir.clone().unwrap_or_else(|| ".".into()))
@@ -146,8 +148,6 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         model_count: *model_count,
         named_by: named_by.clone(),
         weights: None,
-        is_command_offline: false,
-        has_local_files_only: false,
         peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?,
         fetch,
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
@@ -175,7 +175,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         }),
         other_copies: env
             .get_raw(Volume::COPIES_VARIABLE)
-            .filter(|_| flags.process == Process::Service)
+            .filter(|_| flags.subcommand == Subcommand::Service)
             .map_or_else(Vec::new, |paths| paths.lines().map(PathBuf::from).collect()),
         keep_edited: settings.keep_edited,
         force_update: settings.force_update,
@@ -188,10 +188,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         exit_when_complete: settings.exit_when_complete,
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
-        process: flags.process,
-        caller: env
-            .sudo_caller()
-            .filter(|_| matches!(flags.process, Process::RunElevated(_) | Process::Download)),
+        waiter: if is_download { Waiter::User } else { Waiter::Service },
+        caller: env.sudo_caller().filter(|_| is_elevated || is_download),
         log: log(settings),
         status_address: status_address(settings)?,
         status_hosts: status_hosts(settings)?,
@@ -203,25 +201,34 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     };
     // An engine looks for a name in the cache only.
     let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
+    let mut client = HubClient::None;
     if is_for_engine || is_download && flags.model_dir.is_none() {
         // `run` sends no request that its program would not send.
-        config.use_hub_cache(program, if flags.process.is_run() { of_engine } else { env });
+        client = config.use_hub_cache(
+            program,
+            if flags.subcommand.is_run() { of_engine } else { env },
+            is_elevated,
+        );
     } else if config.volume.is_none() {
         config.cached_copy = config.find_hub_cache(env);
     }
-    if config.is_load_optional() {
+    if flags.subcommand.is_run() {
+        config.waiter = Waiter::Launcher(client);
+    }
+    let of_run = config.waiter.policy().client;
+    if of_run != HubClient::None {
         retry_soon(&mut config.fetch, settings);
     }
-    if config.is_continued_by_client() {
+    if of_run.is_online() && config.on_change == crate::OnChange::default() {
         // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.
         config.takeover_deadline = seconds(settings.takeover_deadline_sec, 0);
-    } else if matches!(config.process, Process::RunElevated(_)) {
+    } else if is_elevated {
         // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
         let default = if config.on_change == crate::OnChange::Restart { 10 } else { 0 };
         config.takeover_deadline = seconds(settings.takeover_deadline_sec, default);
     }
     if !is_download {
-        choose_for_command(&mut config, &program.weights);
+        choose_for_command(&mut config, &program.weights, client);
     }
     if config.hub_cache.is_none() {
         required_model_dir(model_dir)?;
@@ -258,10 +265,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 
 /// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not replace the
 /// choice of one GGUF model that the PROGRAM names. An offline PROGRAM cannot fetch the rest, so it gets the files of a download.
-fn choose_for_command(config: &mut Config, weights: &Weights) {
+fn choose_for_command(config: &mut Config, weights: &Weights, client: HubClient) {
     let [source] = &mut config.sources[..] else { return };
     let is_gguf = matches!(weights, Weights::Gguf { .. });
-    let has_rule = !config.command.is_empty() && (is_gguf || !config.is_command_offline);
+    let has_rule = !config.command.is_empty() && (is_gguf || client != HubClient::Offline);
     if is_gguf && config.named_by.is_some()
         || config.hub_cache.is_some() && has_rule && source.include.is_empty()
     {

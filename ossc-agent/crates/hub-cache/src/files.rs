@@ -15,7 +15,7 @@ use super::stale_files::{self, LoadedFiles};
 use super::{BlobLocks, Contents, Index, Listed, Reference, choice};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
-use ossc_config::{Config, Hub, HubCache, Process};
+use ossc_config::{Config, Hub, HubCache, HubClient};
 use ossc_modeldir::{Condition, FileRole, ModelFiles};
 
 /// What the cache of a hub's clients shows of a load.
@@ -35,13 +35,10 @@ pub struct HubFiles {
     stale: BTreeSet<String>,
     /// The commit that changed each file last, if the client keeps an index of these.
     last_commits: Index,
-    reference: Reference,
-    /// The client links the blobs into the snapshot. SGLang takes the weights that it finds there for all that the repository has.
-    has_only_blobs: bool,
-    /// An agent shows no incomplete file either.
-    waits_at_locks: bool,
-    /// The load is that of `run`, whose user also starts programs without ossc.
-    is_of_run: bool,
+    /// The client of the program of `run`, which decides what the snapshot and the branch may show.
+    client: HubClient,
+    /// The choice has no weights, so the snapshot is no model.
+    lacks_weights: bool,
 }
 
 impl HubFiles {
@@ -59,26 +56,15 @@ impl HubFiles {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
-        let snapshot = config.has_locking_client().then(|| super::snapshot_dir(cache, &commit));
+        let of_program = config.waiter.policy().client;
+        let snapshot = (of_program == HubClient::Locking).then(|| super::snapshot_dir(cache, &commit));
         choice::exclude_unread(config, client, listing, snapshot).await?;
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
-        let has_only_blobs = matches!(config.process, Process::RunDownloader(_))
-            || config.has_locking_client() && !config.has_local_files_only;
-        let lacks_weights = || {
-            config.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name))
-        };
-        let reference = if !config.process.is_run() || config.is_command_offline {
-            Reference::Move
-        } else if has_only_blobs || lacks_weights() {
-            Reference::Leave
-        } else {
-            Reference::Create
-        };
-        let (is_of_run, waits_at_locks, hub) =
-            (config.process.is_run(), config.waits_at_locks(), Self::new(cache, commit));
-        let mut hub = Self { last_commits, reference, has_only_blobs, waits_at_locks, is_of_run, ..hub };
+        let lacks_weights =
+            config.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
+        let mut hub = Self { last_commits, client: of_program, lacks_weights, ..Self::new(cache, commit) };
         hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
-        if config.has_online_client() {
+        if of_program.is_online() {
             // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
             listing.objects.iter_mut().for_each(|object| object.modified = SystemTime::now());
         }
@@ -94,20 +80,17 @@ impl HubFiles {
 
     /// A commit of which nothing is known yet.
     pub fn new(cache: &HubCache, commit: String) -> Self {
-        let (downloaded, duplicates, linked, stale, last_commits, has_only_blobs) = Default::default();
-        let (cache, reference) = (cache.clone(), Reference::Move);
-        Self {
-            cache,
-            commit,
-            downloaded,
-            duplicates,
-            linked,
-            stale,
-            last_commits,
-            reference,
-            has_only_blobs,
-            waits_at_locks: false,
-            is_of_run: false,
+        let (downloaded, duplicates, linked, stale, last_commits, lacks_weights) = Default::default();
+        let (cache, client) = (cache.clone(), HubClient::None);
+        Self { cache, commit, downloaded, duplicates, linked, stale, last_commits, client, lacks_weights }
+    }
+
+    /// What the load does to the reference of its branch.
+    fn reference(&self) -> Reference {
+        match self.client {
+            HubClient::None | HubClient::Offline => Reference::Move,
+            HubClient::Online if !self.lacks_weights => Reference::Create,
+            HubClient::Online | HubClient::Locking => Reference::Unchanged,
         }
     }
 
@@ -149,7 +132,7 @@ impl HubFiles {
         excluded: &mut Vec<Object>,
     ) {
         // A start from the copy on a disk knows only the names of the files that were loaded.
-        let shares_blobs = self.has_only_blobs || !self.cache.has_no_symlinks;
+        let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
             let is_duplicate = |object: &mut Object| {
@@ -294,21 +277,21 @@ impl HubFiles {
     }
 
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate, or behind the
-    /// locks that this returns.
-    pub fn show_all(&self, model: &ModelFiles) -> Result<Option<BlobLocks>, Error> {
+    /// locks that this returns if the load `holds_locks`.
+    pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>, Error> {
         let is_complete = model.files().iter().all(|file| file.is_complete());
         self.remove_outdated(model)?;
         if !is_complete {
-            if self.reference == Reference::Move {
+            if self.reference() == Reference::Move {
                 super::reference::remember(&self.cache, &self.commit)?;
             }
-            if self.is_of_run && self.reference != Reference::Leave {
+            if self.client != HubClient::None && self.reference() != Reference::Unchanged {
                 super::reference::remember_absence(&self.cache, &self.commit)?;
             }
         }
         let mut files: Vec<_> = model.files().iter().collect();
         files.sort_by_key(|file| FileRole::of(&file.object().name));
-        let locks = (self.waits_at_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
+        let locks = (holds_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
         for file in files {
             if file.is_complete() {
                 super::show_complete(&self.cache, file)?;
@@ -341,8 +324,18 @@ impl HubFiles {
         self.link_snapshot(duplicates.chain([object]))
     }
 
+    /// huggingface_hub links the blobs itself. SGLang takes the weights that it finds in a snapshot for all that the repository has.
     fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<(), Error> {
-        if self.has_only_blobs { Ok(()) } else { super::link_snapshot(&self.cache, &self.commit, objects) }
+        if self.client == HubClient::Locking {
+            Ok(())
+        } else {
+            super::link_snapshot(&self.cache, &self.commit, objects)
+        }
+    }
+
+    /// Keeps the version of a load whose files are all complete.
+    pub fn confirm(&self, _loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
+        super::confirm_update(&self.cache)
     }
 
     /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
@@ -377,7 +370,7 @@ impl HubFiles {
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let update = || {
             super::add_to_index(cache, all().filter_map(entry))?;
-            super::set_commit(cache, commit, self.reference)?;
+            super::set_commit(cache, commit, self.reference())?;
             if cache.hub == Hub::ModelScope && loaded.iter().all(|file| file.is_complete()) {
                 super::confirm_update(cache)?;
             }

@@ -41,14 +41,16 @@ pub use self::links::remove_moved_blobs;
 use self::links::{link_without_symlink, remove_broken_links, remove_links};
 use self::locks::LockFolder;
 pub use self::partial_files::{
-    discard_hidden_files, leave_incomplete_files, remove_partial_files, resume_partial_files,
+    discard_hidden_files, free_missing_blocks, remove_partial_files, resume_partial_files,
+    write_partial_files,
 };
 pub use self::paths::blob_of;
 use self::paths::loaded_commit;
 use self::paths::{LOADED, REFS, SNAPSHOTS, failed, is_mounted};
 use self::placement::{Listed, prepare, remove_replaced};
 pub use self::placement::{place_file, release_cache, take_back, unstage};
-pub use self::reference::{confirm_update, restore_reference};
+use self::reference::confirm_update;
+pub use self::reference::restore_reference;
 pub use self::stale_files::replaceable_files;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
@@ -251,14 +253,14 @@ enum Reference {
     /// start then needs the earlier files.
     Create,
     /// Only the client writes it. A program that tries the cache first would take a part of the repository for the whole.
-    Leave,
+    Unchanged,
 }
 
 /// Records the commit of a load.
 fn set_commit(cache: &HubCache, commit: &str, reference: Reference) -> Result<(), Error> {
     let set = || {
         let folder = Folder::create(cache)?;
-        if reference != Reference::Leave {
+        if reference != Reference::Unchanged {
             folder.child(&paths::snapshot(cache, commit))?;
             let is_kept = reference == Reference::Create && cached_commit(cache).is_some();
             if cache.hub == Hub::HuggingFace && !is_commit(&cache.revision) && !is_kept {

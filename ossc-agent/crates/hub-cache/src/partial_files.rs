@@ -17,7 +17,7 @@ use super::folder::{Folder, path_of};
 use super::paths;
 use crate::error::Error;
 use ossc_base::{BlockIndex, ByteSize, Object};
-use ossc_config::{Config, Hub, HubCache};
+use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{FileRecord, ModelFiles, Staging};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FreeSpace;
@@ -114,22 +114,17 @@ pub fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
     }
 }
 
-/// Leaves the incomplete files of a `run` that has ended to the hub's client: it gets their beginnings as its partial files.
+/// Gives the beginnings of the incomplete files of a load that has ended to the hub's client, as its partial files.
 ///
 /// A file stays for the next load if most of its blocks are further ones, unless the client `is_next` or needs its space.
 ///
 /// # Errors
 /// If a file cannot be removed.
-pub fn leave_incomplete_files(config: &Config, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
-    let Some(cache) =
-        config.hub_cache.as_ref().filter(|cache| config.is_load_optional() && !paths::is_mounted(cache))
-    else {
-        return Ok(());
-    };
-    model.files().iter().filter(|file| !file.is_complete()).for_each(|file| free_missing_blocks(file));
-    if !config.has_online_client() {
+pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
+    if paths::is_mounted(cache) {
         return Ok(());
     }
+    free_missing_blocks(model);
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     // The partial file of a file with invalidated blocks may have the wrong bytes, and clients check none.
     for file in incomplete.iter().filter(|file| file.generation() > 0) {
@@ -181,24 +176,18 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
     Ok(staging.discard(others)?)
 }
 
-/// Frees the space that an agent has reserved for the blocks that a file lacks.
-fn free_missing_blocks(file: &ossc_modeldir::File) {
-    let Ok(opened) = file.open() else { return };
-    let layout = file.layout();
-    let blocks: Vec<_> = (0..layout.block_count())
-        .map(|block| (file.ready().is_ready(BlockIndex(block)), layout.range_of(BlockIndex(block))))
-        .collect();
-    for run in blocks.chunk_by(|one, next| one.0 == next.0) {
-        if let (Some((false, first)), Some((_, last))) = (run.first(), run.last()) {
+/// Frees the space that an agent has reserved for the blocks that its files lack.
+pub fn free_missing_blocks(model: &ModelFiles) {
+    for file in model.files().iter().filter(|file| !file.is_complete()) {
+        let (Ok(opened), layout) = (file.open(), file.layout()) else { continue };
+        let blocks = (0..layout.block_count()).map(BlockIndex);
+        let missing: Vec<_> =
+            blocks.filter(|it| !file.ready().is_ready(*it)).map(|it| layout.range_of(it)).collect();
+        for run in missing.chunk_by(|one, next| one.end() == next.start()) {
+            let (start, length) = (run[0].start(), run.iter().map(|range| range.len()).sum::<u64>());
             let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
             // Some file systems have no holes.
-            fallocate(
-                &opened,
-                flags,
-                first.start().cast_signed(),
-                (last.end() - first.start()).cast_signed(),
-            )
-            .ok();
+            fallocate(&opened, flags, start.cast_signed(), length.cast_signed()).ok();
         }
     }
 }

@@ -47,7 +47,7 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<(), Err
 }
 
 /// Keeps the version of a load that has become complete.
-pub fn confirm_update(cache: &HubCache) -> Result<(), Error> {
+pub(crate) fn confirm_update(cache: &HubCache) -> Result<(), Error> {
     Folder::enter(cache)
         .and_then(|folder| conclude(&folder, true).and(super::stale_files::end_update(&folder)))
         .map_err(failed(cache))

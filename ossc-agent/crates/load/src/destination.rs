@@ -1,6 +1,9 @@
 //! The place to which the files of a load go.
 //!
-//! It is resolved once, before the load. It alone knows what a start, a complete file, an eviction and the end of a load mean there.
+//! It is resolved once, before the load. The types give the order of the steps: `Prepared::new` takes it and returns what
+//! `lay_out` takes, and a running load has a `Placement`, whose `finish` consumes it. Each step names every variant.
+
+#![deny(clippy::wildcard_enum_match_arm)]
 
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, fchown};
@@ -10,12 +13,11 @@ use std::{fs, io};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
-use super::Listing;
 use crate::error::Error;
 
 use ossc_base::error_chain;
 use ossc_config::{Config, HubCache};
-use ossc_modeldir::{Condition, File, ModelFiles, Owner, StartOptions};
+use ossc_modeldir::{ModelFiles, Owner};
 use ossc_sys::file::open_beneath;
 
 /// Folder of the state directory with the empty model directories of caches that take no load.
@@ -52,7 +54,7 @@ impl Destination {
                 let model_dir = config.state_dir.join(UNUSED_MODEL_DIRS).join(ossc_hub_cache::id_of(&cache));
                 Ok(Self::CompleteCache { cache, model_dir })
             }
-            named => {
+            named @ (Self::Directory(_) | Self::HubCache { .. } | Self::CompleteCache { .. }) => {
                 named.create_for_caller(config);
                 named.open().map(|_| named)
             }
@@ -93,14 +95,17 @@ impl Destination {
         }
     }
 
-    /// The cache to which complete files move.
-    fn target(&self) -> Option<&HubCache> {
-        self.cache().filter(|_| self.moves_files())
+    /// The cache to which complete files move from the model directory.
+    pub(super) fn target(&self) -> Option<&HubCache> {
+        match self {
+            Self::HubCache { cache, .. } => Some(cache),
+            Self::Directory(_) | Self::CompleteCache { .. } => None,
+        }
     }
 
     /// Whether complete files leave the model directory.
     pub fn moves_files(&self) -> bool {
-        matches!(self, Self::HubCache { .. })
+        self.target().is_some()
     }
 
     /// Creates and opens the model directory, if another user can change where its path leads.
@@ -108,104 +113,40 @@ impl Destination {
         Ok(self.target().map(ossc_hub_cache::open_model_dir).transpose()?)
     }
 
-    /// Prepares the model directory for a listing. Files that have left it join the load again if their condition is `wanted`. Returns
-    /// whether anything was written.
-    pub fn prepare(&self, listing: &mut Listing, wanted: impl Fn(Condition) -> bool) -> Result<bool, Error> {
-        let Listing { objects, excluded, is_recorded, hub } = listing;
-        match (self, hub) {
-            (Self::HubCache { .. }, Some(hub)) => {
-                Ok(hub.prepare(objects, excluded, !*is_recorded, wanted)?)
-            }
-            (Self::CompleteCache { cache, .. }, _) if !objects.is_empty() => {
-                Ok(ossc_hub_cache::check_loadable(cache).map(|()| false)?)
-            }
-            _ => Ok(false),
-        }
-    }
-
-    /// Adds what the layout of `listing` needs to know about this place.
-    pub(super) fn start_options(
-        &self,
-        listing: &Listing,
-        start: StartOptions,
-    ) -> Result<StartOptions, Error> {
-        Ok(match self {
-            Self::Directory(_) => start,
-            Self::HubCache { .. } => {
-                StartOptions { directory: self.open()?, is_staging: true, keep_edited: true, ..start }
-            }
-            Self::CompleteCache { .. } => StartOptions { is_download: listing.objects.is_empty(), ..start },
-        })
-    }
-
-    /// Gives a complete, visible file its place.
-    pub fn place(&self, file: &File) -> Result<(), Error> {
-        Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::place_file(cache, file).map(drop))?)
-    }
-
-    /// Removes the name in the model directory of a file that has its place elsewhere.
-    pub fn unstage(&self, file: &File) -> Result<(), Error> {
-        Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::unstage(cache, file))?)
-    }
-
-    /// Undoes [`Self::place`], before the file is evicted.
-    pub fn take_back(&self, file: &File) -> Result<(), Error> {
-        Ok(self.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
-    }
-
-    /// After [`Self::finish`], leaves the incomplete files to the client of the program, if it has one. `is_next`: it starts now.
-    pub fn leave_to_client(&self, config: &Config, model: &ModelFiles, is_next: bool) -> Result<(), Error> {
-        Ok(self
-            .target()
-            .map_or(Ok(()), |_| ossc_hub_cache::leave_incomplete_files(config, model, is_next))?)
-    }
-
-    /// Makes an update final whose files are all complete. After a failure, [`Self::finish`] does it.
-    pub fn confirm(&self, model: &ModelFiles) {
-        let confirmed: Result<(), Error> = match self.target() {
-            // A start from what the cache shows has not completed the update.
-            Some(_) if model.files().is_empty() => return,
-            Some(cache) => ossc_hub_cache::confirm_update(cache).map_err(Into::into),
-            None => model.confirm_update().map_err(Into::into),
-        };
-        if let Err(error) = confirmed.and_then(|()| Ok(model.forget_update_readers()?)) {
-            tracing::debug!(
-                event = "update_not_confirmed",
-                error = error_chain(&error),
-                "cannot confirm the update"
-            );
-        }
-    }
-
-    /// The version that offline programs find, for [`Self::restore_version`].
+    /// The version that offline programs find, for [`Self::close`].
     pub fn version(&self) -> Option<String> {
         ossc_hub_cache::cached_commit(self.target()?)
     }
 
-    /// Shows this earlier version again, or none, after a model in memory was freed. To be called before [`Self::finish`].
-    pub fn restore_version(&self, earlier: Option<&str>) {
-        if let Some(Err(error)) = self.target().map(|cache| ossc_hub_cache::restore_reference(cache, earlier))
-        {
-            tracing::warn!(
-                event = "reference_not_restored",
-                error = error_chain(&error),
-                "the branch in the cache names a snapshot without files; a client that is online completes it"
-            );
-        }
-    }
-
-    /// Leaves the place to its user when a load ends. Without the `model` of a load, does nothing while another process has the model
-    /// directory.
-    pub fn finish(&self, model: Option<&ModelFiles>) {
-        if let Some(cache) = self.target() {
-            ossc_hub_cache::release_cache(cache, model);
-        } else if let Some(Err(error)) = model.map(ModelFiles::give_to_owner) {
+    /// Returns the place to its user. Without the `model` of a load, does nothing while another process has the model directory.
+    pub fn release(&self, model: Option<&ModelFiles>) {
+        let given = match self {
+            Self::HubCache { cache, .. } => return ossc_hub_cache::release_cache(cache, model),
+            Self::Directory(_) | Self::CompleteCache { .. } => model.map(ModelFiles::give_to_owner),
+        };
+        if let Some(Err(error)) = given {
             tracing::warn!(
                 event = "model_dir_not_given",
                 error = error_chain(&error),
                 "the files stay root's; the next load with sudo gives them to their user"
             );
         }
+    }
+
+    /// Removes what only a running program needs. After a model in memory, shows the `earlier` version again, or none.
+    pub fn close(self, config: &Config, earlier: Option<&str>) {
+        let Some(cache) = self.cache() else { return };
+        if config.in_memory {
+            if let Err(error) = ossc_hub_cache::restore_reference(cache, earlier) {
+                tracing::warn!(
+                    event = "reference_not_restored",
+                    error = error_chain(&error),
+                    "the branch in the cache names a snapshot without files; a client that is online completes it"
+                );
+            }
+            self.release(None);
+        }
+        ossc_hub_cache::remove_moved_blobs(cache);
     }
 }
 

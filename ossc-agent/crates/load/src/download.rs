@@ -13,11 +13,15 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::publisher::Publisher;
 use super::shards::ShardCheck;
+pub use super::target::Target;
 use super::update::{self, Loader};
-use super::{Destination, FetchOptions, IdleTimeouts, Listing, Load, PeerUse, listing, other_users, target};
+use super::{
+    Destination, End, FetchOptions, IdleTimeouts, Listing, Load, PeerUse, Prepared, listing, other_users,
+    target,
+};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};
-use ossc_config::{Config, Process};
+use ossc_config::Config;
 use ossc_fetch::FileCounts;
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, Condition, File, InspectedFile, LoadedFile, StartOptions};
@@ -32,16 +36,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_RESTARTS: u32 = 8;
 /// How long a download without a reader timeout waits while no byte arrives.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Where the files go, and when the download ends.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct DownloadOptions {
-    /// Do not use the model directory of the config, but a folder with the name of the model in the current one. A
-    /// single object goes into the current folder.
-    pub names_folder: bool,
-    /// The PROGRAM has a client that can fetch the rest, so the download gives up soon.
-    pub has_client: bool,
-}
 
 /// A download that did not fail.
 #[derive(Debug, Default)]
@@ -61,11 +55,13 @@ pub struct Download {
 pub trait DownloadObserver {
     /// After the listing and before anything is written: may remove objects that this download must not fetch. In the cache of
     /// a hub's clients, these are the objects that the cache lacks, one for each blob.
-    fn claim(&mut self, config: &Config, objects: &mut Vec<Object>) -> Result<(), Error>;
+    fn claim(&mut self, _config: &Config, _objects: &mut Vec<Object>) -> Result<(), Error> {
+        Ok(())
+    }
     /// Before that, in the cache of a hub's clients: the commit that is loaded.
     fn listed_commit(&mut self, _commit: &str) {}
     /// The file is complete, and clients find it.
-    fn completed(&mut self, object: &Object);
+    fn completed(&mut self, _object: &Object) {}
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;
 }
@@ -78,15 +74,16 @@ pub trait DownloadObserver {
 /// If the object store refuses a request or cannot be reached, or the directory cannot store the files.
 pub async fn download(
     config: &Config,
-    options: DownloadOptions,
+    target: Target,
     observer: &mut impl DownloadObserver,
     on_progress: &mut dyn FnMut(Option<&LoadProgress>),
 ) -> Result<Download, Error> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
-    // The locks of a downloader are taken once.
-    let mut restarts = if matches!(config.process, Process::RunDownloader(_)) { MAX_RESTARTS } else { 0 };
+    let policy = config.waiter.policy();
+    // The locks of a client are taken once.
+    let mut restarts = if policy.holds_locks { MAX_RESTARTS } else { 0 };
     loop {
-        let Some(listed) = unless_ended(observer, &mut demanded, list(config, options, started)).await else {
+        let Some(listed) = unless_ended(observer, &mut demanded, list(config, target, started)).await else {
             return Ok(Download::default());
         };
         let (client, destination, mut listing) = listed?;
@@ -97,7 +94,7 @@ pub async fn download(
         observer.claim(config, &mut listing.objects)?;
         let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
         listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
-        let start = start(config, &destination, client, listing, options, started);
+        let start = start(config, &destination, client, listing, started);
         let error = match unless_ended(observer, &mut demanded, start).await {
             Some(Ok(Start::Complete(download, objects))) => {
                 objects.iter().for_each(|object| observer.completed(object));
@@ -118,17 +115,16 @@ pub async fn download(
             }
             ended => ended.and_then(Result::err),
         };
-        destination.finish(None);
+        destination.release(None);
         let Some(error) = error else { return Ok(Download::default()) };
-        if let Some(cache) = destination.cache().filter(|_| options.has_client)
+        if let Some(cache) = destination.cache().filter(|_| policy.client.is_online())
             && matches!(error, Error::ModelDir(ossc_modeldir::Error::NoSpace { .. }))
         {
             // The client reports it if the space is still too small.
             ossc_hub_cache::discard_hidden_files(cache).ok();
         }
-        // `run` has its own ways to use another load.
         let wait = async {
-            config.process == Process::Download
+            policy.awaits_other_download
                 && other_users::wait_for_other_download(&error, destination.model_dir()).await
         };
         match unless_ended(observer, &mut demanded, wait).await {
@@ -143,8 +139,8 @@ pub async fn download(
 ///
 /// # Errors
 /// Those of the listing, and the refusal of an update.
-pub async fn dry_run(config: &Config, options: DownloadOptions) -> Result<update::Preview, Error> {
-    let (client, destination, listing) = list(config, options, Instant::now()).await?;
+pub async fn dry_run(config: &Config, target: Target) -> Result<update::Preview, Error> {
+    let (client, destination, listing) = list(config, target, Instant::now()).await?;
     update::check(config, &destination, &client, &listing, Loader::Download).await?;
     Ok(update::preview(config, &destination, &listing))
 }
@@ -173,12 +169,12 @@ fn visible_dir(destination: &Destination, hub: Option<&HubFiles>) -> PathBuf {
 /// Lists the objects, and resolves the destination.
 async fn list(
     config: &Config,
-    options: DownloadOptions,
+    target: Target,
     started: Instant,
 ) -> Result<(Client, Destination, Listing), Error> {
     let client = super::connect(config, Observers::default())?;
     let mut listing = listing::list(config, &client, listing::initial_connections(config)).await?;
-    let destination = target::resolve(config, options.names_folder, &mut listing.objects);
+    let destination = target::resolve(config, target, &mut listing.objects);
     // The PROGRAM fetches what it needs of them.
     if let Some(hub) = listing.hub.as_mut().filter(|_| config.command.is_empty()) {
         hub.add_tool_files(config, &mut listing.objects, &mut listing.excluded);
@@ -201,7 +197,6 @@ async fn start(
     destination: &Destination,
     client: Client,
     mut listing: Listing,
-    options: DownloadOptions,
     started: Instant,
 ) -> Result<Start, Error> {
     let (files, bytes) = listing.totals();
@@ -217,9 +212,11 @@ async fn start(
         update::check(config, destination, &client, &listing, Loader::Download).await?;
     }
     let shard_check = ShardCheck::of(config, destination, &listing);
-    let is_changed = match destination.prepare(&mut listing, needs_load) {
+    let prepared = match Prepared::new(destination, &mut listing, needs_load) {
         // The cache may be read-only, or an agent may have it.
-        Err(_) if lacks_nothing && !listing.hub.as_ref().is_some_and(HubFiles::has_stale_files) => false,
+        Err(_) if lacks_nothing && !listing.hub.as_ref().is_some_and(HubFiles::has_stale_files) => {
+            Prepared { destination, is_changed: false }
+        }
         prepared => prepared?,
     };
     // Another user may have loaded them, so this works without the lock and without a write.
@@ -227,11 +224,13 @@ async fn start(
         Destination::Directory(model_dir) => {
             unverified_if_complete(config, &client, model_dir, &listing).await?
         }
-        _ => listing.objects.is_empty().then_some(0),
+        Destination::HubCache { .. } | Destination::CompleteCache { .. } => {
+            listing.objects.is_empty().then_some(0)
+        }
     };
     if let Some(unverified) = unverified {
-        if is_changed {
-            destination.finish(None);
+        if prepared.is_changed {
+            destination.release(None);
         }
         if let Some(hub) = &listing.hub {
             hub.show(&[])?;
@@ -246,14 +245,10 @@ async fn start(
         destination.create_for_caller(config);
     }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
-    let start = StartOptions {
-        is_download: true,
-        keep_edited: config.keep_edited,
-        is_sparse: config.is_load_optional(),
-        ..StartOptions::default()
-    };
-    let layout = super::lay_out(config, destination, listing, start, started).await?;
-    let of_client = options.has_client.then(|| IdleTimeouts::for_client(config));
+    let start =
+        StartOptions { is_download: true, keep_edited: config.keep_edited, ..StartOptions::default() };
+    let layout = super::lay_out(config, prepared, listing, start, started).await?;
+    let of_client = config.waiter.policy().client.is_online().then(|| IdleTimeouts::for_client(config));
     let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(config.fetch.reader_timeout);
     let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
     let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };
@@ -343,9 +338,12 @@ impl RunningDownload {
     ) -> Result<Download, Error> {
         on_progress(Some(&self.progress()));
         self.fetch_next(demanded);
-        let result = self.fetch(observer, on_progress, config).await.map_err(|error| {
+        let mut publisher = Publisher::new(&self.load);
+        let result = self.fetch(&mut publisher, observer, on_progress, config).await.map_err(|error| {
             match self.load.model.is_overtaken() {
-                true => Error::Overtaken { model_dir: self.load.destination.model_dir().to_owned() },
+                true => {
+                    Error::Overtaken { model_dir: self.load.placement.destination.model_dir().to_owned() }
+                }
                 false => error,
             }
         });
@@ -354,6 +352,13 @@ impl RunningDownload {
             peers.drain();
         }
         self.load.fetcher.drain(DRAIN_TIMEOUT);
+        // The last blocks may have completed a file. After an error, the next load publishes it.
+        while let (Ok(false), Ok(event)) = (&result, self.load.events.try_recv()) {
+            self.load
+                .pending
+                .on_event(event)
+                .map(|file| publish(&mut publisher, &self.load, &file, observer));
+        }
         if let Some(peers) = &self.load.peers {
             if matches!(result, Ok(true)) {
                 peers.serve_last_blocks().await;
@@ -365,21 +370,26 @@ impl RunningDownload {
         if !self.sync || !matches!(result, Ok(true)) {
             self.load.model.cancel_sync();
         }
-        let saved = self.load.model.persist();
-        if !matches!(result, Ok(true)) {
-            self.load.destination.roll_back(&self.load.model, &[]);
-        }
-        self.load.destination.finish(Some(&self.load.model));
-        self.load.destination.leave_to_client(config, &self.load.model, result.is_err())?;
+        let end = match result {
+            Ok(true) => End::Complete,
+            Ok(false) => End::Stopped,
+            Err(_) => End::Fallback,
+        };
+        let Load { model, placement, shards, .. } = self.load;
+        let (model_dir, moves_files) = (
+            visible_dir(&placement.destination, placement.hub.as_ref()),
+            placement.destination.moves_files(),
+        );
+        let finished = placement.finish(end, &[]);
         let is_complete = result?;
-        saved?;
+        finished?;
         if is_complete {
-            self.load.shards.run(Some(&self.load.model))?;
+            shards.run(Some(&model))?;
         }
-        if is_complete && self.load.destination.moves_files() {
+        if is_complete && moves_files {
             progress = LoadProgress { fetched: progress.fetched, ..self.whole };
         }
-        let unverified = super::count_unverified(&self.load.model);
+        let unverified = super::count_unverified(&model);
         tracing::info!(
             event = if is_complete { "load_completed" } else { "download_interrupted" },
             files = progress.files.complete,
@@ -388,20 +398,19 @@ impl RunningDownload {
             unverified,
             "download ended"
         );
-        let model_dir = visible_dir(&self.load.destination, self.load.hub.as_ref());
         Ok(Download { is_complete, model_dir, progress, unverified })
     }
 
     /// Returns whether every file is complete.
     async fn fetch(
         &mut self,
+        publisher: &mut Publisher,
         observer: &mut impl DownloadObserver,
         on_progress: &mut dyn FnMut(Option<&LoadProgress>),
         config: &Config,
     ) -> Result<bool, Error> {
-        let mut publisher = Publisher::new(&self.load);
         for file in self.load.pending.others() {
-            publish(&mut publisher, &self.load, file, observer)?;
+            publish(publisher, &self.load, file, observer)?;
         }
         self.load.fetcher.start_background();
         let mut tick = interval(TICK);
@@ -418,7 +427,7 @@ impl RunningDownload {
                 },
                 Some(event) = self.load.events.recv() => {
                     if let Some(file) = self.load.pending.on_event(event) {
-                        publish(&mut publisher, &self.load, &file, observer)?;
+                        publish(publisher, &self.load, &file, observer)?;
                     }
                 }
                 _ = tick.tick() => {
@@ -434,7 +443,8 @@ impl RunningDownload {
     /// Fetches these files before all others, in this order.
     fn fetch_next(&mut self, names: &[String]) {
         let identical = |name: &String| {
-            let duplicate = self.load.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
+            let duplicate =
+                self.load.placement.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
             self.load.model.files().iter().find(|file| file.object().etag == duplicate.etag)
         };
         // Each call puts its file in front of all others.

@@ -1,22 +1,24 @@
 //! The steps of every load: connect, list, lay out, fetch and verify.
 //!
 //! A load is told its [`Destination`], and knows no signals, environment or terminal. `agent` puts a gate in front of its files and shows them at once.
-//! `download` shows them when they are verified. Both begin with [`lay_out`] and [`Layout::start`].
+//! `download` shows them when they are verified. Both begin with [`lay_out`] and [`Layout::start`], and end with [`Placement::finish`].
 
 mod destination;
 pub mod download;
+mod end;
 mod error;
 pub mod listing;
 pub mod other_users;
 mod peer_bridge;
 mod pending_files;
+mod placement;
+mod prepared;
 mod publisher;
 mod rollback;
 pub mod shards;
 mod target;
 pub mod update;
 
-use std::fs;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
@@ -26,14 +28,17 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 pub use self::destination::Destination;
+pub use self::end::End;
 pub use self::error::Error;
 pub use self::listing::Listing;
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
+pub use self::placement::Placement;
+pub use self::prepared::Prepared;
 use self::shards::ShardCheck;
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::{Event, Fetcher};
-use ossc_hub_cache::{BlobLocks, HubFiles};
+use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Location, ModelFiles, StartOptions};
 use ossc_origin::{AuditLog, Client, Observers};
 use ossc_peer::Peers;
@@ -65,11 +70,12 @@ fn locations(config: &Config) -> Vec<Location> {
 /// must ask the service manager for more time.
 pub async fn lay_out(
     config: &Config,
-    destination: &Destination,
+    prepared: Prepared<'_>,
     listing: Listing,
     start: StartOptions,
     started: Instant,
 ) -> Result<Layout, Error> {
+    let destination = prepared.destination;
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     let has_descriptors = required_descriptors(&listing.objects, config.files.block_size) <= limit;
@@ -80,7 +86,7 @@ pub async fn lay_out(
     // A file may take a second descriptor for its journal.
     let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
     let shards = ShardCheck::of(config, destination, &listing);
-    let start = destination.start_options(&listing, start)?;
+    let start = prepared.start_options(&listing, start)?;
     let mixed = update::mixed_shards(config, destination.model_dir(), &listing);
     let replaces_commit = update::replaces_commit(config, &listing);
     let Listing { objects, mut excluded, is_recorded, hub } = listing;
@@ -93,6 +99,7 @@ pub async fn lay_out(
         locations: locations(config),
         descriptors: kept.filter(|_| !has_descriptors),
         owner: config.caller,
+        is_sparse: config.waiter.policy().is_sparse,
         other_copies: config.other_copies.clone(),
         ..start
     };
@@ -176,7 +183,7 @@ impl Layout {
         self.fetch(config, client, options).map_err(E::from).and_then(show).or_else(|error| {
             model.roll_back(|| ()).map_err(Error::from)?;
             if !is_takeover {
-                destination.finish(Some(&model));
+                destination.release(Some(&model));
             }
             Err(error)
         })
@@ -210,7 +217,9 @@ impl Layout {
         if let Some(hub) = &hub {
             hub.withdraw(&model)?;
         }
-        Ok(Load { model, destination, fetcher, peers, pending, events, sender, shards, hub })
+        let policy = config.waiter.policy();
+        let placement = Placement { destination, model: Arc::clone(&model), hub, policy, locks: None };
+        Ok(Load { model, placement, fetcher, peers, pending, events, sender, shards })
     }
 }
 
@@ -218,7 +227,7 @@ impl Layout {
 #[expect(missing_docs, reason = "the types explain the fields")]
 pub struct Load {
     pub model: Arc<ModelFiles>,
-    pub destination: Destination,
+    pub placement: Placement,
     pub fetcher: Fetcher,
     pub peers: Option<Peers>,
     /// The files that `events` will report as complete or failed.
@@ -227,20 +236,6 @@ pub struct Load {
     pub sender: UnboundedSender<Event>,
     /// To be run when every file is complete.
     pub shards: ShardCheck,
-    hub: Option<HubFiles>,
-}
-
-impl Load {
-    /// Lets programs find all files at the destination. They are visible in the model directory, the incomplete ones behind a gate.
-    /// Returns the locks at which a hub's client waits for these instead.
-    pub fn show_gated(&self) -> Result<Option<BlobLocks>, Error> {
-        Ok(self.hub.as_ref().map_or(Ok(None), |hub| hub.show_all(&self.model))?)
-    }
-
-    /// Opens the files of the model that the destination has outside of the load. Returns them with their names and sizes.
-    pub fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
-        self.hub.iter().flat_map(HubFiles::open_downloaded).collect()
-    }
 }
 
 /// Number of complete files that were compared with no checksum of their source.

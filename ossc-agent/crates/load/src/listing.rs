@@ -15,14 +15,11 @@ pub use self::checksums::{add_checksums, head_objects};
 use super::Destination;
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};
-use ossc_config::{Config, Process, is_commit};
+use ossc_config::{Config, is_commit};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, InspectedFile};
 use ossc_sys::file::FileSystem;
 
-/// How long the listing of a hub may delay the program of `run`: as long as huggingface_hub waits before it uses its cache
-/// (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
-const RUN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Connections that a node with peers opens ahead. The nodes divide those of one node, and may share a NAT.
 const CONNECTIONS_AMONG_PEERS: u32 = 2;
 
@@ -171,8 +168,7 @@ pub async fn list(
         let mut listing = client.list_and_connect(connections).await?;
         Ok::<_, Error>((HubFiles::select(config, client, &mut listing).await?, listing))
     };
-    let delays_program = config.is_load_optional() && !matches!(config.process, Process::RunDownloader(_));
-    let timeout = if delays_program { RUN_TIMEOUT } else { Duration::MAX };
+    let timeout = config.waiter.policy().listing_timeout.unwrap_or(Duration::MAX);
     let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
     let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
     // Small objects need more connections, which are opened while the files are laid out.

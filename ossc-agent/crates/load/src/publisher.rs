@@ -23,7 +23,7 @@ impl Publisher {
     /// Also has the indexes fetched first.
     pub(super) fn new(load: &Load) -> Self {
         let (mut first, waiting) = (Vec::new(), Vec::new());
-        let is_update = if let Destination::Directory(_) = load.destination {
+        let is_update = if let Destination::Directory(_) = load.placement.destination {
             let (visible, hidden): (Vec<_>, Vec<_>) =
                 load.model.files().iter().partition(|file| file.is_visible());
             let is_index = |file: &&Arc<File>| FileRole::of(&file.object().name) == FileRole::Index;
@@ -33,7 +33,7 @@ impl Publisher {
                 || load.model.has_previous_version()
                 || !first.is_empty() && !visible.iter().all(is_index)
         } else {
-            load.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.model).is_empty())
+            load.placement.hub.as_ref().is_some_and(|hub| !hub.outdated(&load.model).is_empty())
         };
         for index in &first {
             load.fetcher.plan_first(index.id());
@@ -63,13 +63,13 @@ impl Publisher {
         if self.is_update && !config.sources.iter().all(|source| source.is_hub()) {
             update::check_unchanged(config, client, &load.model).await?;
         }
-        if let Some(hub) = load.hub.as_ref().filter(|_| self.is_update) {
+        if let Some(hub) = load.placement.hub.as_ref().filter(|_| self.is_update) {
             load.model.sync_update()?;
             hub.remove_outdated(&load.model)?;
             self.show_waiting(load)?;
         }
         load.model.publish_all()?;
-        Ok(load.hub.as_ref().map_or(Ok(()), |hub| hub.show(load.model.files()))?)
+        Ok(load.placement.hub.as_ref().map_or(Ok(()), |hub| hub.show(load.model.files()))?)
     }
 
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>, Error> {
@@ -79,7 +79,7 @@ impl Publisher {
             // After a kill, the next load hides a file whose ready file is incomplete. A failed write is repeated at the end.
             file.flush_record().unwrap_or_default();
             load.model.publish(file.id())?;
-            if let Some(hub) = &load.hub {
+            if let Some(hub) = &load.placement.hub {
                 hub.show_file(file)?;
             }
         }

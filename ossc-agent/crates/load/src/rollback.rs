@@ -1,7 +1,7 @@
 //! Shows the previous version again when an update stays incomplete.
 //!
 //! An agent shows a new version before it has its bytes. A branch of Hugging Face returns to its earlier commit after any end
-//! ([`Destination::finish`]). A directory has both versions under the same names, so a program that is still reading the new one would get
+//! ([`Destination::release`]). A directory has both versions under the same names, so a program that is still reading the new one would get
 //! a mixture. A snapshot of ModelScope has no rollback.
 
 use std::collections::HashSet;
@@ -38,9 +38,9 @@ impl Destination {
         }
     }
 
-    /// Rolls back a load that ends incomplete, before [`Self::finish`], unless a program that has read the update is alive. `readers`
+    /// Rolls back a load that ends incomplete, unless a program that has read the update is alive. `readers`
     /// have read this load. The next load continues the update.
-    pub fn roll_back(&self, model: &ModelFiles, readers: &[u32]) {
+    pub(super) fn roll_back(&self, model: &ModelFiles, readers: &[u32]) {
         if !self.has_previous_version(model) {
             return;
         }
@@ -66,7 +66,7 @@ impl Destination {
             Self::Directory(path) => {
                 Ok(ossc_modeldir::roll_back_update(path, config.key_prefix(), new_files)?)
             }
-            _ => Ok(false),
+            Self::HubCache { .. } | Self::CompleteCache { .. } => Ok(false),
         }
     }
 

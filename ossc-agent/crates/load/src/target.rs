@@ -4,10 +4,21 @@ use std::path::{Path, PathBuf};
 
 use super::Destination;
 use ossc_base::Object;
-use ossc_config::{Config, Process};
+use ossc_config::Config;
 
-/// The destination of a download. `names_folder`: the command has no target. A single object gets the name of a target that is a file.
-pub(super) fn resolve(config: &Config, names_folder: bool, objects: &mut [Object]) -> Destination {
+/// What the command line says about the place of a download.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// The model directory of the settings.
+    ModelDir,
+    /// That path, which for a single object may name a file.
+    Path,
+    /// Nothing: a folder with the name of the model in the current one, which itself gets a single object.
+    Unnamed,
+}
+
+/// The destination of a download. A single object gets the name of a target that is a file.
+pub(super) fn resolve(config: &Config, kind: Target, objects: &mut [Object]) -> Destination {
     let (Some(source), target) = (config.sources.first(), &config.files.model_dir) else {
         return Destination::of(config);
     };
@@ -15,10 +26,10 @@ pub(super) fn resolve(config: &Config, names_folder: bool, objects: &mut [Object
         [object] if object.key == source.prefix => Some(object),
         _ => None,
     };
-    if names_folder && !source.is_hub() {
+    if kind == Target::Unnamed && !source.is_hub() {
         return Destination::Directory(default_dir(&source.bucket, &source.prefix, single.is_some()));
     }
-    if let Some(object) = single.filter(|_| config.process == Process::Download && !names_folder)
+    if let Some(object) = single.filter(|_| kind == Target::Path)
         && let Some(name) = file_name(target, &object.name)
     {
         name.clone_into(&mut object.name);

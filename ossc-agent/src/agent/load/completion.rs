@@ -61,7 +61,7 @@ impl Load<'_> {
         self.parts.model.files().iter().for_each(|file| file.flush_completion().unwrap_or_default());
         if self.complete_at.is_none() {
             self.complete_at = Some(Instant::now());
-            self.parts.destination.confirm(&self.parts.model);
+            self.parts.placement.confirm();
             self.missing_shards = self.parts.shards.run(Some(&self.parts.model)).err().map(Into::into);
             if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.is_download()) {
                 tracing::warn!(event = "shards_missing", "{error}");

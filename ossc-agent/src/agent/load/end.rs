@@ -8,11 +8,11 @@ use super::{DRAIN_TIMEOUT, Load, LoadEnd, ShutdownMode};
 use crate::agent::command::LoadCommand;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::remaining_programs::Remaining;
 use crate::agent::{Error, StartMode};
 use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_keeper::Shutdown;
+use ossc_load::End;
 use ossc_modeldir::File;
 use ossc_sys::signals::Signals;
 
@@ -21,8 +21,8 @@ use ossc_sys::signals::Signals;
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<'a> Load<'a> {
-    /// Saves the progress and leaves everything else as if this process had died: the keeper holds the readers.
-    pub(super) async fn leave_to_keeper(mut self) {
+    /// Saves the progress and changes nothing else, as if this process had died: the keeper holds the readers.
+    pub(super) async fn stop_for_restart(mut self) {
         self.end_spans(&self.progress());
         self.evictor.finish().await;
         self.reporter.finish();
@@ -32,21 +32,44 @@ impl<'a> Load<'a> {
         self.parts.model.cancel_sync();
         self.checkpointer.wait().await;
         self.save_progress();
-        self.save_final_order().await;
+        report_order(self.save_access_order()).await;
         if let Some(peers) = &self.parts.peers {
             peers.shutdown();
         }
         tracing::info!(event = "agent_restarting", "restarting the agent to load the changed objects");
         if let Some(protection) = self.parts.protection.take() {
-            protection.leave_for_restart(self.config.takeover_deadline);
+            protection.announce_restart(self.config.takeover_deadline);
         }
     }
 
-    /// Shuts the load down. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an
+    /// Ends the load. `has_fallback`: the client of the running program fetches the rest. Also returns the parts that outlive a load.
+    pub(super) async fn shut_down(
+        mut self,
+        has_fallback: bool,
+    ) -> (Result<(), Error>, LoadCommand<'a>, Signals) {
+        let stopped = self.stop_parts(has_fallback).await;
+        let (order, readers) = (self.save_access_order(), self.parts.learner.positions().readers());
+        let incomplete = self.progress().files.incomplete();
+        let model_dir = self.parts.placement.destination.model_dir().display().to_string();
+        let result =
+            stopped.and_then(|end| Ok(end.map_or(Ok(()), |end| self.parts.placement.finish(end, &readers))?));
+        report_order(order).await;
+        if incomplete > 0 {
+            tracing::info!(
+                event = "load_interrupted",
+                incomplete,
+                model_dir,
+                "load stopped before all files were complete; start the agent again to continue it"
+            );
+        }
+        (result, self.command, self.parts.signals)
+    }
+
+    /// Stops all parts, and returns how the load ends unless the next agent continues it. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an
     /// error, before anything else. With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, files
     /// stay visible, and the keeper holds the readers until the next agent takes them over. That needs a
     /// keeper that outlives the agent: the last holder fails its readers in either mode.
-    pub(super) async fn shut_down(&mut self) -> Result<(), Error> {
+    async fn stop_parts(&mut self, has_fallback: bool) -> Result<Option<End>, Error> {
         let is_incomplete = self.parts.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over =
             self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !self.is_unread_update();
@@ -79,88 +102,62 @@ impl<'a> Load<'a> {
                 "task that drains the fetch threads failed; blocks in flight are fetched again"
             );
         }
-        let incomplete = self.progress().files.incomplete();
-        if !(is_handed_over && self.hand_over_readers().await) {
-            let protection = self.parts.protection.take();
-            self.release_readers(protection)?;
-            self.finish_peers().await;
-            let saved = self.parts.model.persist();
-            self.roll_back_update();
-            self.parts.destination.finish(Some(&self.parts.model));
-            if shutdown == Shutdown::Process {
-                self.parts.destination.leave_to_client(
-                    self.config,
-                    &self.parts.model,
-                    self.is_client_next,
-                )?;
-            }
-            saved?;
+        if is_handed_over && self.hand_over_readers().await {
+            return Ok(None);
         }
-        self.save_final_order().await;
-        if incomplete > 0 {
-            tracing::info!(
-                event = "load_interrupted",
-                incomplete,
-                model_dir = %self.parts.destination.model_dir().display(),
-                "load stopped before all files were complete; start the agent again to continue it"
-            );
-        }
-        Ok(())
+        let protection = self.parts.protection.take();
+        self.release_readers(protection)?;
+        self.finish_peers().await;
+        Ok(Some(if self.parts.model.files().iter().all(|file| file.is_complete()) {
+            End::Complete
+        } else if self.command.has_succeeded() && self.parts.pending.refused().is_empty() {
+            End::Unneeded
+        } else if shutdown != Shutdown::Process {
+            End::Shutdown
+        } else if has_fallback {
+            End::Fallback
+        } else {
+            End::Stopped
+        }))
     }
 
-    /// Shuts the load down, and waits for the program, whose client fetches the rest. No error of the load ends that program.
-    pub(super) async fn leave_to_client(mut self, cause: &Error) -> LoadEnd {
-        self.is_client_next = !self.command.has_ended();
-        if let Err(error) = self.shut_down().await {
+    /// Ends the load, and waits for the program, whose client fetches the rest. No error of the load ends that program.
+    pub(super) async fn fall_back_to_client(self, cause: &Error) -> LoadEnd {
+        let is_running = !self.command.has_ended();
+        let (result, command, signals) = self.shut_down(is_running).await;
+        if let Err(error) = result {
             tracing::warn!(
                 event = "shutdown_failed",
                 error = error_chain(&error),
-                "cannot leave the incomplete files to the hub's client, which fetches them again"
+                "cannot give the incomplete files to the hub's client, which fetches them again"
             );
         }
-        let (command, signals) = self.into_command();
         StartMode::Alone
             .announce(format_args!("the program downloads the model itself: {}", error_chain(cause)));
-        let (outcome, remaining) = command.wait_for_end(signals).await;
-        LoadEnd::Finished { outcome, is_model_unneeded: remaining == Remaining::Nothing }
-    }
-
-    /// Drops all other parts, which releases the client's locks.
-    fn into_command(self) -> (LoadCommand<'a>, Signals) {
-        (self.command, self.parts.signals)
-    }
-
-    /// Shows the previous version if this one has stayed incomplete.
-    fn roll_back_update(&self) {
-        let LoadParts { model, destination, learner, pending, .. } = &self.parts;
-        let has_failed = !pending.refused().is_empty();
-        if model.files().iter().all(|file| file.is_complete()) || !destination.has_previous_version(model) {
-            return;
-        }
-        if has_failed || !self.command.has_succeeded() {
-            destination.roll_back(model, &learner.positions().readers());
-        }
+        let (outcome, need) = command.wait_for_end(signals).await;
+        LoadEnd::Finished { outcome, is_model_unneeded: need.is_none() }
     }
 
     /// Tells the destination of new readers, because a kill leaves no time for that.
     pub(super) fn record_readers(&mut self) {
-        let LoadParts { model, destination, learner, .. } = &self.parts;
+        let LoadParts { model, placement, learner, .. } = &self.parts;
         let readers = learner.positions().readers();
         if self.complete_at.is_none() && readers.iter().any(|pid| !self.known_readers.contains(pid)) {
-            destination.add_readers(model, &readers);
+            placement.destination.add_readers(model, &readers);
             self.known_readers = readers.into_iter().collect();
         }
     }
 
     /// Whether an update has no reader to hand over. A keeper cannot roll it back, because it does not see the readers of complete files.
     fn is_unread_update(&self) -> bool {
-        let LoadParts { model, destination, learner, protection, .. } = &self.parts;
+        let LoadParts { model, placement, learner, protection, .. } = &self.parts;
+        let destination = &placement.destination;
         destination.has_previous_version(model)
             && protection.iter().all(|protection| protection.gate().snapshot().held == 0)
             && destination.living_reader(&learner.positions().readers()).is_none()
     }
 
-    /// Leaves the readers to the keeper. Returns false if the agent has become the last holder while it drained.
+    /// Hands the readers over to the keeper. Returns false if the agent has become the last holder while it drained.
     async fn hand_over_readers(&mut self) -> bool {
         self.finish_peers().await;
         self.save_progress();
@@ -224,7 +221,6 @@ impl<'a> Load<'a> {
         }
         completed.iter().try_for_each(|file| model.publish(file.id()))?;
         if model.files().iter().all(|file| file.is_complete()) {
-            self.parts.destination.confirm(model);
             model.create_link();
         }
         Ok(())
@@ -248,14 +244,15 @@ impl<'a> Load<'a> {
             );
         }
     }
+}
 
-    async fn save_final_order(&self) {
-        if let Err(error) = self.save_access_order().await {
-            tracing::error!(
-                event = "order_save_failed",
-                %error,
-                "task that saves the order of this load failed; the next load cannot use it"
-            );
-        }
+/// Waits until the access order is saved.
+async fn report_order(saving: tokio::task::JoinHandle<()>) {
+    if let Err(error) = saving.await {
+        tracing::error!(
+            event = "order_save_failed",
+            %error,
+            "task that saves the order of this load failed; the next load cannot use it"
+        );
     }
 }

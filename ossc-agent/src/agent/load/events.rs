@@ -93,7 +93,7 @@ impl Load<'_> {
             // It was evicted, and is complete again.
             return self.place_files(&[file]);
         }
-        self.release_lock(&file);
+        self.unlock(&file);
         self.record_file_span(&file);
         if self.is_complete() {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.
@@ -133,14 +133,14 @@ impl Load<'_> {
 
     /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
     pub(super) fn evict_next(&mut self) {
-        let LoadParts { model, destination, fetcher, learner, protection, .. } = &mut self.parts;
+        let LoadParts { model, placement, fetcher, learner, protection, .. } = &mut self.parts;
         self.evictor.start_next(fetcher, |file| {
             if protection.is_none() {
                 let started = ReaderProtection::start(self.config, model, fetcher, learner, None)?;
                 started.show(&self.view);
                 *protection = Some(started);
             }
-            destination.take_back(file)?;
+            placement.take_back(file)?;
             protection.as_ref().map_or(Ok(()), |protection| protection.hold(file))
         });
     }

@@ -1,11 +1,11 @@
-//! Moves the complete files of a running load to their destination.
+//! Moves the complete files of a running load to their destination, or to a waiting client.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Load;
 use ossc_base::error_chain;
-use ossc_load::{Destination, Error};
+use ossc_load::{Error, IdleTimeouts, Placement};
 use ossc_modeldir::File;
 
 /// How long a file keeps its name in the model directory after it has replaced the link to that name. A reader may have resolved
@@ -15,33 +15,52 @@ const SECOND_NAME_TIME: Duration = Duration::from_secs(2);
 impl Load<'_> {
     /// Gives files their places.
     pub(super) fn place_files(&mut self, files: &[Arc<File>]) {
-        self.move_files(files, Destination::place);
+        self.move_files(files, Placement::place);
         if !files.is_empty() {
             self.schedule_unstage();
         }
     }
 
     pub(super) fn schedule_unstage(&mut self) {
-        self.unstage_at = self.parts.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);
+        self.unstage_at =
+            self.parts.placement.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);
     }
 
-    /// Leaves the files that were handed over with the names that a client would have given them.
+    /// Removes the names in the model directory of the files that have their places.
     pub(super) fn unstage(&mut self) {
         self.unstage_at = None;
-        self.move_files(self.parts.model.files(), Destination::unstage);
+        self.move_files(self.parts.model.files(), Placement::unstage);
     }
 
     /// Does a step for those files that are complete and not being evicted.
-    fn move_files(&self, files: &[Arc<File>], step: impl Fn(&Destination, &File) -> Result<(), Error>) {
+    fn move_files(&self, files: &[Arc<File>], step: impl Fn(&Placement, &File) -> Result<(), Error>) {
         for file in files.iter().filter(|file| file.is_complete() && !self.evictor.is_evicting(file.id())) {
-            if let Err(error) = step(&self.parts.destination, file) {
-                tracing::warn!(
-                    event = "file_hand_over_failed",
-                    file = %file.object().name,
-                    error = error_chain(&error),
-                    "cannot move a complete file into the cache of the hub's clients; the end of the load tries again"
-                );
-            }
+            warn_if_failed(file, step(&self.parts.placement, file));
         }
+    }
+
+    /// Gives a complete file to a client that waits at its lock.
+    pub(super) fn unlock(&mut self, file: &File) {
+        warn_if_failed(file, self.parts.placement.unlock(file));
+    }
+
+    /// Fetches first what such a client waits for. Returns why the client should fetch the rest itself.
+    pub(super) fn serve_client(&mut self) -> Option<Error> {
+        let parts = Some(&mut self.parts).filter(|parts| parts.placement.holds_locks())?;
+        for file in parts.placement.new_demands().iter().rev().filter_map(|name| parts.model.find(name)) {
+            parts.fetcher.plan_first(file.id());
+        }
+        parts.pending.check(&parts.fetcher, IdleTimeouts::for_client(self.config)).err()
+    }
+}
+
+fn warn_if_failed(file: &File, moved: Result<(), Error>) {
+    if let Err(error) = moved {
+        tracing::warn!(
+            event = "file_hand_over_failed",
+            file = %file.object().name,
+            error = error_chain(&error),
+            "cannot move a complete file into the cache of the hub's clients; the end of the load tries again"
+        );
     }
 }

@@ -8,7 +8,7 @@ fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<Vec<NamedModel>, 
         if at % 2 == 1 { vec![part.into()] } else { part.split_whitespace().map(Into::into).collect() }
     };
     let command = line.split('`').enumerate().flat_map(words).collect();
-    let flags = Flags { command, process: crate::Process::Run, ..Flags::default() };
+    let flags = Flags { command, subcommand: crate::Subcommand::Run, ..Flags::default() };
     find(&flags, &env.iter().copied().collect())
 }
 
@@ -107,7 +107,8 @@ fn a_draft_model_follows_the_main_one() {
 fn each_model_of_run_has_its_own_configuration() {
     let resolve = |from: &str, line: &str, model_index, model_dir: &str| {
         let (from, command) = (vec![from.to_owned()], line.split(' ').map(Into::into).collect());
-        let flags = Flags { from, command, model_index, process: crate::Process::Run, ..Flags::default() };
+        let flags =
+            Flags { from, command, model_index, subcommand: crate::Subcommand::Run, ..Flags::default() };
         crate::resolve(&flags, &[("HOME", "/h"), ("MODEL_DIR", model_dir)].into_iter().collect())
     };
     for (from, line) in [("hf://a/b hf://c/d", "python x.py"), ("", "vllm serve a/b --spec-model c/d")] {

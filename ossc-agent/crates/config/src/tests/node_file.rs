@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::{Config, Environment, Error, Flags, Process, config_file, merge, resolve};
+use crate::{Config, Environment, Error, Flags, Subcommand, config_file, merge, resolve};
 
 const EXAMPLE: &str = include_str!("../../../../../packaging/examples/config.json");
 const OF_SERVICE: &str = r#"{"from": "s3://node/x/", "endpoint": "http://minio", "modelDir": "/srv/x", "http": 9464,
@@ -10,9 +10,12 @@ const OF_SERVICE: &str = r#"{"from": "s3://node/x/", "endpoint": "http://minio",
 
 /// The configuration with this default file.
 fn resolved(file: &str, is_run: bool, command: &str, from: &str) -> Result<Config, Error> {
-    let process = if is_run { Process::Run } else { Process::Service };
-    let flags =
-        Flags { process, command: command.split_whitespace().map(Into::into).collect(), ..Flags::default() };
+    let subcommand = if is_run { Subcommand::Run } else { Subcommand::Service };
+    let flags = Flags {
+        subcommand,
+        command: command.split_whitespace().map(Into::into).collect(),
+        ..Flags::default()
+    };
     let env = Environment::from([("HOME", "/home/u"), ("OSSC_FROM", from), ("OSS_ENDPOINT", "http://oss")]);
     let merged = merge::merge(&flags, &env, config_file::parse(file).unwrap(), Path::new("config.json"))?;
     resolve::check(&flags, &merged, &env)
@@ -32,15 +35,15 @@ fn the_placeholders_of_the_example_are_ignored() {
 
 #[test]
 fn run_retries_soon_for_a_hub_unless_a_setting_says_otherwise() {
-    let retries = |process, request_tries, retry_pause_sec| {
+    let retries = |subcommand, request_tries, retry_pause_sec| {
         let command = ["vllm", "serve", "a/b"].map(Into::into).into();
-        let flags = Flags { process, command, request_tries, retry_pause_sec, ..Flags::default() };
+        let flags = Flags { subcommand, command, request_tries, retry_pause_sec, ..Flags::default() };
         let fetch = resolve::resolve(&flags, &Environment::from([("HOME", "/home/u")])).unwrap().fetch;
         (fetch.tries.get(), fetch.retry_pause.as_secs())
     };
-    assert_eq!(retries(Process::Service, None, None), (8, 30));
-    assert_eq!(retries(Process::Run, None, None), (32, 4));
-    assert_eq!(retries(Process::Run, Some(8), Some(30)), (8, 30));
+    assert_eq!(retries(Subcommand::Service, None, None), (8, 30));
+    assert_eq!(retries(Subcommand::Run, None, None), (32, 4));
+    assert_eq!(retries(Subcommand::Run, Some(8), Some(30)), (8, 30));
 }
 
 #[test]

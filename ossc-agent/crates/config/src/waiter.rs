@@ -1,0 +1,110 @@
+//! Who waits for a load, and how.
+//!
+//! A load has one [`Waiter`]. `resolve` sets the one that needs no privileges, and `run` may choose another before the load begins. The
+//! crates below `run` read only its [`Policy`], so a further way to wait is one more row of [`Waiter::policy`].
+
+use std::time::Duration;
+
+/// How long the listing of a hub may delay a program: as long as huggingface_hub waits before it uses its cache
+/// (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The client by which the program of `run` finds a model in the cache of a hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HubClient {
+    /// The program reads a model directory, or `run` has not started it. It cannot do without the load.
+    None,
+    /// It may read the cache without asking the hub, so it needs a whole snapshot.
+    Offline,
+    /// It asks the hub, and fetches the files that the cache lacks.
+    Online,
+    /// huggingface_hub, which also waits at the lock of a blob, and links the blobs that it finds.
+    Locking,
+}
+
+impl HubClient {
+    /// Whether it fetches the files that a load does not deliver.
+    #[must_use]
+    pub fn is_online(self) -> bool {
+        matches!(self, Self::Online | Self::Locking)
+    }
+}
+
+/// Who waits for a load, and how.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Waiter {
+    /// The user of `download`, for its end.
+    User,
+    /// Any program, in the kernel, behind an agent without a subcommand.
+    Service,
+    /// The program of `run`, in the kernel.
+    Kernel(HubClient),
+    /// The program's huggingface_hub, at lock files that an agent holds.
+    AgentLocks,
+    /// The program's huggingface_hub, at lock files that a detached download holds.
+    DownloadLocks,
+    /// `run`, which starts its program after the download.
+    Launcher(HubClient),
+}
+
+/// What a [`Waiter`] means for a load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Policy {
+    /// The client of the program.
+    pub client: HubClient,
+    /// The load holds the client's lock of each incomplete file, and shows no such file in the cache.
+    pub holds_locks: bool,
+    /// New files reserve no space, because the client needs it if the load is killed.
+    pub is_sparse: bool,
+    /// How long the listing may delay a program that can start without the load.
+    pub listing_timeout: Option<Duration>,
+    /// A download waits for the end of another one in its directory. Otherwise that is an error.
+    pub awaits_other_download: bool,
+}
+
+impl Waiter {
+    /// The table of all ways to wait.
+    #[must_use]
+    pub fn policy(self) -> Policy {
+        let (client, holds_locks, is_sparse, delays_program) = match self {
+            Self::User | Self::Service => (HubClient::None, false, false, false),
+            Self::Kernel(client) => (client, false, false, true),
+            Self::AgentLocks => (HubClient::Locking, true, true, true),
+            Self::DownloadLocks => (HubClient::Locking, true, true, false),
+            Self::Launcher(client) => (client, false, client != HubClient::None, true),
+        };
+        let listing_timeout = (delays_program && client != HubClient::None).then_some(LISTING_TIMEOUT);
+        Policy { client, holds_locks, is_sparse, listing_timeout, awaits_other_download: self == Self::User }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{HubClient as C, Waiter as W, *};
+
+    #[test]
+    fn each_waiter_has_its_policy() {
+        // Client, locks, sparse files, limit of the listing in seconds, waits for another download.
+        for (waiter, expected) in [
+            (W::User, (C::None, false, false, None, true)),
+            (W::Service, (C::None, false, false, None, false)),
+            (W::Kernel(C::None), (C::None, false, false, None, false)),
+            (W::Kernel(C::Offline), (C::Offline, false, false, Some(10), false)),
+            (W::Kernel(C::Locking), (C::Locking, false, false, Some(10), false)),
+            (W::AgentLocks, (C::Locking, true, true, Some(10), false)),
+            (W::DownloadLocks, (C::Locking, true, true, None, false)),
+            (W::Launcher(C::None), (C::None, false, false, None, false)),
+            (W::Launcher(C::Offline), (C::Offline, false, true, Some(10), false)),
+            (W::Launcher(C::Online), (C::Online, false, true, Some(10), false)),
+        ] {
+            let Policy { client, holds_locks, is_sparse, listing_timeout, awaits_other_download } =
+                waiter.policy();
+            let seconds = listing_timeout.map(|timeout| timeout.as_secs());
+            assert_eq!(
+                (client, holds_locks, is_sparse, seconds, awaits_other_download),
+                expected,
+                "{waiter:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The ways in which a load ends, and what each does with its files. Pure.
+
+use ossc_config::HubClient;
+
+/// Why a load ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    /// Every file is complete.
+    Complete,
+    /// The program has succeeded without the incomplete files.
+    Unneeded,
+    /// A signal, an error or the failure of the program has ended it.
+    Stopped,
+    /// The same, and the container or the machine ends, so there is no time for copies.
+    Shutdown,
+    /// It cannot get the rest, and the client of a program that runs or is about to start fetches it.
+    Fallback,
+}
+
+/// What happens to the version that programs find.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Version {
+    /// The previous one is removed.
+    Confirm,
+    /// Both stay, and the next load continues the update.
+    Keep,
+    /// The previous one returns.
+    RollBack,
+}
+
+/// What happens to the incomplete files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rest {
+    /// They stay for the next load.
+    Keep,
+    /// They stay, without the space of their missing blocks.
+    Trim,
+    /// They are trimmed, and the client gets their beginnings as its partial files.
+    Offer,
+    /// The client gets their beginnings, and their space.
+    HandOver,
+}
+
+impl End {
+    /// What this end means for a load whose program has this client.
+    pub(super) fn steps(self, client: HubClient) -> (Version, Rest) {
+        let version = match self {
+            Self::Complete => Version::Confirm,
+            Self::Unneeded => Version::Keep,
+            Self::Stopped | Self::Shutdown | Self::Fallback => Version::RollBack,
+        };
+        let rest = match (self, client) {
+            (Self::Complete | Self::Shutdown, _) | (_, HubClient::None) => Rest::Keep,
+            (_, HubClient::Offline) => Rest::Trim,
+            (Self::Unneeded | Self::Stopped, HubClient::Online | HubClient::Locking) => Rest::Offer,
+            (Self::Fallback, HubClient::Online | HubClient::Locking) => Rest::HandOver,
+        };
+        (version, rest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Rest::*, *};
+
+    #[test]
+    fn each_end_has_its_steps() {
+        let clients = [HubClient::None, HubClient::Offline, HubClient::Online, HubClient::Locking];
+        for (end, version, rests) in [
+            (End::Complete, Version::Confirm, [Keep, Keep, Keep, Keep]),
+            (End::Unneeded, Version::Keep, [Keep, Trim, Offer, Offer]),
+            (End::Stopped, Version::RollBack, [Keep, Trim, Offer, Offer]),
+            (End::Shutdown, Version::RollBack, [Keep, Keep, Keep, Keep]),
+            (End::Fallback, Version::RollBack, [Keep, Trim, HandOver, HandOver]),
+        ] {
+            assert_eq!(clients.map(|client| end.steps(client)), rests.map(|rest| (version, rest)), "{end:?}");
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Puts the files of a running load into their destination, and ends the load.
+//!
+//! An agent and a download both end by [`Placement::finish`].
+
+#![deny(clippy::wildcard_enum_match_arm)]
+
+use std::fs;
+use std::sync::Arc;
+
+use crate::destination::Destination;
+use crate::end::{End, Rest, Version};
+use crate::error::Error;
+use ossc_base::error_chain;
+use ossc_config::Policy;
+use ossc_hub_cache::{BlobLocks, HubFiles};
+use ossc_modeldir::{File, ModelFiles};
+
+/// The destination of a load whose files are laid out.
+pub struct Placement {
+    /// Where programs find the files.
+    pub destination: Destination,
+    pub(super) model: Arc<ModelFiles>,
+    pub(super) hub: Option<HubFiles>,
+    pub(super) policy: Policy,
+    /// The locks at which a hub's client waits for the incomplete files of an agent.
+    pub(super) locks: Option<BlobLocks>,
+}
+
+impl Placement {
+    /// Lets programs find all files, which are visible in the model directory. The incomplete ones are behind a gate, or behind the
+    /// locks of a hub's client.
+    pub fn show_gated(&mut self) -> Result<(), Error> {
+        if let Some(hub) = &self.hub {
+            self.locks = hub.show_all(&self.model, self.policy.holds_locks)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the client of the program waits at its locks.
+    pub fn holds_locks(&self) -> bool {
+        self.locks.is_some()
+    }
+
+    /// Names of the files for which that client has begun to wait.
+    pub fn new_demands(&mut self) -> Vec<String> {
+        self.locks.iter_mut().flat_map(BlobLocks::new_demands).collect()
+    }
+
+    /// Gives a complete file to that client. After an error, the client fetches the file.
+    pub fn unlock(&mut self, file: &File) -> Result<(), Error> {
+        Ok(self.locks.as_mut().map_or(Ok(()), |locks| locks.release_file(file))?)
+    }
+
+    /// Opens the files of the model that the destination has outside of the load. Returns them with their names and sizes.
+    pub fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
+        self.hub.iter().flat_map(HubFiles::open_downloaded).collect()
+    }
+
+    /// Gives a complete, visible file its place.
+    pub fn place(&self, file: &File) -> Result<(), Error> {
+        Ok(self
+            .destination
+            .target()
+            .map_or(Ok(()), |cache| ossc_hub_cache::place_file(cache, file).map(drop))?)
+    }
+
+    /// Removes the name in the model directory of a file that has its place elsewhere.
+    pub fn unstage(&self, file: &File) -> Result<(), Error> {
+        Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::unstage(cache, file))?)
+    }
+
+    /// Undoes [`Self::place`], before the file is evicted.
+    pub fn take_back(&self, file: &File) -> Result<(), Error> {
+        Ok(self.destination.target().map_or(Ok(()), |cache| ossc_hub_cache::take_back(cache, file))?)
+    }
+
+    /// Makes a version final whose files are all complete. After a failure, the end of the load tries again.
+    pub fn confirm(&self) {
+        let confirmed = match (&self.destination, &self.hub) {
+            (Destination::HubCache { .. }, Some(hub)) if !self.model.files().is_empty() => {
+                hub.confirm(self.model.files()).map_err(Error::from)
+            }
+            // A start from what the cache shows has not completed an update.
+            (Destination::HubCache { .. } | Destination::CompleteCache { .. }, _) => Ok(()),
+            (Destination::Directory(_), _) => self
+                .model
+                .confirm_update()
+                .and_then(|()| self.model.forget_update_readers())
+                .map_err(Error::from),
+        };
+        if let Err(error) = confirmed {
+            tracing::debug!(
+                event = "update_not_confirmed",
+                error = error_chain(&error),
+                "cannot confirm the update"
+            );
+        }
+    }
+
+    /// Ends the load, whose fetch threads are idle and whose incomplete files are hidden. `readers` have read its files. The locks of
+    /// a hub's client are released last.
+    pub fn finish(self, end: End, readers: &[u32]) -> Result<(), Error> {
+        let (Self { destination, model, .. }, (version, rest)) = (&self, end.steps(self.policy.client));
+        let saved = model.persist();
+        match version {
+            Version::Confirm => self.confirm(),
+            Version::Keep => {}
+            Version::RollBack => destination.roll_back(model, readers),
+        }
+        destination.release(Some(model));
+        match (destination.target(), rest) {
+            (None, _) | (_, Rest::Keep) => {}
+            (Some(_), Rest::Trim) => ossc_hub_cache::free_missing_blocks(model),
+            (Some(cache), Rest::Offer | Rest::HandOver) => {
+                ossc_hub_cache::write_partial_files(cache, model, rest == Rest::HandOver)?;
+            }
+        }
+        Ok(saved?)
+    }
+}

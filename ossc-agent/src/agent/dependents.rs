@@ -1,0 +1,229 @@
+//! Answers whether any program still needs a load.
+//!
+//! [`Evidence::need`] is the answer, for an agent and for the downloader of `run`. The evidence is of three kinds:
+//! - The processes that the PROGRAM has started. An agent adopts them (PR_SET_CHILD_SUBREAPER), and the downloader gives them a pipe.
+//! - The program of another `run`, which inherits a shared flock(2) of the model directory. Any user can take it.
+//! - Readers, which the gate or the watch of the client's locks reports. Only these tell of a container that the PROGRAM has started.
+
+use std::fs::{File, TryLockError};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sys::prctl::set_child_subreaper;
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+
+use super::start_mode::RUN_TARGET;
+use ossc_modeldir::UsageLock;
+use ossc_sys::procfs;
+
+/// How long a program that another service starts for the PROGRAM has until its first read: several times as long as a
+/// container with an inference engine takes.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the worker processes of an engine may need to end after it, before the memory of the model can be freed.
+pub(super) const END_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between two scans of /proc.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Most programs in a log line.
+const MAX_NAMED: usize = 5;
+/// Tries to join, and the time between them. [`has_joined_program`] has the lock for a moment.
+const JOIN_TRIES: u32 = 100;
+const JOIN_INTERVAL: Duration = Duration::from_millis(10);
+
+/// What is known about the programs of a load.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Evidence {
+    /// A hub's client may have returned the path of an incomplete file.
+    pub(crate) has_returned_paths: bool,
+    /// The program of another `run` is alive.
+    pub(crate) has_joined_program: bool,
+    /// A signal has asked the PROGRAM and its processes to end.
+    pub(crate) is_stopped: bool,
+    /// The PROGRAM, a process of it or a reader is alive.
+    pub(crate) has_programs: bool,
+    /// The PROGRAM may have started a program elsewhere that has not read yet.
+    pub(crate) expects_reader: bool,
+}
+
+/// Why a load is still needed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    ReturnedPaths,
+    OtherRun,
+    Programs,
+    FirstReader,
+}
+
+impl Evidence {
+    /// `None`: the load may end.
+    pub(crate) fn need(self) -> Option<Need> {
+        match self {
+            Self { has_returned_paths: true, is_stopped: false, .. } => Some(Need::ReturnedPaths),
+            Self { has_joined_program: true, .. } => Some(Need::OtherRun),
+            Self { is_stopped: true, .. } => None,
+            Self { has_programs: true, .. } => Some(Need::Programs),
+            Self { expects_reader, .. } => expects_reader.then_some(Need::FirstReader),
+        }
+    }
+}
+
+/// Joins the load that another process has in this directory, if there is one. The descriptor stays open across execve(2).
+pub(crate) fn join_load(model_dir: &Path) -> Option<File> {
+    let directory = File::open(model_dir).ok().filter(|_| UsageLock::is_held(model_dir))?;
+    let is_joined = |_| {
+        let result = directory.try_lock_shared();
+        if matches!(result, Err(TryLockError::WouldBlock)) {
+            std::thread::sleep(JOIN_INTERVAL);
+        }
+        result.is_ok()
+    };
+    (0..JOIN_TRIES).any(is_joined).then_some(())?;
+    fcntl(&directory, FcntlArg::F_SETFD(FdFlag::empty())).ok()?;
+    Some(directory)
+}
+
+/// Whether a program has joined the load in this directory, and is alive.
+pub(crate) fn has_joined_program(model_dir: &Path) -> bool {
+    File::open(model_dir).is_ok_and(|directory| matches!(directory.try_lock(), Err(TryLockError::WouldBlock)))
+}
+
+/// The programs that remain after the end of an agent's PROGRAM.
+#[derive(Debug)]
+pub(super) struct RemainingPrograms {
+    /// When the PROGRAM ended.
+    since: Instant,
+    /// When /proc was scanned, and the names of the programs.
+    scanned: Option<(Instant, String)>,
+    logged: Option<(Need, String)>,
+}
+
+impl RemainingPrograms {
+    pub(super) fn new() -> Self {
+        Self { since: Instant::now(), scanned: None, logged: None }
+    }
+
+    /// Whether the programs that remain may be about to end, too.
+    pub(super) fn may_be_ending(&self) -> bool {
+        self.since.elapsed() < END_TIMEOUT
+    }
+
+    /// Adds the living programs to the `known` evidence. `readers` have read the model. If the load `is_awaited`, the log says why it
+    /// continues. Cheap enough for several calls a second.
+    pub(super) fn need(&mut self, known: Evidence, readers: &[u32], is_awaited: bool) -> Option<Need> {
+        self.scanned.take_if(|(at, _)| at.elapsed() >= SCAN_INTERVAL);
+        let (_, programs) = self.scanned.get_or_insert_with(|| (Instant::now(), living_programs(readers)));
+        let expects_reader =
+            known.expects_reader && readers.is_empty() && self.since.elapsed() < FIRST_READ_TIMEOUT;
+        let need = Evidence { has_programs: !programs.is_empty(), expects_reader, ..known }.need()?;
+        let line = Some((need, if need == Need::Programs { programs.clone() } else { String::new() }));
+        if is_awaited && self.logged != line {
+            log_wait(need, programs);
+            self.logged = line;
+        }
+        Some(need)
+    }
+}
+
+/// Makes this process the parent of the processes that the PROGRAM leaves behind.
+pub(super) fn adopt_orphans() {
+    if let Err(error) = set_child_subreaper(true) {
+        tracing::warn!(
+            event = "orphans_not_adopted",
+            %error,
+            "cannot recognize programs that the command leaves in the background; the load ends with the command"
+        );
+    }
+}
+
+/// Reaps adopted processes that have ended. The PROGRAM and the keeper are left to the threads that wait for them.
+pub(super) fn reap_orphans(command: Option<u32>) {
+    let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
+    while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, ..)) =
+        waitid(Id::All, flags | WaitPidFlag::WNOWAIT)
+    {
+        let id = pid.as_raw().unsigned_abs();
+        if command == Some(id) || is_keeper(id) || waitid(Id::Pid(pid), flags).is_err() {
+            return;
+        }
+    }
+}
+
+fn is_keeper(pid: u32) -> bool {
+    procfs::name_of(pid).is_ok_and(|name| name == ossc_keeper::PROCESS_NAME)
+}
+
+/// Whether processes that the PROGRAM has left behind are alive.
+pub(super) fn has_children() -> bool {
+    !living_programs(&[]).is_empty()
+}
+
+/// Names the processes that the PROGRAM has left behind, and those of `readers` that are alive.
+fn living_programs(readers: &[u32]) -> String {
+    reap_orphans(None);
+    let own = std::process::id();
+    let is_left = |pid: &u32| {
+        let is_child = || procfs::parent_pid(*pid).is_ok_and(|parent| parent == own) && !is_keeper(*pid);
+        readers.contains(pid) || is_child()
+    };
+    let left = procfs::process_ids().unwrap_or_default().into_iter().filter(is_left);
+    // Readers outside of the agent's pid namespace have no number, so their end cannot be detected.
+    let outside = readers.iter().find(|pid| **pid == 0);
+    let name = |pid: u32| match procfs::name_of(pid) {
+        Ok(name) => format!("{name} ({pid})"),
+        Err(_) => "a program of another pid namespace".to_owned(),
+    };
+    left.chain(outside.copied()).map(name).take(MAX_NAMED).collect::<Vec<_>>().join(", ")
+}
+
+fn log_wait(need: Need, programs: &str) {
+    let continued = |reason| {
+        tracing::info!(
+            target: RUN_TARGET,
+            event = "load_continued",
+            "the program has ended; completing the model {reason}; a signal ends the load now"
+        );
+    };
+    match need {
+        Need::ReturnedPaths => continued("for the programs that have found it in the cache"),
+        Need::OtherRun => continued("for the program of another `run`"),
+        Need::Programs => tracing::info!(
+            event = "programs_remain",
+            programs,
+            "the command has ended, but these programs may still read the model; the agent ends when all files are \
+             complete, or when these programs have ended; a signal ends it now"
+        ),
+        Need::FirstReader => tracing::info!(
+            event = "first_reader_awaited",
+            seconds = FIRST_READ_TIMEOUT.as_secs(),
+            "the command has ended, but no program has read the model yet; waiting for one that it may have started \
+             elsewhere, such as a container or a service; a signal ends the agent now"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_need_follows_from_the_evidence() {
+        // Returned paths, another run, stopped, programs, an expected reader.
+        for (flags, expected) in [
+            ([0, 0, 0, 0, 0], None),
+            ([0, 0, 0, 0, 1], Some(Need::FirstReader)),
+            ([0, 0, 0, 1, 1], Some(Need::Programs)),
+            ([0, 0, 1, 1, 1], None),
+            ([0, 1, 1, 0, 0], Some(Need::OtherRun)),
+            ([0, 1, 0, 1, 0], Some(Need::OtherRun)),
+            ([1, 1, 0, 1, 1], Some(Need::ReturnedPaths)),
+            ([1, 0, 1, 0, 0], None),
+            ([1, 1, 1, 0, 0], Some(Need::OtherRun)),
+        ] {
+            let [has_returned_paths, has_joined_program, is_stopped, has_programs, expects_reader] =
+                flags.map(|it| it == 1);
+            let evidence =
+                Evidence { has_returned_paths, has_joined_program, is_stopped, has_programs, expects_reader };
+            assert_eq!(evidence.need(), expected, "{evidence:?}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Carries out the strategy of `run`, and starts the program.
+//!
+//! Behind an agent, this process stays the parent of the program, because incomplete files must be hidden after its
+//! end. In every other way this process becomes the program, which then has the process id, too.
+
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus};
+use std::sync::Arc;
+
+use super::abandoned_load::withdraw_abandoned_load;
+use super::other_load::download_or_join;
+use super::strategy::{Facts, Privileges, Strategy};
+use super::{downloader, sudo};
+use crate::agent::dependents::join_load;
+use crate::agent::{self, ListenFds, Outcome, StartMode};
+use crate::error::{Error, LoadError};
+use ossc_base::error_chain;
+use ossc_config::{Config, HubClient, Waiter};
+use ossc_load::Destination;
+use ossc_modeldir::UsageLock;
+use ossc_status::Terminal;
+use ossc_sys::command::exit_status;
+use ossc_sys::log_file::LogFile;
+use ossc_sys::start_state;
+
+/// A program that has not been started yet.
+pub(crate) struct Launch {
+    pub(crate) config: Config,
+    /// Options of the command line that only an agent follows.
+    pub(crate) agent_options: Vec<&'static str>,
+    pub(crate) log: Option<Arc<LogFile>>,
+    /// Whether an agent's exit status says that no load can get the model from its source.
+    pub(crate) is_of_source: fn(u8) -> bool,
+}
+
+impl Launch {
+    /// Runs the program on its model. Does not return if this process becomes the program. `advice` says why readers cannot wait
+    /// in the kernel, or what would hold them there.
+    pub(crate) fn start(&mut self, privileges: Privileges, advice: &str) -> Result<Outcome, Error> {
+        let strategy = Facts::of(&self.config, privileges).choose();
+        if let Strategy::Load(waiter) | Strategy::Sudo(waiter) = strategy {
+            self.config.waiter = waiter;
+        }
+        let unprivileged = match strategy {
+            Strategy::Load(Waiter::Kernel(_) | Waiter::AgentLocks) => return self.with_agent(),
+            Strategy::Sudo(_) => return self.with_sudo(),
+            _ => self.without_agent(strategy, advice),
+        };
+        unprivileged?.map_or_else(|| Err(execute(&self.config.command)), Ok)
+    }
+
+    /// The work of the agent that sudo has started for the process `launcher`.
+    pub(crate) fn serve(&mut self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
+        self.config.waiter = Facts::of(&self.config, Privileges::Own).behind_agent();
+        agent::run(&self.config, Some(launcher), ListenFds::none(), self.log.clone(), has_started)
+    }
+
+    /// Returns when the program may start, or with the signal that keeps it from starting.
+    fn without_agent(&self, strategy: Strategy, advice: &str) -> Result<Option<Outcome>, Error> {
+        let config = &self.config;
+        if config.in_memory {
+            tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {advice}");
+        }
+        for option in &self.agent_options {
+            tracing::warn!(event = "option_ignored", "{option} has no effect here: {advice}");
+        }
+        if let Some(obstacle) = withdraw_abandoned_load(config)? {
+            announce_alone(obstacle);
+            return Ok(None);
+        }
+        // The program inherits the descriptor.
+        let join = || std::mem::forget(join_load(&config.files.model_dir));
+        let loaded = match strategy {
+            Strategy::Offline => {
+                Destination::of(config).check_offline(config)?;
+                StartMode::Present.announce("offline; starting the program on the local files");
+                Ok(Outcome::Complete)
+            }
+            Strategy::Join => {
+                StartMode::announce_other_load(&config.url());
+                Ok(Outcome::Complete)
+            }
+            Strategy::Load(Waiter::DownloadLocks) => {
+                // First, because the downloader of this `run` does not count as another load.
+                join();
+                return downloader::start().or_else(|error| self.fall_back(error)).map(|()| None);
+            }
+            Strategy::Load(_) | Strategy::Sudo(_) => {
+                Terminal::set_shared(false);
+                download_or_join(config, advice)
+            }
+        };
+        match loaded {
+            Ok(Outcome::Interrupted(signal)) => {
+                return Ok(Some(Outcome::CommandExited(ExitStatus::from_raw(signal as i32))));
+            }
+            Ok(_) => join(),
+            Err(error) => self.fall_back(error)?,
+        }
+        Ok(None)
+    }
+
+    fn with_agent(&mut self) -> Result<Outcome, Error> {
+        let mut has_started = false;
+        match agent::run(&self.config, None, ListenFds::none(), self.log.clone(), &mut has_started) {
+            Err(error) if has_started => Err(error),
+            Err(
+                error @ Error::Load(
+                    LoadError::Origin(_)
+                    | LoadError::ListingTimeout { .. }
+                    | LoadError::IncompleteUpdate { .. },
+                ),
+            ) => self.fall_back(error).and_then(|()| Err(execute(&self.config.command))),
+            Err(error) => {
+                self.start(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn with_sudo(&mut self) -> Result<Outcome, Error> {
+        match sudo::ElevatedAgent::start() {
+            Ok(agent) => agent.run(&self.config).map(Outcome::CommandExited),
+            // The agent has reported the cause.
+            Err(sudo::Failure::Exited(status)) if (self.is_of_source)(status) => {
+                if !self.is_load_optional() {
+                    return Ok(Outcome::CommandExited(exit_status(status)));
+                }
+                announce_alone("the agent cannot get the model");
+                Err(execute(&self.config.command))
+            }
+            Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
+                self.start(Privileges::None, "another process is loading this model")
+            }
+            Err(failure) => self.start(Privileges::None, &error_chain(&failure).to_string()),
+        }
+    }
+
+    fn is_load_optional(&self) -> bool {
+        self.config.waiter.policy().client != HubClient::None
+    }
+
+    /// Succeeds if the program can do without the load that has failed.
+    fn fall_back(&self, error: Error) -> Result<(), Error> {
+        if !self.is_load_optional() {
+            return Err(error);
+        }
+        announce_alone(error_chain(&error));
+        Ok(())
+    }
+}
+
+fn announce_alone(reason: impl Display) {
+    StartMode::Alone.announce(format_args!("starting the program without ossc: {reason}"));
+}
+
+/// Replaces this process by the program. Returns only if that fails.
+pub(crate) fn execute(words: &[OsString]) -> Error {
+    let program = words.first().cloned().unwrap_or_default();
+    let source = start_state::restore(Command::new(&program).args(words.iter().skip(1))).exec();
+    Error::Command { program: program.to_string_lossy().into_owned(), source }
+}
