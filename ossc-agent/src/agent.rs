@@ -41,7 +41,7 @@ mod warmup;
 
 pub use crate::error::{Error, ManifestError};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
-pub use ossc_hub_cache::leave_abandoned_cache;
+pub use ossc_hub_cache::release_abandoned_cache;
 pub use service::ListenFds;
 pub use start_mode::{READY_LINE, RUN_TARGET, StartMode};
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};

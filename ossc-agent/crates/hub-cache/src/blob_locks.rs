@@ -5,17 +5,25 @@
 //! client fetches the rest. Its tries of a lock name the files that it needs next.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
-use std::io;
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::locks::LockWatch;
-use super::{Error, LockFolder};
+use nix::fcntl::OFlag;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+
+use super::folder::Folder;
+use super::{links, partial_files, paths, placement};
+use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::HubCache;
 
 /// How long after its last look at a lock a client counts as waiting: 40 of its intervals.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Mode of a lock file, whatever the umask: all users of a team's cache open it for writing (`WeakFileLock` of the client).
+const LOCK_MODE: u32 = 0o664;
 
 /// The locks of the blobs that are being fetched.
 pub struct BlobLocks {
@@ -69,7 +77,7 @@ impl BlobLocks {
     }
 
     fn name_of(&self, object: &Object) -> io::Result<String> {
-        Ok(format!("{}.lock", super::blob_of(&self.cache, object)?))
+        Ok(format!("{}.lock", paths::blob_of(&self.cache, object)?))
     }
 
     fn take_one(&mut self, object: &Object) -> io::Result<bool> {
@@ -92,7 +100,7 @@ impl BlobLocks {
     pub fn release(&mut self, object: &Object) {
         let name = self.name_of(object).unwrap_or_default();
         let Some(lock) = self.held.get_mut(&name) else { return };
-        super::remove_partial_files(&self.cache, object, true);
+        partial_files::remove_partial_files(&self.cache, object, true);
         if self.cache.has_no_symlinks && lock.undemanded.is_some() && self.demands.is_some() {
             lock.unlinked = Some(object.clone());
         } else {
@@ -102,7 +110,7 @@ impl BlobLocks {
 
     /// Makes a complete, visible file of an agent a blob, and releases its lock. After an error, the client fetches the file.
     pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<(), Error> {
-        let shown = super::show_complete(&self.cache, file);
+        let shown = placement::show_complete(&self.cache, file);
         self.release(file.object());
         shown
     }
@@ -115,7 +123,7 @@ impl BlobLocks {
             self.last_wait = Some(Instant::now());
             if let Some(object) = &lock.unlinked {
                 // After an error, the client makes its copy.
-                super::link_snapshot(&self.cache, &self.commit, [object]).ok();
+                links::link_snapshot(&self.cache, &self.commit, [object]).ok();
                 return self.held.remove(&name)?.undemanded.take();
             }
             lock.undemanded.take()
@@ -131,5 +139,78 @@ impl BlobLocks {
     /// Whether no lock of a blob is held.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
+    }
+}
+
+/// `.locks/models--ORG--NAME` of a cache.
+struct LockFolder {
+    folder: Folder,
+    /// Locked by the process that downloads the model.
+    handle: File,
+}
+
+impl LockFolder {
+    /// The path of this folder in a cache.
+    fn path_in(cache: &HubCache) -> PathBuf {
+        cache.folder.with_file_name(".locks").join(cache.folder.file_name().unwrap_or_default())
+    }
+
+    /// Creates the folder. Fails on a file system without flock(2), where clients before 1.0 take the mere file for the lock.
+    fn create(cache: &HubCache) -> io::Result<Self> {
+        let folder = Folder::create(&HubCache { folder: Self::path_in(cache), ..cache.clone() })?;
+        let (probe, path) = folder.new_file()?;
+        let locked = try_lock(&probe);
+        drop(probe);
+        fs::remove_file(path)?;
+        locked.map_err(|error| io::Error::new(error.kind(), format!("flock(2) fails there: {error}")))?;
+        Ok(Self { handle: File::open(folder.path())?, folder })
+    }
+
+    /// Reserves the model for this process, unless another one has it. Some file systems lock no folders.
+    fn try_reserve(&self) -> bool {
+        try_lock(&self.handle).unwrap_or(true)
+    }
+
+    /// Begins to watch for the clients that try a lock.
+    fn watch(&self) -> Option<LockWatch> {
+        let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
+        inotify.add_watch(&self.folder.path(), AddWatchFlags::IN_OPEN).ok().map(|_| LockWatch(inotify))
+    }
+
+    /// Takes the lock file with this name. `None`: a client has it.
+    fn try_take(&self, name: &str) -> io::Result<Option<File>> {
+        let path = self.folder.path().join(name);
+        let file = match File::create_new(&path) {
+            Ok(file) => {
+                // Some file systems have no modes.
+                file.set_permissions(Permissions::from_mode(LOCK_MODE)).ok();
+                self.folder.give(&file, 0).map(|()| file)?
+            }
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => File::options()
+                .write(true)
+                .custom_flags((OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits())
+                .open(path)?,
+            Err(error) => return Err(error),
+        };
+        Ok(try_lock(&file)?.then_some(file))
+    }
+}
+
+/// A watch of the lock files. A waiting client opens its lock file 20 times a second.
+struct LockWatch(Inotify);
+
+impl LockWatch {
+    /// Names of the lock files that were opened since the last call.
+    fn opened(&self) -> impl Iterator<Item = String> {
+        let events = std::iter::from_fn(|| self.0.read_events().ok()).flatten();
+        events.filter_map(|event| event.name?.into_string().ok())
+    }
+}
+
+fn try_lock(file: &File) -> io::Result<bool> {
+    match file.try_lock() {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }

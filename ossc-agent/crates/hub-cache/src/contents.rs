@@ -5,14 +5,12 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-
-use nix::fcntl::OFlag;
 
 use super::folder::{Folder, path_of};
 use super::index::{self, Index};
-use super::paths::{self, is_mounted, loaded_commit};
+use super::paths::{self, is_mounted, loaded_commit, locate, path};
 use super::stale_files::LoadedFiles;
 use ossc_base::{Algorithm, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
@@ -172,20 +170,4 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
             tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an equal file of this machine");
         }
     }
-}
-
-/// The path by which the client finds the file of an object.
-pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
-    let in_snapshot = cache.folder.join(paths::snapshot(cache, commit)).join(&object.name);
-    match paths::destination(cache, object) {
-        Ok(blob) if cache.hub == Hub::HuggingFace && !in_snapshot.exists() => cache.folder.join(blob),
-        _ => in_snapshot,
-    }
-}
-
-/// An `O_PATH` descriptor of the regular file at that path.
-pub(crate) fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
-    let found =
-        File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(path(cache, commit, object));
-    found.ok().filter(|file| file.metadata().is_ok_and(|about| about.is_file()))
 }

@@ -11,8 +11,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use super::blob_locks::BlobLocks;
+use super::contents::{self, Contents};
+use super::folder::Folder;
+use super::index::{self, Index};
+use super::placement::{self, Listed};
+use super::reference::{self, Reference};
 use super::stale_files::{self, LoadedFiles};
-use super::{BlobLocks, Contents, Index, Listed, Reference, choice};
+use super::{choice, links, model_dir, partial_files, paths};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, HubClient};
@@ -57,24 +63,24 @@ impl HubFiles {
             Hub::ModelScope => cache.revision.clone(),
         };
         let of_program = config.waiter.policy().client;
-        let snapshot = (of_program == HubClient::Locking).then(|| super::snapshot_dir(cache, &commit));
+        let snapshot = (of_program == HubClient::Locking).then(|| paths::snapshot_dir(cache, &commit));
         choice::exclude_unread(config, client, listing, snapshot).await?;
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
         let lacks_weights =
             config.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
         let mut hub = Self { last_commits, client: of_program, lacks_weights, ..Self::new(cache, commit) };
-        hub.leave_out_downloaded(&mut listing.objects, &mut listing.excluded);
+        hub.exclude_downloaded(&mut listing.objects, &mut listing.excluded);
         if of_program.is_online() {
             // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
             listing.objects.iter_mut().for_each(|object| object.modified = SystemTime::now());
         }
         if config.weights.is_some() && !listing.objects.is_empty() {
-            let shared = super::shared_blobs(cache);
+            let shared = contents::shared_blobs(cache);
             let is_shared =
-                |object: &mut Object| super::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
+                |object: &mut Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
             listing.excluded.extend(listing.objects.extract_if(.., is_shared));
         }
-        hub.leave_out_duplicates(config, &mut listing.objects, &mut listing.excluded);
+        hub.exclude_duplicates(config, &mut listing.objects, &mut listing.excluded);
         Ok(Some(hub))
     }
 
@@ -101,23 +107,23 @@ impl HubFiles {
         objects: &mut Vec<Object>,
         excluded: &mut Vec<Object>,
     ) -> Option<(Self, bool)> {
-        let (has_records, mut hub) = (!objects.is_empty(), Self::new(cache, super::cached_commit(cache)?));
-        hub.leave_out_downloaded(objects, excluded);
+        let (has_records, mut hub) = (!objects.is_empty(), Self::new(cache, paths::cached_commit(cache)?));
+        hub.exclude_downloaded(objects, excluded);
         if stale_files::has_version_before_update(cache) {
             return Some((hub, false));
         }
-        let loaded = super::loaded_commit(cache);
+        let loaded = paths::loaded_commit(cache);
         let is_described = has_records && loaded.as_ref() == Some(&hub.commit);
         (loaded.is_some() || objects.is_empty()).then_some((hub, is_described))
     }
 
     /// The folder in which engines read the files.
     pub fn snapshot_dir(&self) -> PathBuf {
-        super::snapshot_dir(&self.cache, &self.commit)
+        paths::snapshot_dir(&self.cache, &self.commit)
     }
 
     /// Moves the objects whose files the cache has to the excluded ones.
-    pub fn leave_out_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
+    pub fn exclude_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
         let is_there = |object: &mut Object| contents.has(object, self.last_commits.get(&object.name));
         let downloaded: Vec<_> = objects.extract_if(.., is_there).collect();
@@ -125,18 +131,13 @@ impl HubFiles {
         self.downloaded.extend(downloaded);
     }
 
-    fn leave_out_duplicates(
-        &mut self,
-        config: &Config,
-        objects: &mut Vec<Object>,
-        excluded: &mut Vec<Object>,
-    ) {
+    fn exclude_duplicates(&mut self, config: &Config, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         // A start from the copy on a disk knows only the names of the files that were loaded.
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
             let is_duplicate = |object: &mut Object| {
-                super::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob))
+                paths::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob))
             };
             let duplicates: Vec<_> = objects.extract_if(.., is_duplicate).collect();
             excluded.extend(duplicates.iter().cloned());
@@ -155,13 +156,13 @@ impl HubFiles {
                 && !object.name.starts_with(ossc_modeldir::STATE_DIR)
         };
         let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
-        self.leave_out_downloaded(&mut added, excluded);
+        self.exclude_downloaded(&mut added, excluded);
         // A model that is otherwise complete needs neither a write nor the lock.
-        if objects.is_empty() && !added.is_empty() && !super::is_free(&self.cache) {
+        if objects.is_empty() && !added.is_empty() && !model_dir::is_free(&self.cache) {
             return excluded.extend(added);
         }
         objects.extend(added);
-        self.leave_out_duplicates(config, objects, excluded);
+        self.exclude_duplicates(config, objects, excluded);
     }
 
     /// Changes the selection for `verify` to what the cache should have: also the files that it has or that a load has begun, but
@@ -171,9 +172,9 @@ impl HubFiles {
         let contents = Contents::read(&cache, &commit);
         let known: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
         let mut others = excluded.extract_if(.., |object| !known.contains(&object.name)).collect();
-        self.leave_out_downloaded(&mut others, excluded);
+        self.exclude_downloaded(&mut others, excluded);
         // A load records its commit when each of its files has a ready file.
-        if super::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
+        if paths::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
             others.append(objects);
         }
         objects.extend(others.extract_if(.., |object| contents.is_expected(object)));
@@ -183,7 +184,7 @@ impl HubFiles {
         names
     }
 
-    /// See [`super::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
+    /// See [`placement::prepare`]. Moves the objects of the files that it has linked back into the load. `is_listed`: the
     /// objects are those of the hub, and not of earlier records. Returns whether it has changed the model directory.
     pub fn prepare(
         &mut self,
@@ -198,7 +199,7 @@ impl HubFiles {
         let others = is_listed.then_some([&objects[..], &excluded[..]]);
         let listed =
             Listed { commit: &self.commit, cached: &self.downloaded, duplicates: &self.duplicates, others };
-        let linked = super::prepare(&self.cache, listed, wanted)?;
+        let linked = placement::prepare(&self.cache, listed, wanted)?;
         if let Some(names) = &linked {
             self.linked = self.downloaded.extract_if(.., |object| names.contains(&object.name)).collect();
             excluded.retain(|object| !names.contains(&object.name));
@@ -221,7 +222,7 @@ impl HubFiles {
     /// Opens the files that the cache has. Returns them with their names and sizes.
     pub fn open_downloaded(&self) -> Vec<(String, u64, File)> {
         let open = |object: &Object| {
-            let file = ossc_sys::user_path::open(&super::path(&self.cache, &self.commit, object)).ok()?;
+            let file = ossc_sys::user_path::open(&paths::path(&self.cache, &self.commit, object)).ok()?;
             Some((object.name.clone(), file.metadata().ok()?.len(), file))
         };
         self.downloaded.iter().filter_map(open).collect()
@@ -232,8 +233,8 @@ impl HubFiles {
         if model.files().is_empty() {
             return Ok(());
         }
-        super::remove_replaced(&self.cache, model, &self.linked)?;
-        super::withdraw(&self.cache, &self.commit, &objects_of(model))
+        placement::remove_replaced(&self.cache, model, &self.linked)?;
+        links::withdraw(&self.cache, &self.commit, &objects_of(model))
     }
 
     /// Whether the snapshot still has files that the hub has dropped.
@@ -244,7 +245,7 @@ impl HubFiles {
     /// Whether programs find another version under the revision than that of this listing.
     pub fn replaces_version(&self, objects: &[Object], excluded: &[Object]) -> bool {
         let Self { cache, commit, .. } = self;
-        super::cached_commit(cache).is_some_and(|cached| match cache.hub {
+        paths::cached_commit(cache).is_some_and(|cached| match cache.hub {
             Hub::HuggingFace => cached != *commit,
             Hub::ModelScope => {
                 objects.iter().any(|object| self.snapshot_dir().join(&object.name).exists())
@@ -273,7 +274,7 @@ impl HubFiles {
     }
 
     fn remove_from_snapshot(&self, names: &[&str]) -> Result<(), Error> {
-        if names.is_empty() { Ok(()) } else { super::remove_from_snapshot(&self.cache, &self.commit, names) }
+        if names.is_empty() { Ok(()) } else { links::remove_from_snapshot(&self.cache, &self.commit, names) }
     }
 
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate, or behind the
@@ -283,10 +284,10 @@ impl HubFiles {
         self.remove_outdated(model)?;
         if !is_complete {
             if self.reference() == Reference::Move {
-                super::reference::remember(&self.cache, &self.commit)?;
+                reference::remember(&self.cache, &self.commit)?;
             }
             if self.client != HubClient::None && self.reference() != Reference::Unchanged {
-                super::reference::remember_absence(&self.cache, &self.commit)?;
+                reference::remember_absence(&self.cache, &self.commit)?;
             }
         }
         let mut files: Vec<_> = model.files().iter().collect();
@@ -294,9 +295,9 @@ impl HubFiles {
         let locks = (holds_locks && !is_complete).then(|| self.lock_incomplete(model)).flatten();
         for file in files {
             if file.is_complete() {
-                super::show_complete(&self.cache, file)?;
+                placement::show_complete(&self.cache, file)?;
             } else if locks.is_none() {
-                super::link_staged(&self.cache, file.object())?;
+                links::link_staged(&self.cache, file.object())?;
             }
         }
         self.show(model.files()).map(|()| locks)
@@ -315,10 +316,10 @@ impl HubFiles {
     /// Shows one complete file of a download in the cache, under all of its names.
     pub fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
         let object = file.object();
-        if super::place_file(&self.cache, file)? {
-            super::unstage(&self.cache, file)?;
+        if placement::place_file(&self.cache, file)? {
+            placement::unstage(&self.cache, file)?;
         } else {
-            super::link_staged(&self.cache, object)?;
+            links::link_staged(&self.cache, object)?;
         }
         let duplicates = self.duplicates.iter().filter(|duplicate| duplicate.etag == object.etag);
         self.link_snapshot(duplicates.chain([object]))
@@ -329,13 +330,13 @@ impl HubFiles {
         if self.client == HubClient::Locking {
             Ok(())
         } else {
-            super::link_snapshot(&self.cache, &self.commit, objects)
+            links::link_snapshot(&self.cache, &self.commit, objects)
         }
     }
 
     /// Keeps the version of a load whose files are all complete.
     pub fn confirm(&self, _loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
-        super::confirm_update(&self.cache)
+        reference::confirm_update(&self.cache)
     }
 
     /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
@@ -347,8 +348,8 @@ impl HubFiles {
         }
         self.link_snapshot(all())?;
         for object in downloaded {
-            super::remove_partial_files(cache, object, false);
-            let path = super::path(cache, commit, object);
+            partial_files::remove_partial_files(cache, object, false);
+            let path = paths::path(cache, commit, object);
             if path.metadata().is_ok_and(|found| found.len() != object.size) {
                 tracing::warn!(
                     event = "edited_file_kept",
@@ -369,12 +370,14 @@ impl HubFiles {
         let entry =
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let update = || {
-            super::add_to_index(cache, all().filter_map(entry))?;
-            super::set_commit(cache, commit, self.reference())?;
+            Folder::enter(cache)
+                .and_then(|folder| index::add(&folder, all().filter_map(entry)))
+                .map_err(paths::failed(cache))?;
+            reference::set_commit(cache, commit, self.reference())?;
             if cache.hub == Hub::ModelScope && loaded.iter().all(|file| file.is_complete()) {
-                super::confirm_update(cache)?;
+                reference::confirm_update(cache)?;
             }
-            super::tidy(cache)
+            links::tidy(cache)
         };
         match update() {
             // The client also continues if it cannot write the reference.

@@ -1,13 +1,16 @@
-//! Finds, removes and replaces links in the folder of a model.
+//! Creates, removes and replaces links in the folder of a model.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::folder::Folder;
-use super::paths::{self, BLOBS, SNAPSHOTS};
-use ossc_config::HubCache;
+use super::paths::{self, BLOBS, LOADED, SNAPSHOTS, cached_commit, failed};
+use super::stale_files;
+use crate::error::Error;
+use ossc_base::Object;
+use ossc_config::{Hub, HubCache, is_commit};
 
 /// Removes the links to blobs and to files of the model directory that are gone.
 pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
@@ -17,10 +20,7 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
 }
 
 /// Removes the symbolic links that `is_unwanted` selects by their name, their target, and whether they lead nowhere.
-pub(super) fn remove_links(
-    folder: &Folder,
-    is_unwanted: impl Fn(&Path, &Path, bool) -> bool,
-) -> io::Result<()> {
+fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
     folder.walk(Path::new(""), &mut |parent, name, kind| {
         let at = parent.path().join(name.file_name().unwrap_or_default());
         match kind.is_symlink().then(|| paths::target_of(&at)).flatten() {
@@ -67,4 +67,97 @@ pub fn remove_moved_blobs(cache: &HubCache) {
     {
         tracing::debug!(event = "moved_blobs_not_removed", %error, "cannot remove the second names of files");
     }
+}
+
+/// Removes the links into the model directory that lead nowhere, or to versions that these objects are about to replace.
+pub(crate) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
+    let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
+    let new: HashMap<PathBuf, PathBuf> = objects.iter().filter_map(entries).collect();
+    let withdraw = || {
+        let folder = Folder::enter(cache)?;
+        // The ready files describe this commit from here on. A branch that names another one has all that it had.
+        if cached_commit(cache).is_some_and(|named| named != commit) {
+            folder.write(LOADED.as_ref(), commit.as_bytes())?;
+        } else {
+            folder.remove(LOADED.as_ref())?;
+        }
+        // `hf cache rm` removes a model by its snapshots, also one without a complete file. A client that is given the commit
+        // would take the empty snapshot for the model.
+        if !is_commit(&cache.revision) {
+            folder.child(&paths::snapshot(cache, commit))?;
+        }
+        remove_links(&folder, |name, target, is_broken| {
+            target.starts_with(HubCache::MODEL_DIR)
+                && (is_broken || new.get(target).is_some_and(|it| it != name))
+        })
+    };
+    withdraw().map_err(failed(cache))
+}
+
+/// Removes files from the snapshot of a commit, in this order.
+pub(crate) fn remove_from_snapshot(cache: &HubCache, commit: &str, names: &[&str]) -> Result<(), Error> {
+    let snapshot = paths::snapshot(cache, commit);
+    let remove = |folder: Folder| {
+        stale_files::end_update(&folder)?;
+        names.iter().try_for_each(|name| {
+            folder.remove(&snapshot.join(name)).map(|()| folder.remove_empty_parents(&snapshot, name))
+        })
+    };
+    Folder::enter(cache).and_then(remove).map_err(failed(cache))
+}
+
+/// Removes all links into the model directory, so that the clients fetch these files themselves.
+pub fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
+    let unlink =
+        |folder: Folder| remove_links(&folder, |_, target, _| target.starts_with(HubCache::MODEL_DIR));
+    Folder::enter(cache).and_then(unlink).map_err(failed(cache))?;
+    tidy(cache)
+}
+
+/// Lets the clients find a visible file of the model directory through a symbolic link, unless it is handed over.
+pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<(), Error> {
+    let link = || {
+        let (folder, destination) = (Folder::enter(cache)?, paths::destination(cache, object)?);
+        // A blob is the same file, whoever has made it. A snapshot of ModelScope may have an earlier version.
+        if cache.hub == Hub::ModelScope || !folder.path().join(&destination).exists() {
+            folder.link(&destination, &paths::staged(object), true)?;
+        }
+        Ok(())
+    };
+    link().map_err(failed(cache))
+}
+
+/// Links the names of these objects in the snapshot to their blobs, if these exist. An entry that a client or an editor has
+/// made stays.
+///
+/// # Errors
+/// If the folder of the model cannot be changed.
+pub(crate) fn link_snapshot<'a>(
+    cache: &HubCache,
+    commit: &str,
+    objects: impl IntoIterator<Item = &'a Object>,
+) -> Result<(), Error> {
+    let link = || {
+        let folder = Folder::enter(cache)?;
+        for object in objects {
+            let (name, blob) =
+                (paths::snapshot(cache, commit).join(&object.name), paths::destination(cache, object)?);
+            let at = folder.path().join(&name);
+            let is_outdated = cache.hub == Hub::ModelScope && paths::target_of(&at).is_some();
+            if name != blob && (is_outdated || !at.exists()) && folder.path().join(&blob).exists() {
+                if cache.has_no_symlinks && !folder.path().join(&blob).is_symlink() {
+                    link_without_symlink(&folder, &name, &blob)?;
+                } else {
+                    folder.link(&name, &blob, at.is_symlink())?;
+                }
+            }
+        }
+        Ok(())
+    };
+    link().map_err(failed(cache))
+}
+
+/// Removes the links to files that are gone, because clients take them for a damaged cache.
+pub(crate) fn tidy(cache: &HubCache) -> Result<(), Error> {
+    Folder::enter(cache).and_then(|folder| remove_broken_links(&folder)).map_err(failed(cache))
 }

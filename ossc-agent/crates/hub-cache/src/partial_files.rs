@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FallocateFlags, fallocate};
 
 use super::folder::{Folder, path_of};
+use super::model_dir::open_model_dir;
 use super::paths;
 use crate::error::Error;
 use ossc_base::{BlockIndex, ByteSize, Object};
@@ -102,7 +103,7 @@ fn copy_blocks(partial: &File, file: &ossc_modeldir::File) -> io::Result<u64> {
 }
 
 /// Removes the partial files of a complete blob, which no client does. `has_lock`: this process has the client's lock of the blob.
-pub fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
+pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, has_lock: bool) {
     let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP, TEMPORARY].map(|suffix| name_of(cache, object, suffix));
     for name in names.iter().flatten().filter(|name| cache.folder.join(name).exists()) {
         if let Ok(folder) = Folder::enter(cache)
@@ -159,7 +160,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
 /// # Errors
 /// If another load has the model directory, or a file cannot be removed.
 pub fn discard_hidden_files(cache: &HubCache) -> Result<(), Error> {
-    let staging = Staging::lock(&cache.model_dir(), super::open_model_dir(cache)?, Duration::ZERO)?;
+    let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, Duration::ZERO)?;
     discard(cache, &staging, |_| true)
 }
 
@@ -168,7 +169,7 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
     let records = staging.records()?;
     let needless = records.iter().filter(|it| !it.is_complete() && is_needless(it.object()));
     // Their ready files tell which files of the snapshot are stale after the next commit.
-    let snapshot = super::snapshot_dir(cache, &cache.revision);
+    let snapshot = paths::snapshot_dir(cache, &cache.revision);
     let is_update =
         |record: &&FileRecord| cache.hub == Hub::ModelScope && snapshot.join(&record.object().name).exists();
     let (updates, others): (Vec<_>, Vec<_>) = needless.partition(is_update);

@@ -1,10 +1,14 @@
 //! Finds the entries in the folder of a model, as its hub's clients name them.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
+use nix::fcntl::OFlag;
+
 use super::folder::Folder;
+use super::index;
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
@@ -20,7 +24,7 @@ pub(super) const REFS: &str = "refs";
 pub(super) const LOADED: &str = ".ossc-commit";
 
 /// Name of the version of a file in `blobs`: the id that the hub lists, which has the length of a SHA-1 or a SHA-256.
-pub fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
+pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
     let id = object.etag.as_str().trim_matches('"');
     if ![40, 64].contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(io::Error::other(format!(
@@ -75,4 +79,46 @@ pub(super) fn is_mounted(cache: &HubCache) -> bool {
 
 pub(super) fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
     |source| Error::Folder { path: cache.folder.clone(), source }
+}
+
+/// Whether a revision cannot lead out of the folder of the snapshots.
+pub(crate) fn is_plain(revision: &str) -> bool {
+    ossc_base::validate_object_name(revision).is_ok()
+}
+
+/// The folder in which engines read the files of a commit.
+pub fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
+    cache.folder.join(snapshot(cache, commit)).components().collect()
+}
+
+/// The commit that the clients take for the revision when they cannot ask the hub, if they have a snapshot of it.
+pub fn cached_commit(cache: &HubCache) -> Option<String> {
+    let commit = match cache.hub {
+        Hub::HuggingFace if !is_commit(&cache.revision) => {
+            let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));
+            // Any other text could lead out of the folder of the snapshots.
+            named.filter(|commit| is_commit(commit))?
+        }
+        _ if cache.is_flat && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) => {
+            return None;
+        }
+        _ => cache.revision.clone(),
+    };
+    snapshot_dir(cache, &commit).is_dir().then_some(commit)
+}
+
+/// The path by which the client finds the file of an object.
+pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
+    let in_snapshot = cache.folder.join(snapshot(cache, commit)).join(&object.name);
+    match destination(cache, object) {
+        Ok(blob) if cache.hub == Hub::HuggingFace && !in_snapshot.exists() => cache.folder.join(blob),
+        _ => in_snapshot,
+    }
+}
+
+/// An `O_PATH` descriptor of the regular file at that path.
+pub(crate) fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
+    let found =
+        File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(path(cache, commit, object));
+    found.ok().filter(|file| file.metadata().is_ok_and(|about| about.is_file()))
 }

@@ -15,7 +15,8 @@ use nix::unistd::geteuid;
 
 use super::contents::Contents;
 use super::folder::{Folder, is_privileged};
-use super::links::{link_without_symlink, remove_broken_links};
+use super::links::{link_staged, link_without_symlink, remove_broken_links};
+use super::model_dir::of_folder;
 use super::partial_files::remove_partial_files;
 use super::paths::{self, failed, is_mounted};
 use super::reference;
@@ -270,10 +271,10 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
     Ok(())
 }
 
-/// Leaves the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
+/// Returns the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
 /// user can remove the rest. Without the `model` of a load, does nothing while an agent has the model directory.
 pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
-    let leave = || -> Result<(), Error> {
+    let release = || -> Result<(), Error> {
         let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
         let model_dir = Path::new(HubCache::MODEL_DIR);
         // Also if a tmpfs is mounted there, which the agent unmounts.
@@ -308,7 +309,7 @@ pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
             .and(folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir)))
             .map_err(failed(cache))
     };
-    if let Err(error) = leave() {
+    if let Err(error) = release() {
         tracing::warn!(
             event = "hub_cache_not_cleaned",
             folder = %cache.folder.display(),
@@ -340,4 +341,23 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
             _ => Ok(()),
         }
     })
+}
+
+/// Lets the clients find a complete, visible file. One in memory gets a symbolic link.
+pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
+    if place_file(cache, file)? { Ok(()) } else { link_staged(cache, file.object()) }
+}
+
+/// Returns a cache to its user, if an agent that has died had its model directory there. `path` leads to that directory in this
+/// process, and `name` did in the agent. The keeper service has other mounts, and reaches the cache only from the directory.
+pub fn release_abandoned_cache(path: &Path, name: &Path) {
+    let Ok(folder) = Folder::open(&path.join("..")) else { return };
+    let Some(cache) = of_folder(&folder.path(), name) else { return };
+    let inode = |path: &Path| path.metadata().map(|about| (about.dev(), about.ino())).ok();
+    // The kernel may release the lock of a killed agent after it has closed the connection to the keeper.
+    if inode(path) == inode(&cache.model_dir())
+        && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
+    {
+        release_cache(&cache, None);
+    }
 }

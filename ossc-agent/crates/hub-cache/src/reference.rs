@@ -1,4 +1,4 @@
-//! Moves a branch back to its earlier commit when an agent's update ends incomplete.
+//! Moves a branch to the loaded commit, and back when an update ends incomplete.
 //!
 //! An agent lets the branch name the new snapshot at once. Without this, offline programs would lose the whole model that they had.
 //! A branch that `run` has created is removed then, so that no program takes a part of the model for the whole.
@@ -7,8 +7,7 @@ use std::io;
 use std::path::Path;
 
 use super::folder::Folder;
-use super::paths::{REFS, SNAPSHOTS, failed};
-use super::{cached_commit, is_plain};
+use super::paths::{self, LOADED, REFS, SNAPSHOTS, cached_commit, failed, is_plain};
 use crate::error::Error;
 use ossc_config::{Hub, HubCache, is_commit};
 
@@ -86,4 +85,32 @@ pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
         }
     }
     folder.remove(UPDATE.as_ref())
+}
+
+/// What a load does to the reference of its branch or tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reference {
+    /// It names the loaded commit.
+    Move,
+    /// It goes on naming an earlier snapshot until a client asks the hub. The program of `run` may end before that, and an offline
+    /// start then needs the earlier files.
+    Create,
+    /// Only the client writes it. A program that tries the cache first would take a part of the repository for the whole.
+    Unchanged,
+}
+
+/// Records the commit of a load.
+pub(crate) fn set_commit(cache: &HubCache, commit: &str, reference: Reference) -> Result<(), Error> {
+    let set = || {
+        let folder = Folder::create(cache)?;
+        if reference != Reference::Unchanged {
+            folder.child(&paths::snapshot(cache, commit))?;
+            let is_kept = reference == Reference::Create && cached_commit(cache).is_some();
+            if cache.hub == Hub::HuggingFace && !is_commit(&cache.revision) && !is_kept {
+                folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())?;
+            }
+        }
+        if cache.model_dir().is_dir() { folder.write(LOADED.as_ref(), commit.as_bytes()) } else { Ok(()) }
+    };
+    set().map_err(failed(cache))
 }

@@ -65,7 +65,7 @@ impl<'a> LoadedFiles<'a> {
         loaded.files = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         let of_record = |record: &FileRecord| {
             let file = loaded.of(record.object());
-            let found = super::contents::locate(cache, &cache.revision, record.object())?;
+            let found = paths::locate(cache, &cache.revision, record.object())?;
             match record.condition_of(&found) {
                 // A copy of the cache has other inodes.
                 Condition::Edited | Condition::Unknown => Some(file),
@@ -109,7 +109,7 @@ impl<'a> LoadedFiles<'a> {
             .iter()
             .filter(|file| self.is_there(file))
             .filter_map(name)
-            .filter(|it| super::is_plain(it))
+            .filter(|it| paths::is_plain(it))
             .collect()
     }
 

@@ -1,14 +1,19 @@
 //! Tests of the links in the cache of a hub's clients.
 
-use std::fs;
+use std::fs::{self, File};
 use std::os::unix::fs::{lchown, symlink};
+use std::path::Path;
 use std::time::SystemTime;
 
 use nix::sys::stat::Mode;
 
-use super::paths::BLOBS;
+use super::links::{link_snapshot, link_staged, tidy, withdraw};
+use super::paths::{BLOBS, LOADED, REFS, SNAPSHOTS, loaded_commit};
+use super::reference::{Reference, set_commit};
 use super::*;
+use ossc_base::Object;
 use ossc_base::{ETag, Polynomial, SourceId, error_chain};
+use ossc_config::{Hub, HubCache};
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 

@@ -1,0 +1,77 @@
+//! The model directory in the folder of a model, and the cache that a model directory is in.
+
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::unistd::{AccessFlags, eaccess};
+
+use super::folder::{self, Folder};
+use super::paths::{LOADED, SNAPSHOTS, failed, is_mounted, is_plain};
+use crate::error::Error;
+use ossc_config::{Hub, HubCache};
+use ossc_sys::crc64::Crc64;
+use ossc_sys::file::FileSystem;
+
+/// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
+/// writers use the descriptor.
+pub fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
+    let open = || {
+        let folder = Folder::create(cache)?;
+        if cache.hub == Hub::HuggingFace {
+            // `hf cache ls` and `hf cache rm` skip a model without it.
+            folder.child(SNAPSHOTS.as_ref())?;
+        }
+        if !is_mounted(cache) {
+            folder.child(HubCache::MODEL_DIR.as_ref())?;
+        }
+        folder.open_mount(HubCache::MODEL_DIR)
+    };
+    open().map_err(failed(cache))
+}
+
+/// Fails if no agent can load files into the cache, because it is read-only or its file system holds no readers. Writes nothing.
+pub fn check_loadable(cache: &HubCache) -> Result<(), Error> {
+    let model_dir = cache.model_dir();
+    let existing = folder::nearest_folder(&model_dir);
+    let examine = || {
+        eaccess(existing, AccessFlags::W_OK)?;
+        FileSystem::of(File::open(existing)?)
+    };
+    match examine().map_err(failed(cache))? {
+        FileSystem::Other(found) => {
+            Err(ossc_modeldir::Error::UnsupportedFileSystem { path: model_dir, found }.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether this process could fill the model directory now.
+pub(crate) fn is_free(cache: &HubCache) -> bool {
+    let model_dir = cache.model_dir();
+    eaccess(folder::nearest_folder(&model_dir), AccessFlags::W_OK).is_ok()
+        && (!model_dir.exists() || ossc_modeldir::check_unlocked(&model_dir, Duration::ZERO).is_ok())
+}
+
+/// A file name that tells the folder of a model from all others.
+pub fn id_of(cache: &HubCache) -> String {
+    let mut hash = Crc64::default();
+    hash.update(cache.folder.as_os_str().as_encoded_bytes());
+    format!("{:016x}", hash.value())
+}
+
+/// The cache that a model directory is in, with the revision of its last load.
+pub fn of_model_dir(model_dir: &Path) -> Option<HubCache> {
+    of_folder(model_dir.parent()?, model_dir)
+}
+
+/// The same for a process that reaches the folder of the model by another path than the agent, whose model directory is `name`.
+pub(crate) fn of_folder(folder: &Path, name: &Path) -> Option<HubCache> {
+    let named = name.parent().filter(|_| name.ends_with(HubCache::MODEL_DIR))?;
+    let revision = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|it| is_plain(it));
+    let is_hugging_face = named.file_name()?.to_str()?.starts_with("models--");
+    let revision =
+        revision.or_else(|| (is_hugging_face && folder.join(SNAPSHOTS).is_dir()).then(String::new))?;
+    let hub = if is_hugging_face { Hub::HuggingFace } else { Hub::ModelScope };
+    Some(HubCache { folder: folder.to_owned(), ..HubCache::new(hub, named.to_owned(), revision) })
+}
