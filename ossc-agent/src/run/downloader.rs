@@ -91,12 +91,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
             // The caller of a start script may read this output up to its end.
             File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
-            while download.is_complete
-                && !downloader.locks.is_empty()
-                && downloader.next_demand().await.is_some()
-            {}
-            downloader.locks = BlobLocks::new(cache);
-            while downloader.stop.received.is_none() && downloader.next_demand().await.is_some() {}
+            while downloader.next_demand().await.is_some() {}
             ossc_hub_cache::remove_moved_blobs(cache);
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 mod abandoned;
 mod agent_locks;
+mod cache_contents;
 mod commands;
 mod conda;
 mod differential;

@@ -35,6 +35,8 @@ pub struct HubFiles {
     pub downloaded: Vec<Object>,
     /// Files that are identical to one of the load, and share its blob.
     pub duplicates: Vec<Object>,
+    /// Files of the model that the client fetches or links itself.
+    pub of_client: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
     /// Files of earlier loads that the hub has dropped. They go with the version that they belong to.
@@ -74,11 +76,12 @@ impl HubFiles {
             // The client leaves the time of the download, by which scratch disks and cleaners remove old files.
             listing.objects.iter_mut().for_each(|object| object.modified = SystemTime::now());
         }
-        if config.weights.is_some() && !listing.objects.is_empty() {
+        if config.weights.is_some() && of_program != HubClient::Offline && !listing.objects.is_empty() {
             let shared = contents::shared_blobs(cache);
             let is_shared =
                 |object: &mut Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
-            listing.excluded.extend(listing.objects.extract_if(.., is_shared));
+            hub.of_client = listing.objects.extract_if(.., is_shared).collect();
+            listing.excluded.extend(hub.of_client.iter().cloned());
         }
         hub.exclude_duplicates(config, &mut listing.objects, &mut listing.excluded);
         Ok(Some(hub))
@@ -86,9 +89,21 @@ impl HubFiles {
 
     /// A commit of which nothing is known yet.
     pub fn new(cache: &HubCache, commit: String) -> Self {
-        let (downloaded, duplicates, linked, stale, last_commits, lacks_weights) = Default::default();
+        let (downloaded, duplicates, of_client, linked, stale, last_commits, lacks_weights) =
+            Default::default();
         let (cache, client) = (cache.clone(), HubClient::None);
-        Self { cache, commit, downloaded, duplicates, linked, stale, last_commits, client, lacks_weights }
+        Self {
+            cache,
+            commit,
+            downloaded,
+            duplicates,
+            of_client,
+            linked,
+            stale,
+            last_commits,
+            client,
+            lacks_weights,
+        }
     }
 
     /// What the load does to the reference of its branch.
@@ -325,7 +340,7 @@ impl HubFiles {
         self.link_snapshot(duplicates.chain([object]))
     }
 
-    /// huggingface_hub links the blobs itself. SGLang takes the weights that it finds in a snapshot for all that the repository has.
+    /// huggingface_hub links the blobs that it asks for, and [`Self::link_whole_model`] the others.
     fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<(), Error> {
         if self.client == HubClient::Locking {
             Ok(())
@@ -334,8 +349,25 @@ impl HubFiles {
         }
     }
 
+    /// Links all blobs for huggingface_hub, whose tools skip a blob without a name. Only a whole model is linked: SGLang takes the
+    /// weights that it finds in a snapshot for all, and so does a program that is given the commit and finds its snapshot.
+    fn link_whole_model(&self, loaded: &[Arc<ossc_modeldir::File>]) {
+        let Self { cache, commit, downloaded, duplicates, of_client, .. } = self;
+        let all =
+            || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(of_client);
+        if self.client == HubClient::Locking
+            && loaded.iter().all(|file| file.is_complete())
+            && all().all(|object| paths::path(cache, commit, object).exists())
+            && (cache.revision != *commit || self.snapshot_dir().exists())
+        {
+            // The cache may be read-only.
+            links::link_snapshot(cache, commit, all()).ok();
+        }
+    }
+
     /// Keeps the version of a load whose files are all complete.
-    pub fn confirm(&self, _loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
+    pub fn confirm(&self, loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
+        self.link_whole_model(loaded);
         reference::confirm_update(&self.cache)
     }
 
@@ -347,6 +379,7 @@ impl HubFiles {
             return Ok(());
         }
         self.link_snapshot(all())?;
+        self.link_whole_model(loaded);
         for object in downloaded {
             partial_files::remove_partial_files(cache, object, false);
             let path = paths::path(cache, commit, object);

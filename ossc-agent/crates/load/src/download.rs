@@ -93,7 +93,10 @@ pub async fn download(
         }
         observer.claim(config, &mut listing.objects)?;
         let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
-        listing.excluded.extend(offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())));
+        for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
+            listing.hub.iter_mut().for_each(|hub| hub.of_client.push(object.clone()));
+            listing.excluded.push(object);
+        }
         let start = start(config, &destination, client, listing, started);
         let error = match unless_ended(observer, &mut demanded, start).await {
             Some(Ok(Start::Complete(download, objects))) => {

@@ -220,7 +220,10 @@ impl<'a, R: Reader> Repository<'a, R> {
         if let Some(weights) = self.find("", &[SAFETENSORS, PICKLES].concat()) {
             let is_ambiguous =
                 self.has_consolidated() || self.has(&weights) && self.has(&format!("{weights}{INDEX}"));
-            return if is_ambiguous { Ok(Names::new()) } else { self.of_library(&weights).await };
+            let chosen = if is_ambiguous { Names::new() } else { self.of_library(&weights).await? };
+            // A script may start SGLang, which fetches no further weights once the snapshot has the shards.
+            let has_shards = chosen.contains("model.safetensors.index.json");
+            return if has_shards { self.all_safetensors().await } else { Ok(chosen) };
         }
         let all = self
             .in_root(|name| name.ends_with(".safetensors") || name.ends_with(".bin") || gguf::is_model(name));

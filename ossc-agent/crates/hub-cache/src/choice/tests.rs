@@ -39,7 +39,7 @@ const SHARDS: &str = "m-1.safetensors m-2.safetensors model.safetensors.index.js
 
 #[tokio::test]
 async fn the_index_names_the_shards() {
-    let unread = "m-3.safetensors checkpoint-500/m-1.safetensors checkpoint-500/config.json optimizer.pt README.md \
+    let unread = "checkpoint-500/m-1.safetensors checkpoint-500/config.json optimizer.pt README.md \
                   trainer_state.json pytorch_model.bin pytorch_model.bin.index.json huge.json .gitattributes";
     for weights in [Weights::Unknown, Weights::Consolidated, Weights::Indexed] {
         check(&weights, INDEX, &format!("config.json tokenizer.model {SHARDS}"), unread).await;
@@ -51,7 +51,12 @@ async fn the_index_names_the_shards() {
         check(&weights, "", "a-00001-of-00002.bin a-00002-of-00002.bin", "optimizer.bin training_args.bin")
             .await;
     }
-    check(&Weights::AllSafetensors, INDEX, &format!("mtp.safetensors {SHARDS}"), "pytorch_model.bin").await;
+    for weights in [Weights::Consolidated, Weights::Indexed] {
+        check(&weights, INDEX, SHARDS, "m-3.safetensors").await;
+    }
+    for weights in [Weights::AllSafetensors, Weights::Unknown] {
+        check(&weights, INDEX, &format!("mtp.safetensors {SHARDS}"), "pytorch_model.bin").await;
+    }
     check(&Weights::Other, INDEX, "config.json", SHARDS).await;
     check(&Weights::All, "", ".gitattributes a/b.onnx", "").await;
 }
