@@ -15,7 +15,7 @@ pub use self::checksums::{add_checksums, head_objects};
 use super::Destination;
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};
-use ossc_config::{Config, is_commit};
+use ossc_config::{Config, HubClient, is_commit};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, InspectedFile};
 use ossc_sys::file::FileSystem;
@@ -171,6 +171,20 @@ pub async fn list(
     let timeout = config.waiter.policy().listing_timeout.unwrap_or(Duration::MAX);
     let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
     let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
+    // Without ossc, an offline program reads the version that the cache has.
+    if config.waiter.policy().client == HubClient::Offline
+        && hub.as_ref().is_some_and(|hub| {
+            hub.replaces_version(&listing.objects, &listing.excluded) && hub.has_whole_version()
+        })
+        && let Some(cached) = complete_listing(config, &Destination::of(config))?
+    {
+        tracing::warn!(
+            event = "cached_version_kept",
+            "the program reads the cache without asking the hub, which has a newer version; `ossc-agent download {}` loads it",
+            config.url()
+        );
+        return Ok(cached);
+    }
     // Small objects need more connections, which are opened while the files are laid out.
     if opened > 0 && config.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
         let (bytes, count) =

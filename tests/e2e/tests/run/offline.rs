@@ -106,16 +106,38 @@ fn an_offline_program_that_is_stopped_leaves_no_branch_without_weights() -> anyh
 }
 
 #[test]
-fn an_offline_program_starts_when_the_newest_commit_is_there() -> anyhow::Result<()> {
-    let machine = machine()?;
-    let read = "cd ~/.cache/huggingface/hub/models--*; cat snapshots/$(cat refs/main)/voices/a.txt";
-    let start = machine.run().option("--from", machine.site.origin().path());
-    let start = start.command(["env", "HF_HUB_OFFLINE=1", "sh", "-c", read]);
-    for version in ["one", "two"] {
-        machine.put("voices/a.txt", version);
-        let ended = start.run()?;
+fn an_offline_job_keeps_the_cached_commit_if_that_is_complete_slow() -> anyhow::Result<()> {
+    // The command that fills the cache, and whether the job runs as root.
+    for (fill, is_root) in [
+        ("vllm serve org/name", false),
+        ("run", false),
+        ("run", true),
+        ("hf download org/name config.json", false),
+    ] {
+        let machine = machine()?;
+        machine.install("job.sh", "#!/bin/sh\nexport HF_HUB_OFFLINE=1\nexec vllm serve org/name\n")?;
+        let start = if is_root { machine.run_as_root() } else { machine.run() };
+        let start = start.option("--from", machine.site.origin().path()).command(["job.sh"]);
+        let is_filled =
+            if fill == "run" { start.run()?.status } else { machine.alone(&["sh", "-c", fill])?.status };
+        ensure!(is_filled.success(), "{fill} has failed");
         machine.wait_until_idle()?;
-        ensure!(ended.output.trim() == version, "{}\n{}", ended.output, ended.log_text());
+        let before = machine.alone(&["job.sh"])?;
+        machine.put_object(SHARDS[1], Object::synthetic(1, WEIGHT_BYTES));
+        let ended = start.run()?;
+        ended.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+        let later = machine.alone(&["job.sh"])?;
+        // A job that fails alone gets the newest commit.
+        let expected = if before.status.success() { before.stdout } else { machine.alone(&VLLM)?.stdout };
+        let expected = String::from_utf8(expected)?;
+        ensure!(
+            expected.contains(SHARDS[1]) && ended.output.trim() == expected.trim(),
+            "{fill}: {}\n{}",
+            ended.output,
+            ended.log_text()
+        );
+        ensure!(later.stdout == expected.as_bytes(), "{fill}: {later:?}");
     }
     Ok(())
 }

@@ -290,6 +290,10 @@ impl Sequence<'_> {
                 (Event::BegunUpload, Some(status)) => {
                     (status == MISSING || status == exit::OK && is_run) && after == before
                 }
+                // The offline program of `run` keeps the whole version that a hub's cache has.
+                (_, Some(exit::OK)) if log.contains("cached_version_kept") => {
+                    is_run && self.place.cache().is_some() && after == before && was_whole
+                }
                 (Event::HalfUpload, Some(status)) => {
                     (status == MISSING
                         || status == exit::OK && (is_run || !was_whole && self.place.cache().is_some()))
