@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User};
 
 use super::hub_command::{Program, script};
-use super::{Config, Environment, HubClient};
+use super::{Config, Environment, HubClient, Weights};
 use ossc_origin::{Hub, Variables as _};
 
 /// Where the clients of a hub keep a model, and engines look for it by its name.
@@ -93,27 +93,30 @@ impl Config {
     }
 
     /// Keeps the model in the cache of its hub's clients. The path of a part of it selects files then, because they must be
-    /// in their folders there. `own_env` may forbid the agent any request. Returns the client of the program.
+    /// in their folders there. `own_env` may forbid the agent any request. Returns the client of the program, and its weights if a rule chooses them.
     pub(super) fn use_hub_cache(
         &mut self,
         program: &Program,
         own_env: &Environment,
         has_user_umask: bool,
-    ) -> HubClient {
+    ) -> (HubClient, Option<Weights>) {
         let env = &program.env;
         let (Some(found), Some(source)) = (self.find_hub_cache(env), self.sources.first_mut()) else {
-            return HubClient::None;
+            return (HubClient::None, None);
         };
         let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
         let is_for_llama_cpp = program.has_own_client;
-        let client =
-            if script::sets_any(&self.command, &[offline_variables, &[script::LOCAL_FILES_ONLY]].concat()) {
-                HubClient::Offline
-            } else if found.hub == Hub::HuggingFace && !program.has_own_client {
-                HubClient::Locking
-            } else {
-                HubClient::Online
-            };
+        let weights = Some(program.weights.clone());
+        let (client, weights) = if script::sets_any(&self.command, offline_variables) {
+            // It gets the files of a download, unless it names a GGUF model.
+            (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
+        } else if program.weights == Weights::Unknown && script::tries_cache(&self.command) {
+            (HubClient::Offline, Some(Weights::AllFormats))
+        } else if found.hub == Hub::HuggingFace && !program.has_own_client {
+            (HubClient::Locking, weights)
+        } else {
+            (HubClient::Online, weights)
+        };
         let has_no_symlinks = found.hub == Hub::HuggingFace
             && !is_for_llama_cpp
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
@@ -130,7 +133,7 @@ impl Config {
         let part = std::mem::take(&mut source.prefix);
         let part = part.trim_end_matches('/');
         if part.is_empty() {
-            return client;
+            return (client, weights);
         }
         for pattern in source.include.iter_mut().chain(&mut source.exclude) {
             *pattern = format!("{part}/{pattern}");
@@ -138,7 +141,7 @@ impl Config {
         if source.include.is_empty() {
             source.include.push(part.to_owned());
         }
-        client
+        (client, weights)
     }
 }
 

@@ -201,10 +201,10 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     };
     // An engine looks for a name in the cache only.
     let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
-    let mut client = HubClient::None;
+    let (mut client, mut weights) = (HubClient::None, None);
     if is_for_engine || is_download && flags.model_dir.is_none() {
         // `run` sends no request that its program would not send.
-        client = config.use_hub_cache(
+        (client, weights) = config.use_hub_cache(
             program,
             if flags.subcommand.is_run() { of_engine } else { env },
             is_elevated,
@@ -227,8 +227,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         let default = if config.on_change == crate::OnChange::Restart { 10 } else { 0 };
         config.takeover_deadline = seconds(settings.takeover_deadline_sec, default);
     }
-    if !is_download {
-        choose_for_command(&mut config, &program.weights, client);
+    if let Some(weights) = weights.filter(|_| !config.command.is_empty()) {
+        choose_for_command(&mut config, weights);
     }
     if config.hub_cache.is_none() {
         required_model_dir(model_dir)?;
@@ -264,15 +264,11 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 }
 
 /// Lets the rule of the engine choose the files that go into the cache, unless `--include` does. A pattern does not replace the
-/// choice of one GGUF model that the PROGRAM names. An offline PROGRAM cannot fetch the rest, so it gets the files of a download.
-fn choose_for_command(config: &mut Config, weights: &Weights, client: HubClient) {
+/// choice of one GGUF model that the PROGRAM names.
+fn choose_for_command(config: &mut Config, weights: Weights) {
     let [source] = &mut config.sources[..] else { return };
-    let is_gguf = matches!(weights, Weights::Gguf { .. });
-    let has_rule = !config.command.is_empty() && (is_gguf || client != HubClient::Offline);
-    if is_gguf && config.named_by.is_some()
-        || config.hub_cache.is_some() && has_rule && source.include.is_empty()
-    {
-        config.weights = Some(weights.clone());
+    if matches!(weights, Weights::Gguf { .. }) && config.named_by.is_some() || source.include.is_empty() {
+        config.weights = Some(weights);
         if source.include.is_empty() {
             // Without a pattern, the listing has only one format of the weights.
             source.include.push("*".to_owned());

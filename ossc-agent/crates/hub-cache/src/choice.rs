@@ -1,6 +1,6 @@
 //! Excludes the files of a hub's repository that the engine does not read.
 //!
-//! The engine's row in `config` names its [`ossc_config::Weights`], and this module finds them in the listing.
+//! The engine's row in `config` names its [`Weights`], and this module finds them in the listing.
 //! For a PROGRAM that reads the cache, a load has only the files that the engine surely reads. The hub's client fetches any other
 //! file when the engine asks for it. Other loads have all files, but one GGUF model. `files` calls this.
 
@@ -15,7 +15,7 @@ use self::repository::Repository;
 pub(super) use self::repository::is_setting;
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, SourceId};
-use ossc_config::Config;
+use ossc_config::{Config, Weights};
 use ossc_origin::{Client, Listing};
 
 /// Moves the objects that the engine does not read to the excluded ones. An engine with its own client looks into `snapshot` first.
@@ -33,6 +33,9 @@ pub(super) async fn exclude_unread(
         }
         return Ok(());
     };
+    if *weights == Weights::AllFormats {
+        keep_one_quantization(listing, SourceId::default());
+    }
     let chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
     if let Some((files, bytes)) = exclude(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(

@@ -10,7 +10,9 @@ use oss_server::Object;
 use serde_json::{Value, json};
 
 use super::VLLM;
-use super::machine::{Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_line};
+use super::machine::{
+    Machine, SHARDS, WAIT_IN_SHELL, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load, wait_for_line,
+};
 
 /// Weights in a format that the engine does not read.
 const UNREAD: &str = "pytorch_model.bin";
@@ -185,5 +187,29 @@ fn root_serves_a_program_that_reads_only_local_files() -> anyhow::Result<()> {
     let start = machine.run_as_root().option("--from", machine.site.origin().path());
     let ended = start.command([python, "-c".into(), read.into()]).run()?;
     ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn a_script_that_skips_its_download_if_the_folder_exists_finds_the_model_slow() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let script = format!(
+        "#!/bin/sh\n{WAIT_IN_SHELL}\nmodel=~/.cache/huggingface/hub/models--org--name\n\
+         test -d $model || hf download org/name >&2\ncat $model/snapshots/$(cat $model/refs/main)/{UNREAD} | wc -c\n"
+    );
+    machine.install("job.sh", &script)?;
+    let (go, start) =
+        (machine.home().join("go"), machine.run().option("--from", machine.site.origin().path()));
+    let running = start.env("WAIT_FOR", &go).command(["job.sh"]).spawn()?;
+    let waited = wait_for_end_of_load(&running);
+    fs::write(go, "")?;
+    let ended = running.wait()?;
+    waited.and(machine.wait_until_idle())?;
+    let later = String::from_utf8(machine.alone(&["job.sh"])?.stdout)?;
+    ensure!(
+        [ended.output.trim(), later.trim()] == [&WEIGHT_BYTES.to_string(); 2],
+        "{later}\n{}",
+        ended.log_text()
+    );
     Ok(())
 }

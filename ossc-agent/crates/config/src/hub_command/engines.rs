@@ -21,6 +21,8 @@ pub enum Weights {
         /// Whether the engine loads the `mmproj` file of the repository.
         has_projector: bool,
     },
+    /// Every file, but one GGUF model: a script that tries the cache takes what it finds there for the repository.
+    AllFormats,
     /// Every file of the repository.
     All,
     /// Options of the engine choose them by a rule that is not known here.

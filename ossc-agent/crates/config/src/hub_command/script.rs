@@ -12,17 +12,28 @@ use ossc_sys::{small_file, user_path};
 /// Largest script that is searched; a larger file is a compiled program.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The argument of huggingface_hub and transformers that forbids requests.
-pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
+const LOCAL_FILES_ONLY: &str = "local_files_only";
+/// The beginning of a model's folder in the cache of Hugging Face.
+const MODEL_FOLDER: &str = "models--";
 
 /// Whether a word of the command, or a script that it names, sets one of these names to true.
 pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
+    has_line(command, |line| names.iter().any(|name| sets(line, name)))
+}
+
+/// Whether they look into the cache without the hub, which they may still ask if the model is missing.
+pub(crate) fn tries_cache(command: &[OsString]) -> bool {
+    has_line(command, |line| sets(line, LOCAL_FILES_ONLY) || line.contains(MODEL_FOLDER))
+}
+
+fn has_line(command: &[OsString], is_wanted: impl Fn(&str) -> bool) -> bool {
     command.iter().enumerate().any(|(at, word)| {
         let text = word.to_string_lossy();
         let is_script = at == 0 && text.contains('/') || text.ends_with(".sh") || text.ends_with(".py");
         let folders = std::env::var_os("PATH").filter(|_| at == 0).unwrap_or_default();
         let path = is_script.then(|| find_program(word.as_ref(), &folders, "".as_ref())).flatten();
         let script = path.as_deref().and_then(read_script).unwrap_or_default();
-        text.lines().chain(script.lines()).any(|line| names.iter().any(|name| sets(line, name)))
+        text.lines().chain(script.lines()).any(&is_wanted)
     })
 }
 

@@ -82,7 +82,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     pub(super) async fn read_by(&self, weights: &Weights) -> Result<Names, Error> {
         let names: Vec<_> = self.files.keys().copied().collect();
         let weights = match weights {
-            Weights::All => names.into_iter().map(str::to_owned).collect(),
+            Weights::All | Weights::AllFormats => names.into_iter().map(str::to_owned).collect(),
             Weights::Gguf { tag, has_projector } => {
                 // With `preset.ini`, llama.cpp reads nothing else, and that file names the models.
                 let model = gguf::model(&names, tag.as_deref()).filter(|_| !self.has("preset.ini"));
