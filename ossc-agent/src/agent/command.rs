@@ -120,7 +120,9 @@ impl<'a> LoadCommand<'a> {
             self.is_stopped |= caught.is_shutdown();
             return None;
         }
-        let outcome = if let Some((status, _)) = self.ended.as_ref().filter(|_| !self.has_promised_model()) {
+        let outcome = if let Some((status, _)) =
+            self.ended.as_ref().filter(|_| !(self.has_promised_model() && self.has_succeeded()))
+        {
             Outcome::CommandExited(*status)
         } else if self.is_waiting || self.has_ended() {
             Outcome::CommandExited(ExitStatus::from_raw(caught.0 as i32))
@@ -160,10 +162,13 @@ impl<'a> LoadCommand<'a> {
         self.ended = Some((status, RemainingPrograms::new()));
     }
 
-    /// Whether a program with a hub's client has succeeded, as `hf download` or a start script does. Its client has returned paths that must stay
-    /// readable, so the load has to be completed.
+    /// Whether the program has exited by itself, and a hub's client may have returned paths that must stay readable. Any client takes
+    /// the link to an incomplete file for the file, whatever the program's status.
     fn has_promised_model(&self) -> bool {
-        self.config.waiter.policy().client.is_online() && self.has_succeeded()
+        let has_links = self.config.hub_cache.is_some() && !self.waits_at_locks && !self.config.in_memory;
+        let has_exited =
+            !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.code().is_some());
+        has_links && has_exited || self.config.waiter.policy().client.is_online() && self.has_succeeded()
     }
 
     /// Whether the program has ended by itself with status 0.

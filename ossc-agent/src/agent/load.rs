@@ -248,7 +248,12 @@ impl<'a> Load<'a> {
         if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
             if need == Some(Need::ReturnedPaths) {
                 self.parts.pending.give_up_if_idle(&self.parts.fetcher, IdleTimeouts::all(IDLE_TIMEOUT));
-                return self.parts.pending.completion_error().map(|error| Exit::Failed(error.into()));
+                let error = self.parts.pending.completion_error()?;
+                return Some(if status.success() {
+                    Exit::Failed(error.into())
+                } else {
+                    Exit::Ended(Outcome::CommandExited(status))
+                });
             }
             self.is_model_unneeded = matches!(need, None | Some(Need::FirstReader));
             // If only the worker processes of an engine remain, the memory of the model can be freed in a moment.

@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use oss_server::{Entry, Fault, Object, Operation, Rule, RuleHandle};
 
 use super::machine::{
-    Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
+    Machine, SHARDS, WAIT_IN_SHELL, WEIGHT_BYTES, WITH_GATE, expect_way, wait_for_end_of_load, wait_for_line,
 };
 use super::sudo::run_as_sudoer;
 use super::{VLLM, expect_model};
@@ -375,4 +375,22 @@ fn a_second_server_behind_a_gate_keeps_its_files_when_the_first_one_stops_slow()
         expect_model(&machine, &second)?;
     }
     Ok(())
+}
+
+#[test]
+fn files_that_a_client_has_returned_stay_when_the_program_of_an_agent_fails_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+    let go = machine.site.scratch_dir().join("go");
+    let start = machine.site.agent().env_remove("MODEL_DIR").env("HOME", machine.home()).env("WAIT_FOR", &go);
+    let running = start.command(["sh", "-c", &format!("{WAIT_IN_SHELL}; exit 7")]).spawn()?;
+    running.wait_for("command_started")?;
+    let beside = machine.alone(&HF_DOWNLOAD)?;
+    ensure!(beside.status.success(), "{beside:?}");
+    fs::write(go, "")?;
+    let is_decided = |line: &Event| ["load_continued", "load_interrupted"].contains(&line.name());
+    running.log().wait_for("the end of the program", TIMEOUT, is_decided)?;
+    stall.remove();
+    running.wait()?.expect_status(7)?;
+    expect_shards(&machine)
 }
