@@ -134,7 +134,7 @@ pub fn run() -> Exit {
     if let Err(source) = ossc_sys::signals::unblock() {
         return exit::of_system("unblock signals", source, false);
     }
-    let mut arguments: Vec<_> = std::env::args_os().collect();
+    let mut arguments = crate::run::role::arguments();
     // No `--` tells where the arguments of its program begin, which must stay as they are.
     if arguments.get(1).is_none_or(|first| first != "run") {
         arguments = ossc_config::unquote_values(arguments);

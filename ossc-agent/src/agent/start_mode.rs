@@ -6,6 +6,8 @@ use std::fmt::Display;
 pub const RUN_TARGET: &str = "ossc_agent::run";
 /// The line by which the elevated agent tells the launcher that the files are visible.
 pub const READY_LINE: &str = "ossc-agent: ready\n";
+/// Has the words of the program for the processes of `run`. The program does not inherit it.
+pub const COMMAND_VARIABLE: &str = "OSSC_RUN_COMMAND";
 
 /// How `run` provides the files of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -50,6 +50,7 @@ fn select(flag: clap::Arg) -> clap::Arg {
 impl Run {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
+        role::hide_command(&self.access.0.command);
         let environment = Environment::from_process().without_foreign_source();
         let role = Role::of(&environment);
         let subcommand =
@@ -164,7 +165,7 @@ fn warn_of_ignored_model_dir(flags: &Flags, config: &Config) {
 
 fn report(error: &Error, log_on_stderr: bool) -> Exit {
     let exit = exit::report(error, log_on_stderr);
-    hints::suggest_for_missing_program(error, &std::env::args_os().collect::<Vec<_>>());
+    hints::suggest_for_missing_program(error, &role::arguments());
     match error {
         Error::Command { source, .. } if source.kind() != ErrorKind::NotFound => Exit::NOT_EXECUTABLE,
         _ => exit,

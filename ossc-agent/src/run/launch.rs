@@ -14,7 +14,7 @@ use super::other_load::download_or_join;
 use super::strategy::{Facts, Privileges, Strategy};
 use super::{downloader, sudo};
 use crate::agent::dependents::join_load;
-use crate::agent::{self, ListenFds, Outcome, StartMode};
+use crate::agent::{self, COMMAND_VARIABLE, ListenFds, Outcome, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::error_chain;
 use ossc_config::{Config, HubClient, Waiter};
@@ -159,6 +159,8 @@ fn announce_alone(reason: impl Display) {
 /// Replaces this process by the program. Returns only if that fails.
 pub(crate) fn execute(words: &[OsString]) -> Error {
     let program = words.first().cloned().unwrap_or_default();
-    let source = start_state::restore(Command::new(&program).args(words.iter().skip(1))).exec();
+    let source =
+        start_state::restore(Command::new(&program).args(words.iter().skip(1)).env_remove(COMMAND_VARIABLE))
+            .exec();
     Error::Command { program: program.to_string_lossy().into_owned(), source }
 }

@@ -1,15 +1,23 @@
 //! The processes of `ossc-agent run`.
 //!
-//! The launcher starts the others with its own arguments, and tells them their role in an environment variable.
+//! The launcher starts the others with its own arguments, and tells them their role in an environment variable. It first moves the
+//! program's words into another variable, so that `pgrep -f` finds only the program.
 
 use std::ffi::{CString, OsString};
 use std::io;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
+use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
+
+use crate::agent::COMMAND_VARIABLE;
 use ossc_config::Environment;
+use ossc_sys::start_state;
 
 const VARIABLE: &str = "OSSC_RUN_ROLE";
+/// The word that stands for the program's words in the arguments.
+const PLACEHOLDER: &str = "PROGRAM";
 
 /// The job of a process that a launcher has started. Each has the process id of that launcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +52,31 @@ impl Role {
         };
         (VARIABLE, value)
     }
+}
+
+/// The arguments of this process as the user has typed them.
+pub(crate) fn arguments() -> Vec<OsString> {
+    let mut arguments: Vec<_> = std::env::args_os().collect();
+    if let Ok(words) = std::env::var(COMMAND_VARIABLE)
+        && arguments.pop_if(|last| last == PLACEHOLDER).is_some()
+    {
+        arguments
+            .extend(words.split('\n').map(|word| OsString::from_vec(percent_decode_str(word).collect())));
+    }
+    arguments
+}
+
+/// Executes this program again without the `command` in its arguments, unless that has happened. Returns if it fails, as with more
+/// than 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
+pub(crate) fn hide_command(command: &[OsString]) {
+    let (Ok(program), None) = (std::env::current_exe(), std::env::var_os(COMMAND_VARIABLE)) else { return };
+    let mut own = std::env::args_os().rev().skip(command.len()).rev();
+    let encode = |word: &OsString| percent_encode(word.as_bytes(), const { &CONTROLS.add(b'%') }).to_string();
+    let words = command.iter().map(encode).collect::<Vec<_>>().join("\n");
+    let mut again = Command::new(program);
+    again.arg0(own.next().unwrap_or_default()).args(own).arg(PLACEHOLDER).env(COMMAND_VARIABLE, words);
+    drop(start_state::restore(&mut again).exec());
+    ossc_sys::signals::unblock().ok();
 }
 
 /// Starts this program with the same arguments in another role, detached from this process. Process 1 passes no `input`.

@@ -29,8 +29,8 @@ use serde::{Deserialize, Serialize};
 
 use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
 use super::role::Role;
-use crate::agent::READY_LINE;
 use crate::agent::dependents::{Evidence, has_joined_program, join_load};
+use crate::agent::{COMMAND_VARIABLE, READY_LINE};
 use crate::error::Error;
 use ossc_config::{Config, HubClient};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
@@ -167,8 +167,9 @@ impl ElevatedAgent {
         let mut signals = Signals::listen()?;
         // The agent is not the parent of an engine that a script leaves behind, and would free its memory.
         let joined = config.in_memory.then(|| join_load(&config.files.model_dir));
-        let mut program = ChildProcess::start(&config.command, &[], OnParentDeath::Kill, |_| ())?
-            .ok_or(io::ErrorKind::InvalidInput)?;
+        let mut program =
+            ChildProcess::start(&config.command, &[COMMAND_VARIABLE], OnParentDeath::Kill, |_| ())?
+                .ok_or(io::ErrorKind::InvalidInput)?;
         drop(joined);
         // The runtime drops this task when the agent has ended.
         tokio::spawn(async move {

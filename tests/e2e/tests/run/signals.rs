@@ -142,3 +142,43 @@ fn an_interrupt_reaches_the_program_once_from_the_terminal_and_from_a_process() 
     let ended = running.wait()?;
     ended.expect_status(7).context(ended.output.clone())
 }
+
+#[test]
+fn only_the_program_has_its_command_line() -> anyhow::Result<()> {
+    let (hub, bucket) = (Machine::with_hub(&[])?, Machine::with_bucket()?);
+    let words = ["a b", "", "100%41", "two\nlines", "PROGRAM"];
+    for (machine, start) in [
+        (&hub, hub.run().option("--from", "hf://org/name")),
+        (&bucket, bucket.run_as_root()),
+        (&bucket, run_as_sudoer(&bucket)?),
+    ] {
+        let stall = machine.site.origin().server().faults().add(Machine::stall("*"));
+        machine.install(
+            "job",
+            "#!/bin/sh\nprintf '<%s>' \"$@\"; echo; echo started; while :; do sleep 0.05; done\n",
+        )?;
+        let job = machine.site.scratch_dir().join("job").display().to_string();
+        let running = start.command([&[&*job], &words[..]].concat()).spawn()?;
+        wait_for_line(&running, "started")?;
+        // The shell's own child has that line until it executes sleep(1).
+        let found = eventually(|| {
+            let lines =
+                fs::read_dir("/proc")?.flatten().filter_map(|it| fs::read(it.path().join("cmdline")).ok());
+            let lines: Vec<_> = lines
+                .map(|it| String::from_utf8_lossy(&it).into_owned())
+                .filter(|it| it.contains(&job))
+                .collect();
+            ensure!(lines.len() == 1, "{lines:?}");
+            Ok(())
+        });
+        let ended = running.terminate()?;
+        stall.remove();
+        found.and(machine.wait_until_idle())?;
+        ensure!(
+            ended.output.starts_with(&words.map(|word| format!("<{word}>")).concat()),
+            "{}",
+            ended.output
+        );
+    }
+    Ok(())
+}
