@@ -224,6 +224,19 @@ mod tests {
     }
 
     #[test]
+    fn a_program_behind_gosu_has_the_cache_of_its_user() {
+        for line in ["gosu root ./serve", "nice su-exec 0:0 vllm serve a/b", "runuser -u root -- ./serve"] {
+            let flags = Flags {
+                command: line.split(' ').map(Into::into).collect(),
+                subcommand: Subcommand::Run,
+                ..Flags::default()
+            };
+            let folder = resolved(flags, &[("OSSC_FROM", "hf://a/b")]).hub_cache.unwrap().folder;
+            assert_eq!(folder, Path::new("/root/.cache/huggingface/hub/models--a--b"), "{line}");
+        }
+    }
+
+    #[test]
     fn folders_are_those_of_the_clients() {
         let folder = |hub: &Kind, pairs: &[(&str, &str)]| {
             let home = Some(Path::new("/home/u"));

@@ -74,13 +74,20 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         let reason = format!("{name} is not a known engine, such as `vllm serve` or llama-server");
         // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
-        let program = Program { env: environment(wrappers, env), weights: Weights::Unknown, has_own_client };
+        let program = Program {
+            env: with_home(rest, environment(wrappers, env)),
+            weights: Weights::Unknown,
+            has_own_client,
+        };
         return (program, Err(NoModel { reason, is_of_hub: false }));
     };
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
     // The folders that an engine names elsewhere are not those of this machine and this user.
-    let env = if start.foreign_wrapper().is_some() { env } else { &start.env };
-    (Program { env: env.clone(), weights, has_own_client: start.engine.has_own_client }, start.models())
+    let env = match start.foreign_wrapper() {
+        Some(_) => with_home(command_line::split_wrappers(&words).1, env.clone()),
+        None => start.env.clone(),
+    };
+    (Program { env, weights, has_own_client: start.engine.has_own_client }, start.models())
 }
 
 /// The environment after each env(1) among the wrappers has changed it.
@@ -102,10 +109,28 @@ fn environment(wrappers: &[String], env: &Environment) -> Environment {
     env
 }
 
+/// The user that the arguments of a wrapper such as gosu name.
+fn user_of(arguments: &[String]) -> Option<User> {
+    let options = Arguments::new(arguments);
+    let named =
+        options.value("-u").or_else(|| options.value("--user")).or_else(|| options.positional(false))?;
+    let name = named.split(':').next()?;
+    name.parse().map_or_else(|_| User::from_name(name), |id: u32| User::from_uid(id.into())).ok()?
+}
+
+/// The environment with the home directory that the words set, if they begin with such a wrapper.
+fn with_home(words: &[String], env: Environment) -> Environment {
+    let is_of_other = matches!(command_line::wrapper(words), Some((Wrapper::OtherUser, _)));
+    match is_of_other.then(|| user_of(&words[1..])).flatten() {
+        Some(user) => env.with("HOME", &user.dir.to_string_lossy()),
+        None => env,
+    }
+}
+
 /// Whether an engine that this user runs finds the models of the environment's cache.
-fn has_cache_of(user: &str, env: &Environment) -> bool {
+fn has_cache_of(user: Option<User>, env: &Environment) -> bool {
     let is_named = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"].iter().any(|name| env.get(name).is_some());
-    is_named || User::from_name(user).ok().flatten().is_some_and(|user| env.home_dir() == Some(user.dir))
+    is_named || user.is_some_and(|user| env.home_dir() == Some(user.dir))
 }
 
 impl<'a> Start<'a> {
@@ -128,12 +153,7 @@ impl<'a> Start<'a> {
         (0..self.wrappers.len()).find_map(|at| match command_line::wrapper(&self.wrappers[at..])? {
             (Wrapper::Local(_), _) => None,
             (Wrapper::OtherUser, name) if !self.is_of_run => {
-                let options = Arguments::new(&self.wrappers[at + 1..]);
-                let user = options
-                    .value("-u")
-                    .or_else(|| options.value("--user"))
-                    .or_else(|| options.positional(false));
-                (!has_cache_of(user.unwrap_or_default(), &self.env)).then_some(name)
+                (!has_cache_of(user_of(&self.wrappers[at + 1..]), &self.env)).then_some(name)
             }
             (Wrapper::OtherUser | Wrapper::Elsewhere, name) => Some(name),
         })

@@ -184,7 +184,7 @@ impl LockFolder {
             Ok(file) => {
                 // Some file systems have no modes.
                 file.set_permissions(Permissions::from_mode(LOCK_MODE)).ok();
-                self.folder.give(&file, 0).map(|()| file)?
+                self.folder.give(&file, self.folder.team_bits(0o060)?).map(|()| file)?
             }
             Err(error) if error.kind() == ErrorKind::AlreadyExists => File::options()
                 .write(true)

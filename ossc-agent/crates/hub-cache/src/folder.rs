@@ -152,9 +152,11 @@ impl Folder {
         Ok(if self.has_user_umask { 0 } else { mode | self.team_bits(team)? })
     }
 
-    /// `bits` if the members of this folder's group share what is in it, else 0.
+    /// `bits` if the members of this folder's group share what is in it, and the same for others if all users do.
     pub(super) fn team_bits(&self, bits: u32) -> io::Result<u32> {
-        Ok(if self.file.metadata()?.mode() & (STICKY | GROUP_WRITE) == GROUP_WRITE { bits } else { 0 })
+        let mode = self.file.metadata()?.mode();
+        let of = |write, bits| if mode & (STICKY | write) == write { bits } else { 0 };
+        Ok(of(GROUP_WRITE, bits) | of(GROUP_WRITE >> 3, bits >> 3))
     }
 
     /// User and group of a new entry; `None` is that of this process. Root works for the caller of sudo if this user may write

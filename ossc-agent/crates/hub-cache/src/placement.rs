@@ -322,7 +322,7 @@ pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
 /// Removes the empty folders of a model directory, and gives the others and the state to the users of the cache. The next load takes
 /// the state over again.
 fn chown_contents(model_dir: &Folder) -> io::Result<()> {
-    let team = model_dir.team_bits(0o070)?;
+    let team = model_dir.team_bits(0o070)? & 0o070;
     let is_own = |about: &fs::Metadata| about.uid() == geteuid().as_raw();
     let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);
     model_dir.walk(Path::new(""), &mut |parent, name, kind| {

@@ -1,9 +1,11 @@
 //! Tests of what `run` puts into the cache of a hub, and of what stays there.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, AgentOutput, exit};
+use e2e::user;
 use oss_server::Object;
 
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WITH_AGENT, wait_for_end_of_load};
@@ -52,5 +54,27 @@ fn a_snapshot_with_only_a_configuration_gets_its_weights_ahead_slow() -> anyhow:
     run_after_load(&machine, machine.run().option("--from", machine.site.origin().path()), "true")?;
     let sent = machine.sent_weights(&[true]);
     ensure!(sent == SHARDS, "{sent:?}");
+    Ok(())
+}
+
+#[test]
+fn a_program_that_root_starts_as_another_user_can_use_a_cache_that_is_open_to_all_slow() -> anyhow::Result<()>
+{
+    let machine = Machine::with_hub(&["pytorch_model.bin"])?;
+    let volume = machine.site.disk().path().join("volume");
+    fs::create_dir(&volume)?;
+    fs::set_permissions(&volume, Permissions::from_mode(0o777))?;
+    let start = machine.run_as_root().option("--from", machine.site.origin().path()).env("HF_HOME", &volume);
+    // As supervisord does with `user=`.
+    let ended =
+        run_after_load(&machine, start, &format!("exec {} vllm serve org/name", user::SETPRIV.join(" ")))?;
+    ensure!(
+        machine.sent_weights(&[false]).is_empty(),
+        "the client has fetched weights:\n{}",
+        ended.log_text()
+    );
+    machine.put("config.json", "{}");
+    let later = machine.alone(&[&format!("HF_HOME={}", volume.display()), "hf", "download", "org/name"])?;
+    ensure!(later.status.success() && !machine.cache().exists(), "{later:?}");
     Ok(())
 }
