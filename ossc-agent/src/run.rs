@@ -4,7 +4,7 @@
 //! into an exit status.
 
 mod abandoned_load;
-pub(crate) mod downloader;
+mod downloader;
 pub(crate) mod launch;
 mod other_load;
 pub(crate) mod readahead;

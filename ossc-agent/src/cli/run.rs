@@ -16,7 +16,7 @@ use crate::agent::{Error, Outcome};
 use crate::run::launch::{self, Launch};
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
-use crate::run::{downloader, readahead, sudo};
+use crate::run::{readahead, sudo};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, Config, Environment, Flags, Subcommand};
 use ossc_load::Error as LoadError;
@@ -55,7 +55,8 @@ impl Run {
         let role = Role::of(&environment);
         let subcommand =
             if let Some(Role::Elevated(_)) = role { Subcommand::ElevatedRun } else { Subcommand::Run };
-        let flags = Flags { subcommand, ..self.access.0 };
+        let model_index = if let Some(Role::Downloader(_, model)) = role { model } else { 0 };
+        let flags = Flags { subcommand, model_index, ..self.access.0 };
         if let Some(Role::Readahead(_)) = role {
             ossc_sys::process::lower_priority();
         }
@@ -102,14 +103,14 @@ impl Run {
             Err(error) => return exit::report(&error, false),
         };
         Terminal::set_shared(true);
-        let (log_on_stderr, agent_options) = (log.is_none(), agent_options(&flags).collect());
-        let mut launch = Launch { config, agent_options, log, is_of_source: Exit::is_of_source };
-        let mut has_started = false;
+        let log_on_stderr = log.is_none();
+        let new_launch = |config, model| {
+            let agent_options = agent_options(&flags).filter(|_| model == 0).collect();
+            Launch { config, model, agent_options, log: log.clone(), is_of_source: Exit::is_of_source }
+        };
+        let (mut launch, mut has_started) = (new_launch(config, model_index), false);
         let result = match role {
-            Some(Role::Downloader(program)) => {
-                return downloader::download(launch.config, program)
-                    .map_or_else(|error| exit::of_error(&error), |()| Exit::SUCCESS);
-            }
+            Some(Role::Downloader(program, _)) => launch.download(program),
             Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
             _ => {
                 warn_of_ignored_model_dir(&flags, &launch.config);
@@ -118,7 +119,13 @@ impl Run {
                     Err(_) if self.sudo => Privileges::Sudo,
                     Err(_) => Privileges::None,
                 };
-                launch.start(privileges, "use --sudo to start it during the download")
+                let provide = |model_index| {
+                    let config = ossc_config::resolve(&Flags { model_index, ..flags.clone() }, &environment)?;
+                    new_launch(config, model_index).provide()
+                };
+                (1..launch.config.model_count)
+                    .try_for_each(provide)
+                    .and_then(|()| launch.start(privileges, "use --sudo to start it during the download"))
             }
         };
         match result {

@@ -27,13 +27,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
 const FIRST_DESCRIPTOR: RawFd = 10;
 
-/// Starts the downloader for this process.
+/// Starts the downloader of the model with this index, for this process.
 ///
 /// Its standard input is a pipe whose other end stays open in this process, so the program and its background processes inherit it.
-pub(super) fn start() -> Result<(), Error> {
+pub(super) fn start(model: usize) -> Result<(), Error> {
     let start = || -> io::Result<()> {
         let (reader, writer) = io::pipe()?;
-        spawn_beside(Role::Downloader(std::process::id()), reader.into())?;
+        spawn_beside(Role::Downloader(std::process::id(), model), reader.into())?;
         if std::process::id() != 1 {
             fcntl(writer, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
         }
@@ -50,16 +50,16 @@ fn has_processes(program: u32) -> bool {
 }
 
 /// The work of the downloader for the process `program`. Logs its error.
-pub(crate) fn download(config: Config, program: u32) -> Result<(), Error> {
+pub(super) fn download(config: Config, program: u32) {
     let config = Config { waiter: Waiter::DownloadLocks, ..config };
-    let Some(cache) = &config.hub_cache else { return Ok(()) };
-    download_behind_locks(&config, cache, program).inspect_err(|error| match error {
-        Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })) => {
+    match config.hub_cache.as_ref().map(|cache| download_behind_locks(&config, cache, program)) {
+        None | Some(Ok(())) => {}
+        Some(Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. })))) => {
             StartMode::announce_other_load(&config.url())
         }
-        _ => StartMode::Alone
-            .announce(format_args!("the program downloads the model itself: {}", error_chain(error))),
-    })
+        Some(Err(error)) => StartMode::Alone
+            .announce(format_args!("the program downloads the model itself: {}", error_chain(&error))),
+    }
 }
 
 /// Downloads the model into `cache` until it is complete, or no program needs it. If another `run` downloads it, continues when that

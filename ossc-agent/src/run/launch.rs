@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::abandoned_load::withdraw_abandoned_load;
 use super::other_load::download_or_join;
+use super::role::Role;
 use super::strategy::{Facts, Privileges, Strategy};
 use super::{downloader, sudo};
 use crate::agent::dependents::join_load;
@@ -25,9 +26,14 @@ use ossc_sys::command::exit_status;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::start_state;
 
+/// Why the program does not wait in the kernel for a further model.
+const FIRST_ONLY: &str = "only the first model can be loaded by an agent";
+
 /// A program that has not been started yet.
 pub(crate) struct Launch {
     pub(crate) config: Config,
+    /// Index of its model among those that the command names.
+    pub(crate) model: usize,
     /// Options of the command line that only an agent follows.
     pub(crate) agent_options: Vec<&'static str>,
     pub(crate) log: Option<Arc<LogFile>>,
@@ -49,6 +55,30 @@ impl Launch {
             _ => self.without_agent(strategy, advice),
         };
         unprivileged?.map_or_else(|| Err(execute(&self.config.command)), Ok)
+    }
+
+    /// Provides a model besides the first one, which alone may get an agent.
+    pub(crate) fn provide(&self) -> Result<(), Error> {
+        let strategy = Facts::of(&self.config, Privileges::None).choose();
+        if !matches!(strategy, Strategy::Load(Waiter::Launcher(_))) {
+            return self.without_agent(strategy, FIRST_ONLY).map(drop);
+        }
+        // In a child, because a process can install the signal handlers of a load only once.
+        let (name, role) = Role::Downloader(std::process::id(), self.model).variable();
+        let child = |path| Command::new(path).args(std::env::args_os().skip(1)).env(name, role).status();
+        std::env::current_exe().and_then(child).map_err(ossc_sys::Error::context("start the download"))?;
+        std::mem::forget(join_load(&self.config.files.model_dir));
+        Ok(())
+    }
+
+    /// The work of the downloader for the process `program`.
+    pub(crate) fn download(self, program: u32) -> Result<Outcome, Error> {
+        let strategy = Facts::of(&self.config, Privileges::None).choose();
+        if let Strategy::Load(Waiter::Launcher(_)) = strategy {
+            return Ok(self.without_agent(strategy, FIRST_ONLY)?.unwrap_or(Outcome::Complete));
+        }
+        downloader::download(self.config, program);
+        Ok(Outcome::Complete)
     }
 
     /// The work of the agent that sudo has started for the process `launcher`.
@@ -85,7 +115,7 @@ impl Launch {
             Strategy::Load(Waiter::DownloadLocks) => {
                 // First, because the downloader of this `run` does not count as another load.
                 join();
-                return downloader::start().or_else(|error| self.fall_back(error)).map(|()| None);
+                return downloader::start(self.model).or_else(|error| self.fall_back(error)).map(|()| None);
             }
             Strategy::Load(_) | Strategy::Sudo(_) => {
                 Terminal::set_shared(false);

@@ -22,8 +22,8 @@ const PLACEHOLDER: &str = "PROGRAM";
 /// The job of a process that a launcher has started. Each has the process id of that launcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Downloads into the cache of a hub while the program runs.
-    Downloader(u32),
+    /// Downloads the model with this index among those of the command into the cache of a hub.
+    Downloader(u32, usize),
     /// The agent behind sudo. Its standard input and output are pipes to the launcher.
     Elevated(u32),
     /// Reads ahead the own files of the program, and records them.
@@ -33,20 +33,20 @@ pub(crate) enum Role {
 impl Role {
     /// `None` for the launcher, which the user has started.
     pub(crate) fn of(environment: &Environment) -> Option<Self> {
-        let (role, pid) = environment.get(VARIABLE)?.split_once(':')?;
-        let role = match role {
-            "downloader" => Self::Downloader,
-            "elevated" => Self::Elevated,
-            "readahead" => Self::Readahead,
-            _ => return None,
-        };
-        pid.parse().ok().map(role)
+        let mut parts = environment.get(VARIABLE)?.split(':');
+        let (role, pid) = (parts.next()?, parts.next()?.parse().ok()?);
+        match role {
+            "downloader" => Some(Self::Downloader(pid, parts.next()?.parse().ok()?)),
+            "elevated" => Some(Self::Elevated(pid)),
+            "readahead" => Some(Self::Readahead(pid)),
+            _ => None,
+        }
     }
 
     /// The environment variable for [`Self::of`].
     pub(super) fn variable(self) -> (&'static str, String) {
         let value = match self {
-            Self::Downloader(pid) => format!("downloader:{pid}"),
+            Self::Downloader(pid, model) => format!("downloader:{pid}:{model}"),
             Self::Elevated(pid) => format!("elevated:{pid}"),
             Self::Readahead(pid) => format!("readahead:{pid}"),
         };

@@ -148,7 +148,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         model_count: *model_count,
         named_by: named_by.clone(),
         weights: None,
-        peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?,
+        // The first model has the address.
+        peers: super::peers::resolve(&settings.peers, env, &fetch.nics)?.filter(|_| flags.model_index == 0),
         fetch,
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
