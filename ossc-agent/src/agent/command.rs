@@ -29,6 +29,8 @@ pub(super) struct LoadCommand<'a> {
     launcher: Option<u32>,
     /// Whether its client waits at the locks of the blobs.
     waits_at_locks: bool,
+    /// Bytes that the load has to fetch.
+    missing: u64,
     /// Whether the program has yet to be started.
     is_waiting: bool,
     /// Process id of the program, if the agent was restarted while it ran.
@@ -41,7 +43,7 @@ pub(super) struct LoadCommand<'a> {
 }
 
 impl<'a> LoadCommand<'a> {
-    pub(super) fn new(config: &'a Config, launcher: Option<u32>, waits_at_locks: bool) -> Self {
+    pub(super) fn new(config: &'a Config, launcher: Option<u32>, waits_at_locks: bool, missing: u64) -> Self {
         let (is_waiting, inherited) = match reexec::start_kind() {
             StartKind::Fresh => (!config.command.is_empty(), None),
             StartKind::Reexec => (false, None),
@@ -51,6 +53,7 @@ impl<'a> LoadCommand<'a> {
             config,
             launcher,
             waits_at_locks,
+            missing,
             is_waiting,
             inherited,
             child: None,
@@ -73,15 +76,17 @@ impl<'a> LoadCommand<'a> {
     }
 
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
-        let url = self.config.url();
-        if self.waits_at_locks {
-            StartMode::Locks.announce(format_args!(
-                "loading {url} while the program starts; it waits for each file that it needs"
-            ));
-        } else if is_of_run(self.config) && self.inherited.is_none() {
-            StartMode::Gate.announce(format_args!(
-                "the files of {url} are visible; reads of missing bytes wait in the kernel"
-            ));
+        if is_of_run(self.config) && self.inherited.is_none() {
+            let (mode, wait) = match self.waits_at_locks {
+                true => (StartMode::Locks, "it waits for each file that it needs"),
+                false => (StartMode::Gate, "reads of missing bytes wait in the kernel"),
+            };
+            match self.missing {
+                0 => mode.announce(format_args!("nothing to download of {}", self.config.urls())),
+                bytes => {
+                    mode.announce_load(self.config, bytes, format_args!("while the program starts; {wait}"))
+                }
+            }
         }
         let own = std::process::id();
         let on_death = if is_of_run(self.config) { OnParentDeath::Kill } else { OnParentDeath::Continue };
@@ -270,7 +275,7 @@ mod tests {
         };
         let (with, without) = (config(vec!["true".into()]), config(Vec::new()));
         let (mut waiting, mut absent) =
-            (LoadCommand::new(&with, None, false), LoadCommand::new(&without, None, false));
+            (LoadCommand::new(&with, None, false, 0), LoadCommand::new(&without, None, false, 0));
         let Some(Outcome::CommandExited(status)) = waiting.on_signal(CaughtSignal(Signal::SIGTERM)) else {
             panic!("the load goes on")
         };

@@ -200,7 +200,12 @@ impl<'a> Load<'a> {
             copy: DiskCopy::start(config, model, &parts.fetcher),
             service: ServiceNotifier::ready(&progress(&parts)),
             warmup: Warmup::start(config, model, std::mem::take(&mut parts.downloaded), learner, &view),
-            command: LoadCommand::new(config, launcher, parts.placement.holds_locks()),
+            command: LoadCommand::new(
+                config,
+                launcher,
+                parts.placement.holds_locks(),
+                progress(&parts).total.saturating_sub(parts.initial_bytes_ready),
+            ),
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
             tick: every(TICK),
             persist: every(PERSIST_EVERY),

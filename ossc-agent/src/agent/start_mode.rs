@@ -2,6 +2,9 @@
 
 use std::fmt::Display;
 
+use ossc_base::ByteSize;
+use ossc_config::Config;
+
 /// Target of the log lines that `run` shows at every log level.
 pub const RUN_TARGET: &str = "ossc_agent::run";
 /// The line by which the elevated agent tells the launcher that the files are visible.
@@ -28,6 +31,12 @@ impl StartMode {
     /// Logs that the program starts on the files of another load.
     pub fn announce_other_load(url: &str) {
         Self::Present.announce(format_args!("another ossc-agent is loading {url}; starting the program"));
+    }
+
+    /// Logs how many bytes of the model go where, and `when`.
+    pub fn announce_load(self, config: &Config, bytes: u64, when: impl Display) {
+        let (size, url, folder) = (ByteSize(bytes), config.urls(), config.folder().display());
+        self.announce(format_args!("downloading {size} of {url} into {folder} {when}"));
     }
 
     /// Logs the line that names this mode.

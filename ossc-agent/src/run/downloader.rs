@@ -132,10 +132,11 @@ impl DownloadObserver for Downloader<'_> {
         } else if objects.is_empty() {
             StartMode::Present.announce(format_args!("nothing to download of {url}"));
         } else {
-            let size = ByteSize(bytes);
-            StartMode::Locks.announce(format_args!(
-                "downloading {size} of {url} while the program starts; it waits for each file that it needs"
-            ));
+            StartMode::Locks.announce_load(
+                config,
+                bytes,
+                "while the program starts; it waits for each file that it needs",
+            );
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::agent::download::{StopSignals, block_on, with_progress};
 use crate::agent::{Outcome, StartMode};
 use crate::error::{Error, LoadError};
-use ossc_base::{ByteSize, Object};
+use ossc_base::Object;
 use ossc_config::{Config, HubClient};
 use ossc_load::download::{DownloadObserver, Target};
 use ossc_load::other_users::is_loaded_by_other_user;
@@ -156,9 +156,12 @@ impl DownloadObserver for Listed<'_> {
                 "the files of {url} are there; the program starts when they are compared"
             ));
         } else {
-            let size = ByteSize(objects.iter().map(|object| object.size).fold(0, u64::saturating_add));
-            StartMode::DownloadFirst
-                .announce(format_args!("downloading {url} ({size}) before the program starts; {advice}"));
+            let bytes = objects.iter().map(|object| object.size).fold(0, u64::saturating_add);
+            StartMode::DownloadFirst.announce_load(
+                config,
+                bytes,
+                format_args!("before the program starts; {advice}"),
+            );
         }
         Ok(())
     }

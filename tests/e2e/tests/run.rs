@@ -341,6 +341,27 @@ fn the_first_command_of_the_readme_prints_one_line_for_its_way_slow() -> anyhow:
 }
 
 #[test]
+fn the_first_line_says_how_much_goes_where() -> anyhow::Result<()> {
+    let (hub, first, gated) = (Machine::with_hub(&[])?, Machine::with_bucket()?, Machine::with_bucket()?);
+    for (machine, start, folder) in [
+        (&hub, hub.run().option("--from", "hf://org/name"), hub.model()),
+        (&first, first.run(), first.site.model_dir()),
+        (&gated, gated.run_as_root(), gated.site.model_dir()),
+    ] {
+        let running = start.command(["sleep", "600"]).spawn()?;
+        let line = running.wait_for(WAY_CHOSEN)?.line().to_owned();
+        running.terminate()?;
+        machine.wait_until_idle()?;
+        ensure!(
+            ["585.9", "586.0", "586.1"].iter().any(|size| line.contains(&format!("downloading {size} KiB")))
+                && line.contains(&format!(" into {} ", folder.display())),
+            "{line}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
     let script = tempfile::Builder::new().suffix(".py").tempfile_in("/tmp")?;
     for (typed, working) in [

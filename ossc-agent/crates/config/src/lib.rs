@@ -224,6 +224,12 @@ impl Config {
         self.sources.iter().map(ossc_origin::Config::url).collect::<Vec<_>>().join(" ")
     }
 
+    /// The folder that gets the model: its folder in the cache of a hub, or the model directory.
+    #[must_use]
+    pub fn folder(&self) -> &std::path::Path {
+        self.hub_cache.as_ref().map_or(&self.files.model_dir, |cache| &cache.folder)
+    }
+
     /// The beginning that the keys of all objects have.
     #[must_use]
     pub fn key_prefix(&self) -> &str {
