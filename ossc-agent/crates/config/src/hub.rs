@@ -25,7 +25,7 @@ pub struct HubCache {
     /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
     pub has_user_umask: bool,
     /// Whether the engine has its own client, which ignores the locks of huggingface_hub, as llama.cpp does.
-    pub is_for_llama_cpp: bool,
+    pub has_own_client: bool,
     /// Whether the client keeps the files themselves in its snapshots: `HF_HUB_DISABLE_SYMLINKS`.
     pub has_no_symlinks: bool,
     /// The user who has started this process through sudo.
@@ -54,7 +54,7 @@ impl HubCache {
             revision,
             is_flat,
             has_user_umask: false,
-            is_for_llama_cpp: false,
+            has_own_client: false,
             has_no_symlinks: false,
             caller: None,
         }
@@ -105,24 +105,24 @@ impl Config {
             return (HubClient::None, None);
         };
         let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
-        let is_for_llama_cpp = program.has_own_client;
+        let has_own_client = program.has_own_client;
         let weights = Some(program.weights.clone());
         let (client, weights) = if script::sets_any(&self.command, offline_variables) {
             // It gets the files of a download, unless it names a GGUF model.
             (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
         } else if program.weights == Weights::Unknown && script::tries_cache(&self.command) {
             (HubClient::Offline, Some(Weights::AllFormats))
-        } else if found.hub == Hub::HuggingFace && !program.has_own_client {
+        } else if found.hub == Hub::HuggingFace && !has_own_client {
             (HubClient::Locking, weights)
         } else {
             (HubClient::Online, weights)
         };
         let has_no_symlinks = found.hub == Hub::HuggingFace
-            && !is_for_llama_cpp
+            && !has_own_client
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
         let cache = HubCache {
             has_user_umask,
-            is_for_llama_cpp,
+            has_own_client,
             has_no_symlinks,
             caller: own_env.sudo_caller(),
             ..found

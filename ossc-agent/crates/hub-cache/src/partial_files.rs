@@ -195,7 +195,7 @@ pub fn free_missing_blocks(model: &ModelFiles) {
 
 /// Extends the partial file of a file to the ready blocks at its beginning, unless it is in use. Returns its length.
 fn write_partial(cache: &HubCache, file: &ossc_modeldir::File, deadline: Option<Instant>) -> io::Result<u64> {
-    let suffix = if cache.is_for_llama_cpp { OF_LLAMA_CPP } else { OF_HUGGINGFACE_HUB };
+    let suffix = if cache.has_own_client { OF_LLAMA_CPP } else { OF_HUGGINGFACE_HUB };
     let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY));
     let layout = file.layout();
     // A client refuses to continue a file that has all bytes.

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, exit};
+use e2e::eventually::eventually;
 
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load};
 
@@ -59,6 +60,43 @@ fn the_model_goes_into_the_cache_that_the_command_names() -> anyhow::Result<()> 
     )?;
     let start = machine.run().option("--from", machine.site.origin().path());
     expect_load(&machine, start.command(["env", &format!("HF_HUB_CACHE={path}"), "application"]), &cache)
+}
+
+#[test]
+fn each_model_of_the_command_goes_into_the_cache_slow() -> anyhow::Result<()> {
+    // The hub has one repository, which it also finds in another case.
+    let two = ["--from", "hf://org/name", "--from", "hf://Org/Name"];
+    let draft = ["vllm", "serve", "org/name", "--speculative-config", r#"{"model": "Org/Name"}"#];
+    for (is_root, options, words) in [
+        (false, &two[..], &["application"][..]),
+        (false, &[], &draft),
+        (false, &two, &["env", "HF_HUB_OFFLINE=1", "application"]),
+        (true, &two, &["env", "HF_HUB_OFFLINE=1", "application"]),
+    ] {
+        let machine = with_programs(&["vllm", "application"])?;
+        let (go, start) = (
+            machine.site.scratch_dir().join("go"),
+            if is_root { machine.run_as_root() } else { machine.run() },
+        );
+        let start = options.iter().fold(start, |start, word| start.arg(word));
+        let running = start.env("WAIT_FOR", &go).command(words).spawn()?;
+        let loaded = eventually(|| {
+            for folder in ["models--org--name", "models--Org--Name"] {
+                let snapshot = fs::read_dir(machine.cache().join(folder).join("snapshots"))?
+                    .next()
+                    .context("no snapshot")??;
+                SHARDS.iter().try_for_each(|name| fs::read(snapshot.path().join(name)).map(drop))?;
+            }
+            Ok(())
+        });
+        fs::write(go, "")?;
+        let ended = running.wait()?;
+        loaded
+            .and(ended.expect_status(exit::OK))
+            .with_context(|| format!("{words:?}: {}", ended.log_text()))?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -1,4 +1,8 @@
-//! A seeded differential test: a program does the same with `run` as without it.
+//! A seeded differential test of the three promises of `run`.
+//!
+//! 1. The model stays in the cache, where the hub's tools see it.
+//! 2. The program gets the same commit and bytes as alone, and so does its next start without `run`.
+//! 3. `run` may fetch files that an unknown program does not need, but none twice unless it is killed.
 //!
 //! Each case is a program with its repository, a client, a state of the cache, a caller, and a course of the start. The program then
 //! starts again without `run`, online or offline. `OSSC_TEST_CASES` asks for more cases.
@@ -10,8 +14,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::ensure;
-use e2e::agent::{Agent, AgentOutput};
+use anyhow::{Context, ensure};
+use e2e::agent::{ALL_COMPLETE, Agent, AgentOutput};
 use e2e::eventually::eventually;
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Fault, Operation, Rule, RuleHandle};
@@ -71,6 +75,20 @@ fn attributes(machine: &Machine, names: &[&str]) -> anyhow::Result<String> {
     ensure!(output.status.success(), "{output:?}");
     // The files of hf_xet's shared store are read-only. Those of a load are outside of it, and have the mode of any other blob.
     Ok(String::from_utf8(output.stdout)?.replace(" 444 f", " 644 f"))
+}
+
+/// Checks that the cache has each of these weights, and that the tools of the hub count each of its blobs.
+fn expect_kept(machine: &Machine, commit: &str, weights: &[String]) -> anyhow::Result<()> {
+    let snapshot = machine.model().join("snapshots").join(commit);
+    let lost: Vec<_> = weights.iter().filter(|name| !snapshot.join(name).exists()).collect();
+    let script = "find snapshots -type l -printf '%l\\n' | sed 's,.*/,,' | sort -u >../linked; ls blobs | sed '/\\./d' | sort | comm -23 - ../linked";
+    let unseen = Command::new("sh").args(["-ec", script]).current_dir(machine.model()).output()?;
+    fs::remove_file(machine.cache().join("linked"))?;
+    ensure!(
+        lost.is_empty() && unseen.status.success() && unseen.stdout.is_empty(),
+        "not in the snapshot: {lost:?} {unseen:?}"
+    );
+    Ok(())
 }
 
 /// Waits until the program only waits for `go`, or until it is clear that it starts after the download.
@@ -145,6 +163,8 @@ fn compare(case: Case) -> anyhow::Result<u64> {
     };
     ensure!(alone.output.is_some() && !names.is_empty(), "the program fails alone: {messages}");
     let (made, is_stopped) = (attributes(&machine, &names)?, matches!(case.course, Course::Stopped(_)));
+    let branch = || fs::read_to_string(machine.model().join("refs/main"));
+    let commit = branch()?;
     if is_stopped {
         restore_cache(&machine)?;
     }
@@ -159,9 +179,20 @@ fn compare(case: Case) -> anyhow::Result<u64> {
         let (with, found) = (Start::of(&machine, Some(&ended.output), since)?, attributes(&machine, &names)?);
         ensure!(with.output == alone.output, "{with:?}\nis not\n{alone:?}\n{log}");
         ensure!(found == made, "{found}\nis not{made}\n{log}");
+        ensure!(branch()? == commit, "the branch names another commit\n{log}");
         if !matches!(case.course, Course::DownloadKilled(_)) {
-            ensure!(with.weights.len() <= alone.weights.len(), "{with:?} instead of {alone:?}\n{log}");
-            excess = with.bytes.saturating_sub(alone.bytes);
+            let is_twice = with.weights.windows(2).any(|pair| pair[0] == pair[1]);
+            let unneeded = with.weights.iter().filter(|name| !alone.weights.contains(name)).count() as u64;
+            let allowed = if case.program.needs_from() { unneeded } else { 0 };
+            ensure!(
+                !is_twice && with.weights.len() as u64 <= alone.weights.len() as u64 + allowed,
+                "{with:?} instead of {alone:?}\n{log}"
+            );
+            excess = with.bytes.saturating_sub(alone.bytes + allowed * WEIGHT_BYTES);
+        }
+        // A load that its program's end has cut short links no file that the program has not asked for.
+        if ended.log.iter().any(|line| line.name() == ALL_COMPLETE) {
+            expect_kept(&machine, &commit, &with.weights).with_context(|| log.clone())?;
         }
     }
     let (later, messages) = Start::alone(&machine, case.program, case.is_later_offline)?;
@@ -174,7 +205,7 @@ fn compare(case: Case) -> anyhow::Result<u64> {
     Ok(excess)
 }
 
-/// Runs a case until `run` has moved no more bytes than the client alone. On a busy machine, a request may stall and be repeated.
+/// Runs a case until `run` has moved no more bytes than its files have. On a busy machine, a request may stall and be repeated.
 fn check(case: Case) -> anyhow::Result<()> {
     let mut excesses = Vec::new();
     while let excess @ 1.. = compare(case)? {
@@ -210,8 +241,10 @@ fn a_program_does_the_same_as_without_run_slow() -> anyhow::Result<()> {
         P::CacheFirst,
         P::StartScript,
         P::Download,
+        P::OneShard,
+        P::OfflineJob,
     ];
-    check_cases(&programs, &[C::Oldest, C::OldWithXet, C::Newest, C::NewestWithXet], 10)
+    check_cases(&programs, &[C::Oldest, C::OldWithXet, C::Newest, C::NewestWithXet], 12)
 }
 
 #[test]

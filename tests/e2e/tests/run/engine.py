@@ -37,6 +37,9 @@ else:
     names = sorted(list_repo_files(repository))
 if quantization:
     weights = [name for name in names if name.endswith(f"-{quantization}.gguf")]
+elif sys.argv[1] == "shard":
+    read("config.json")
+    weights = [name for name in names if name.endswith("00002-of-00002.safetensors")]
 elif sys.argv[1] == "pipeline":
     read("model_index.json")
     weights = [name for name in names if name.endswith(".fp16.safetensors")]

@@ -31,6 +31,10 @@ pub(super) enum Program {
     StartScript,
     /// The real `hf download`.
     Download,
+    /// It reads a part of the model.
+    OneShard,
+    /// It keeps its client offline.
+    OfflineJob,
     /// The real llama.cpp.
     Llama(&'static Row),
     /// The real loader of an engine.
@@ -94,6 +98,8 @@ pub(super) fn cases(seed: u64, programs: &[Program], clients: &[Client]) -> impl
         // The command of the oldest client always writes `refs/main`, so it fails on a read-only cache.
         let fails_alone = (program, client, cache) == (Program::Download, Client::Oldest, C::ReadOnly);
         let client = if fails_alone { Client::Newest } else { client };
+        let is_whole = matches!(cache, C::Edited | C::ReadOnly);
+        let cache = if program == Program::OfflineJob && !is_whole { C::OtherCommit } else { cache };
         let (has_gate, delay) = (random.u8(..3) == 0, Duration::from_millis(random.u64(..700)));
         let course = match random.u8(..6) {
             0 => Course::AtOnce,
@@ -123,7 +129,12 @@ impl Program {
                 machine.put("model_index.json", r#"{"unet": ["diffusers", "UNet2DConditionModel"]}"#);
                 return Ok(machine);
             }
-            Self::Plain | Self::IdenticalFiles | Self::Download | Self::StartScript => &["pytorch_model.bin"],
+            Self::Plain
+            | Self::IdenticalFiles
+            | Self::Download
+            | Self::StartScript
+            | Self::OneShard
+            | Self::OfflineJob => &["pytorch_model.bin"],
             Self::LikeSglang => &["mtp.safetensors"],
             Self::CacheFirst => &["model.onnx"],
             Self::Mistral => &["consolidated.safetensors"],
@@ -138,6 +149,9 @@ impl Program {
                 machine.put_object(SHARDS[1], Object::synthetic(synthetic::seed_of(SHARDS[0]), WEIGHT_BYTES));
             }
             Self::StartScript => machine.install("start", "#!/bin/sh\nvllm serve org/name &\n")?,
+            Self::OfflineJob => {
+                machine.install("job.sh", "#!/bin/sh\nexport HF_HUB_OFFLINE=1\nexec vllm serve org/name\n")?
+            }
             _ => {}
         }
         Ok(machine)
@@ -148,6 +162,8 @@ impl Program {
             Self::Gguf => vec!["vllm", "serve", "org/name:Q8_0"],
             Self::Llama(row) => vec!["llama-cli", "-hf", row.argument],
             Self::Diffusers => vec!["vllm", "pipeline", REPOSITORY],
+            Self::OneShard => vec!["vllm", "shard", REPOSITORY],
+            Self::OfflineJob => vec!["job.sh"],
             Self::CacheFirst => vec!["cache-first"],
             Self::StartScript => vec!["start"],
             Self::Real(Engine::Transformers) => vec!["application"],
@@ -161,7 +177,12 @@ impl Program {
     pub(super) fn needs_from(self) -> bool {
         matches!(
             self,
-            Self::Diffusers | Self::CacheFirst | Self::StartScript | Self::Real(Engine::Transformers)
+            Self::Diffusers
+                | Self::CacheFirst
+                | Self::StartScript
+                | Self::OneShard
+                | Self::OfflineJob
+                | Self::Real(Engine::Transformers)
         )
     }
 }
@@ -181,7 +202,8 @@ impl Case {
     pub(super) fn prepare(self) -> anyhow::Result<Machine> {
         let machine = self.program.create()?.with_client(self.client);
         if !matches!(self.cache, Cache::Empty | Cache::OfTeam) {
-            let filled = machine.alone(&self.program.command())?;
+            let online = if self.program == Program::OfflineJob { Program::Plain } else { self.program };
+            let filled = machine.alone(&online.command())?;
             ensure!(filled.status.success(), "{}", String::from_utf8_lossy(&filled.stderr));
         }
         let model = ".cache/huggingface/hub/models--org--name";
