@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User};
 
 use super::hub_command::{Program, script};
-use super::{Config, Environment, HubClient, Weights};
+use super::{Config, Environment, HubClient, Subcommand, Weights};
 use ossc_origin::{Hub, Variables as _};
 
 /// Where the clients of a hub keep a model, and engines look for it by its name.
@@ -98,7 +98,7 @@ impl Config {
         &mut self,
         program: &Program,
         own_env: &Environment,
-        has_user_umask: bool,
+        subcommand: Subcommand,
     ) -> (HubClient, Option<Weights>) {
         let env = &program.env;
         let (Some(found), Some(source)) = (self.find_hub_cache(env), self.sources.first_mut()) else {
@@ -107,10 +107,15 @@ impl Config {
         let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
         let has_own_client = program.has_own_client;
         let weights = Some(program.weights.clone());
-        let (client, weights) = if script::sets_any(&self.command, offline_variables) {
+        let is_offline = script::sets_any(&self.command, offline_variables)
+            || !subcommand.is_run() && script::sets_any(&self.command, &[script::LOCAL_FILES_ONLY]);
+        let (client, weights) = if is_offline {
             // It gets the files of a download, unless it names a GGUF model.
             (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
-        } else if program.weights == Weights::Unknown && script::tries_cache(&self.command) {
+        } else if subcommand.is_run()
+            && program.weights == Weights::Unknown
+            && script::tries_cache(&self.command)
+        {
             (HubClient::Offline, Some(Weights::AllFormats))
         } else if found.hub == Hub::HuggingFace && !has_own_client {
             (HubClient::Locking, weights)
@@ -121,7 +126,7 @@ impl Config {
             && !has_own_client
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
         let cache = HubCache {
-            has_user_umask,
+            has_user_umask: subcommand == Subcommand::ElevatedRun,
             has_own_client,
             has_no_symlinks,
             caller: own_env.sudo_caller(),
@@ -155,7 +160,7 @@ pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Flags, Subcommand, Waiter, model_dir, resolve};
+    use crate::{Flags, Waiter, model_dir, resolve};
     use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, MODELSCOPE, Secret};
 
     fn resolved(flags: Flags, pairs: &[(&str, &str)]) -> Config {

@@ -208,7 +208,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         (client, weights) = config.use_hub_cache(
             program,
             if flags.subcommand.is_run() { of_engine } else { env },
-            is_elevated,
+            flags.subcommand,
         );
     } else if config.volume.is_none() {
         config.cached_copy = config.find_hub_cache(env);

@@ -12,7 +12,7 @@ use ossc_sys::{small_file, user_path};
 /// Largest script that is searched; a larger file is a compiled program.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The argument of huggingface_hub and transformers that forbids requests.
-const LOCAL_FILES_ONLY: &str = "local_files_only";
+pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
 /// The beginning of a model's folder in the cache of Hugging Face.
 const MODEL_FOLDER: &str = "models--";
 
