@@ -86,10 +86,14 @@ fn vllm_gets_the_consolidated_weights_of_mistral() -> anyhow::Result<()> {
 
 #[test]
 fn checkpoints_and_shards_outside_the_index_are_left_to_the_client() -> anyhow::Result<()> {
-    let unread =
-        "model-3.safetensors checkpoint-500/model.safetensors checkpoint-500/optimizer.pt optimizer.pt";
-    expect_choice("./vllm serve org/name", &format!("config.json {SHARDS}"), unread)?;
-    expect_choice("./script", &format!("config.json {SHARDS}"), unread)
+    let unread = "checkpoint-500/model.safetensors checkpoint-500/optimizer.pt optimizer.pt";
+    expect_choice(
+        "./vllm serve org/name",
+        &format!("config.json {SHARDS}"),
+        &format!("model-3.safetensors {unread}"),
+    )?;
+    // A script may start SGLang, which reads all safetensors.
+    expect_choice("./script", &format!("config.json model-3.safetensors {SHARDS}"), unread)
 }
 
 #[test]
