@@ -92,8 +92,8 @@ pub(crate) fn has_joined_program(model_dir: &Path) -> bool {
 pub(super) struct RemainingPrograms {
     /// When the PROGRAM ended.
     since: Instant,
-    /// When /proc was scanned, and the names of the programs.
-    scanned: Option<(Instant, String)>,
+    /// When /proc was scanned, for how many readers, and the names of the programs.
+    scanned: Option<(Instant, usize, String)>,
     logged: Option<(Need, String)>,
 }
 
@@ -110,8 +110,9 @@ impl RemainingPrograms {
     /// Adds the living programs to the `known` evidence. `readers` have read the model. If the load `is_awaited`, the log says why it
     /// continues. Cheap enough for several calls a second.
     pub(super) fn need(&mut self, known: Evidence, readers: &[u32], is_awaited: bool) -> Option<Need> {
-        self.scanned.take_if(|(at, _)| at.elapsed() >= SCAN_INTERVAL);
-        let (_, programs) = self.scanned.get_or_insert_with(|| (Instant::now(), living_programs(readers)));
+        self.scanned.take_if(|(at, known, _)| at.elapsed() >= SCAN_INTERVAL || *known != readers.len());
+        let (.., programs) =
+            self.scanned.get_or_insert_with(|| (Instant::now(), readers.len(), living_programs(readers)));
         let expects_reader =
             known.expects_reader && readers.is_empty() && self.since.elapsed() < FIRST_READ_TIMEOUT;
         let need = Evidence { has_programs: !programs.is_empty(), expects_reader, ..known }.need()?;
