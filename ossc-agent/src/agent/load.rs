@@ -252,7 +252,13 @@ impl<'a> Load<'a> {
         let readers = self.parts.learner.positions().readers();
         if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
             if need == Some(Need::ReturnedPaths) {
-                self.parts.pending.give_up_if_idle(&self.parts.fetcher, IdleTimeouts::all(IDLE_TIMEOUT));
+                // The caller of a program that has failed does not wait for an outage.
+                let timeouts = if status.success() {
+                    IdleTimeouts::all(IDLE_TIMEOUT)
+                } else {
+                    IdleTimeouts::for_client(self.config)
+                };
+                self.parts.pending.give_up_if_idle(&self.parts.fetcher, timeouts);
                 let error = self.parts.pending.completion_error()?;
                 return Some(if status.success() {
                     Exit::Failed(error.into())

@@ -123,8 +123,7 @@ impl PendingFiles {
     /// Gives up all files if the fetcher has not advanced for too long. To be called several times a second.
     pub fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) {
         let (steps, failure) = fetcher.activity();
-        // Deferred files are not being fetched.
-        if steps != self.last_activity.0 || fetcher.file_counts().is_load_complete() {
+        if steps != self.last_activity.0 {
             self.last_activity = (steps, Instant::now());
             return;
         }

@@ -161,7 +161,7 @@ scan().delete_revisions(*[revision.commit_hash for revision in repo.revisions]).
     let site = site()?;
     let end_early = || {
         let refused = site.origin().server().faults().add(refusal(WEIGHTS));
-        agent(&site).command(["false"]).run()?.expect_status(1)?;
+        agent(&site).option("--reader-timeout", "1").command(["false"]).run()?.expect_status(1)?;
         refused.remove();
         shell(r#"du "$0"; test -z "$(find "$0" -xtype l)""#, &folder(&site))
     };
