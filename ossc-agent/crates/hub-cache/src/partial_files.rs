@@ -20,8 +20,7 @@ use crate::error::Error;
 use ossc_base::{BlockIndex, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{FileRecord, ModelFiles, Staging};
-use ossc_sys::crc64::Crc64;
-use ossc_sys::file::FreeSpace;
+use ossc_sys::file::{AlignedBuffer, FreeSpace};
 
 const OF_HUGGINGFACE_HUB: &str = "incomplete";
 const OF_LLAMA_CPP: &str = "downloadInProgress";
@@ -85,19 +84,13 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
 /// Returns the number of bytes that the file lacked.
 fn copy_blocks(partial: &File, file: &ossc_modeldir::File) -> io::Result<u64> {
     // A client that is killed before its rename leaves the whole file.
-    let (layout, length, mut bytes) =
-        (file.layout(), valid_length(partial, file.layout().size().saturating_add(1))?, Vec::new());
-    let before = file.ready().bytes();
-    let blocks =
-        (0..layout.block_count()).map(|block| (BlockIndex(block), layout.range_of(BlockIndex(block))));
-    for (block, range) in
-        blocks.filter(|(block, range)| range.end() <= length && !file.ready().is_ready(*block))
+    let (layout, before, mut buffer) = (file.layout(), file.ready().bytes(), AlignedBuffer::default());
+    let length = valid_length(partial, layout.size().saturating_add(1))?;
+    let blocks = (0..layout.block_count()).map(BlockIndex);
+    for block in
+        blocks.filter(|block| layout.range_of(*block).end() <= length && !file.ready().is_ready(*block))
     {
-        bytes.resize(usize::try_from(range.len()).map_err(io::Error::other)?, 0);
-        partial.read_exact_at(&mut bytes, range.start())?;
-        let mut crc64 = Crc64::new(file.object().polynomial);
-        crc64.update(&bytes);
-        file.write_block_if_missing(block, &bytes, crc64.value()).map_err(io::Error::other)?;
+        file.copy_block(partial, block, None, &mut buffer).map_err(io::Error::other)?;
     }
     Ok(file.ready().bytes() - before)
 }
