@@ -19,8 +19,8 @@ pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The check of the volumes that name their source.
 pub(super) struct Admission {
-    settings: Rc<Settings>,
-    cache: Rc<Cache>,
+    settings: &'static Settings,
+    cache: &'static Cache,
     grants: Grants,
 }
 
@@ -42,17 +42,17 @@ pub(super) enum Basis {
 }
 
 impl Admission {
-    pub(super) fn new(settings: Rc<Settings>, cache: Rc<Cache>) -> Self {
+    pub(super) fn new(settings: &'static Settings, cache: &'static Cache) -> Self {
         Self { grants: Grants::open(settings.state_dir().join("grants")), settings, cache }
     }
 
     /// The version that the volume had before a reboot, which is that of `pinned`, or else the current one.
     pub(super) async fn admit(
-        self: &Rc<Self>,
+        &'static self,
         inline: &Inline,
         pinned: Option<Record>,
     ) -> Result<Admitted, Error> {
-        let connected = Rc::new(inline.connect(&self.settings)?);
+        let connected = Rc::new(inline.connect(self.settings)?);
         let (url, source) = (connected.config.urls(), connected.content(&[]));
         // A changed secret may name another server.
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
@@ -60,7 +60,7 @@ impl Admission {
         let present = || self.present(inline, &source, pinned.as_ref());
         let check = async {
             // A task of its own also revokes the keys if the refusal comes late.
-            let listing = tokio::task::spawn_local(Rc::clone(self).list(Rc::clone(&connected), id.clone()));
+            let listing = tokio::task::spawn_local(self.list(Rc::clone(&connected), id.clone()));
             let (content, objects) =
                 listing.await.map_err(|error| Error::io("list", &url)(error.into()))??;
             match &pinned {
@@ -94,14 +94,14 @@ impl Admission {
     }
 
     /// Tries the keys of a mounted volume, unless that has happened lately. So its pod can start again during an outage.
-    pub(super) async fn refresh(self: Rc<Self>, inline: Inline) {
-        let Ok(connected) = inline.connect(&self.settings).map(Rc::new) else { return };
+    pub(super) async fn refresh(&'static self, inline: Inline) {
+        let Ok(connected) = inline.connect(self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
         if self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_some() {
             return;
         }
         // A failure shows at the next mount.
-        let Ok((content, objects)) = Rc::clone(&self).list(Rc::clone(&connected), id.clone()).await else {
+        let Ok((content, objects)) = self.list(Rc::clone(&connected), id.clone()).await else {
             return;
         };
         // The keys are new in their secret, or an earlier release has mounted the volume.
@@ -111,7 +111,7 @@ impl Admission {
     }
 
     async fn list(
-        self: Rc<Self>,
+        &'static self,
         connected: Rc<Connected>,
         id: GrantId,
     ) -> Result<(Content, Vec<Object>), Error> {

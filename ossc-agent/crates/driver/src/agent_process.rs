@@ -44,7 +44,7 @@ pub(super) struct AgentProcess {
 struct Launch {
     copy: Rc<ModelCopy>,
     source: AgentSpec,
-    node: Rc<NodeStatus>,
+    node: &'static NodeStatus,
     psk_file: Option<PathBuf>,
     /// Directories from which it may copy equal files.
     other_copies: Vec<PathBuf>,
@@ -57,7 +57,7 @@ impl AgentProcess {
     pub(super) fn start(
         copy: Rc<ModelCopy>,
         source: AgentSpec,
-        node: Rc<NodeStatus>,
+        node: &'static NodeStatus,
         psk_file: Option<PathBuf>,
         other_copies: Vec<PathBuf>,
     ) -> Self {

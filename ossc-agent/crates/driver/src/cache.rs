@@ -55,8 +55,8 @@ pub(super) struct Lease(Rc<Entry>);
 
 /// All copies of the driver on this node.
 pub(super) struct Cache {
-    settings: Rc<Settings>,
-    node: Rc<NodeStatus>,
+    settings: &'static Settings,
+    node: &'static NodeStatus,
     entries: RefCell<Vec<Rc<Entry>>>,
     /// Held while copies or agents change. Its value says that the driver is shutting down.
     changes: Mutex<bool>,
@@ -66,9 +66,9 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    pub(super) fn open(settings: Rc<Settings>, node: Rc<NodeStatus>) -> Result<Self, Error> {
+    pub(super) fn open(settings: &'static Settings, node: &'static NodeStatus) -> Result<Self, Error> {
         // The pod does not have the folders of models that the chart no longer lists.
-        let copies = ModelCopy::open_all(&settings)?.into_iter().filter(|copy| copy.record().folder.exists());
+        let copies = ModelCopy::open_all(settings)?.into_iter().filter(|copy| copy.record().folder.exists());
         // All count as wanted until the node's labels are known.
         let wanted_models = RefCell::new(settings.models.iter().map(|model| model.name.clone()).collect());
         Ok(Self {
@@ -99,19 +99,18 @@ impl Cache {
 
     /// The copy of this version, with a running agent. It is the one that the node has, else an unused one of another version,
     /// whose unchanged files stay, else a new one.
-    pub(super) async fn acquire(self: &Rc<Self>, wanted: Wanted) -> Result<Lease, Error> {
-        let cache = Rc::clone(self);
+    pub(super) async fn acquire(&'static self, wanted: Wanted) -> Result<Lease, Error> {
         // A task of its own is not cancelled with the kubelet's call.
         let task = tokio::task::spawn_local(async move {
             let is_ending = cache.changes.lock().await;
             if *is_ending {
                 return Err(Error::Load { url: wanted.url, reason: "the driver is restarting".to_owned() });
             }
-            let lease = cache.choose(&wanted).await?;
+            let lease = self.choose(&wanted).await?;
             if let Some(model) = &wanted.model {
-                cache.assign(&lease.0, model)?;
+                self.assign(&lease.0, model)?;
             }
-            cache.offer(&lease.0, wanted.source, wanted.model.is_some()).await.map(|()| lease)
+            self.offer(&lease.0, wanted.source, wanted.model.is_some()).await.map(|()| lease)
         });
         task.await.map_err(|error| Error::io("choose", "a copy")(error.into()))?
     }
@@ -243,11 +242,11 @@ impl Cache {
         let others =
             others.filter(|other| other.dir != own.dir && other.content.origin == own.content.origin);
         let others = others.flat_map(Record::directories).collect();
-        let (copy, node) = (Rc::clone(&entry.copy), Rc::clone(&self.node));
+
         entry.agent.replace(Some(Rc::new(AgentProcess::start(
-            copy,
+            Rc::clone(&entry.copy),
             source,
-            node,
+            self.node,
             self.settings.psk_file.clone(),
             others,
         ))));
@@ -334,7 +333,7 @@ impl Cache {
     }
 
     fn add(&self, id: &str, record: Record) -> Result<Rc<Entry>, Error> {
-        let entry = Entry::new(ModelCopy::create(&self.settings, id, record)?);
+        let entry = Entry::new(ModelCopy::create(self.settings, id, record)?);
         self.entries.borrow_mut().push(Rc::clone(&entry));
         Ok(entry)
     }
@@ -453,7 +452,7 @@ impl Cache {
 
     fn occupancy(&self, place: &Place) -> Result<Occupancy, Error> {
         let space = match place {
-            Place::Disk(folder) => Space::of_disk(folder, &self.settings)?,
+            Place::Disk(folder) => Space::of_disk(folder, self.settings)?,
             Place::Memory => Space::of_memory(self.settings.memory_budget)?,
         };
         let here = self

@@ -29,13 +29,13 @@ struct Candidate {
 
 /// The keys of the volumes of this node.
 pub(super) struct Failover {
-    cache: Rc<Cache>,
+    cache: &'static Cache,
     /// By the target paths of their volumes.
     candidates: RefCell<HashMap<PathBuf, Candidate>>,
 }
 
 impl Failover {
-    pub(super) fn new(cache: Rc<Cache>) -> Self {
+    pub(super) fn new(cache: &'static Cache) -> Self {
         Self { cache, candidates: RefCell::default() }
     }
 
@@ -50,7 +50,7 @@ impl Failover {
     }
 
     /// Starts to check the other keys of each load that fails.
-    pub(super) async fn update(self: &Rc<Self>) {
+    pub(super) async fn update(&'static self) {
         self.candidates.borrow_mut().retain(|target, _| has_pod(target));
         for (copy, refused) in self.cache.failing_loads().await {
             for target in copy.record().volumes {
@@ -58,10 +58,10 @@ impl Failover {
                 let is_due = |it: &&mut Candidate| it.source != refused && it.next_check <= Instant::now();
                 let Some(candidate) = candidates.get_mut(&target).filter(is_due) else { continue };
                 candidate.next_check = Instant::now() + CHECK_INTERVAL;
-                let (failover, copy, refused) = (Rc::clone(self), Rc::clone(&copy), refused.clone());
+                let (copy, refused) = (Rc::clone(&copy), refused.clone());
                 let source = candidate.source.clone();
                 tokio::task::spawn_local(async move {
-                    if let Err(error) = failover.try_keys(&copy, &refused, source).await {
+                    if let Err(error) = self.try_keys(&copy, &refused, source).await {
                         let error = error_chain(&error);
                         tracing::debug!(event = "keys_not_renewed", error, "the load keeps its earlier keys");
                     }

@@ -37,6 +37,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
+use self::admission::Admission;
 use self::cache::Cache;
 use self::failover::Failover;
 use self::model_copy::ModelCopy;
@@ -60,8 +61,8 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     settings.install_ca_bundle()?;
     // In an upgrade, the earlier driver is ended when this one is ready.
     agent_spec::check_settings(&settings)?;
-    let settings = Rc::new(settings);
-    let node = Rc::new(NodeStatus::new(&settings)?);
+    let settings = leak(settings);
+    let node = leak(NodeStatus::new(settings)?);
     let (is_ready, readiness) = watch::channel(false);
     let probe = ossc_csi::readiness::serve((node.address(), READINESS_PORT).into(), readiness);
     tokio::task::spawn_local(async {
@@ -69,19 +70,20 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
             tracing::error!(event = "readiness_port_failed", %error, "cannot listen at the port of the readiness probe");
         }
     });
-    let _lock = lock(&settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
+    let _lock = lock(settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
     is_ready.send_replace(false);
     let listen = |kind| signal(kind).map_err(Error::io("receive signals for", "the driver"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
-    let cache = Rc::new(Cache::open(Rc::clone(&settings), Rc::clone(&node))?);
-    let preloader = Rc::new(Preloader::new(Rc::clone(&settings), Rc::clone(&cache)));
-    let failover = Rc::new(Failover::new(Rc::clone(&cache)));
+    let cache = leak(Cache::open(settings, node)?);
+    let preloader = leak(Preloader::new(settings, cache));
+    let failover = leak(Failover::new(cache));
     let publisher = Publisher::new(
-        Rc::clone(&settings),
-        Rc::clone(&cache),
-        Rc::clone(&preloader),
-        Rc::clone(&failover),
-        Rc::clone(&node),
+        settings,
+        cache,
+        leak(Admission::new(settings, cache)),
+        preloader,
+        failover,
+        node,
         is_ready,
     );
     let mounts = publisher.mounts().clone();
@@ -90,8 +92,8 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     let plugin = Plugin { name: settings.name.clone(), node: node.name().to_owned(), socket: socket.clone() };
     let result = tokio::select! {
         Err(error) = ossc_csi::serve(plugin, Rc::new(publisher)) => Err(Error::io("listen at", &socket)(error)),
-        never = maintain(&cache, &preloader, &failover, &node) => match never {},
-        error = metrics::serve(&settings, &node, Rc::clone(&cache), mounts) => Err(error),
+        never = maintain(cache, preloader, failover, node) => match never {},
+        error = metrics::serve(settings, node, cache, mounts) => Err(error),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
@@ -125,8 +127,8 @@ async fn lock(settings: &Settings, on_wait: impl FnOnce()) -> Result<File, Error
 /// Starts and stops agents, evicts copies, and reports the result.
 async fn maintain(
     cache: &Cache,
-    preloader: &Rc<Preloader>,
-    failover: &Rc<Failover>,
+    preloader: &'static Preloader,
+    failover: &'static Failover,
     node: &NodeStatus,
 ) -> Infallible {
     loop {
@@ -166,4 +168,9 @@ pub async fn status(settings: &Settings) -> Result<String, Error> {
         });
     }
     Ok(if texts.is_empty() { "This node has no model.\n".to_owned() } else { texts.join("\n") })
+}
+
+/// Keeps a part of the driver until the process ends, so that all tasks can refer to it.
+fn leak<T>(part: T) -> &'static T {
+    Box::leak(Box::new(part))
 }

@@ -1,7 +1,6 @@
 //! The driver's own metrics, and the port that serves them with those of its agents.
 
 use std::future::pending;
-use std::rc::Rc;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -29,7 +28,12 @@ impl Mounts {
 }
 
 /// Answers Prometheus, if the settings ask for that. Returns only if the port cannot be had.
-pub(super) async fn serve(settings: &Settings, node: &NodeStatus, cache: Rc<Cache>, mounts: Mounts) -> Error {
+pub(super) async fn serve(
+    settings: &Settings,
+    node: &NodeStatus,
+    cache: &'static Cache,
+    mounts: Mounts,
+) -> Error {
     if !settings.metrics {
         return pending().await;
     }
@@ -39,7 +43,7 @@ pub(super) async fn serve(settings: &Settings, node: &NodeStatus, cache: Rc<Cach
     };
     let node = node.name().to_owned();
     let collect = async move || {
-        let mut texts = vec![(node.clone(), text(&cache, &mounts))];
+        let mut texts = vec![(node.clone(), text(cache, &mounts))];
         for copy in cache.copies() {
             if let Ok(text) = ossc_status::Client::new(&copy.record().dir).metrics().await {
                 texts.push((format!("{node}/{}", copy.name()), String::from_utf8_lossy(&text).into_owned()));

@@ -5,7 +5,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -41,17 +40,17 @@ struct State {
 
 /// The models of the chart on this node.
 pub(super) struct Preloader {
-    settings: Rc<Settings>,
-    cache: Rc<Cache>,
+    settings: &'static Settings,
+    cache: &'static Cache,
     /// By the names of the models.
     states: RefCell<BTreeMap<String, State>>,
 }
 
 impl Preloader {
     /// Adopts the directories that agents of an earlier chart have filled. They stay where they are, because pods may have them.
-    pub(super) fn new(settings: Rc<Settings>, cache: Rc<Cache>) -> Self {
+    pub(super) fn new(settings: &'static Settings, cache: &'static Cache) -> Self {
         for model in &settings.models {
-            if let Err(error) = adopt(model, &settings, &cache) {
+            if let Err(error) = adopt(model, settings, cache) {
                 tracing::warn!(
                     event = "directory_not_adopted",
                     model = model.name,
@@ -64,13 +63,13 @@ impl Preloader {
     }
 
     /// Starts the loads of the models for a node with these labels.
-    pub(super) fn update(self: &Rc<Self>, labels: &Labels) {
+    pub(super) fn update(&'static self, labels: &Labels) {
         let models: Vec<_> = self.settings.models.iter().filter(|model| model.is_for(labels)).collect();
         self.cache.set_wanted_models(models.iter().map(|model| model.name.clone()).collect());
         self.states.borrow_mut().retain(|name, _| models.iter().any(|model| model.name == *name));
         for model in models {
             if !self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true)) {
-                tokio::task::spawn_local(Rc::clone(self).keep_loaded(model.clone()));
+                tokio::task::spawn_local(self.keep_loaded(model.clone()));
             }
         }
     }
@@ -95,7 +94,7 @@ impl Preloader {
     /// The copy of a model, or its last failure if the pause after that has not ended.
     async fn acquire_after(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
         let model = self.settings.model(name)?;
-        let source = AgentSpec::of_model(model, &self.settings);
+        let source = AgentSpec::of_model(model, self.settings);
         let earlier =
             self.with_state(model, |state| state.failure.clone()).filter(|failure| failure.source == source);
         if let Some(failure) =
@@ -174,8 +173,8 @@ impl Preloader {
             .find(|content| content.origin == origin && content.selection == selection && content.bytes > 0)
     }
 
-    async fn keep_loaded(self: Rc<Self>, model: Model) {
-        let source = AgentSpec::of_model(&model, &self.settings);
+    async fn keep_loaded(&'static self, model: Model) {
+        let source = AgentSpec::of_model(&model, self.settings);
         let is_current = self
             .with_state(&model, |state| state.chosen.as_ref().is_some_and(|(earlier, _)| *earlier == source));
         if !is_current || self.cache.is_failing(&model.name).await {

@@ -46,12 +46,12 @@ const PROGRESS_POLL: Duration = Duration::from_millis(500);
 
 /// The driver's service for the kubelet.
 pub(super) struct Publisher {
-    settings: Rc<Settings>,
-    cache: Rc<Cache>,
-    admission: Rc<Admission>,
-    preloader: Rc<Preloader>,
-    failover: Rc<Failover>,
-    node: Rc<NodeStatus>,
+    settings: &'static Settings,
+    cache: &'static Cache,
+    admission: &'static Admission,
+    preloader: &'static Preloader,
+    failover: &'static Failover,
+    node: &'static NodeStatus,
     mounts: Mounts,
     /// The answer to the readiness probe.
     is_ready: watch::Sender<bool>,
@@ -72,14 +72,13 @@ impl NodeService for Publisher {
     fn on_registration(&self, is_accepted: bool) {
         self.is_ready.send_replace(is_accepted);
         if is_accepted {
-            let node = Rc::clone(&self.node);
-            tokio::task::spawn_local(async move { node.admit_pods().await });
+            tokio::task::spawn_local(self.node.admit_pods());
         }
     }
 
     async fn publish(self: Rc<Self>, request: PublishRequest) -> Result<(), Status> {
         let target = Path::new(&request.target_path);
-        let volume = Volume::parse(&request, &self.settings);
+        let volume = Volume::parse(&request, self.settings);
         let source = volume.as_ref().ok().and_then(|volume| self.source_of(volume).ok());
         let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
         if Usage::of_volumes()?.is_mount_point(target) {
@@ -92,7 +91,7 @@ impl NodeService for Publisher {
             if let Ok(Volume::Inline(inline)) = volume
                 && self.with_volume(target, is_due)
             {
-                tokio::task::spawn_local(Rc::clone(&self.admission).refresh(inline));
+                tokio::task::spawn_local(self.admission.refresh(inline));
             }
             return Ok(());
         }
@@ -113,14 +112,14 @@ impl NodeService for Publisher {
 
 impl Publisher {
     pub(super) fn new(
-        settings: Rc<Settings>,
-        cache: Rc<Cache>,
-        preloader: Rc<Preloader>,
-        failover: Rc<Failover>,
-        node: Rc<NodeStatus>,
+        settings: &'static Settings,
+        cache: &'static Cache,
+        admission: &'static Admission,
+        preloader: &'static Preloader,
+        failover: &'static Failover,
+        node: &'static NodeStatus,
         is_ready: watch::Sender<bool>,
     ) -> Self {
-        let admission = Rc::new(Admission::new(Rc::clone(&settings), Rc::clone(&cache)));
         let (mounts, volumes) = Default::default();
         Self { settings, cache, admission, preloader, failover, node, mounts, is_ready, volumes }
     }
@@ -131,7 +130,7 @@ impl Publisher {
 
     fn source_of(&self, volume: &Volume) -> Result<AgentSpec, Error> {
         Ok(match volume {
-            Volume::Claim(name) => AgentSpec::of_model(self.settings.model(name)?, &self.settings),
+            Volume::Claim(name) => AgentSpec::of_model(self.settings.model(name)?, self.settings),
             Volume::Inline(inline) => inline.source.clone(),
         })
     }
@@ -200,7 +199,7 @@ impl Publisher {
         self.cache.count_users().ok();
         let is_in_outage = basis == Basis::Outage;
         self.mounts.count(if is_in_outage { "mounted_in_outage" } else { "mounted" });
-        let (record, node, request) = (lease.record(), Rc::clone(&self.node), request.clone());
+        let (record, node, request) = (lease.record(), self.node, request.clone());
         let version = record.content.version_name();
         tracing::info!(event = "volume_mounted", from = record.url, version, path = %target.display(), "volume mounted");
         let remark = if is_in_outage { ", which the node has; the store is not available" } else { "" };
