@@ -53,7 +53,7 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     };
     let builder =
         tracing_subscriber::fmt().log_internal_errors(false).with_writer(|| Terminal).with_ansi(false);
-    let subscriber = builder.fmt_fields(TextFields).event_format(BriefLines).finish();
+    let subscriber = builder.fmt_fields(TextFields).event_format(Lines::Brief).finish();
     subscriber
         .with(Targets::new().with_default(Level::WARN).with_targets(shown).with_targets(hidden))
         .with(filter_fn(move |about| !is_retry(about) && about.name() != "kernel_lock_missing"))
@@ -98,7 +98,7 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
         .with_ansi(colour);
     match log.format {
         LogFormat::Human => builder.with_target(false).fmt_fields(TextFields).init(),
-        LogFormat::Json => builder.json().flatten_event(true).map_event_format(JsonLines).init(),
+        LogFormat::Json => builder.json().flatten_event(true).map_event_format(Lines::Json).init(),
     }
 }
 
@@ -143,31 +143,15 @@ fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
     lines.flat_map(|line| [format!("<{priority}>").as_bytes(), line].concat()).collect()
 }
 
-/// Lines without time and level.
-struct BriefLines;
-
-impl<S, N> FormatEvent<S, N> for BriefLines
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'w> FormatFields<'w> + 'static,
-{
-    fn format_event(
-        &self,
-        context: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        writer.write_str("ossc-agent: ")?;
-        context.format_fields(writer.by_ref(), event)?;
-        writeln!(writer)
-    }
+enum Lines {
+    /// Without time and level.
+    Brief,
+    /// The field `target` begins with `ossc_agent::` for every part of the agent, because programs that read the log select
+    /// lines by it: `ossc_agent::gate::held_readers` for a module of the crate `ossc_gate`.
+    Json(Format<Json>),
 }
 
-/// Lines in JSON. Their field `target` begins with `ossc_agent::` for every part of the agent, because programs that
-/// read the log select lines by it: `ossc_agent::gate::held_readers` for a module of the crate `ossc_gate`.
-struct JsonLines(Format<Json>);
-
-impl<S, N> FormatEvent<S, N> for JsonLines
+impl<S, N> FormatEvent<S, N> for Lines
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'w> FormatFields<'w> + 'static,
@@ -178,8 +162,13 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
+        let Self::Json(json) = self else {
+            writer.write_str("ossc-agent: ")?;
+            context.format_fields(writer.by_ref(), event)?;
+            return writeln!(writer);
+        };
         let mut line = String::new();
-        self.0.format_event(context, Writer::new(&mut line), event)?;
+        json.format_event(context, Writer::new(&mut line), event)?;
         writer.write_str(&with_common_target(line))
     }
 }

@@ -1,6 +1,5 @@
 //! The attached probes, with the files and processes that they watch.
 
-use std::fmt;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
 
@@ -152,12 +151,6 @@ impl Probes {
     #[must_use]
     pub fn summary(&self) -> ProbeSummary {
         lock(&self.attached).summary().clone()
-    }
-}
-
-impl fmt::Debug for Probes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Probes").field("summary", &self.summary()).finish_non_exhaustive()
     }
 }
 

@@ -89,13 +89,13 @@ impl MappedRangeMap {
 }
 
 /// Each process with its parent. Processes that start or end meanwhile may be missing.
-pub(super) fn parents() -> io::Result<Vec<(u32, u32)>> {
+fn parents() -> io::Result<Vec<(u32, u32)>> {
     let processes = procfs::process_ids()?.into_iter();
     Ok(processes.filter_map(|pid| Some((pid, procfs::parent_pid(pid).ok()?))).collect())
 }
 
 /// The descendants of `known` processes that are not known themselves.
-pub(super) fn descendants(parents: &[(u32, u32)], known: &BTreeSet<u32>) -> BTreeSet<u32> {
+fn descendants(parents: &[(u32, u32)], known: &BTreeSet<u32>) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     loop {
         let before = found.len();

@@ -292,7 +292,7 @@ fn a_cgroup_stands_for_its_processes_and_those_below() {
 #[test]
 fn wrong_targets_are_refused_by_name() {
     let message = |targets| {
-        let error = Probes::start(&Config::new(targets), drop).unwrap_err();
+        let error = Probes::start(&Config::new(targets), drop).err().unwrap();
         assert!(!error.is_unsupported());
         error.to_string()
     };

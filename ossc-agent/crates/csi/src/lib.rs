@@ -22,7 +22,7 @@ pub use node_service::{NodeService, Plugin, PublishRequest, serve};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the next connection. `client` names the other side in the log.
-pub(crate) async fn next_connection<S, A>(client: &str, accept: impl AsyncFn() -> io::Result<(S, A)>) -> S {
+async fn next_connection<S, A>(client: &str, accept: impl AsyncFn() -> io::Result<(S, A)>) -> S {
     loop {
         match accept().await {
             Ok((socket, _)) => return socket,

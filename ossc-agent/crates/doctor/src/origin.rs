@@ -299,7 +299,7 @@ fn measure_source(
     let ended: Vec<(u64, Option<Error>)> = thread::scope(|scope| {
         let threads: Vec<_> =
             (0..threads).map(|index| scope.spawn(work(index * connections_per_thread))).collect();
-        threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
+        threads.into_iter().filter_map(|thread| thread.join().ok()).flatten().collect()
     });
     let bytes: u64 = ended.iter().map(|(bytes, _)| bytes).sum();
     match ended.into_iter().find_map(|(_, error)| error) {
@@ -308,14 +308,14 @@ fn measure_source(
     }
 }
 
-/// Reads over the connections with these numbers. Returns the received bytes, and why a connection ended early.
+/// Reads over the connections with these numbers. Returns the result of each.
 fn read_by_thread(
     client: &Client,
     sample: &Object,
     source: Option<&Nic>,
     connections: Range<u32>,
     until: Instant,
-) -> (u64, Option<Error>) {
+) -> Vec<(u64, Option<Error>)> {
     let runtime = match ossc_sys::wait::event_loop() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -324,7 +324,7 @@ fn read_by_thread(
                 %error,
                 "cannot start the event loop of a measurement thread; the measured speed is too low"
             );
-            return (0, None);
+            return Vec::new();
         }
     };
     runtime.block_on(async {
@@ -335,14 +335,7 @@ fn read_by_thread(
                 async move { read_until(&client, &object, source.as_ref(), index.into(), until).await },
             );
         }
-        let (mut bytes, mut failure) = (0_u64, None);
-        while let Some(ended) = tasks.join_next().await {
-            if let Ok((read, error)) = ended {
-                bytes = bytes.saturating_add(read);
-                failure = failure.or(error);
-            }
-        }
-        (bytes, failure)
+        tasks.join_all().await
     })
 }
 

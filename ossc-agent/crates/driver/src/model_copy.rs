@@ -20,7 +20,7 @@ use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::file::{create_public_dirs, ignore_missing, replace};
 
 pub(super) const COPIES: &str = ".copies";
-pub(super) const FILES: &str = "files";
+const FILES: &str = "files";
 
 /// The stored description of a copy, `STATE_DIR/csi/DRIVER/ID.json`. Its modification time is that of the last use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

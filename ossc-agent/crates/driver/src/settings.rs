@@ -66,7 +66,7 @@ pub struct Settings {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Model {
     pub(super) name: String,
-    pub(super) node_selector: BTreeMap<String, String>,
+    node_selector: BTreeMap<String, String>,
     pub(super) folder: PathBuf,
     pub(super) in_memory: bool,
     /// A model in memory has a copy on the disk.

@@ -57,7 +57,7 @@ pub(super) fn widen_for_mmap(tid: Option<u32>, range: ByteRange, file: &dyn Gate
 }
 
 /// The system call in which a thread waits. `None` if it is hidden, or if the thread does not wait.
-pub(super) fn waiting_call(tid: u32) -> Option<WaitingCall> {
+fn waiting_call(tid: u32) -> Option<WaitingCall> {
     let since = Instant::now();
     loop {
         match procfs::thread_state(tid).ok()? {

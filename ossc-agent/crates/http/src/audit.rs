@@ -49,7 +49,7 @@ pub(crate) struct AuditRecord {
     /// Received bytes of the response body.
     pub bytes: u64,
     /// Time from the start to the last byte or the error.
-    pub(crate) duration_ms: f64,
+    pub(super) duration_ms: f64,
     /// Priority of the range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lane: Option<&'static str>,

@@ -3,7 +3,6 @@
 //! A connection takes a buffer from the thread's pool (`buffer_pool`) only when the kernel has bytes for it, and returns
 //! the buffer when the next piece is requested.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -112,11 +111,5 @@ impl PieceBuffer {
         let lent = self.start..self.end.min(self.start.saturating_add(max.max(1)));
         self.start = lent.end;
         self.buffer.as_ref().and_then(|buffer| buffer.get(lent)).filter(|bytes| !bytes.is_empty())
-    }
-}
-
-impl fmt::Debug for PieceBuffer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PieceBuffer").field("received", &(self.start..self.end)).finish_non_exhaustive()
     }
 }

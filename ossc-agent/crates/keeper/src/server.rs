@@ -104,7 +104,7 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
             };
             let keeper = KeeperProcess {
                 awaits_service: config.awaits_service,
-                listener: Listener::new(listener, model_dir.path()),
+                listener: Listener::new(listener, &model_dir.path),
                 model_dir,
                 group: Group::from_fd(group),
                 record,
@@ -222,13 +222,13 @@ impl KeeperProcess {
             return left;
         }
         // No process can reach an incomplete file any more.
-        if let Err(error) = kernel_lock::remove_guarded_by(self.model_dir.path(), self.group.as_fd()) {
+        if let Err(error) = kernel_lock::remove_guarded_by(&self.model_dir.path, self.group.as_fd()) {
             tracing::warn!(event = "kernel_lock_left", %error, "cannot remove the kernel lock");
         }
         // A mark that the agent has left would hold this process, too.
         drop(self.group);
         if self.is_abandoned {
-            clean_up(self.model_dir.path(), self.model_dir.name());
+            clean_up(&self.model_dir.path, &self.model_dir.name);
         }
         left
     }
@@ -302,7 +302,7 @@ impl KeeperProcess {
                 if let Phase::Guarding(agent, state) = &mut self.phase
                     && *state != AgentState::Resigned
                 {
-                    answer(agent.as_fd(), Message::Ready { is_outer: self.model_dir.is_outer() }, &[]);
+                    answer(agent.as_fd(), Message::Ready { is_outer: self.model_dir.is_outer }, &[]);
                     *state = AgentState::Acknowledged;
                 }
             }
@@ -357,7 +357,7 @@ impl KeeperProcess {
         // Agents of earlier versions close the connection before they have another keeper.
         let may_get_replaced = self.has_resigned
             && self.successor.is_none()
-            && ossc_modeldir::check_unlocked(self.model_dir.path(), Duration::ZERO)
+            && ossc_modeldir::check_unlocked(&self.model_dir.path, Duration::ZERO)
                 .is_err_and(|error| is_busy(&error));
         if self.has_resigned && self.is_replaced() || !may_get_replaced && self.hand_over() {
             self.phase = Phase::Replaced;
@@ -429,13 +429,13 @@ impl KeeperProcess {
         self.files.deny_readers(&self.group);
         *hidden = *hidden || self.model_dir.hide_incomplete().is_ok();
         if *hidden {
-            let is_outer = self.model_dir.is_outer();
+            let is_outer = self.model_dir.is_outer;
             let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
             // A hard link may stay for ever. An agent's own keeper stays only for a mount that it sees, because a supervisor
             // restarts the agent of a keeper that lives.
             let discard = |file: &OwnedFd, way| {
                 if way == Way::Mounted || is_outer && way != Way::Linked {
-                    self.discarded.add(file, self.model_dir.path());
+                    self.discarded.add(file, &self.model_dir.path);
                 }
             };
             self.files.release_unused(&self.group, &Reachability::new(has_outside_readers), discard);
@@ -470,7 +470,7 @@ impl KeeperProcess {
         };
         let is_free =
             matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
-        let has_proof = SOCKET.authorizer(self.model_dir.path()).is_ok_and(|check| check(socket.as_fd()));
+        let has_proof = SOCKET.authorizer(&self.model_dir.path).is_ok_and(|check| check(socket.as_fd()));
         match unauthorized_uid(socket.as_fd()) {
             Ok(None) if self.demands_proof && !has_proof => {
                 return tracing::error!(
@@ -562,7 +562,7 @@ impl KeeperProcess {
         if seeks_service {
             self.next_service_search = now + POLL_INTERVAL;
         }
-        if self.shutdown.is_some() && self.model_dir.is_outer() {
+        if self.shutdown.is_some() && self.model_dir.is_outer {
             tracing::info!(
                 event = "keeper_resigned",
                 model_dir = %self.model_dir,
@@ -586,7 +586,7 @@ impl KeeperProcess {
         if !self.listener.is_replaced() {
             return false;
         }
-        let model_dir = self.model_dir.path();
+        let model_dir = &self.model_dir.path;
         match take_over(model_dir, &mut None) {
             Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
             // The agent was killed before the other keeper had the readers.
@@ -612,7 +612,7 @@ impl KeeperProcess {
             return false;
         }
         self.next_hand_over = now + POLL_INTERVAL;
-        let (path, name) = (self.model_dir.path(), self.model_dir.name());
+        let (path, name) = (&self.model_dir.path, &self.model_dir.name);
         let next =
             service::connect().ok().and_then(|socket| service::request_keeper(socket, path, Some(name)));
         let Some(next) = next else { return false };

@@ -144,7 +144,7 @@ impl RecordedRuns {
     }
 
     /// Whether a first run of this command can be added without dropping another command.
-    pub(super) fn has_room_for(&self, command: &str) -> bool {
+    fn has_room_for(&self, command: &str) -> bool {
         self.commands.len() < MAX_COMMANDS && !self.commands.contains_key(command)
     }
 

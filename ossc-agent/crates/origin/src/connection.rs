@@ -8,7 +8,6 @@
 
 mod signed_head;
 
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -461,12 +460,6 @@ impl ExchangeError {
                 Error::transport(target, "receiving the response head", error)
             }
         }
-    }
-}
-
-impl fmt::Debug for Connection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connection").field("nic", &self.nic).finish_non_exhaustive()
     }
 }
 

@@ -123,7 +123,7 @@ impl ResponseHead {
     }
 
     /// Whether the final response is still to come (100 Continue and its like).
-    pub(super) fn is_interim(&self) -> bool {
+    fn is_interim(&self) -> bool {
         (100..200).contains(&self.status)
     }
 

@@ -95,7 +95,7 @@ fn client_is_send_and_debug_output_hides_secrets() {
     sendable::<Connection>();
     shareable::<Client>();
     let client = Client::new(config("http://127.0.0.1:9", "")).unwrap();
-    let shown = format!("{client:?} {:?} {:?}", client.connection(None), config("http://127.0.0.1:9", ""));
+    let shown = format!("{client:?} {:?}", config("http://127.0.0.1:9", ""));
     assert!(shown.contains("AK1") && !shown.contains("SECRET"), "{shown}");
 }
 

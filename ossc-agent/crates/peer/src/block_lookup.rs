@@ -105,11 +105,7 @@ impl BlockLookup {
     }
 
     /// Records the result of a request. `find` returns the index of a node.
-    pub(super) fn on_outcome(
-        &mut self,
-        outcome: &RequestOutcome,
-        find: impl FnOnce(&Name) -> Option<NodeIndex>,
-    ) {
+    fn on_outcome(&mut self, outcome: &RequestOutcome, find: impl FnOnce(&Name) -> Option<NodeIndex>) {
         match outcome {
             RequestOutcome::NotYet => self.is_available_soon = true,
             RequestOutcome::Redirected(name) => {

@@ -13,7 +13,7 @@ use super::scheduler::PeerScheduler;
 use ossc_base::FileId;
 
 /// Upload queue length above which requests are redirected to other holders.
-pub(super) const REDIRECT_QUEUE_LEN: u32 = 4;
+const REDIRECT_QUEUE_LEN: u32 = 4;
 /// Upload queue length from which the block is refused, unless a reader waits for it. The nodes that have the block
 /// already then pass it on. Otherwise, a block that all nodes want would leave this node copy by copy, while the others
 /// have nothing to send. Higher than `upload_slots::PER_PEER`, so that one peer that reads nothing does not keep out the

@@ -38,7 +38,7 @@ const MIN_HEDGED_BYTES: u64 = 1 << 20;
 /// Scheduler state of this node. Other modules of the exchange read and update its parts directly.
 pub struct PeerScheduler {
     pub(super) settings: Settings,
-    pub(super) rng: fastrand::Rng,
+    rng: fastrand::Rng,
     pub(super) nodes: PeerTable,
     pub(super) files: SharedFiles,
     pub(super) ownership: Ownership,

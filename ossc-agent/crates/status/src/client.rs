@@ -8,21 +8,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::HOST;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::CONTROL_SOCKET;
 use super::answer::{EvictResult, PrefetchResult};
-use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
+use super::{CONTROL_SOCKET, old_names};
 use ossc_modeldir::ConnectOutcome;
 
 /// An agent answers within milliseconds, even on a machine that is busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest response, in bytes: a hundred times the status of a large model.
 const MAX_REPLY: usize = 64 << 20;
+
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why a request to the agent of a model directory failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +51,7 @@ pub enum Error {
     UnauthorizedUser(PathBuf, u32),
     /// The response is missing or incomplete.
     #[error("the agent of {} did not answer; check whether it is ending, and try again", .0.display())]
-    NoResponse(PathBuf, #[source] io::Error),
+    NoResponse(PathBuf, #[source] AnyError),
     /// The agent rejected the request, for this reason.
     #[error("{}", .0.trim_end())]
     Rejected(String),
@@ -93,7 +94,7 @@ impl Client {
             return Err(Error::Version(found));
         }
         old_names::replace(&mut status);
-        serde_json::from_value(status).map_err(|error| self.no_response(io::Error::other(error)))
+        serde_json::from_value(status).map_err(|error| self.no_response(error))
     }
 
     /// Ends the load, as SIGINT does.
@@ -104,19 +105,17 @@ impl Client {
     /// Fetches a file, or all files below a directory, before everything that no reader waits for. `path` is relative
     /// to the model directory.
     pub async fn prefetch(&self, path: &str) -> Result<PrefetchResult, Error> {
-        let text = self.send(Method::POST, "/prefetch", path).await?;
-        self.parse(&text)
+        self.parse(&self.send(Method::POST, "/prefetch", path).await?)
     }
 
     /// Evicts a file, or all files below a directory, unless a program has them open; they are fetched again for the
     /// next reader. `path` is relative to the model directory.
     pub async fn evict(&self, path: &str) -> Result<EvictResult, Error> {
-        let text = self.send(Method::POST, "/evict", path).await?;
-        self.parse(&text)
+        self.parse(&self.send(Method::POST, "/evict", path).await?)
     }
 
     fn parse<T: serde::de::DeserializeOwned>(&self, text: &[u8]) -> Result<T, Error> {
-        serde_json::from_slice(text).map_err(|error| self.no_response(io::Error::other(error)))
+        serde_json::from_slice(text).map_err(|error| self.no_response(error))
     }
 
     async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
@@ -140,32 +139,28 @@ impl Client {
         socket.set_nonblocking(true).map_err(connect)?;
         let socket = tokio::net::UnixStream::from_std(socket).map_err(connect)?;
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
-        let request = request.body(Full::new(Bytes::copy_from_slice(body.as_bytes())));
-        let request = request.map_err(|error| self.no_response(io::Error::other(error)))?;
-        let exchange = timeout(REQUEST_TIMEOUT, round_trip(socket, request)).await;
-        let (status, body) =
-            exchange.map_err(io::Error::from).flatten().map_err(|error| self.no_response(error))?;
+        let exchange = async {
+            let request = request.body(Full::new(Bytes::copy_from_slice(body.as_bytes())))?;
+            let (mut sender, connection) =
+                hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+            drop(tokio::spawn(connection));
+            let reply = sender.send_request(request).await?;
+            Ok::<_, AnyError>((
+                reply.status(),
+                Limited::new(reply.into_body(), MAX_REPLY).collect().await?.to_bytes(),
+            ))
+        };
+        let exchange = timeout(REQUEST_TIMEOUT, exchange)
+            .await
+            .map_err(|late| self.no_response(io::Error::from(late)))?;
+        let (status, body) = exchange.map_err(|error| self.no_response(error))?;
         if status.is_success() {
             return Ok(body);
         }
         Err(Error::Rejected(String::from_utf8_lossy(&body).into_owned()))
     }
 
-    fn no_response(&self, error: io::Error) -> Error {
-        Error::NoResponse(self.model_dir.clone(), error)
+    fn no_response(&self, error: impl Into<AnyError>) -> Error {
+        Error::NoResponse(self.model_dir.clone(), error.into())
     }
-}
-
-async fn round_trip(
-    socket: tokio::net::UnixStream,
-    request: Request<Full<Bytes>>,
-) -> io::Result<(StatusCode, Bytes)> {
-    let connection = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await;
-    let (mut sender, connection) = connection.map_err(io::Error::other)?;
-    // Drives the exchange, which also reports how the connection ended.
-    drop(tokio::spawn(connection));
-    let reply = sender.send_request(request).await.map_err(io::Error::other)?;
-    let status = reply.status();
-    let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await.map_err(io::Error::other)?;
-    Ok((status, body.to_bytes()))
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
 use std::task::Poll;
 
-use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, raise, sigaction};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, sigaction};
+use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 
 /// The signals of Ctrl-C and Ctrl-\, and whether the terminal has sent the last one.
 static KEYS: [(libc::c_int, AtomicBool); 2] =
@@ -23,7 +23,7 @@ pub(super) fn is_from_terminal(signal: libc::c_int) -> bool {
 /// statuses of children (wait(2)).
 pub fn unblock() -> io::Result<()> {
     // SAFETY: no handler is installed.
-    unsafe { nix::sys::signal::signal(nix::sys::signal::Signal::SIGCHLD, SigHandler::SigDfl) }?;
+    unsafe { nix::sys::signal::signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
     SigSet::all().thread_unblock()?;
     Ok(())
 }
@@ -33,7 +33,7 @@ pub fn unblock() -> io::Result<()> {
 /// # Errors
 /// Those of `work`, and of sigaction(2).
 pub fn defer_interrupt<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    use nix::sys::signal::Signal::SIGINT;
+    use Signal::SIGINT;
     static RECEIVED: AtomicI32 = AtomicI32::new(0);
     extern "C" fn record(number: libc::c_int) {
         RECEIVED.store(number, Ordering::SeqCst);
@@ -54,21 +54,21 @@ pub fn defer_interrupt<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T>
 /// message (setrlimit(2), `RLIMIT_FSIZE`). To be called in a tokio runtime. Programs that this process starts get the
 /// default action back.
 pub fn catch_file_size_signal() -> io::Result<()> {
-    signal(SignalKind::from_raw(nix::sys::signal::Signal::SIGXFSZ as i32)).map(drop)
+    signal(SignalKind::from_raw(Signal::SIGXFSZ as i32)).map(drop)
 }
 
 /// A signal the agent acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CaughtSignal(pub nix::sys::signal::Signal);
+pub struct CaughtSignal(pub Signal);
 
 /// Receives the signals by which a service manager, a terminal or a user ends or reloads a program.
 #[derive(Debug)]
-pub struct Signals(Vec<(nix::sys::signal::Signal, Signal)>);
+pub struct Signals(Vec<(Signal, Listener)>);
 
 impl Signals {
     /// Installs handlers in place of the default actions.
     pub fn listen() -> io::Result<Self> {
-        use nix::sys::signal::Signal::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+        use Signal::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
         for (number, is_key) in &KEYS {
             // kill(2) sends `SI_USER` (sigaction(2)).
             let record =
@@ -97,7 +97,7 @@ impl Signals {
 
 /// Receives the other signals that would end a process, if another process has sent them. This one has its own SIGPIPE, SIGIO and SIGXFSZ.
 #[derive(Debug)]
-pub(super) struct OtherSignals(Vec<(libc::c_int, Arc<AtomicU32>, Signal)>);
+pub(super) struct OtherSignals(Vec<(libc::c_int, Arc<AtomicU32>, Listener)>);
 
 impl OtherSignals {
     pub(super) fn listen() -> io::Result<Self> {
@@ -145,12 +145,12 @@ impl OtherSignals {
 impl CaughtSignal {
     /// Whether this is the signal by which a service manager stops or restarts a service.
     pub fn is_sigterm(self) -> bool {
-        self.0 == nix::sys::signal::Signal::SIGTERM
+        self.0 == Signal::SIGTERM
     }
 
     /// Whether this signal ends the agent.
     pub fn is_shutdown(self) -> bool {
-        use nix::sys::signal::Signal::{SIGINT, SIGQUIT, SIGTERM};
+        use Signal::{SIGINT, SIGQUIT, SIGTERM};
         matches!(self.0, SIGTERM | SIGINT | SIGQUIT)
     }
 }

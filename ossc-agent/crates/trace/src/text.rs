@@ -170,7 +170,7 @@ fn write_limitations(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
 }
 
 /// Nanoseconds as seconds, to the microsecond.
-pub(super) fn format_seconds(ns: u64) -> String {
+fn format_seconds(ns: u64) -> String {
     format!("{}.{:06}", ns / 1_000_000_000, ns / 1000 % 1_000_000)
 }
 
@@ -179,7 +179,7 @@ fn pluralize(count: u64, one: &str, many: &str) -> String {
 }
 
 /// A share in percent with one digit behind the point.
-pub(super) fn format_percent(part: u64, whole: u64) -> String {
+fn format_percent(part: u64, whole: u64) -> String {
     let tenths = u128::from(part) * 1000 / u128::from(whole.max(1));
     format!("{}.{} %", tenths / 10, tenths % 10)
 }

@@ -23,10 +23,10 @@ const PATH_MAX: u64 = 4096;
 /// The directory.
 #[derive(Debug)]
 pub(super) struct ModelDir {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// The path that the agent sees. The kernel knows it only as long as the agent's container exists.
-    name: PathBuf,
-    is_outer: bool,
+    pub(super) name: PathBuf,
+    pub(super) is_outer: bool,
     /// Keeps `path` valid.
     _descriptor: OwnedFd,
     _usage: Option<UsageLock>,
@@ -61,21 +61,6 @@ impl ModelDir {
         let path = fd_path(&descriptor);
         let name = name.map_or_else(|| path.read_link(), Ok)?;
         Ok(Self { path, name, is_outer, _usage: UsageLock::acquire(&descriptor), _descriptor: descriptor })
-    }
-
-    /// A path by which this process reaches the directory.
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// The path that the agent sees.
-    pub(super) fn name(&self) -> &Path {
-        &self.name
-    }
-
-    /// Whether the keeper belongs to the service, and outlives the container of its agent.
-    pub(super) fn is_outer(&self) -> bool {
-        self.is_outer
     }
 
     /// Hides the incomplete files, and removes the link of a model that had some.

@@ -173,7 +173,7 @@ fn chunks(file: FileId, range: ByteRange) -> impl Iterator<Item = (FileId, ByteR
 }
 
 /// Most positions between the expected and the accessed block of the plan: threads overtake each other by this much.
-pub(super) const MAX_REORDERING: usize = 8;
+const MAX_REORDERING: usize = 8;
 
 /// An access to blocks that were not accessed before.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ use ossc_http::secret::Secret;
 use ossc_http::uri;
 
 /// Value of the header with the hash of the body for stores, which need no hash.
-pub(super) const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
+const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// What differs between the signatures of two protocols.
 #[derive(Debug)]

@@ -25,7 +25,7 @@ use ossc_sys::small_file;
 
 /// Parent domain of all names in certificates. It does not exist, so no certificate of a public authority can have
 /// such a name.
-pub(crate) const DOMAIN: &str = "peers.ossc";
+const DOMAIN: &str = "peers.ossc";
 
 /// Largest file that is read; certificates and keys have a few KiB.
 const MAX_FILE_BYTES: u64 = 1 << 20;
