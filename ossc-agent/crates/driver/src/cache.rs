@@ -4,10 +4,10 @@
 //! wants on this node. Such a copy has an agent, and is neither changed nor evicted.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Mutex;
@@ -20,7 +20,6 @@ use super::model_copy::{COPIES, ModelCopy, Record, has_pod};
 use super::node_status::{CopyStatus, NodeStatus, short_hash};
 use super::settings::{Model, Settings};
 use super::usage::{Usage, Users};
-use super::waiting_pods::WaitingPods;
 use ossc_base::{ByteSize, error_chain};
 use ossc_status::snapshot::{LoadState, Snapshot};
 
@@ -102,7 +101,7 @@ impl Cache {
     pub(super) async fn acquire(&'static self, wanted: Wanted) -> Result<Lease, Error> {
         // A task of its own is not cancelled with the kubelet's call.
         let task = tokio::task::spawn_local(async move {
-            let is_ending = cache.changes.lock().await;
+            let is_ending = self.changes.lock().await;
             if *is_ending {
                 return Err(Error::Load { url: wanted.url, reason: "the driver is restarting".to_owned() });
             }
@@ -589,4 +588,50 @@ pub(crate) struct PlaceUsage {
     pub(crate) used: u64,
     pub(crate) unused: u64,
     pub(crate) budget: u64,
+}
+
+/// The kubelet pauses for at most 122 s (`maxDurationBeforeRetry` in pkg/util/goroutinemap/exponentialbackoff).
+const LONGEST_PAUSE: Duration = Duration::from_secs(150);
+
+/// The time of the last call for each volume, by its target path.
+///
+/// The pods that wait for a copy to be complete. Their calls end after a time, and the kubelet pauses before the next.
+/// Without this list the copy would be unused then, and the load of another waiting pod would evict it.
+#[derive(Default)]
+struct WaitingPods(RefCell<BTreeMap<PathBuf, Instant>>);
+
+impl WaitingPods {
+    fn set(&self, target: &Path, is_waiting: bool) {
+        if is_waiting {
+            self.0.borrow_mut().insert(target.to_owned(), Instant::now());
+        } else {
+            self.0.borrow_mut().remove(target);
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        let mut volumes = self.0.borrow_mut();
+        // The kubelet makes no call for a deleted pod whose volume was never mounted, but it removes the pod's folder. A target is
+        // POD/volumes/kubernetes.io~csi/NAME/mount.
+        let has_pod = |target: &Path| target.ancestors().nth(4).is_some_and(Path::exists);
+        volumes.retain(|target, last_call| last_call.elapsed() < LONGEST_PAUSE && has_pod(target));
+        volumes.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_waits_until_it_is_mounted_or_deleted() {
+        let (pod, waiting) = (tempfile::tempdir().unwrap(), WaitingPods::default());
+        let target = pod.path().join("volumes/kubernetes.io~csi/model/mount");
+        for is_waiting in [true, false, true] {
+            waiting.set(&target, is_waiting);
+            assert_eq!(waiting.is_empty(), !is_waiting);
+        }
+        drop(pod);
+        assert!(waiting.is_empty());
+    }
 }

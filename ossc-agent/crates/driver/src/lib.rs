@@ -23,7 +23,6 @@ mod publish;
 mod settings;
 pub mod uninstall;
 mod usage;
-mod waiting_pods;
 
 pub use self::error::Error;
 pub use self::settings::Settings;

@@ -32,7 +32,6 @@ mod protocol;
 mod reachability;
 mod server;
 mod service;
-mod service_socket;
 mod shutdown;
 mod supervisor;
 mod takeover;

@@ -91,11 +91,11 @@ fn a_damaged_file_is_forgotten_by_its_id() {
 fn the_table_and_the_json_show_the_order() {
     let state = tempfile::tempdir().unwrap();
     let store = PlanStore::new(state.path());
-    assert_eq!(show::text(&load(&store, None).unwrap(), false, false), "no order has been learned yet\n");
+    assert_eq!(text(&load(&store, None).unwrap(), false, false), "no order has been learned yet\n");
     let orders = orders("m/a", "llama-server");
     store.save(&orders).unwrap();
     let id = orders.id();
-    let table = show::text(&load(&store, Some(id.as_str())).unwrap(), true, false);
+    let table = text(&load(&store, Some(id.as_str())).unwrap(), true, false);
     let expected = format!(
         "{}  oss://b/m/  1 files, 8.0 MiB
   COMMAND       RUNS  LAST              TOUCHED
@@ -109,9 +109,9 @@ fn the_table_and_the_json_show_the_order() {
     );
     assert_eq!(table, expected);
     let json: serde_json::Value =
-        serde_json::from_str(&show::text(&load(&store, Some("oss://b/m/")).unwrap(), true, true)).unwrap();
+        serde_json::from_str(&text(&load(&store, Some("oss://b/m/")).unwrap(), true, true)).unwrap();
     assert_eq!(json["models"][0]["id"], id.as_str());
     assert_eq!(json["models"][0]["commands"][0]["order"][1]["end"], 2 * MIB);
-    let all = show::text(&load(&store, None).unwrap(), false, true);
+    let all = text(&load(&store, None).unwrap(), false, true);
     assert!(all.contains("llama-server") && !all.contains("\"order\""), "{all}");
 }

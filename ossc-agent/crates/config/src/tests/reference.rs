@@ -17,7 +17,7 @@ const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/valu
 /// Files that read variables.
 const READERS: [&str; 9] = [
     include_str!("../../../origin/src/sources/oss.rs"),
-    include_str!("../../../origin/src/sources/oss/settings.rs"),
+    include_str!("../../../origin/src/sources/oss.rs"),
     include_str!("../../../origin/src/sources/s3.rs"),
     include_str!("../../../origin/src/sources/s3/settings.rs"),
     include_str!("../flags.rs"),

@@ -4,13 +4,18 @@ pub(crate) mod bucket;
 pub(crate) mod codes;
 pub(crate) mod domain;
 pub(crate) mod endpoint;
-mod settings;
+
+use std::path::PathBuf;
 
 use self::domain::AliyunEndpoint;
 use self::endpoint::check_bucket;
 use super::bucket::{advice, after_scheme, checked};
-use crate::config::Kind;
+use crate::config::{Config, Kind};
+use crate::credentials::instance_role::{ALIBABA_CLOUD, InstanceRole};
+use crate::credentials::oidc::Oidc;
+use crate::credentials::source::CredentialSource;
 use crate::location::{Location, Parsed, WebAddress};
+use crate::settings::{SettingError, Settings, Variables};
 use crate::source::Source;
 
 /// `oss://BUCKET/PREFIX/`.
@@ -43,7 +48,7 @@ pub static OSS: Kind = Kind {
     endpoint_variables: &["OSS_ENDPOINT", "OSS_REGION"],
     has_global_keys: true,
     hub: None,
-    configure: settings::configure,
+    configure,
     advice: |error, config, is_listing| {
         let permission = if is_listing { "oss:ListObjects" } else { "oss:GetObject" };
         advice(error, config, permission, "OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET")
@@ -69,4 +74,111 @@ fn in_domain(address: &WebAddress<'_>, domain: AliyunEndpoint) -> Parsed {
     let bucket = domain.bucket.ok_or("the URL names no bucket: it has the form https://BUCKET.ENDPOINT/")?;
     let endpoint = Some(format!("{}://{}{}", address.scheme, domain.endpoint, address.port));
     Ok(Location { bucket, prefix: address.object_path()?, endpoint, ..Location::default() })
+}
+
+/// Credentials file of the connector and of Alibaba's command line, below the home directory.
+const HOME_CREDENTIALS_FILE: &str = ".alibabacloud/credentials";
+
+/// `auto` takes the first credential source that the environment offers, in the order of Alibaba's own clients
+/// (credentials-go `default.go`): key pair, OIDC (RRSA), file, ECS role if one is named; without any of these, the
+/// requests are anonymous.
+fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+    if config.endpoint.is_empty() {
+        let flag = "--endpoint or --oss-endpoint";
+        return Err(SettingError::Missing {
+            what: "OSS endpoint",
+            flag,
+            env: "OSS_ENDPOINT",
+            key: "endpoint",
+        });
+    }
+    config.credentials = credentials(settings)?;
+    Ok(())
+}
+
+fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError> {
+    let env = settings.env;
+    let in_home = env.get("HOME").map(|home| PathBuf::from(home).join(HOME_CREDENTIALS_FILE));
+    match settings.credentials.to_ascii_lowercase().as_str() {
+        "anonymous" => Ok(CredentialSource::Anonymous),
+        "env" => key_pair(settings)?
+            .ok_or(SettingError::no_credentials("access key", "OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET")),
+        "file" => {
+            let file = settings.named_file()?.or_else(|| settings.unit_file()).or(in_home);
+            file.map(CredentialSource::File).ok_or(SettingError::Missing {
+                what: "credentials file",
+                flag: "--credentials-file",
+                env: "ALIBABA_CLOUD_CREDENTIALS_FILE",
+                key: "credentialsFile",
+            })
+        }
+        "ecs" | "instance" => Ok(ecs(settings.ecs_role, env)),
+        "oidc" => oidc(env).map(CredentialSource::Oidc).ok_or(SettingError::no_credentials(
+            "OIDC role",
+            "ALIBABA_CLOUD_ROLE_ARN, ALIBABA_CLOUD_OIDC_PROVIDER_ARN and ALIBABA_CLOUD_OIDC_TOKEN_FILE",
+        )),
+        "auto" if settings.is_set_empty("OSS_ACCESS_KEY_ID") => Ok(CredentialSource::Anonymous),
+        "auto" => {
+            if let Some(found) = key_pair(settings)?.or_else(|| oidc(env).map(CredentialSource::Oidc)) {
+                return Ok(found);
+            }
+            let file = settings
+                .named_file()?
+                .or_else(|| settings.unit_file())
+                .or(in_home.filter(|path| path.is_file()));
+            let role = || settings.ecs_role.map(|role| ecs(Some(role), env));
+            Ok(file.map(CredentialSource::File).or_else(role).unwrap_or(CredentialSource::Anonymous))
+        }
+        _ => Err(SettingError::invalid(
+            "credentials",
+            settings.credentials,
+            "write auto, env, file, ecs, oidc or anonymous",
+        )),
+    }
+}
+
+/// The connector's keys, or those of Alibaba's SDKs.
+fn key_pair(settings: &Settings<'_>) -> Result<Option<CredentialSource>, SettingError> {
+    let of_connector =
+        settings.key_pair(["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_SESSION_TOKEN"])?;
+    let of_sdks =
+        ["ALIBABA_CLOUD_ACCESS_KEY_ID", "ALIBABA_CLOUD_ACCESS_KEY_SECRET", "ALIBABA_CLOUD_SECURITY_TOKEN"];
+    if of_connector.is_some() { Ok(of_connector) } else { settings.key_pair(of_sdks) }
+}
+
+fn ecs(role: Option<&str>, env: &dyn Variables) -> CredentialSource {
+    let allow_v1 = !env.get_bool("ALIBABA_CLOUD_IMDSV1_DISABLED").unwrap_or(false);
+    let mut source =
+        InstanceRole { role: role.map(str::to_owned), allow_v1, ..InstanceRole::new(&ALIBABA_CLOUD) };
+    if let Some(url) = env.get("OSSC_ECS_METADATA_ENDPOINT") {
+        url.clone_into(&mut source.base_url);
+    }
+    CredentialSource::InstanceRole(source)
+}
+
+fn oidc(env: &dyn Variables) -> Option<Oidc> {
+    let (Some(role_arn), Some(provider_arn), Some(token_file)) = (
+        env.get("ALIBABA_CLOUD_ROLE_ARN"),
+        env.get("ALIBABA_CLOUD_OIDC_PROVIDER_ARN"),
+        env.get("ALIBABA_CLOUD_OIDC_TOKEN_FILE"),
+    ) else {
+        return None;
+    };
+    let mut role = Oidc {
+        role_arn: role_arn.to_owned(),
+        provider_arn: provider_arn.to_owned(),
+        token_file: token_file.into(),
+        ..Oidc::default()
+    };
+    if let Some(name) = env.get("ALIBABA_CLOUD_ROLE_SESSION_NAME") {
+        name.clone_into(&mut role.session_name);
+    }
+    let vpc = env.get_bool("ALIBABA_CLOUD_VPC_ENDPOINT_ENABLED").unwrap_or(false);
+    match (env.get("OSSC_STS_ENDPOINT"), env.get("ALIBABA_CLOUD_STS_REGION")) {
+        (Some(url), _) => url.clone_into(&mut role.sts_url),
+        (None, Some(region)) if vpc => role.sts_url = format!("https://sts-vpc.{region}.aliyuncs.com"),
+        (None, Some(region)) => role.sts_url = format!("https://sts.{region}.aliyuncs.com"),
+        (None, None) => {}
+    }
+    Some(role)
 }

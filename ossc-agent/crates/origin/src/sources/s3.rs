@@ -13,10 +13,13 @@ pub(crate) mod profile;
 mod settings;
 mod sso;
 mod stores;
-mod url;
 
-use super::bucket::advice;
+use self::endpoint::check_bucket;
+use self::stores::GOOGLE_ENDPOINT;
+use super::bucket::{advice, after_scheme, checked};
+use crate::aws_domains::strip_aws_domain;
 use crate::config::Kind;
+use crate::location::{Location, Parsed, WebAddress};
 use crate::source::Source;
 
 /// `s3://BUCKET/PREFIX/` and `gs://BUCKET/PREFIX/`.
@@ -45,7 +48,83 @@ pub static S3: Kind = Kind {
         let permission = if is_listing { "s3:ListBucket" } else { "s3:GetObject" };
         advice(error, config, permission, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or --profile")
     },
-    parse_url: url::parse,
+    parse_url,
     provider: |endpoint| &stores::Store::at(endpoint).provider,
     open: |config, observer| bucket::open(config, observer).map(Source::Http),
 };
+
+/// None if the URL is not one of S3 or Google Cloud Storage.
+fn parse_url(text: &str) -> Option<Parsed> {
+    let (scheme, rest) = text.split_once(':')?;
+    let location = match scheme.to_ascii_lowercase().as_str() {
+        "arn" => in_arn(text),
+        "s3" | "s3a" | "s3n" if rest.starts_with('/') => after_scheme(rest).map(with_profile),
+        "gs" if rest.starts_with('/') => after_scheme(rest).map(with_profile).map(at_google),
+        _ => parse_address(&WebAddress::parse(text)?).transpose()?,
+    };
+    Some(checked(location, check_bucket))
+}
+
+fn in_arn(text: &str) -> Parsed {
+    let resource = text.splitn(6, ':').nth(5).filter(|_| text.to_ascii_lowercase().contains(":s3:::"));
+    resource
+        .map(Location::in_bucket)
+        .ok_or("of ARNs, only those of buckets have a name to load from; an access point has an alias")
+}
+
+/// Splits `PROFILE@BUCKET`.
+fn with_profile(location: Location) -> Location {
+    match location.bucket.split_once('@') {
+        // Keys do not belong into a URL.
+        Some((profile, bucket)) if !profile.contains(':') => {
+            Location { profile: Some(profile.to_owned()), bucket: bucket.to_owned(), ..location }
+        }
+        _ => location,
+    }
+}
+
+fn at_google(location: Location) -> Location {
+    Location { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..location }
+}
+
+/// None if the host is none of AWS or Google.
+fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static str> {
+    let host = address.host.as_str();
+    let google = |path: &str| Ok(Some(at_google(Location::in_bucket(path))));
+    if host.ends_with("console.aws.amazon.com") {
+        let path = address.object_path()?;
+        let bucket = ["s3/buckets/", "s3/object/"].iter().find_map(|start| path.strip_prefix(start));
+        let bucket = bucket.ok_or("the page of the console is not that of a bucket or an object")?;
+        let (prefix, region) =
+            (address.parameter("prefix")?.unwrap_or_default(), address.parameter("region")?);
+        Ok(Some(Location { prefix, region, ..Location::in_bucket(bucket.trim_end_matches('/')) }))
+    } else if let Some(labels) = strip_aws_domain(host) {
+        in_aws(labels, &address.object_path()?).map(Some).ok_or("the host name is not one of S3")
+    } else if host == "console.cloud.google.com" {
+        let path = address.object_path()?;
+        let page =
+            path.strip_prefix("storage/browser/").ok_or("the page of the console is not that of a bucket")?;
+        google(page.trim_start_matches("_details/").split(';').next().unwrap_or(page))
+    } else if let Some(bucket) = host.strip_suffix(".storage.googleapis.com") {
+        google(&format!("{bucket}/{}", address.object_path()?))
+    } else if matches!(host, "storage.googleapis.com" | "storage.cloud.google.com") {
+        google(&address.object_path()?)
+    } else {
+        Ok(None)
+    }
+}
+
+/// A host name of AWS without its domain: `BUCKET.s3.REGION`, `s3.REGION`, `s3-REGION`, `s3` or
+/// `BUCKET.s3.dualstack.REGION`.
+fn in_aws(labels: &str, path: &str) -> Option<Location> {
+    let labels: Vec<&str> = labels.split('.').collect();
+    let at = labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
+    let region = labels.get(at)?.strip_prefix("s3-").or_else(|| labels.get(at + 1..)?.last().copied());
+    let bucket = labels.get(..at)?.join(".");
+    let url = if bucket.is_empty() {
+        Location::in_bucket(path)
+    } else {
+        Location::in_bucket(&format!("{bucket}/{path}"))
+    };
+    Some(Location { region: region.filter(|region| *region != "dualstack").map(str::to_owned), ..url })
+}
