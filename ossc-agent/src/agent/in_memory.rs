@@ -6,7 +6,6 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,6 +15,7 @@ use super::dependents::{self, END_TIMEOUT};
 use ossc_base::ByteSize;
 use ossc_modeldir::model_link;
 use ossc_sys::file::{FileSystem, create_public_dirs};
+use ossc_sys::procfs::fd_path;
 use ossc_sys::{memory, tmpfs};
 
 /// At least one part in so many of the memory stays free for other programs.
@@ -46,7 +46,7 @@ impl TmpfsModelDir {
         let is_new_directory = !model_dir.exists();
         let create = || create_public_dirs(model_dir, |_| ()).and_then(|()| File::open(model_dir));
         let directory = directory.map_or_else(create, Ok).map_err(failed("create"))?;
-        let place = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+        let place = fd_path(&directory);
         let model_dir = fs::read_link(&place).map_err(failed("find"))?;
         let failed = |action| {
             let path = model_dir.clone();

@@ -8,13 +8,14 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::folder::{Folder, path_of};
+use super::folder::Folder;
 use super::index::{self, Index};
 use super::paths::{self, is_mounted, loaded_commit, locate, path};
 use super::stale_files::LoadedFiles;
 use ossc_base::{Algorithm, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, ModelFiles};
+use ossc_sys::procfs::fd_path;
 use ossc_sys::user_path;
 
 /// The files of one commit in a cache.
@@ -81,7 +82,7 @@ impl<'a> Contents<'a> {
             let mut records = self.records.get(object.etag.as_str()).into_iter().flatten();
             records.any(|record| record.is_complete() && Path::new(&record.object().name) == name)
         };
-        let real = fs::read_link(path_of(&file)).unwrap_or_default();
+        let real = fs::read_link(fd_path(&file)).unwrap_or_default();
         if let Some(name) = self.model_dir.as_ref().and_then(|model_dir| real.strip_prefix(model_dir).ok()) {
             // It has not been handed over. A model in memory never is.
             return !self.is_mounted && was_loaded(name);
@@ -142,7 +143,7 @@ pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
             let entry = Folder::open(&other.path()).ok()?.entry(&blob).ok()?;
             let about =
                 entry.metadata().ok().filter(|about| about.is_file() && about.len() == object.size)?;
-            let (folder, file) = (Folder::create(cache).ok()?, File::open(path_of(&entry)).ok()?);
+            let (folder, file) = (Folder::create(cache).ok()?, File::open(fd_path(&entry)).ok()?);
             let is_same = fs::metadata(folder.path()).ok()?.uid() == about.uid()
                 && ossc_modeldir::digest_of(&file, expected).ok()? == *expected;
             is_same.then(|| folder.hard_link(&blob, &file, false).ok())?
@@ -160,10 +161,10 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
             let found = locate(cache, &cache.revision, &object)?;
             found.metadata().ok().filter(|about| about.len() == object.size)?;
             // Opening a file that is being loaded would wait for a gate.
-            let from = fs::read_link(path_of(&found))
+            let from = fs::read_link(fd_path(&found))
                 .ok()
                 .filter(|real| !staging.iter().any(|it| real.starts_with(it)))?;
-            file.fill_from(File::open(path_of(&found)).ok()?).ok()?.then_some(from)
+            file.fill_from(File::open(fd_path(&found)).ok()?).ok()?.then_some(from)
         };
         if let Some(from) = copy() {
             let (file, bytes) = (&file.object().name, ByteSize(object.size));

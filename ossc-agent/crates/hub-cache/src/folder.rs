@@ -7,7 +7,7 @@ use std::ffi::CString;
 use std::fs::{self, File, Permissions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
@@ -21,6 +21,7 @@ use nix::unistd::{Gid, Uid, User, fchownat, getegid, geteuid, getgrouplist, link
 use ossc_config::HubCache;
 use ossc_modeldir::Owner;
 use ossc_sys::privileges::{self, Capability};
+use ossc_sys::procfs::fd_path;
 use ossc_sys::{file, small_file, user_path};
 
 /// Mode bits (inode(7)).
@@ -80,7 +81,7 @@ impl Folder {
 
     /// Its path as long as it is open.
     pub(super) fn path(&self) -> PathBuf {
-        path_of(&self.file)
+        fd_path(&self.file)
     }
 
     pub(super) fn is_on_overlay(&self) -> bool {
@@ -268,7 +269,7 @@ impl Folder {
     /// Gives an open file a further name below this folder. An entry that has the name stays, unless `replaces`.
     pub(super) fn hard_link(&self, name: &Path, file: &File, replaces: bool) -> io::Result<()> {
         let (_parent, at) = self.parent_of(name)?;
-        let link = |to: &Path| linkat(AT_FDCWD, &path_of(file), AT_FDCWD, to, AtFlags::AT_SYMLINK_FOLLOW);
+        let link = |to: &Path| linkat(AT_FDCWD, &fd_path(file), AT_FDCWD, to, AtFlags::AT_SYMLINK_FOLLOW);
         if replaces {
             let temporary = self.temporary()?;
             link(&temporary)?;
@@ -329,11 +330,6 @@ pub(super) fn nearest_folder(path: &Path) -> &Path {
     path.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("."))
 }
 
-/// The path of an open file, whatever its name is.
-pub(super) fn path_of(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 /// Whether this process works for other users.
 pub(super) fn is_privileged() -> bool {
     geteuid().is_root() || privileges::has(Capability::CAP_CHOWN)
@@ -354,7 +350,7 @@ fn change_owner(entry: &File, user: Option<Uid>, group: Option<Gid>) -> io::Resu
 
 fn change_mode(entry: &File, mode: u32) -> io::Result<()> {
     // fchmod(2) takes no `O_PATH` descriptor.
-    ignore_refusal(fs::set_permissions(path_of(entry), Permissions::from_mode(mode)))
+    ignore_refusal(fs::set_permissions(fd_path(entry), Permissions::from_mode(mode)))
 }
 
 /// Some file systems have no owners or modes, and a user namespace may lack an id (`EINVAL`, chown(2)).

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 
-use super::folder::{Folder, path_of};
+use super::folder::Folder;
 use super::model_dir::open_model_dir;
 use super::paths;
 use crate::error::Error;
@@ -21,6 +21,7 @@ use ossc_base::{BlockIndex, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{FileRecord, ModelFiles, Staging};
 use ossc_sys::file::{AlignedBuffer, FreeSpace};
+use ossc_sys::procfs::fd_path;
 
 const OF_HUGGINGFACE_HUB: &str = "incomplete";
 const OF_LLAMA_CPP: &str = "downloadInProgress";
@@ -38,7 +39,7 @@ fn name_of(cache: &HubCache, object: &Object, suffix: &str) -> Option<PathBuf> {
 fn open(folder: &Folder, name: &Path) -> Option<File> {
     let entry = folder.entry(name).ok()?;
     entry.metadata().ok().filter(|about| about.is_file() && about.nlink() == 1)?;
-    File::open(path_of(&entry)).ok()
+    File::open(fd_path(&entry)).ok()
 }
 
 /// Whether no client writes a partial file. `has_lock`: this process has the client's lock of the blob.
@@ -202,7 +203,7 @@ fn write_partial(cache: &HubCache, file: &ossc_modeldir::File, deadline: Option<
     let before = earlier.as_ref().map_or(Ok(0), |partial| valid_length(partial, layout.size()))?;
     let ((blobs, hidden), (_blobs, visible)) = (folder.parent_of(&temporary)?, folder.parent_of(&name)?);
     // That of another user may be read-only.
-    let reopen = |partial: File| File::options().append(true).open(path_of(&partial)).ok();
+    let reopen = |partial: File| File::options().append(true).open(fd_path(&partial)).ok();
     let (mut copy, path, mut length) = match earlier.filter(|_| before > 0).and_then(reopen) {
         Some(partial) => (partial, visible.clone(), before),
         None => blobs.new_file().map(|(new, path)| (new, path, 0))?,

@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
@@ -17,6 +17,7 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use super::object_path::STATE_DIR;
 use ossc_sys::file::{self, FileStat};
+use ossc_sys::procfs::fd_path;
 
 /// A placeholder leads to its own name with this suffix, so a path through it fails with ELOOP.
 pub(super) const PLACEHOLDER_SUFFIX: &str = "/ossc-load-was-interrupted";
@@ -71,7 +72,7 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
             if !stat.is_file {
                 return Err(error);
             }
-            let path = format!("/proc/self/fd/{}", found.as_raw_fd());
+            let path = fd_path(&found);
             let set_mode = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode));
             set_mode(stat.mode | (Mode::S_IRUSR | Mode::S_IWUSR).bits())?;
             let opened = open(OFlag::O_RDWR);

@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -26,6 +25,7 @@ use super::ready_file::{Identity, ReadyRecord};
 use super::rollback::Rollback;
 use ossc_base::lock;
 use ossc_sys::file::{self, FileStat, FileSystem};
+use ossc_sys::procfs::fd_path;
 
 /// Mode of directories for nested keys: every user may read them, only root may change them.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
@@ -313,9 +313,7 @@ impl ModelDir {
         let Ok(folder) = open_dir(&self.root, name.as_path()) else {
             return;
         };
-        for entry in
-            fs::read_dir(format!("/proc/self/fd/{}", folder.as_raw_fd())).into_iter().flatten().flatten()
-        {
+        for entry in fs::read_dir(fd_path(&folder)).into_iter().flatten().flatten() {
             let below = format!("{}/{}", name.as_str(), entry.file_name().to_string_lossy());
             ObjectPath::new(&below, self.path_len())
                 .iter()

@@ -9,7 +9,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -18,6 +18,7 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 
 use ossc_sys::file::FileSystem;
+use ossc_sys::procfs::fd_path;
 
 /// Directory of the links, and its parent.
 const LINKS: &str = "ossc";
@@ -72,7 +73,7 @@ pub fn remove_named(name: &Path) {
 }
 
 fn path_of(directory: &File) -> io::Result<PathBuf> {
-    fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))
+    fs::read_link(fd_path(directory))
 }
 
 /// Opens the directory that has the link of `name`, and returns it with the name of the link. `None` if a model directory

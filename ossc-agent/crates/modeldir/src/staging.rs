@@ -6,7 +6,6 @@
 use std::collections::HashSet;
 use std::fs;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +22,7 @@ use super::rollback::Rollback;
 use super::state_dir;
 use ossc_base::Object;
 use ossc_sys::file::{self, FileStat};
+use ossc_sys::procfs::fd_path;
 
 /// The ready file of one name.
 #[derive(Debug)]
@@ -65,10 +65,6 @@ fn records_of(model: &ModelDir) -> Result<Vec<FileRecord>, Error> {
     Ok(state_dir::read_unlocked(model)?.by_hash.into_values().map(wrap).collect())
 }
 
-fn path_of(file: &fs::File) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
-}
-
 impl FileRecord {
     /// The object, at the version that was loaded.
     #[must_use]
@@ -90,7 +86,7 @@ impl FileRecord {
         let Some(completion) = self.record.completion else { return Condition::Incomplete };
         // No gate of an earlier epoch holds this open(2).
         let has_hole =
-            || fs::File::open(path_of(file)).and_then(|file| file::has_hole(&file)).unwrap_or(false);
+            || fs::File::open(fd_path(file)).and_then(|file| file::has_hole(&file)).unwrap_or(false);
         if stat.size != self.record.object.size || completion.modified != stat.modified.into() {
             Condition::Edited
         } else if self.record.is_wrong {
@@ -140,7 +136,7 @@ impl Staging {
         let (model, name, mut rollback) = (&self.0.model, &record.record.name, Rollback::default());
         model.make_directories(name, false, &mut rollback)?;
         let (parent, flags) = (model.parent_of(name)?, AtFlags::AT_SYMLINK_FOLLOW);
-        linkat(AT_FDCWD, path_of(file).as_str(), &*parent, name.file_name(), flags)
+        linkat(AT_FDCWD, &fd_path(file), &*parent, name.file_name(), flags)
             .map_err(io::Error::from)
             .map_err(Error::io("link", &model.path_of(name)))?;
         rollback.disarm();

@@ -55,11 +55,10 @@ impl ReadOnlyPrograms {
             return;
         }
         let names: String = mapping.iter().flat_map(|name| [name, "\n"]).collect();
-        let temporary = self.record.with_extension("new");
+
         let save = || {
             fs::create_dir_all(self.record.parent().unwrap_or(Path::new("/")))?;
-            fs::write(&temporary, names)?;
-            fs::rename(&temporary, &self.record)
+            ossc_sys::file::replace(&self.record, |new| fs::write(new, names))
         };
         if let Err(error) = save() {
             tracing::warn!(

@@ -7,7 +7,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -19,6 +19,7 @@ use super::layout::{DIRECTORY_MODE, LOCK_FILE, SHARED_DIRECTORY_MODE, SHARED_FIL
 use crate::dir::{file_names, open_for_reading, unless_dictated};
 use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use ossc_base::lock;
+use ossc_sys::procfs::fd_path;
 
 /// The directories whose modes change.
 #[derive(Debug)]
@@ -139,10 +140,7 @@ impl Owner {
             if is_team {
                 let inherited = if about.is_dir() { Mode::S_ISGID.bits() } else { 0 };
                 let mode = about.mode() | (about.mode() & Mode::S_IRWXU.bits()) >> 3 | inherited;
-                fs::set_permissions(
-                    format!("/proc/self/fd/{}", entry.as_raw_fd()),
-                    Permissions::from_mode(mode),
-                )?;
+                fs::set_permissions(fd_path(entry), Permissions::from_mode(mode))?;
             }
             let group = (about.gid() == 0).then_some(Gid::from_raw(self.group));
             fchownat(entry, "", Some(Uid::from_raw(self.user)), group, AtFlags::AT_EMPTY_PATH)?;

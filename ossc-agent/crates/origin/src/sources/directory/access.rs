@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -10,6 +9,7 @@ use nix::fcntl::OFlag;
 
 use crate::settings::{SettingError, Variables};
 use ossc_sys::file::current_metadata;
+use ossc_sys::procfs::fd_path;
 
 /// The user and group of pods. The driver does not learn those of a pod, and NFS maps root to these (exports(5), `root_squash`).
 const NOBODY: (u32, u32) = (65534, 65534);
@@ -58,7 +58,7 @@ impl DirectoryAccess {
     pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         let Some(roots) = &self.roots else { return action(path) };
         let file = open_path(path)?;
-        let pinned = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let pinned = fd_path(&file);
         let real = fs::read_link(&pinned)?;
         if !roots.iter().any(|root| real.starts_with(root)) {
             return Err(io::Error::other("a link leads out of volumes.directories"));
