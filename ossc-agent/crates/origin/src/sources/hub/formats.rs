@@ -57,7 +57,7 @@ impl Format {
 }
 
 /// Splits the listing of a repository into the files of the model, and copies of its weights.
-pub(super) fn leave_out_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
+pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
     let folder = |name: &str| name.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
     let mut found = HashSet::new();
     for one in &listed {
@@ -120,7 +120,7 @@ mod tests {
             ("README.md model-Q4_K_M.gguf model-Q8_0.gguf", ""),
         ] {
             let all = chosen.split(' ').chain(copies.split(' ')).filter(|name| !name.is_empty());
-            let (found, left_out) = leave_out_copies(all.map(|name| listed(name, 1)).collect());
+            let (found, left_out) = split_off_copies(all.map(|name| listed(name, 1)).collect());
             let found: Vec<_> = found.iter().map(|one| one.object.name.as_str()).collect();
             assert_eq!(found.join(" "), chosen);
             assert_eq!(left_out.len(), copies.split_whitespace().count());

@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 use tokio::task::JoinHandle;
 
-use super::formats::leave_out_copies;
+use super::formats::split_off_copies;
 use super::repository::Repository;
 use crate::error::Error;
 use crate::http_source::{HeaderLookup, HttpSource};
@@ -115,7 +115,7 @@ impl<A: Api> HttpSource for Hub<A> {
                 .map(|object| ListedObject { object, is_symlink: false, is_archived: false })
                 .collect();
             let (listed, mut copies) =
-                if filter.is_empty() { leave_out_copies(listed) } else { (listed, Vec::new()) };
+                if filter.is_empty() { split_off_copies(listed) } else { (listed, Vec::new()) };
             let (chosen, mut excluded) =
                 select_some(listed, filter).map_err(|reason| session.bad_listing(prefix, &reason))?;
             excluded.append(&mut copies);
