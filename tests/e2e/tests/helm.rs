@@ -24,7 +24,8 @@ fn the_chart_makes_valid_objects_and_explains_mistakes_slow() -> anyhow::Result<
 fn the_clean_up_deletes_nothing_while_the_driver_is_installed_or_a_model_is_mounted() -> anyhow::Result<()> {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/helm/clean_up.py");
     let mut command = Command::new("unshare");
-    command.arg("--mount").arg(python::interpreter()?).arg("-B").arg(program).arg(Build::UnderTest.binary()?);
+    command.args(["--pid", "--fork", "--mount-proc"]).arg(python::interpreter()?);
+    command.arg("-B").arg(program).arg(Build::UnderTest.binary()?);
     let output = command.output().context("start Python")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())

@@ -38,13 +38,13 @@ impl Usage {
     pub(super) fn of_node() -> Result<Self, Error> {
         let (mut usage, mut seen) = (Self::of_volumes()?, BTreeSet::new());
         for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {
-            // The process may have ended.
-            let Ok(name) = fs::read_link(format!("/proc/{pid}/ns/mnt")) else { continue };
-            if !seen.contains(&name)
+            // The name of the namespace needs more rights than its table. The process may have ended.
+            let name = fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+            if name.as_ref().is_none_or(|name| !seen.contains(name))
                 && let Ok(table) = procfs::mount_table_of(pid)
             {
                 usage.others.push(table);
-                seen.insert(name);
+                seen.extend(name);
             }
         }
         Ok(usage)

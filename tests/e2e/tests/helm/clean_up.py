@@ -1,9 +1,10 @@
 """Runs the hook `csi clean-up` as its pod does, with an API server that knows one node and one DaemonSet.
 
-The argument is the agent. The program needs a mount namespace of its own, in which it replaces the agent's folders.
+The argument is the agent. The program needs its own pid and mount namespaces: it replaces the agent's folders.
 """
 
 import json
+import os
 import ssl
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-assert Path("/proc/self/ns/mnt").readlink() != Path("/proc/1/ns/mnt").readlink(), "start it with unshare --mount"
+assert os.getpid() == 1, "start it with unshare --pid --fork --mount-proc"
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 FOLDER = Path("/var/lib/models")
 # A copy of the driver, and the directory of a model that the first chart has filled.
