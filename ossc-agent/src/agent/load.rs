@@ -273,7 +273,7 @@ impl<'a> Load<'a> {
                 return Some(Exit::Ended(Outcome::CommandExited(status)));
             }
         }
-        if !self.is_download() {
+        if !self.exits_when_complete() {
             return None;
         }
         if self.is_finished() {

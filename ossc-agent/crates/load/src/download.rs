@@ -248,8 +248,7 @@ async fn start(
         destination.create_for_caller(config);
     }
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
-    let start =
-        StartOptions { is_download: true, keep_edited: config.keep_edited, ..StartOptions::default() };
+    let start = StartOptions { is_ungated: true, keep_edited: config.keep_edited, ..StartOptions::default() };
     let layout = super::lay_out(config, prepared, listing, start, started).await?;
     let of_client = config.waiter.policy().client.is_online().then(|| IdleTimeouts::for_client(config));
     let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(config.fetch.reader_timeout);

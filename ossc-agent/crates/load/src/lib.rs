@@ -80,13 +80,13 @@ pub async fn lay_out(
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     let has_descriptors = required_descriptors(&listing.objects, config.files.block_size) <= limit;
     // A gate needs a descriptor of each file.
-    if !has_descriptors && !start.is_download {
+    if !has_descriptors && !start.is_ungated {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
     // A file may take a second descriptor for its journal.
     let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
     let shards = ShardCheck::of(config, destination, &listing);
-    let start = prepared.start_options(&listing, start)?;
+    let start = prepared.start_options(start)?;
     let mixed = update::mixed_shards(config, destination.model_dir(), &listing);
     let replaces_commit = update::replaces_commit(config, &listing);
     let Listing { objects, mut excluded, is_recorded, hub } = listing;

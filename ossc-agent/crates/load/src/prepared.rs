@@ -37,24 +37,16 @@ impl<'a> Prepared<'a> {
         Ok(Self { destination, is_changed })
     }
 
-    /// Adds what the layout of `listing` needs to know about this place.
-    pub(super) fn start_options(
-        &self,
-        listing: &Listing,
-        start: StartOptions,
-    ) -> Result<StartOptions, Error> {
+    /// Adds what the layout needs to know about this place.
+    pub(super) fn start_options(&self, start: StartOptions) -> Result<StartOptions, Error> {
         Ok(match self.destination {
-            Destination::Directory(_) => start,
+            Destination::Directory(_) | Destination::CompleteCache { .. } => start,
             Destination::HubCache { .. } => StartOptions {
                 directory: self.destination.open()?,
                 is_staging: true,
                 keep_edited: true,
                 ..start
             },
-            // It has no incomplete file, so its file system need not hold readers.
-            Destination::CompleteCache { .. } => {
-                StartOptions { is_download: listing.objects.is_empty(), ..start }
-            }
         })
     }
 }

@@ -65,12 +65,12 @@ pub fn check_mount(path: &Path) -> Result<(), Error> {
 }
 
 impl ModelDir {
-    /// Opens the directory, unless `root` is already that, and creates it if it does not exist. Unless it is for a
-    /// download, whose readers need no gate, rejects file systems that `ModelFiles` does not support.
+    /// Opens the directory, unless `root` is already that, and creates it if it does not exist. Unless its files
+    /// need no gate, rejects file systems that `ModelFiles` does not support.
     pub(super) fn open(
         path: &Path,
         root: Option<File>,
-        is_download: bool,
+        is_ungated: bool,
         rollback: &mut Rollback,
     ) -> Result<Self, Error> {
         let path = std::path::absolute(path).map_err(Error::io("resolve", path))?;
@@ -86,8 +86,8 @@ impl ModelDir {
             }
         };
         match model.file_system {
-            FileSystem::Other(found) if !is_download => Err(Error::UnsupportedFileSystem { path, found }),
-            _ => Ok(Self { own_files: Arc::new(OwnFiles::new(is_download)), ..model }),
+            FileSystem::Other(found) if !is_ungated => Err(Error::UnsupportedFileSystem { path, found }),
+            _ => Ok(Self { own_files: Arc::new(OwnFiles::new(is_ungated)), ..model }),
         }
     }
 
@@ -374,7 +374,7 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct OwnFiles {
     /// Whether files may stay without a mark.
-    is_download: bool,
+    is_ungated: bool,
     /// Inodes, by the hash of the name.
     recorded: Mutex<HashMap<String, Vec<Identity>>>,
 }
@@ -386,8 +386,8 @@ fn owner_mark(name: &ObjectPath, ino: u64) -> Vec<u8> {
 
 impl OwnFiles {
     /// Knows no file yet.
-    pub(super) fn new(is_download: bool) -> Self {
-        Self { is_download, recorded: Mutex::default() }
+    pub(super) fn new(is_ungated: bool) -> Self {
+        Self { is_ungated, recorded: Mutex::default() }
     }
 
     /// Adds the inodes that these ready files describe.
@@ -409,7 +409,7 @@ impl OwnFiles {
         }
         let identity = Identity::of(stat);
         // Without a birth time, another file may have got the inode number since.
-        let is_proof = self.is_download || identity.born.is_some();
+        let is_proof = self.is_ungated || identity.born.is_some();
         let is_recorded =
             || lock(&self.recorded).get(&name.hash()).is_some_and(|own| own.contains(&identity));
         Ok(file::owner_xattr(file)? == Some(owner_mark(name, stat.ino)) || is_proof && is_recorded())
@@ -424,7 +424,7 @@ impl OwnFiles {
         }
         match file::set_owner_xattr(file, &mark) {
             Err(error)
-                if self.is_download
+                if self.is_ungated
                     && error.raw_os_error().map(Errno::from_raw).is_some_and(is_unsupported) =>
             {
                 self.insert(name, Identity::of(&stat));

@@ -62,7 +62,7 @@ pub struct StartOptions {
     pub locations: Vec<Location>,
     /// Only complete files are published, so no reader waits for bytes. Any user may do that, on any file system. Files from other
     /// places than `locations` stay as they are, unless they belong to another version of the model.
-    pub is_download: bool,
+    pub is_ungated: bool,
     /// Large files that are most likely complete, but were made or changed by another program, are left to
     /// [`File::compare`](crate::File::compare), so that the start does not wait for that.
     pub may_compare_later: bool,
@@ -101,7 +101,7 @@ pub(super) fn open(
     mut start: StartOptions,
     boot_id: &str,
 ) -> Result<ModelFiles, Error> {
-    let StartOptions { is_offline, is_download, is_staging, .. } = start;
+    let StartOptions { is_offline, is_ungated, is_staging, .. } = start;
     let base = std::path::absolute(&config.model_dir).map_err(Error::io("resolve", &config.model_dir))?;
     let tree = object_path::check(objects, base.as_os_str().len())?;
     if let Some((_, object)) = tree.files.iter().find(|(_, object)| object.size > Object::MAX_SIZE) {
@@ -111,13 +111,18 @@ pub(super) fn open(
     let block_size = config.block_size.unwrap_or_else(|| BlockSize::for_model(total));
 
     let mut rollback = Rollback::default();
-    let model = ModelDir::open(&config.model_dir, start.directory.take(), is_download, &mut rollback)?;
-    let model = if is_download { model.shared_with_team() } else { model };
+    let model = ModelDir::open(
+        &config.model_dir,
+        start.directory.take(),
+        is_ungated || objects.is_empty(),
+        &mut rollback,
+    )?;
+    let model = if is_ungated { model.shared_with_team() } else { model };
     let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
     state.record_load()?;
     let mut records = state.read_records(model.path_len())?;
-    if is_download && previous_version::has_held_files(&model, &records) {
+    if is_ungated && previous_version::has_held_files(&model, &records) {
         return Err(Error::HeldByKeeper { path: model.path().to_owned() });
     }
     for (path, reason) in &records.damaged {
@@ -139,14 +144,14 @@ pub(super) fn open(
     let mut inherited = InheritedFds::new(std::mem::take(&mut start.inherited), &model)?;
     let directories = Arc::new(Directories { model, state });
     let excluded: HashMap<String, String> = start.excluded.drain(..).map(|it| (it.name, it.key)).collect();
-    let mut scope = (is_offline || is_download).then(Scope::default);
+    let mut scope = (is_offline || is_ungated).then(Scope::default);
     if !is_staging && !is_offline {
         let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
         let changes = |record: &ReadyRecord| match objects.get(&record.name) {
             Some(object) => !recover::is_same_version(record, object),
             None => !record.is_unlisted && !excluded.contains_key(record.name.as_str()),
         };
-        let update = previous_version::Start { changes: &changes, is_download, is_takeover };
+        let update = previous_version::Start { changes: &changes, is_ungated, is_takeover };
         if previous_version::prepare(&directories, &records, &update, &mut rollback)? {
             records = directories.state.read_records(directories.model.path_len())?;
         }
@@ -194,7 +199,7 @@ pub(super) fn open(
     reclaim::free_space(&directories, &mut start_plan, &mut unused, needed, &inherited)?;
     let mut report = OpenReport { unlisted, excluded, ..OpenReport::default() };
     let StartPlan { plans, unlisted, excluded, mut stale_records, of_other_urls, kept_earlier } = start_plan;
-    if is_download && !is_staging {
+    if is_ungated && !is_staging {
         report.of_other_urls = of_other_urls;
         report.of_other_urls.sort();
     }
@@ -236,7 +241,7 @@ pub(super) fn open(
     let excluded: HashSet<String> = excluded.iter().map(ObjectPath::hash).collect();
     let gone = unlisted.iter().map(|file| file.name.hash()).chain(stale_records.iter().cloned());
     let own: HashSet<String> = gone.chain(listed).collect();
-    let is_unused = |hash: &str| if is_download { own.contains(hash) } else { !excluded.contains(hash) };
+    let is_unused = |hash: &str| if is_ungated { own.contains(hash) } else { !excluded.contains(hash) };
     let unused = unused.other_objects.into_iter().map(|(name, _)| name);
     let unused = unused.filter(|name| is_unused(state_dir::hash_of(name))).collect();
     let above: BTreeSet<_> = unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
@@ -412,8 +417,8 @@ fn apply_plan(
     }
     let (former, model) = (plan.former(), &directories.model);
     let kept = match plan {
-        FilePlan::Keep { location: FileLocation::Visible, .. } if options.is_download => model.find(&name)?,
-        FilePlan::Keep { .. } if options.is_download && model.is_team() => {
+        FilePlan::Keep { location: FileLocation::Visible, .. } if options.is_ungated => model.find(&name)?,
+        FilePlan::Keep { .. } if options.is_ungated && model.is_team() => {
             directories.state.find_data(&name)?
         }
         _ => None,

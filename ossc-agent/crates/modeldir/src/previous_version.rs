@@ -69,7 +69,7 @@ pub(super) fn identities(model: &ModelDir) -> HashMap<String, Identity> {
 pub(super) struct Start<'a> {
     /// Whether it replaces or removes the file of a record.
     pub(super) changes: &'a dyn Fn(&ReadyRecord) -> bool,
-    pub(super) is_download: bool,
+    pub(super) is_ungated: bool,
     /// A keeper holds readers.
     pub(super) is_takeover: bool,
 }
@@ -94,7 +94,7 @@ pub(super) fn prepare(
         }
         Some(_) => state.remove_ready(PREVIOUS).map(|()| false),
         // An agent continues its update where it is.
-        None if !changes && !start.is_download => Ok(false),
+        None if !changes && !start.is_ungated => Ok(false),
         None if start.is_takeover || !living(model).is_empty() => {
             hide_superseded(directories, records, start.changes).map(|()| false)
         }

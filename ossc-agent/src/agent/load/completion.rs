@@ -18,13 +18,13 @@ impl Load<'_> {
     }
 
     /// Whether the agent ends when the load is complete.
-    pub(super) fn is_download(&self) -> bool {
+    pub(super) fn exits_when_complete(&self) -> bool {
         self.config.exit_when_complete && self.config.command.is_empty()
     }
 
     /// How the load ends if `signal` stops it now. An interrupted download is not a success.
     pub(super) fn stop_outcome(&self, signal: Signal) -> Outcome {
-        match (self.is_download(), self.is_complete() && self.is_copied()) {
+        match (self.exits_when_complete(), self.is_complete() && self.is_copied()) {
             (false, _) => Outcome::Stopped,
             (true, true) => Outcome::Complete,
             (true, false) => Outcome::Interrupted(signal),
@@ -63,7 +63,7 @@ impl Load<'_> {
             self.complete_at = Some(Instant::now());
             self.parts.placement.confirm();
             self.missing_shards = self.parts.shards.run(Some(&self.parts.model)).err().map(Into::into);
-            if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.is_download()) {
+            if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.exits_when_complete()) {
                 tracing::warn!(event = "shards_missing", "{error}");
             }
         }
@@ -90,7 +90,7 @@ impl Load<'_> {
         }
         // Saved now, in case this process is killed later.
         self.save_access_order();
-        if self.is_download() && !self.is_finished() {
+        if self.exits_when_complete() && !self.is_finished() {
             let copy_dir = self.config.copy_dir.as_ref().filter(|_| !self.is_copied());
             tracing::info!(
                 event = "end_postponed",

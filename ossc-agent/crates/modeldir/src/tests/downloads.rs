@@ -10,7 +10,7 @@ use ossc_base::Object;
 
 fn download(scratch: &Scratch, bucket: &str, prefix: &str, objects: &[Object]) -> ModelFiles {
     let locations = vec![Location { bucket: bucket.to_owned(), prefix: prefix.to_owned() }];
-    let start = StartOptions { is_download: true, locations, ..StartOptions::default() };
+    let start = StartOptions { is_ungated: true, locations, ..StartOptions::default() };
     ModelFiles::open_with(&scratch.config, objects.to_vec(), start).unwrap()
 }
 
