@@ -26,6 +26,7 @@ mod load_parts;
 pub mod manifest;
 mod model_dirs;
 mod observe;
+mod outcome;
 mod protection;
 mod reexec;
 mod rotation;
@@ -42,17 +43,15 @@ mod warmup;
 pub use crate::error::{Error, ManifestError};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use ossc_hub_cache::release_abandoned_cache;
+pub use outcome::Outcome;
 pub use service::ListenFds;
 pub use start_mode::{COMMAND_VARIABLE, READY_LINE, RUN_TARGET, StartMode};
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, verify};
 
 use std::fs::File;
 use std::path::Path;
-use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use nix::sys::signal::Signal;
 
 use self::in_memory::TmpfsModelDir;
 use self::rotation::LogRotation;
@@ -65,19 +64,6 @@ use ossc_sys::{kernel_lock, mlock, privileges};
 /// How long, and at which interval, an agent asks a keeper that refuses it although no agent has the model directory.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
-
-/// Result of a run that did not fail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// SIGTERM, SIGINT or an operator stopped the agent, which served readers. The fetched bytes are kept.
-    Stopped,
-    /// This signal stopped a download before every file was complete. The fetched bytes are kept.
-    Interrupted(Signal),
-    /// Every file is complete, and the config ends the run then.
-    Complete,
-    /// The PROGRAM exited with this status.
-    CommandExited(ExitStatus),
-}
 
 /// Runs the load until a signal arrives, the PROGRAM exits, or, if the config says so, all files are complete. If an
 /// object changed in the object store and the config asks for a restart, executes the program again and does not return.

@@ -142,7 +142,7 @@ pub fn run() -> Exit {
     let matches = help::abridged(command()).try_get_matches_from(&arguments);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
-        Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments),
+        Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments, &command()),
     };
     let has_keys =
         matches!(cli.task, Some(CliCommand::Download(_) | CliCommand::Doctor(_) | CliCommand::Verify(_)));

@@ -1,4 +1,4 @@
-//! The folder of a model in the cache of its hub's clients.
+//! Finds the cache and the client with which a program reads the model of a hub.
 //!
 //! Changes nothing. Called by `resolve`.
 
@@ -7,68 +7,8 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User};
 
 use super::hub_command::{Program, script};
-use super::{Config, Environment, HubClient, Subcommand, Weights};
+use super::{Config, Environment, HubCache, HubClient, Subcommand, Weights};
 use ossc_origin::{Hub, Variables as _};
-
-/// Where the clients of a hub keep a model, and engines look for it by its name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
-pub struct HubCache {
-    /// The hub.
-    pub hub: Hub,
-    /// Folder of the model in the cache.
-    pub folder: PathBuf,
-    /// Branch, tag or commit.
-    pub revision: String,
-    /// Whether the folder has the files of one revision, without snapshots: `models/ORG/NAME` of ModelScope before 1.38.
-    pub is_flat: bool,
-    /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
-    pub has_user_umask: bool,
-    /// Whether the engine has its own client, which ignores the locks of huggingface_hub, as llama.cpp does.
-    pub has_own_client: bool,
-    /// Whether the client keeps the files themselves in its snapshots: `HF_HUB_DISABLE_SYMLINKS`.
-    pub has_no_symlinks: bool,
-    /// The user who has started this process through sudo.
-    pub caller: Option<ossc_modeldir::Owner>,
-}
-
-impl HubCache {
-    /// The model directory, below the folder of the model. Clients do not look at it.
-    pub const MODEL_DIR: &'static str = "ossc";
-
-    /// Path of the model directory.
-    #[must_use]
-    pub fn model_dir(&self) -> PathBuf {
-        self.folder.join(Self::MODEL_DIR)
-    }
-
-    /// The cache whose model has this folder.
-    #[must_use]
-    pub fn new(hub: Hub, folder: PathBuf, revision: String) -> Self {
-        let has_both_names = folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
-        let is_in_models = folder.parent().is_some_and(|parent| parent.ends_with("models"));
-        let is_flat = hub == Hub::ModelScope && !(has_both_names && is_in_models);
-        Self {
-            hub,
-            folder,
-            revision,
-            is_flat,
-            has_user_umask: false,
-            has_own_client: false,
-            has_no_symlinks: false,
-            caller: None,
-        }
-    }
-}
-
-/// Digits of a commit.
-const COMMIT_LEN: usize = 40;
-
-/// Whether a revision is a commit, of which nothing can change.
-#[must_use]
-pub fn is_commit(revision: &str) -> bool {
-    revision.len() == COMMIT_LEN && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
 
 /// The model directory of a hub's model, if a path is its URL.
 pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf> {

@@ -19,6 +19,7 @@ mod hashers;
 mod nic_balancer;
 mod parts;
 mod peer_source;
+mod primitives;
 mod progress;
 mod queue;
 mod rate_limit;
@@ -60,13 +61,6 @@ use self::worker_threads::WorkerThreads;
 use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
 use ossc_modeldir::ModelFiles;
 use ossc_peer::Peers;
-
-/// Synchronization primitives for `sync`.
-mod primitives {
-    pub(super) use std::sync::Mutex;
-    pub(super) use tokio::sync::Notify;
-    pub(super) use tokio::time::sleep_until;
-}
 
 /// Handle to the queue and the workers, which all clones share. The threads stop when the last clone is dropped.
 #[derive(Clone)]

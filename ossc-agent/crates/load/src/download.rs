@@ -271,7 +271,7 @@ async fn unverified_if_complete(
     let listed: HashSet<&str> =
         listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
     let is_gone = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
-    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &super::locations(config), &listing.objects)
+    let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &listing::locations(config), &listing.objects)
     else {
         return Ok(None);
     };
@@ -288,7 +288,7 @@ async fn unverified_if_complete(
         event = "read_only_comparison_started",
         "the directory is read-only; comparing its files by checksum"
     );
-    super::on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
+    super::layout::on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
 }
 
 /// The same, if the ready files prove that every object has its complete file under its name, with `--fsync` also on the disk.

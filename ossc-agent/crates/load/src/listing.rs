@@ -17,7 +17,8 @@ use crate::error::Error;
 use ossc_base::{ByteSize, Object, millis};
 use ossc_config::{Config, HubClient, is_commit};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, InspectedFile};
+use ossc_modeldir::{Completeness, InspectedFile, Location};
+use ossc_origin::{Client, Observers};
 use ossc_sys::file::FileSystem;
 
 /// Connections that a node with peers opens ahead. The nodes divide those of one node, and may share a NAT.
@@ -160,7 +161,7 @@ fn distant_connections(config: &Config, object_bytes: u64) -> u32 {
 /// Lists the objects in the buckets, or in the repository of a hub, and opens `connections` for their bytes meanwhile.
 pub async fn list(
     config: &Config,
-    client: &ossc_origin::Client,
+    client: &Client,
     connections: RangeInclusive<u32>,
 ) -> Result<Listing, Error> {
     let (began, opened) = (Instant::now(), *connections.end());
@@ -196,4 +197,16 @@ pub async fn list(
         }
     }
     Ok(Listing { objects: listing.objects, excluded: listing.excluded, is_recorded: false, hub })
+}
+
+/// The client of all sources of the model.
+pub fn connect(config: &Config, observers: Observers) -> Result<Client, Error> {
+    Ok(Client::for_sources(config.sources.iter(), observers)?)
+}
+
+/// The places of all sources of the model.
+pub(super) fn locations(config: &Config) -> Vec<Location> {
+    let of =
+        |source: &ossc_origin::Config| Location { bucket: source.bucket_id(), prefix: source.prefix.clone() };
+    config.sources.iter().map(of).collect()
 }

@@ -188,7 +188,7 @@ fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader)
 }
 
 fn loaded_files(config: &Config, model_dir: &Path, listing: &Listing) -> Vec<LoadedFile> {
-    ossc_modeldir::loaded_files(model_dir, &super::locations(config), &listing.objects).unwrap_or_default()
+    ossc_modeldir::loaded_files(model_dir, &listing::locations(config), &listing.objects).unwrap_or_default()
 }
 
 /// The outdated shards that patterns leave out of a load which replaces others of their series. They have to go with those.

@@ -114,7 +114,7 @@ pub(super) fn open(
     let model = ModelDir::open(
         &config.model_dir,
         start.directory.take(),
-        is_ungated || objects.is_empty(),
+        is_ungated || tree.files.is_empty(),
         &mut rollback,
     )?;
     let model = if is_ungated { model.shared_with_team() } else { model };

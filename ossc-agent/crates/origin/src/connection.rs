@@ -152,7 +152,8 @@ impl Connection {
         let (source, session) = match &located.source {
             Source::Http(source) => (&**source, source.session()),
             Source::Directory(directory) => {
-                return directory.get(object, range, self.request_info(object, range)).await;
+                let (file, observed) = directory.get(object, range, self.request_info(object, range)).await?;
+                return Ok(Body::of_file(file, range.len(), observed));
             }
         };
         located.locate_once().await;

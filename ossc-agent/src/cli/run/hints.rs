@@ -11,11 +11,15 @@ use crate::cli::message::print_message;
 use crate::error::{is_secret_name, without_secret};
 
 /// Reports a mistake in the arguments. If the first one is not a subcommand, it probably is a program.
-pub(in crate::cli) fn suggest_for(error: &clap::Error, arguments: &[OsString]) -> Exit {
+pub(in crate::cli) fn suggest_for(
+    error: &clap::Error,
+    arguments: &[OsString],
+    command: &clap::Command,
+) -> Exit {
     let own = arguments.get(1..).unwrap_or_default();
     let typed = error.get(ContextKind::InvalidArg).or_else(|| error.get(ContextKind::InvalidSubcommand));
     let Some(ContextValue::String(typed)) = typed else { return exit::of_clap(error) };
-    let is_subcommand = |word: &OsString| crate::cli::command().find_subcommand(word).is_some();
+    let is_subcommand = |word: &OsString| command.find_subcommand(word).is_some();
     if typed.starts_with('-')
         || own.first().is_none_or(is_subcommand)
         || error.get(ContextKind::SuggestedSubcommand).is_some()

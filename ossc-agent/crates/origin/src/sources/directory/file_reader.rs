@@ -11,14 +11,13 @@ use std::sync::Arc;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
-use super::Directory;
+use super::listing::Directory;
 use super::thread_pool::JobHandle;
-use crate::body::Body;
 use crate::error::Error;
 use ossc_base::{ByteRange, Object};
 use ossc_http::buffer_pool::PooledBuffer;
 use ossc_http::piece_buffer::PieceBuffer;
-use ossc_http::request_observer::RequestInfo;
+use ossc_http::request_observer::{ObservedRequest, RequestInfo};
 use ossc_sys::file::{ALIGNMENT, current_metadata};
 
 /// A buffer, its bytes of the range, and the metadata of the file after they were read.
@@ -35,12 +34,12 @@ pub(crate) struct FileReader {
 }
 
 impl Directory {
-    pub(crate) async fn get<'a>(
+    pub(crate) async fn get(
         &self,
         object: &Object,
         range: ByteRange,
         info: RequestInfo<'_>,
-    ) -> Result<Body<'a>, Error> {
+    ) -> Result<(FileReader, ObservedRequest), Error> {
         let (directory, key, mut observed) = (self.clone(), object.key.clone(), self.0.observer.start(info));
         let open = move || {
             let file = directory.0.access.open(&directory.root()?.path_of(&key)?)?;
@@ -54,7 +53,7 @@ impl Directory {
         observed.on_connected(None, None);
         observed.on_response(200, None);
         let (directory, object, end) = (self.clone(), object.clone(), range.end());
-        Ok(Body::of_file(FileReader { directory, object, file, end, reading: None }, range.len(), observed))
+        Ok((FileReader { directory, object, file, end, reading: None }, observed))
     }
 }
 

@@ -7,16 +7,21 @@ use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
+use nix::errno::Errno;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
-use super::{Directory, DirectoryAccess, PROVIDER};
-use crate::error::Error;
+use super::access::DirectoryAccess;
+use super::thread_pool::ThreadPool;
+use crate::error::{Error, sanitize_for_log};
 use crate::list::choose::{Selection, is_weight, select_some, summarize_names};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
-use ossc_base::{Algorithm, Digest, ETag, Object, SourceId};
+use crate::provider::Provider;
+use ossc_base::{Algorithm, Digest, ETag, Object, Polynomial, SourceId, lock};
+use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::small_file;
 
@@ -28,6 +33,119 @@ const OF_SERVERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
 const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
 /// Longest header that safetensors accepts.
 const MAX_HEADER_BYTES: u64 = 100_000_000;
+
+pub(super) static PROVIDER: Provider = Provider {
+    name: "the file system",
+    scheme: "file",
+    id_prefix: "file:",
+    polynomial: Polynomial::Xz,
+    codes: &[],
+    finer_codes: &[],
+    status_codes: &[],
+    is_web_api: false,
+};
+
+/// An open source of this kind. Clones share their state.
+#[derive(Debug, Clone)]
+pub(crate) struct Directory(pub(super) Arc<Shared>);
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    /// The parent of the source, and its name.
+    bucket: String,
+    prefix: String,
+    /// The folder of the first listing, which pins the target of a link, and the snapshot of a hub's cache.
+    root: Mutex<Option<Root>>,
+    pub(super) pool: ThreadPool,
+    pub(super) access: DirectoryAccess,
+    pub(super) timeout: Duration,
+    pub(super) observer: Arc<RequestObserver>,
+}
+
+impl Directory {
+    /// `bucket` is the parent of the source, and `prefix` its name.
+    pub(super) fn open(
+        bucket: String,
+        prefix: String,
+        access: DirectoryAccess,
+        timeout: Duration,
+        observer: Arc<RequestObserver>,
+    ) -> io::Result<Self> {
+        let pool = ThreadPool::start(access.user)?;
+        Ok(Self(Arc::new(Shared { bucket, prefix, root: Mutex::default(), pool, access, timeout, observer })))
+    }
+
+    pub(crate) fn url(&self, key: &str) -> String {
+        sanitize_for_log(&format!("file://{}/{key}", self.0.bucket))
+    }
+
+    pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        let (directory, prefix) = (self.clone(), &self.0.prefix);
+        let mut observed = self.0.observer.start(RequestInfo::control(Operation::List, prefix, 1));
+        let walk = move || directory.walk(&directory.root()?);
+        let walked = self.0.pool.spawn(walk).wait(self.0.timeout).await;
+        let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
+        observed.on_response(200, None);
+        observed.finish();
+        *lock(&self.0.root) = Some(walked.root.clone());
+        walked.select(self, filter)
+    }
+
+    pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
+        let (directory, key) = (self.clone(), object.key.clone());
+        let stat = move || {
+            let path = directory.root()?.path_of(&key)?;
+            directory.describe(&path, key, &directory.0.access.metadata(&path)?)
+        };
+        let current = self.0.pool.spawn(stat).wait(self.0.timeout).await;
+        let current = current.map_err(|error| self.read_error(object, error))?;
+        let is_same = is_grown_log(object, current.size);
+        Ok(if is_same { object.clone() } else { Object { name: object.name.clone(), ..current } })
+    }
+
+    /// Asks the share if nothing was listed.
+    pub(super) fn root(&self) -> io::Result<Root> {
+        let Shared { bucket, prefix, access, root, .. } = &*self.0;
+        let listed = lock(root).clone();
+        listed.map_or_else(|| Root::find(format!("{bucket}/{prefix}").into(), prefix, access), Ok)
+    }
+
+    /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that out.
+    pub(super) fn read_error(&self, object: &Object, error: io::Error) -> Error {
+        if error.kind() == io::ErrorKind::NotFound {
+            return self.changed(object, "no such file");
+        }
+        self.error(&object.key, "read", error)
+    }
+
+    pub(super) fn changed(&self, object: &Object, found: &str) -> Error {
+        let advice = "; the ETag of a file is its size, its time of modification and its time of change";
+        let (target, expected) = (self.url(&object.key), object.etag.to_string());
+        Error::Changed { target, expected, found: found.to_owned(), advice }
+    }
+
+    /// A share that hangs or has lost its server is an outage. A soft mount of NFS gives `EIO` or `ETIMEDOUT` then (nfs(5)), a FUSE
+    /// mount whose daemon ends `ECONNABORTED`, and a lease of another program `EAGAIN`.
+    fn error(&self, key: &str, step: &'static str, source: io::Error) -> Error {
+        use Errno::{EAGAIN, ECONNABORTED, EHOSTDOWN, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
+        let (target, errno) = (self.url(key), source.raw_os_error().map(Errno::from_raw));
+        if source.kind() == io::ErrorKind::TimedOut
+            || matches!(errno, Some(EAGAIN | EIO | ENOTCONN | ECONNABORTED | ESHUTDOWN | EHOSTDOWN | ESTALE))
+        {
+            return Error::Transport { target, step, source };
+        }
+        let advice = match self.0.access.user {
+            _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
+            _ if self.0.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
+            Some((user, _)) => format!(" as user {user} (the caller of sudo)"),
+            None if nix::unistd::geteuid().is_root() => {
+                " as root, whom NFS refuses with root_squash (start ossc-agent as a user, with or without sudo)".to_owned()
+            }
+            None => String::new(),
+        };
+        Error::File { target, step, source, advice }
+    }
+}
 /// Longest file with the commit of a branch.
 const MAX_REFERENCE_BYTES: u64 = 4096;
 

@@ -1,0 +1,266 @@
+//! Lays out the files of a listing, and starts the threads that fetch them.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
+
+use crate::listing::locations;
+use crate::shards::ShardCheck;
+use crate::{Destination, Error, Listing, PendingFiles, Placement, Prepared, peer_bridge, update};
+use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
+use ossc_config::Config;
+use ossc_fetch::{Event, Fetcher};
+use ossc_hub_cache::HubFiles;
+use ossc_modeldir::{ModelFiles, StartOptions};
+use ossc_origin::{AuditLog, Client};
+use ossc_peer::Peers;
+
+/// Descriptors besides those of the files: sockets, events of held readers, probes, log.
+const DESCRIPTORS_BESIDES_FILES: u64 = 512;
+
+/// The event loop of a command that has no readers.
+pub fn runtime() -> Result<Runtime, Error> {
+    Ok(Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(ossc_sys::Error::context("start the event loop"))?)
+}
+
+/// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
+/// must ask the service manager for more time.
+pub async fn lay_out(
+    config: &Config,
+    prepared: Prepared<'_>,
+    listing: Listing,
+    start: StartOptions,
+    started: Instant,
+) -> Result<Layout, Error> {
+    let destination = prepared.destination;
+    let limit = ossc_sys::process::raise_nofile_limit()
+        .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
+    let has_descriptors = required_descriptors(&listing.objects, config.files.block_size) <= limit;
+    // A gate needs a descriptor of each file.
+    if !has_descriptors && !start.is_ungated {
+        return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
+    }
+    // A file may take a second descriptor for its journal.
+    let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
+    let shards = ShardCheck::of(config, destination, &listing);
+    let start = prepared.start_options(start)?;
+    let mixed = update::mixed_shards(config, destination.model_dir(), &listing);
+    let replaces_commit = update::replaces_commit(config, &listing);
+    let Listing { objects, mut excluded, is_recorded, hub } = listing;
+    excluded.retain(|object| !mixed.contains(&object.name));
+    let keep_edited = start.keep_edited || is_recorded;
+    let start = StartOptions {
+        excluded,
+        keep_edited,
+        is_offline: is_recorded,
+        locations: locations(config),
+        descriptors: kept.filter(|_| !has_descriptors),
+        owner: config.caller,
+        is_sparse: config.waiter.policy().is_sparse,
+        other_copies: config.other_copies.clone(),
+        ..start
+    };
+    let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..config.files };
+    // Peers must not get bytes that a user of this machine has provided.
+    let cache = destination.cache().filter(|_| config.peers.is_none()).cloned();
+    let cached_copy = config.cached_copy.clone();
+    let resume = move |model: &ModelFiles| {
+        if let Some(cache) = &cached_copy {
+            ossc_hub_cache::copy_cached_files(cache, model);
+        }
+        if let Some(cache) = &cache {
+            ossc_hub_cache::resume_partial_files(cache, model);
+        }
+    };
+    let model = on_thread(move || ModelFiles::open_with(&files, objects, start).inspect(resume)).await??;
+    if replaces_commit {
+        model.require_sync();
+    }
+    log_report(model.report(), started);
+    Ok(Layout { model: Arc::new(model), destination: destination.clone(), shards, hub, has_descriptors })
+}
+
+/// Does work that may read all files, on a thread that the end of the process does not wait for.
+pub(super) async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    let (sender, done) = oneshot::channel();
+    let failed = ossc_sys::Error::context("start the thread that lays out the files");
+    thread::Builder::new()
+        .name("ossc-layout".into())
+        .spawn(move || drop(sender.send(work())))
+        .map_err(failed)?;
+    let panicked = |_| std::io::Error::other("the thread panicked");
+    Ok(done.await.map_err(panicked).map_err(ossc_sys::Error::context("lay out the files"))?)
+}
+
+/// Files that are laid out. The new ones are hidden.
+pub struct Layout {
+    /// The files.
+    pub model: Arc<ModelFiles>,
+    destination: Destination,
+    shards: ShardCheck,
+    hub: Option<HubFiles>,
+    /// Every file stays open, as uploads to peers require.
+    has_descriptors: bool,
+}
+
+/// How a load fetches.
+pub struct FetchOptions {
+    /// The settings of the fetch threads.
+    pub settings: ossc_fetch::Config,
+    /// Whether peers take part.
+    pub peers: PeerUse,
+    /// The log of the requests among peers.
+    pub audit: Option<AuditLog>,
+    /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
+    pub is_takeover: bool,
+}
+
+/// Whether a load exchanges blocks with the peers of its settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerUse {
+    /// Never.
+    Off,
+    /// Not if the exchange cannot start, for example because an agent on this machine has the address.
+    Optional,
+    /// The load fails if the exchange cannot start.
+    Required,
+}
+
+impl Layout {
+    /// Starts the threads that fetch and verify the files, and passes the load to `show`. If either fails, undoes the layout.
+    pub fn start<T, E: From<Error>>(
+        self,
+        config: &Config,
+        client: Client,
+        options: FetchOptions,
+        show: impl FnOnce(Load) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let (model, destination, is_takeover) =
+            (Arc::clone(&self.model), self.destination.clone(), options.is_takeover);
+        self.fetch(config, client, options).map_err(E::from).and_then(show).or_else(|error| {
+            model.roll_back(|| ()).map_err(Error::from)?;
+            if !is_takeover {
+                destination.release(Some(&model));
+            }
+            Err(error)
+        })
+    }
+
+    fn fetch(self, config: &Config, client: Client, options: FetchOptions) -> Result<Load, Error> {
+        let Self { model, destination, shards, hub, has_descriptors } = self;
+        if !has_descriptors && config.peers.is_some() {
+            tracing::warn!(
+                event = "peers_unavailable",
+                "downloading without peers, which need a descriptor for each file; raise the limit (ulimit -n)"
+            );
+        }
+        let peers = match (options.peers != PeerUse::Off && has_descriptors)
+            .then(|| peer_bridge::start(config, &model, options.audit))
+        {
+            Some(Err(error)) if options.peers == PeerUse::Optional => {
+                tracing::warn!(
+                    event = "peers_unavailable",
+                    error = error_chain(&error),
+                    "downloading without peers"
+                );
+                None
+            }
+            started => started.transpose()?.flatten(),
+        };
+        let (pending, (sender, events)) = (PendingFiles::of(&model), unbounded_channel());
+        let fetcher =
+            Fetcher::start(&options.settings, Arc::clone(&model), client, peers.clone(), sender.clone())?;
+        peer_bridge::attach(peers.as_ref(), &model, &fetcher);
+        if let Some(hub) = &hub {
+            hub.withdraw(&model)?;
+        }
+        let policy = config.waiter.policy();
+        let placement = Placement { destination, model: Arc::clone(&model), hub, policy, locks: None };
+        Ok(Load { model, placement, fetcher, peers, pending, events, sender, shards })
+    }
+}
+
+/// A load whose fetch threads run.
+#[expect(missing_docs, reason = "the types explain the fields")]
+pub struct Load {
+    pub model: Arc<ModelFiles>,
+    pub placement: Placement,
+    pub fetcher: Fetcher,
+    pub peers: Option<Peers>,
+    /// The files that `events` will report as complete or failed.
+    pub pending: PendingFiles,
+    pub events: UnboundedReceiver<Event>,
+    pub sender: UnboundedSender<Event>,
+    /// To be run when every file is complete.
+    pub shards: ShardCheck,
+}
+
+/// Number of complete files that were compared with no checksum of their source.
+pub fn count_unverified(model: &ModelFiles) -> usize {
+    model.files().iter().filter(|file| file.is_unverified()).count()
+}
+
+/// What the last line of a load adds if it has such files.
+pub fn unverified_note(files: usize) -> String {
+    match files {
+        0 => String::new(),
+        1 => "; 1 file was not compared with a checksum".to_owned(),
+        _ => format!("; {files} files were not compared with a checksum"),
+    }
+}
+
+/// Descriptors that a load needs: one for each file, and one for the journal of each file with several blocks.
+fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u64 {
+    let total = objects.iter().fold(0u64, |sum, object| sum.saturating_add(object.size));
+    let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
+    let journals = objects.iter().filter(|object| object.size > block).count();
+    (objects.len() as u64).saturating_add(journals as u64).saturating_add(DESCRIPTORS_BESIDES_FILES)
+}
+
+/// Logs which files `ModelFiles` found, and which of them it replaces, hides or keeps.
+fn log_report(report: &ossc_modeldir::OpenReport, started: Instant) {
+    tracing::info!(
+        event = "files_laid_out",
+        new = report.new.files,
+        resumed = report.resumed.files,
+        resumed_bytes = %ByteSize(report.resumed.bytes),
+        complete = report.complete.files,
+        unproven = report.unproven.files,
+        ms = millis(started.elapsed()),
+        "files laid out"
+    );
+    let (replaced, removed) = (report.replaced.len(), &report.unlisted);
+    if replaced + removed.len() > 0 {
+        tracing::warn!(
+            event = "update_started",
+            replaced,
+            removed = ossc_origin::summarize_names(removed, removed.len()),
+            "the source has another version, which takes the place of the loaded one"
+        );
+    }
+    // Objects that are downloaded one by one belong together.
+    let is_model = report.new.files + report.resumed.files + report.complete.files > 1;
+    for name in report.of_other_urls.iter().filter(|name| is_model && ossc_modeldir::is_weights(name, 0)) {
+        tracing::warn!(
+            event = "other_file_kept",
+            file = %name,
+            "file was not loaded from this URL, and stays; if it belongs to another model or version, remove it, or engines may read it"
+        );
+    }
+    for name in &report.edited {
+        tracing::warn!(
+            event = "edited_file_kept",
+            file = %name,
+            "file was edited since it was loaded; it stays as it is"
+        );
+    }
+}

@@ -1,0 +1,18 @@
+//! How a load or a download has ended without an error.
+
+use std::process::ExitStatus;
+
+use nix::sys::signal::Signal;
+
+/// Result of a run that did not fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// SIGTERM, SIGINT or an operator stopped the agent, which served readers. The fetched bytes are kept.
+    Stopped,
+    /// This signal stopped a download before every file was complete. The fetched bytes are kept.
+    Interrupted(Signal),
+    /// Every file is complete, and the config ends the run then.
+    Complete,
+    /// The PROGRAM exited with this status.
+    CommandExited(ExitStatus),
+}
