@@ -1,4 +1,4 @@
-//! Finds the cache and the client with which a program reads the model of a hub.
+//! Finds the cache and the client by which a program reads a hub's model.
 //!
 //! Changes nothing. Called by `resolve`.
 

@@ -1,4 +1,4 @@
-//! The model directory in the folder of a model, and the cache that a model directory is in.
+//! Opens the model directory in a cache, and finds the cache of one.
 
 use std::fs::File;
 use std::path::Path;

@@ -20,7 +20,7 @@ use ossc_modeldir::{FileRole, LoadedFile, ModelFiles, is_weights, series_of};
 use ossc_origin::Client;
 use ossc_sys::file::FreeSpace;
 
-/// Sizes of the text that git has in place of a large file (git-lfs, docs/spec.md): 124 bytes, and the digits of the size.
+/// Sizes of the text that git has in place of a large file (the specification of Git LFS): 124 bytes, and the digits of the size.
 const POINTER_BYTES: std::ops::Range<u64> = 125..145;
 
 /// The kind of load, which decides what it may cost.

@@ -1,4 +1,4 @@
-//! Moves the complete files of a running load to their destination, or to a waiting client.
+//! Moves a running load's complete files to their destination or a waiting client.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

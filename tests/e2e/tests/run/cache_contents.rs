@@ -1,4 +1,4 @@
-//! Tests of what `run` puts into the cache of a hub, and of what stays there.
+//! Tests of what `run` puts into a hub's cache, and what stays there.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

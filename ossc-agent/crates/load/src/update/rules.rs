@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use crate::shards::{Names, find_gap, folder_of, shards_of};
 use ossc_modeldir::{FileRole, extension_of, is_weights, series_of, unsharded_name};
 
-/// The beginning of the text that git has in place of a large file (git-lfs, docs/spec.md).
+/// The beginning of the text that git has in place of a large file (the specification of Git LFS).
 const POINTER: &[u8] = b"version https://git-lfs";
 /// Formats in which a model is converted or quantized for serving, so that it may have become smaller.
 const SERVING_FORMATS: [&str; 3] = ["safetensors", "gguf", "onnx"];
