@@ -73,8 +73,8 @@ impl Launch {
 
     /// The work of the downloader for the process `program`.
     pub(crate) fn download(self, program: u32) -> Result<Outcome, Error> {
-        let strategy = Facts::of(&self.config, Privileges::None).choose();
-        if let Strategy::Load(Waiter::Launcher(_)) = strategy {
+        if self.config.waiter.policy().client != HubClient::Locking {
+            let strategy = Strategy::Load(self.config.waiter);
             return Ok(self.without_agent(strategy, FIRST_ONLY)?.unwrap_or(Outcome::Complete));
         }
         downloader::download(self.config, program);

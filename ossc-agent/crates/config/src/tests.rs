@@ -119,7 +119,7 @@ fn flags_beat_environment_beats_file() {
     let from_flags = with_file(json, flags, &env).unwrap();
     assert_eq!(from_flags.sources[0].bucket, "flag");
     assert_eq!(from_flags.sources[0].region.as_deref(), Some("flag"));
-    assert_eq!(from_flags.files.model_dir, PathBuf::from("/env"));
+    assert_eq!(from_flags.files.model_dir, std::path::PathBuf::from("/env"));
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn connector_config_file_is_honoured() {
     assert_eq!(config.audit_path, Some("/var/log/a.log".into()));
     assert_eq!(
         config.eviction,
-        EvictionLimits { idle_timeout: Some(Duration::from_secs(120)), memory_budget: None }
+        EvictionLimits { idle_timeout: Some(std::time::Duration::from_secs(120)), memory_budget: None }
     );
     assert_eq!((config.fetch.threads.get(), config.fetch.connections_per_thread.get()), (4, 32));
     assert_eq!(config.warnings, [""; 0]);
