@@ -30,7 +30,6 @@ use super::{Error, Outcome};
 use ossc_base::millis;
 use ossc_config::{Config, OnChange};
 use ossc_load::IdleTimeouts;
-use ossc_load::download::IDLE_TIMEOUT;
 use ossc_status::{EvictRequest, LoadProgress, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
@@ -252,13 +251,9 @@ impl<'a> Load<'a> {
         let readers = self.parts.learner.positions().readers();
         if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
             if need == Some(Need::ReturnedPaths) {
-                // The caller of a program that has failed does not wait for an outage.
-                let timeouts = if status.success() {
-                    IdleTimeouts::all(IDLE_TIMEOUT)
-                } else {
-                    IdleTimeouts::for_client(self.config)
-                };
-                self.parts.pending.give_up_if_idle(&self.parts.fetcher, timeouts);
+                self.parts
+                    .pending
+                    .give_up_if_idle(&self.parts.fetcher, IdleTimeouts::for_client(self.config));
                 let error = self.parts.pending.completion_error()?;
                 return Some(if status.success() {
                     Exit::Failed(error.into())

@@ -35,7 +35,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a download begins again after the load of another node has replaced its files.
 const MAX_RESTARTS: u32 = 8;
 /// How long a download without a reader timeout waits while no byte arrives.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A download that did not fail.
 #[derive(Debug, Default)]

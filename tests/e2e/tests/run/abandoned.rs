@@ -114,7 +114,7 @@ fn run_and_all_readers_fail_at_once_if_only_the_agent_of_sudo_is_killed() -> any
 }
 
 #[test]
-fn the_client_fetches_the_files_of_a_killed_agent_of_sudo() -> anyhow::Result<()> {
+fn the_client_fetches_the_files_of_a_killed_agent_of_sudo_slow() -> anyhow::Result<()> {
     let (machine, go) = (Machine::with_hub(&[])?, "go");
     let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
     let running = run_as_sudoer(&machine)?

@@ -145,6 +145,15 @@ fn an_offline_job_keeps_the_cached_commit_if_that_is_complete_slow() -> anyhow::
 }
 
 #[test]
+fn a_hub_that_is_silent_after_the_end_of_the_program_ends_run_with_an_error() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+    let start =
+        machine.run_as_root().option("--from", machine.site.origin().path()).option("--reader-timeout", "1");
+    start.command(["env", "HF_HUB_OFFLINE=1", "true"]).run()?.expect_status(crate::download::MISSING)
+}
+
+#[test]
 fn an_offline_script_of_the_path_gets_a_file_outside_the_choice() -> anyhow::Result<()> {
     let machine = machine()?;
     machine.put("voices/a.txt", "voice");
