@@ -22,7 +22,7 @@ use super::{choice, links, model_dir, partial_files, paths};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, HubClient};
-use ossc_modeldir::{Condition, FileRole, ModelFiles, is_weights, series_of};
+use ossc_modeldir::{Condition, FileRole, ModelFiles, series_of};
 
 /// What the cache of a hub's clients shows of a load.
 #[derive(Debug)]
@@ -269,19 +269,19 @@ impl HubFiles {
         })
     }
 
-    /// Whether the version that programs find under the revision has weights, and each shard of these.
+    /// Whether the version that programs find under the revision has files, and all shards of those that it has begun. A program may
+    /// need no weights.
     pub fn has_whole_version(&self) -> bool {
         let Some(commit) = paths::cached_commit(&self.cache) else { return false };
         let snapshot = paths::snapshot_dir(&self.cache, &commit);
-        let is_weights =
-            |name: &String| snapshot.join(name).metadata().is_ok_and(|it| is_weights(name, it.len()));
-        let weights: Vec<_> = ossc_modeldir::all_files(&snapshot).filter(is_weights).collect();
+        let names: Vec<_> =
+            ossc_modeldir::all_files(&snapshot).filter(|name| snapshot.join(name).exists()).collect();
         let mut shards = HashMap::<_, usize>::new();
-        weights
+        names
             .iter()
             .filter_map(|name| series_of(name))
             .for_each(|series| *shards.entry(series).or_default() += 1);
-        !weights.is_empty() && shards.iter().all(|((_, count), found)| found >= count)
+        !names.is_empty() && shards.iter().all(|((_, count), found)| found >= count)
     }
 
     /// Names of the files in the snapshot that belong to an earlier version. ModelScope has one snapshot for all commits of a branch.

@@ -114,7 +114,7 @@ fn an_offline_job_keeps_the_cached_commit_if_that_is_complete_slow() -> anyhow::
         ("vllm serve org/name", false),
         ("run", false),
         ("run", true),
-        ("hf download org/name config.json", false),
+        ("hf download org/name model-00001-of-00002.safetensors", false),
     ] {
         let machine = machine()?;
         machine.install("job.sh", "#!/bin/sh\nexport HF_HUB_OFFLINE=1\nexec vllm serve org/name\n")?;
@@ -151,6 +151,18 @@ fn a_hub_that_is_silent_after_the_end_of_the_program_ends_run_with_an_error() ->
     let start =
         machine.run_as_root().option("--from", machine.site.origin().path()).option("--reader-timeout", "1");
     start.command(["env", "HF_HUB_OFFLINE=1", "true"]).run()?.expect_status(crate::download::MISSING)
+}
+
+#[test]
+fn an_offline_job_without_weights_keeps_its_commit_slow() -> anyhow::Result<()> {
+    let machine = machine()?;
+    ensure!(machine.alone(&["hf", "download", "org/name", "config.json"])?.status.success(), "no snapshot");
+    machine.put("config.json", "newer");
+    let read = "cd ~/.cache/huggingface/hub/models--*; cat snapshots/$(cat refs/main)/config.json";
+    let ended =
+        machine.run().option("--from", machine.site.origin().path()).command(["sh", "-c", read]).run()?;
+    ensure!(ended.output.contains("llama"), "{}", ended.output);
+    ended.expect_event("cached_version_kept", &["ossc-agent download"])
 }
 
 #[test]
