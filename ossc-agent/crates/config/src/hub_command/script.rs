@@ -13,8 +13,9 @@ use ossc_sys::{small_file, user_path};
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The argument of huggingface_hub and transformers that forbids requests.
 pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
-/// The beginning of a model's folder in the cache of Hugging Face.
-const MODEL_FOLDER: &str = "models--";
+/// The beginning of a model's folder in the cache of Hugging Face, and the commands and the function that list that cache.
+const LOOKUPS: [&str; 6] =
+    ["models--", "cache ls", "cache list", "cache scan", "scan-cache", "scan_cache_dir"];
 
 /// Whether a word of the command, or a script that it names, sets one of these names to true.
 pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
@@ -23,7 +24,9 @@ pub(crate) fn sets_any(command: &[OsString], names: &[&str]) -> bool {
 
 /// Whether they look into the cache without the hub, which they may still ask if the model is missing.
 pub(crate) fn tries_cache(command: &[OsString]) -> bool {
-    has_line(command, |line| sets(line, LOCAL_FILES_ONLY) || line.contains(MODEL_FOLDER))
+    has_line(command, |line| {
+        sets(line, LOCAL_FILES_ONLY) || LOOKUPS.iter().any(|lookup| line.contains(lookup))
+    })
 }
 
 fn has_line(command: &[OsString], is_wanted: impl Fn(&str) -> bool) -> bool {
@@ -55,6 +58,20 @@ fn sets(line: &str, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_look_into_the_cache_counts() {
+        for (line, expected) in [
+            ("test -d $HF_HOME/hub/models--a--b", true),
+            ("hf cache ls | grep -q a/b || hf download a/b", true),
+            ("huggingface-cli scan-cache", true),
+            ("repos = scan_cache_dir().repos", true),
+            ("f(name, local_files_only=True)", true),
+            ("f(name, local_files_only=False, cache_dir=d)", false),
+        ] {
+            assert_eq!(tries_cache(&[line.into()]), expected, "{line}");
+        }
+    }
 
     #[test]
     fn only_assignments_of_true_count() {
