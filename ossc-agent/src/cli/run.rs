@@ -53,10 +53,8 @@ impl Run {
         role::hide_command(&self.access.0.command);
         let environment = Environment::from_process().without_foreign_source();
         let role = Role::of(&environment);
-        let subcommand =
-            if let Some(Role::Elevated(_)) = role { Subcommand::ElevatedRun } else { Subcommand::Run };
         let model_index = if let Some(Role::Downloader(_, model)) = role { model } else { 0 };
-        let flags = Flags { subcommand, model_index, ..self.access.0 };
+        let flags = Flags { subcommand: Subcommand::Run, model_index, ..self.access.0 };
         if let Some(Role::Readahead(_)) = role {
             ossc_sys::process::lower_priority();
         }

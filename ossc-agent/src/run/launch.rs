@@ -8,6 +8,7 @@ use std::fmt::Display;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::abandoned_load::withdraw_abandoned_load;
 use super::other_load::download_or_join;
@@ -18,7 +19,7 @@ use crate::agent::dependents::join_load;
 use crate::agent::{self, COMMAND_VARIABLE, ListenFds, Outcome, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::error_chain;
-use ossc_config::{Config, HubClient, Waiter};
+use ossc_config::{Config, Environment, HubClient, OnChange, Waiter};
 use ossc_load::Destination;
 use ossc_modeldir::UsageLock;
 use ossc_status::Terminal;
@@ -83,8 +84,15 @@ impl Launch {
 
     /// The work of the agent that sudo has started for the process `launcher`.
     pub(crate) fn serve(&mut self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
-        self.config.waiter = Facts::of(&self.config, Privileges::Own).behind_agent();
-        agent::run(&self.config, Some(launcher), ListenFds::none(), self.log.clone(), has_started)
+        let config = &mut self.config;
+        config.waiter = Facts::of(config, Privileges::Own).behind_agent();
+        config.caller = Environment::from_process().sudo_caller();
+        config.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
+        if !config.is_takeover_deadline_given {
+            // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
+            config.takeover_deadline = Duration::from_secs(if config.on_change == OnChange::Restart { 10 } else { 0 });
+        }
+        agent::run(config, Some(launcher), ListenFds::none(), self.log.clone(), has_started)
     }
 
     /// Returns when the program may start, or with the signal that keeps it from starting.

@@ -74,7 +74,8 @@ impl Environment {
     }
 
     /// The user for whom sudo has started this process.
-    pub(super) fn sudo_caller(&self) -> Option<ossc_modeldir::Owner> {
+    #[must_use]
+    pub fn sudo_caller(&self) -> Option<ossc_modeldir::Owner> {
         let id = |name| self.get(name)?.parse().ok();
         Some(ossc_modeldir::Owner { user: id("SUDO_UID")?, group: id("SUDO_GID")? })
     }

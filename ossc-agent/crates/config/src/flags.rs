@@ -431,13 +431,11 @@ pub enum Subcommand {
     Download,
     /// `ossc-agent run`.
     Run,
-    /// The agent that `run --sudo` has started.
-    ElevatedRun,
 }
 
 impl Subcommand {
     pub(super) fn is_run(self) -> bool {
-        matches!(self, Self::Run | Self::ElevatedRun)
+        self == Self::Run
     }
 }
 

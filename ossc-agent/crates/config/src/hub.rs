@@ -65,13 +65,7 @@ impl Config {
         let has_no_symlinks = found.hub == Hub::HuggingFace
             && !has_own_client
             && env.get_bool("HF_HUB_DISABLE_SYMLINKS") == Some(true);
-        let cache = HubCache {
-            has_user_umask: subcommand == Subcommand::ElevatedRun,
-            has_own_client,
-            has_no_symlinks,
-            caller: own_env.sudo_caller(),
-            ..found
-        };
+        let cache = HubCache { has_own_client, has_no_symlinks, caller: own_env.sudo_caller(), ..found };
         self.files.model_dir = cache.model_dir();
         self.hub_cache = Some(cache);
         self.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));

@@ -129,8 +129,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), &mut warnings)
     };
     let sources = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
-    let (is_download, is_elevated) =
-        (flags.subcommand == Subcommand::Download, flags.subcommand == Subcommand::ElevatedRun);
+    let is_download = flags.subcommand == Subcommand::Download;
     // A download takes no directory of the node's service.
     let model_dir = if is_download {
         Some(flags.model_dir.clone().unwrap_or_else(|| ".".into()))
@@ -155,6 +154,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
         // Longer than a service manager takes to restart an agent, shorter than a person waits before asking why.
         takeover_deadline: seconds(settings.takeover_deadline_sec, 120),
+        is_takeover_deadline_given: settings.takeover_deadline_sec.is_some(),
         on_change: settings.on_change.unwrap_or_default(),
         // Many times what a restart takes, and no longer than a reader of a service that was stopped permanently should be
         // kept from its error.
@@ -190,7 +190,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         waiter: if is_download { Waiter::User } else { Waiter::Service },
-        caller: env.sudo_caller().filter(|_| is_elevated || is_download),
+        caller: env.sudo_caller().filter(|_| is_download),
         log: log(settings),
         status_address: status_address(settings)?,
         status_hosts: status_hosts(settings)?,
@@ -223,10 +223,6 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if of_run.is_online() && config.on_change == crate::OnChange::default() {
         // Until the deadline, a later start without ossc would find the incomplete files, wait, and fail.
         config.takeover_deadline = seconds(settings.takeover_deadline_sec, 0);
-    } else if is_elevated {
-        // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
-        let default = if config.on_change == crate::OnChange::Restart { 10 } else { 0 };
-        config.takeover_deadline = seconds(settings.takeover_deadline_sec, default);
     }
     if let Some(weights) = weights.filter(|_| !config.command.is_empty()) {
         choose_for_command(&mut config, weights);

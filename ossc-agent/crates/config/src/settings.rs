@@ -41,6 +41,8 @@ pub struct Config {
     pub state_dir: PathBuf,
     /// How long readers wait for another agent after this one has died.
     pub takeover_deadline: Duration,
+    /// Whether a setting names that time.
+    pub is_takeover_deadline_given: bool,
     /// Reaction to an object that changes in the bucket.
     pub on_change: OnChange,
     /// How long readers wait for another agent after SIGTERM; zero = they get an error at once.

@@ -44,6 +44,8 @@ fn described_defaults_are_those_that_count() {
     let sharing = ["--peers-listen=127.0.0.1:1", "--insecure-peers"];
     let config = |words: &[&str]| with_file("{}", parse(&[&sharing, words].concat()), &env).unwrap();
     let given = config(&defaults.iter().map(String::as_str).collect::<Vec<_>>());
+    // The agent behind sudo has another default.
+    let given = Config { is_takeover_deadline_given: false, ..given };
     assert_eq!(format!("{given:#?}"), format!("{:#?}", config(&[])));
 }
 
