@@ -90,7 +90,8 @@ impl Launch {
         config.hub_cache.iter_mut().for_each(|cache| cache.has_user_umask = true);
         if !config.is_takeover_deadline_given {
             // sudo has forgotten the password, so no agent follows, unless this one executes itself again for a changed object.
-            config.takeover_deadline = Duration::from_secs(if config.on_change == OnChange::Restart { 10 } else { 0 });
+            config.takeover_deadline =
+                Duration::from_secs(if config.on_change == OnChange::Restart { 10 } else { 0 });
         }
         agent::run(config, Some(launcher), ListenFds::none(), self.log.clone(), has_started)
     }
@@ -105,8 +106,7 @@ impl Launch {
             tracing::warn!(event = "option_ignored", "{option} has no effect here: {advice}");
         }
         if let Some(obstacle) = withdraw_abandoned_load(config)? {
-            announce_alone(obstacle);
-            return Ok(None);
+            return self.do_without(obstacle).map(|()| None);
         }
         // The program inherits the descriptor.
         let join = || std::mem::forget(join_load(&config.files.model_dir));
@@ -166,7 +166,7 @@ impl Launch {
                 if !self.is_load_optional() {
                     return Ok(Outcome::CommandExited(exit_status(status)));
                 }
-                announce_alone("the agent cannot get the model");
+                self.do_without("the agent cannot get the model")?;
                 Err(execute(&self.config.command))
             }
             Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
@@ -177,7 +177,7 @@ impl Launch {
     }
 
     fn is_load_optional(&self) -> bool {
-        self.config.waiter.policy().client != HubClient::None
+        self.config.waiter.policy().client != HubClient::None || self.config.command_with_url.is_some()
     }
 
     /// Succeeds if the program can do without the load that has failed.
@@ -185,13 +185,14 @@ impl Launch {
         if !self.is_load_optional() {
             return Err(error);
         }
-        announce_alone(error_chain(&error));
-        Ok(())
+        self.do_without(error_chain(&error))
     }
-}
 
-fn announce_alone(reason: impl Display) {
-    StartMode::Alone.announce(format_args!("starting the program without ossc: {reason}"));
+    /// Says why there is no load. A program that names a URL starts here, unchanged.
+    fn do_without(&self, reason: impl Display) -> Result<(), Error> {
+        StartMode::Alone.announce(format_args!("starting the program without ossc: {reason}"));
+        self.config.command_with_url.as_ref().map_or(Ok(()), |typed| Err(execute(typed)))
+    }
 }
 
 /// Replaces this process by the program. Returns only if that fails.

@@ -20,6 +20,7 @@ mod settings;
 mod shared_cache;
 mod signals;
 mod sudo;
+mod urls;
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;

@@ -17,8 +17,17 @@ impl Environment {
     /// The folder for the state of this user's programs (XDG Base Directory Specification).
     #[must_use]
     pub fn state_home(&self) -> Option<PathBuf> {
-        let named = self.get("XDG_STATE_HOME").filter(|path| path.starts_with('/'));
-        named.map(Into::into).or_else(|| Some(self.home_dir()?.join(".local/state")))
+        self.base_directory("XDG_STATE_HOME", ".local/state")
+    }
+
+    /// The same for their caches.
+    pub(super) fn cache_home(&self) -> Option<PathBuf> {
+        self.base_directory("XDG_CACHE_HOME", ".cache")
+    }
+
+    fn base_directory(&self, variable: &str, in_home: &str) -> Option<PathBuf> {
+        let named = self.get(variable).filter(|path| path.starts_with('/'));
+        named.map(Into::into).or_else(|| Some(self.home_dir()?.join(in_home)))
     }
 
     /// The environment of this process; variables that are not UTF-8 are left out.

@@ -1,10 +1,11 @@
 //! Finds the models that a PROGRAM names, and the weights that it reads.
 //!
 //! So `ossc-agent run vllm serve ORG/NAME` needs no `--from`. Takes only what needs no guess: the known argument of a known
-//! engine, with the name of a model of a hub. Otherwise it gives the reason. `merge` calls it.
+//! engine, with the name of a model of a hub, or the URL of a store. Otherwise it gives the reason. `merge` calls it.
 
 mod arguments;
 mod engines;
+mod local_copy;
 pub(super) mod script;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use nix::unistd::User;
 use self::arguments::Arguments;
 pub use self::engines::Weights;
 use self::engines::{ENGINES, Engine, LLAMA_CPP};
+pub(super) use self::local_copy::LocalCopy;
 use super::{Environment, Flags, source_url};
 use ossc_base::command_line::{self, Wrapper, program_name, strip_command};
 use ossc_base::text::{escape_control, parse_bool};
@@ -29,6 +31,8 @@ pub(super) struct Program {
     pub(super) weights: Weights,
     /// See [`Engine::has_own_client`].
     pub(super) has_own_client: bool,
+    /// Set if the model is named by the URL of a store.
+    pub(super) local_copy: Option<LocalCopy>,
 }
 
 /// A model that a PROGRAM names.
@@ -38,6 +42,8 @@ pub(super) struct NamedModel {
     /// The words that name it, for the log.
     pub(super) argument: String,
     pub(super) weights: Weights,
+    /// See [`Program::local_copy`].
+    pub(super) local_copy: Option<LocalCopy>,
 }
 
 /// Why a PROGRAM has no model to load.
@@ -50,6 +56,8 @@ pub(super) struct NoModel {
 
 /// A PROGRAM that starts a known engine.
 struct Start<'a> {
+    /// All words of the PROGRAM.
+    words: &'a [String],
     /// The programs that start it, with their arguments.
     wrappers: &'a [String],
     /// Whether `ossc-agent run` starts it.
@@ -74,11 +82,8 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         let reason = format!("{name} is not a known engine, such as `vllm serve` or llama-server");
         // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
-        let program = Program {
-            env: with_home(rest, environment(wrappers, env)),
-            weights: Weights::Unknown,
-            has_own_client,
-        };
+        let env = with_home(rest, environment(wrappers, env));
+        let program = Program { env, has_own_client, ..Program::default() };
         return (program, Err(NoModel { reason, is_of_hub: false }));
     };
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
@@ -87,7 +92,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         Some(_) => with_home(command_line::split_wrappers(&words).1, env.clone()),
         None => start.env.clone(),
     };
-    (Program { env, weights, has_own_client: start.engine.has_own_client }, start.models())
+    (Program { env, weights, has_own_client: start.engine.has_own_client, local_copy: None }, start.models())
 }
 
 /// The environment after each env(1) among the wrappers has changed it.
@@ -143,7 +148,7 @@ impl<'a> Start<'a> {
                     engine.programs.iter().find_map(|it| Some((*it, strip_command(rest, it)?)))?;
                 let rest = engine.subcommands.iter().find_map(|it| strip_command(rest, it))?;
                 let (arguments, env) = (Arguments::with_config_file(rest), environment(wrappers, env));
-                Some(Self { wrappers, is_of_run, program, engine, arguments, env }.with_variables())
+                Some(Self { words, wrappers, is_of_run, program, engine, arguments, env }.with_variables())
             })
         })
     }
@@ -214,7 +219,14 @@ impl<'a> Start<'a> {
         let Self { program, engine, .. } = self;
         let no_name = |reason| NoModel { reason: format!("{program} {reason}"), is_of_hub: false };
         let (named, argument) = self.named().map_err(no_name)?;
-        let main = self.model(named, &argument, engine.revision)?;
+        let main = match ossc_origin::parse_url(named) {
+            Some((kind, _))
+                if kind.hub.is_none() && named.contains("://") && !engine.served_urls.is_empty() =>
+            {
+                self.copied_model(named).map_err(|reason| NoModel { reason, is_of_hub: false })?
+            }
+            _ => self.model(named, &argument, engine.revision)?,
+        };
         // A name without an organization is a method, such as vLLM's `ngram`.
         let draft = self.setting(engine.draft).filter(|(_, name)| name.contains('/') && *name != named);
         let draft = draft.and_then(|(option, name)| {
@@ -240,7 +252,10 @@ impl<'a> Start<'a> {
             return Err(fail(format!("{name} is a local path"), false));
         }
         if !source_url::is_repository(name.split('@').next().unwrap_or(name)) {
-            return Err(fail(format!("{named} is not the name of a model of a hub"), false));
+            return Err(fail(
+                format!("{} is not the name of a model of a hub", source_url::shown(named)),
+                false,
+            ));
         }
         if let Some(reason) = self.other_place() {
             return Err(fail(reason, true));
@@ -259,7 +274,31 @@ impl<'a> Start<'a> {
         if source_url::parse(&url).is_err() {
             return Err(fail("--revision names no branch, tag or commit".to_owned(), true));
         }
-        Ok(NamedModel { url, argument: format!("{program} {argument}"), weights })
+        Ok(NamedModel { url, argument: format!("{program} {argument}"), weights, local_copy: None })
+    }
+
+    /// The model at the URL of a store, or why the engine has to read that URL itself.
+    fn copied_model(&self, url: &str) -> Result<NamedModel, String> {
+        let Self { program, arguments, .. } = self;
+        let is = |option, value| arguments.value(option) == Some(value);
+        let format = arguments.value("--load-format");
+        if !self.is_of_run {
+            return Err("only `ossc-agent run` takes a URL from the command".to_owned());
+        } else if ["--distributed-executor-backend", "--data-parallel-backend"].iter().any(|it| is(it, "ray"))
+        {
+            return Err("the workers of Ray may run on machines without the model's folder".to_owned());
+        } else if format == Some("remote") || format.is_none() && arguments.has("--model-loader-extra-config")
+        {
+            // vLLM chooses its streamer for a URL, and its loader of folders refuses the streamer's settings.
+            return Err(format!(
+                "with these options, {program} reads no folder; --load-format runai_streamer does"
+            ));
+        }
+        self.other_place().map_or(Ok(()), Err)?;
+        source_url::parse(url).map_err(|error| error.to_string())?;
+        let (argument, local_copy) =
+            (format!("{program} {}", source_url::shown(url)), LocalCopy::new(self, url));
+        Ok(NamedModel { url: url.to_owned(), argument, weights: Weights::All, local_copy: Some(local_copy) })
     }
 
     /// Why the engine does not read the model from the cache.

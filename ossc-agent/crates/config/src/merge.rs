@@ -81,6 +81,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         let model = selected(named, flags)?;
         (urls, merged.named_by, merged.program.weights) =
             (vec![model.url], Some(model.argument), model.weights);
+        merged.program.local_copy = model.local_copy;
     } else if flags.subcommand.is_run()
         && urls.len() > 1
         && !has_model_dir
@@ -94,6 +95,8 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     urls.resize(urls.len().max(1), String::new());
     let parse = |url: &String| source_url::parse(url).unwrap_or_default();
     let of_file = of_file.first().map(parse);
+    // The engine's variables say which store its URL means.
+    let env = if merged.program.local_copy.is_some() { &merged.program.env } else { env };
     let layers = Layers { flags, env, file, path, of_file, sources: urls.iter().map(parse).collect() };
     for (index, (url, source)) in urls.into_iter().zip(&layers.sources).enumerate() {
         let (settings, unknown) = layers.merge_for(source, index > 0)?;

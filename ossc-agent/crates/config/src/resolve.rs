@@ -10,6 +10,7 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
+use super::hub_command::LocalCopy;
 use super::merge::{Merged, given_urls, merge};
 use super::{
     Config, DEFAULT_CONFIG_PATH, Environment, Error, EvictionLimits, Flags, HubClient, Log, LogFormat,
@@ -42,7 +43,7 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
         // The file of the node's service does not stand in the way of a user's program.
         Err(error) if flags.subcommand.is_run() && flags.config.is_none() => {
             match with((Json::Null, PathBuf::new())) {
-                Ok(config) if config.hub_cache.is_some() => Ok(config),
+                Ok(config) if config.hub_cache.is_some() || config.named_by.is_some() => Ok(config),
                 without if matches!(error, Error::Read { .. }) => without,
                 _ => Err(error),
             }
@@ -128,11 +129,14 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     let source = |settings| {
         source::check(settings, of_engine, &fetch.nics, timeout, flags.profile.is_some(), &mut warnings)
     };
-    let sources = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
+    let sources: Vec<_> = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
     let is_download = flags.subcommand == Subcommand::Download;
     // A download takes no directory of the node's service.
     let model_dir = if is_download {
         Some(flags.model_dir.clone().unwrap_or_else(|| ".".into()))
+    } else if let (Some(_), [source]) = (&program.local_copy, &sources[..]) {
+        // Many images set MODEL_DIR for a purpose of their own.
+        flags.model_dir.clone().or_else(|| LocalCopy::default_folder(source, of_engine))
     } else {
         settings.model_dir.clone()
     };
@@ -189,6 +193,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         exit_when_complete: settings.exit_when_complete,
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
+        command_with_url: None,
         waiter: if is_download { Waiter::User } else { Waiter::Service },
         caller: env.sudo_caller().filter(|_| is_download),
         log: log(settings),
@@ -257,6 +262,11 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         }
     }
     paths::normalize_all(&mut config, env)?;
+    if let Some(copy) = &program.local_copy {
+        // A wrapper may change the working directory.
+        let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
+        config.command_with_url = Some(std::mem::replace(&mut config.command, copy.command(&folder)));
+    }
     Ok(config)
 }
 

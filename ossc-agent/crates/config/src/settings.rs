@@ -80,6 +80,8 @@ pub struct Config {
     pub sync_at_exit: bool,
     /// Program to start once the files are visible; empty = none.
     pub command: Vec<OsString>,
+    /// The program as it was typed, if [`Self::command`] has the model directory in place of its URL. It needs no load.
+    pub command_with_url: Option<Vec<OsString>>,
     /// Who waits for the load, and how.
     pub waiter: Waiter,
     /// The user who has called sudo, for `run --sudo` and `sudo ossc-agent download`.

@@ -109,7 +109,10 @@ pub fn secret_variables() -> Vec<&'static CStr> {
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);
-    secrets_of(|kind| *kind == OSS || is_used(kind) && (kind.hub.is_none() || config.command.is_empty()))
+    let is_own =
+        |kind: &Kind| *kind == OSS || is_used(kind) && (kind.hub.is_none() || config.command.is_empty());
+    // An engine that names the URL may read further files from that store.
+    secrets_of(|kind| is_own(kind) && config.command_with_url.is_none())
 }
 
 fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {

@@ -45,9 +45,7 @@ pub(super) fn split(text: &str) -> Vec<String> {
 
 /// Parses the text; an error says what to write instead.
 pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
-    // The query of an address may be a signature.
-    let shown = if is_address(text) { text.split('?').next().unwrap_or(text) } else { text };
-    let fail = |kind, why| Error::OssPath { text: escape_control(&without_password(shown)), kind, why };
+    let fail = |kind, why| Error::OssPath { text: shown(text), kind, why };
     match ossc_origin::parse_url(text) {
         _ if text.contains(char::is_control) => {
             Err(fail("an OSS path", "it contains a line break or another control character"))
@@ -66,6 +64,12 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
             "it does not begin with oss://, s3:// or gs://; the path of a directory begins with / or ./",
         )),
     }
+}
+
+/// The URL for messages, without a password, and without the query of an address, which may be a signature.
+pub(super) fn shown(text: &str) -> String {
+    let has_query = is_address(text) || text.contains("sig=");
+    escape_control(&without_password(if has_query { text.split('?').next().unwrap_or(text) } else { text }))
 }
 
 /// Hides what stands before the `@` of `SCHEME://USER:TOKEN@HOST`, as `git clone` takes it.

@@ -55,6 +55,8 @@ pub(super) struct Engine {
     pub(super) other_places: Names,
     /// The variable with which it reads from ModelScope, and the values that turn it on.
     pub(super) modelscope: (&'static str, Names),
+    /// Beginnings of the URLs that it accepts as `--served-model-name`. Empty if it takes no URL for its model.
+    pub(super) served_urls: Names,
     /// Whether it downloads without huggingface_hub, and so ignores the locks of that client.
     pub(super) has_own_client: bool,
     /// Its choice of files, from its options and the TAG of `ORG/NAME:TAG`.
@@ -75,6 +77,7 @@ const USUAL: Engine = Engine {
     offline: &[],
     other_places: &[],
     modelscope: ("", &[]),
+    served_urls: &[],
     has_own_client: false,
     weights: |_, _| Weights::Indexed,
 };
@@ -85,6 +88,7 @@ const VLLM: Engine = Engine {
     draft_revision: &["--speculative-config.revision", "-sc.revision"],
     variables: &[("--hf-token", "HF_TOKEN"), ("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("VLLM_USE_MODELSCOPE", &["1", "true"]),
+    served_urls: &[""],
     weights: |arguments, tag| {
         gguf(tag).unwrap_or_else(|| by_load_format(arguments, &["auto"], Weights::Consolidated))
     },
@@ -97,6 +101,8 @@ const SGLANG: Engine = Engine {
     draft_revision: &["--speculative-draft-model-revision"],
     variables: &[("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("SGLANG_USE_MODELSCOPE", &["1", "true", "yes", "y", "on"]),
+    // In any other name, a colon begins the name of an adapter.
+    served_urls: &["s3://", "gs://", "az://"],
     weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
     ..USUAL
 };

@@ -158,7 +158,13 @@ fn a_command_without_a_model_has_a_reason() {
         // Tests run in the folder of their crate.
         ("vllm serve src/tests", "src/tests is a local path", false),
         ("vllm serve /models/a", "not the name", false),
-        ("vllm serve s3://a/b", "not the name", false),
+        ("lmdeploy serve api_server s3://abc/b", "not the name", false),
+        ("vllm serve s3://a/b", "3 to 255", false),
+        ("vllm serve s3://abc/b --distributed-executor-backend ray", "workers of Ray", false),
+        ("vllm serve s3://abc/b --model-loader-extra-config {}", "reads no folder", false),
+        ("sglang serve s3://abc/b --load-format remote", "reads no folder", false),
+        ("vllm serve s3://abc/b --load-format dummy", "reads no weights", false),
+        ("srun vllm serve s3://abc/b", "srun may start", false),
         ("vllm serve ./a/b", "not the name", false),
         ("vllm serve a/b/c", "not the name", false),
         ("sglang serve --model-path a/b:Q8_0", "not the name", false),
@@ -246,4 +252,60 @@ fn options_choose_the_weights() {
     ] {
         assert_eq!(parse(line, &[]).0.weights, wanted, "{line}");
     }
+}
+
+#[test]
+fn a_folder_replaces_the_url_of_a_store_and_clients_keep_their_name() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("engine.yaml");
+    std::fs::write(&file, "model: s3://abc/m\n").unwrap();
+    let with_file = format!("vllm serve --config {}", file.display());
+    for (line, wanted) in [
+        ("vllm serve s3://abc/m -tp 2", "vllm serve /d -tp 2 --served-model-name=s3://abc/m"),
+        (
+            "vllm serve --model=gs://abc/m/ --tokenizer gs://abc/m/ --served_model_name x gs://abc/m/",
+            "vllm serve --model=/d --tokenizer /d --served_model_name x gs://abc/m/",
+        ),
+        (
+            "sh -c `A=s3://abc/m exec vllm serve 's3://abc/m'`",
+            "env A=s3://abc/m vllm serve /d --served-model-name=s3://abc/m",
+        ),
+        (
+            "apptainer exec a.sif vllm serve https://abc.s3.amazonaws.com/m?X-Amz-Signature=1",
+            "apptainer exec a.sif vllm serve /d --served-model-name=https://abc.s3.amazonaws.com/m",
+        ),
+        (
+            "sglang serve --model-path s3://abc/m",
+            "sglang serve --model-path /d --served-model-name=s3://abc/m",
+        ),
+        ("sglang serve oss://abc/m", "sglang serve /d"),
+        (&with_file, &format!("{with_file} --model=/d --served-model-name=s3://abc/m")),
+    ] {
+        let models = parse(line, &[]).1.unwrap();
+        let command = models[0].local_copy.as_ref().unwrap().command(Path::new("/d"));
+        assert_eq!(command.join(" ".as_ref()), wanted, "{line}");
+    }
+}
+
+#[test]
+fn each_url_and_server_has_its_own_folder_in_the_cache() {
+    let folder = |line: &str| {
+        let command = line.split(' ').map(Into::into).collect();
+        let flags = Flags { command, subcommand: crate::Subcommand::Run, ..Flags::default() };
+        let env = [
+            ("HOME", "/h"),
+            ("MODEL_DIR", "/other"),
+            ("AWS_ACCESS_KEY_ID", "a"),
+            ("AWS_SECRET_ACCESS_KEY", "b"),
+        ];
+        let config = crate::resolve(&flags, &env.into()).unwrap();
+        assert!(!crate::secret_variables_of(&config).contains(&c"AWS_SECRET_ACCESS_KEY"));
+        config.files.model_dir.display().to_string()
+    };
+    let plain = folder("vllm serve s3://abc/x/m");
+    assert!(plain.starts_with("/h/.cache/ossc/models/s3--abc--x--m--"), "{plain}");
+    assert_eq!(plain, folder("vllm serve s3://abc/x/m/"));
+    assert_ne!(plain, folder("vllm serve s3://abc/x--m"));
+    assert_ne!(plain, folder("env AWS_ENDPOINT_URL=http://127.0.0.1:9 vllm serve s3://abc/x/m"));
+    assert!(folder(&format!("vllm serve s3://abc/{}", "模".repeat(300))).len() < 255);
 }
