@@ -16,7 +16,7 @@ pub use caps::Capability;
 use caps::{CapSet, CapsHashSet};
 use nix::errno::Errno;
 use nix::sys::prctl;
-use nix::unistd::{Gid, Uid, User, getgrouplist, setfsgid, setfsuid};
+use nix::unistd::{Gid, User, getgrouplist};
 
 use super::process::disable_core_files;
 
@@ -115,22 +115,29 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
-/// Lets this thread, and those that it starts, access files as this user, with the user's further groups (setfsuid(2)).
-pub fn access_files_as(user: u32, group: u32) -> io::Result<()> {
-    let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
-    let of_user = || getgrouplist(&CString::new(User::from_uid(user).ok()??.name).ok()?, group).ok();
+/// Lets this thread, and those that it starts, access files as this user, with the user's further groups.
+///
+/// With `all_ids`, the real and the saved ids change, too. A FUSE mount without `allow_other` needs that (`fuse_allow_current_process()`
+/// in fs/fuse/dir.c), but it lets the user send signals to this process (kill(2)).
+pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
+    let of_user =
+        || getgrouplist(&CString::new(User::from_uid(user.into()).ok()??.name).ok()?, group.into()).ok();
     let of_account = || of_user().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
     let groups = groups_of_ancestor(user).unwrap_or_else(of_account);
-    // SAFETY: the list has this many groups. The function of the C library would change all threads.
+    // SAFETY: the list has this many groups. The functions of the C library would change all threads.
     Errno::result(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })?;
-    // These report no error, but return the earlier id.
-    let change = || (setfsgid(group), setfsuid(user));
-    change();
-    if change() == (group, user) { Ok(()) } else { Err(Errno::EPERM.into()) }
+    for (call, id) in [(libc::SYS_setresgid, group), (libc::SYS_setresuid, user)] {
+        // -1 keeps an id (setresuid(2)).
+        let others = if all_ids { id } else { u32::MAX };
+        // SAFETY: plain numbers; no memory is touched.
+        Errno::result(unsafe { libc::syscall(call, others, id, others) })?;
+    }
+    // The change has set this flag to `fs.suid_dumpable`, which may let the user trace the thread (prctl(2)).
+    Ok(prctl::set_dumpable(false)?)
 }
 
 /// The further groups of the nearest process above this one that is the user's (proc_pid_status(5)). A static build cannot ask LDAP.
-fn groups_of_ancestor(user: Uid) -> Option<Vec<libc::gid_t>> {
+fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
     let mut pid = std::os::unix::process::parent_id();
     loop {
         let status = crate::procfs::read(pid, "status").ok()?;
@@ -138,7 +145,7 @@ fn groups_of_ancestor(user: Uid) -> Option<Vec<libc::gid_t>> {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_whitespace().map(|number| number.parse().ok()).collect()
         };
-        if numbers("Uid:")?.first() == Some(&user.as_raw()) {
+        if numbers("Uid:")?.first() == Some(&user) {
             return numbers("Groups:");
         }
         pid = *numbers("PPid:")?.first()?;

@@ -291,6 +291,33 @@ fn the_agent_of_sudo_reads_as_its_caller() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_agent_of_sudo_reads_a_mount_that_only_its_caller_may_enter() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let (mounted, id) = (site.node.disk().path().join("mounted"), user::ID.to_string());
+    fs::create_dir(&mounted)?;
+    // libfuse gives the mount to the real user and group.
+    let as_user = ["--ruid", &id, "--rgid", &id, "--clear-groups", "bindfs", "--no-allow-other"];
+    run(Command::new("setpriv").args(as_user).arg(share).arg(&mounted))?;
+    let start = site.agent().env("OSSC_FROM", &mounted).envs([("SUDO_UID", &id), ("SUDO_GID", &id)]);
+    let (is_closed_to_root, ended) = (mounted.read_dir().is_err(), start.arg("--exit-when-complete").run());
+    unmount(&mounted)?;
+    ensure!(is_closed_to_root);
+    ended?.expect_status(exit::OK)?;
+    site.expect(&files)
+}
+
+#[test]
+fn a_load_for_pods_reads_as_an_ordinary_user() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let start = site.agent().arg("--exit-when-complete").env("OSSC_VOLUME_ROOTS", &share);
+    fs::set_permissions(share.join(CONFIG), Permissions::from_mode(0o640))?;
+    expect_error(&start, 10, &["as user 65534"])?;
+    fs::set_permissions(share.join(CONFIG), Permissions::from_mode(0o644))?;
+    start.run()?.expect_status(exit::OK)?;
+    site.expect(&files)
+}
+
+#[test]
 fn a_share_that_hangs_is_named_and_the_load_ends_slow() -> anyhow::Result<()> {
     let (site, share, _) = share()?;
     // FUSE holds each call until a server has begun.

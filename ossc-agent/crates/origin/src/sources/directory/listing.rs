@@ -71,7 +71,7 @@ impl Directory {
         timeout: Duration,
         observer: Arc<RequestObserver>,
     ) -> io::Result<Self> {
-        let pool = ThreadPool::start(access.user)?;
+        let pool = ThreadPool::start(&access)?;
         Ok(Self(Arc::new(Shared { bucket, prefix, root: Mutex::default(), pool, access, timeout, observer })))
     }
 

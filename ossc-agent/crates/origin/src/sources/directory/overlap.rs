@@ -22,7 +22,7 @@ impl Config {
             (!is_within(&written, &source, usize::MAX) && !is_within(&source, &written, levels), written)
         };
         // The driver, which must not wait, has a folder of its own.
-        let pool = self.access.roots.is_none().then(|| ThreadPool::start(self.access.user).ok()).flatten();
+        let pool = self.access.roots.is_none().then(|| ThreadPool::start(&self.access).ok()).flatten();
         let Some((is_apart, written)) = pool.and_then(|pool| pool.wait_for(TIMEOUT, check)) else {
             return is_apart;
         };

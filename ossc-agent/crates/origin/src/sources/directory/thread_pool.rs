@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::{runtime::Builder, sync::oneshot};
 
+use super::access::DirectoryAccess;
 use ossc_sys::privileges::{self, Capability};
 
 /// Most reads at a time. Lustre gives 32 streams 8.5 GiB/s (huggingface/transformers#48227).
@@ -32,13 +33,16 @@ pub(super) struct JobHandle<T> {
 }
 
 impl ThreadPool {
-    /// `reader`: the user and group of the threads, if not those of the process.
-    pub(super) fn start(reader: Option<(u32, u32)>) -> io::Result<Self> {
+    /// The threads read as the user of `access`.
+    pub(super) fn start(access: &DirectoryAccess) -> io::Result<Self> {
+        let (reader, is_for_pod) = (access.user, access.roots.is_some());
         let ((jobs, queue), (started, result)) = (mpsc::channel::<Job>(), mpsc::channel());
         // The threads inherit user and capabilities from this one, which starts them.
         let dispatch = move || {
             let start = || {
-                reader.map_or(Ok(()), |(user, group)| privileges::access_files_as(user, group))?;
+                // The user of pods is also that of other programs, which must not be able to signal the agent.
+                reader
+                    .map_or(Ok(()), |(user, group)| privileges::access_files_as(user, group, !is_for_pod))?;
                 let of_root = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
                 let is_root = reader.is_none_or(|(user, _)| user == 0);
                 privileges::retain_capabilities(if is_root { &of_root } else { &[] });
