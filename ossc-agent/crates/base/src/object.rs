@@ -93,12 +93,15 @@ pub struct SourceId(pub u16);
 
 /// An entity tag as on the wire, quotes included. Opaque: compared byte for byte, without the mark of a weak tag, which
 /// proxies add (weak comparison, RFC 9110 8.8.3.2). The letter case of a hexadecimal tag does not matter: some servers list upper
-/// case and answer lower case.
+/// case and answer lower case. [`ETag::ANY_TIME`] matches any time.
 #[derive(Debug, Clone, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct ETag(String);
 
 impl ETag {
+    /// Stands in the tag of a file for a time of change that does not count. The tags that release 0.3.0 has recorded all have that time.
+    pub const ANY_TIME: &str = "*.*";
+
     /// Takes the tag as received; adds the quotes that some listings leave out.
     #[must_use]
     pub fn new(raw: &str) -> Self {
@@ -127,7 +130,15 @@ impl PartialEq for ETag {
         let [this, other] = [self, other].map(|tag| tag.0.trim_start_matches("W/"));
         let is_hexadecimal =
             || this.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'"' | b'-'));
-        this == other || this.eq_ignore_ascii_case(other) && is_hexadecimal()
+        let matches = |pattern: &str, tag: &str| {
+            pattern
+                .split_once(Self::ANY_TIME)
+                .is_some_and(|(start, end)| tag.starts_with(start) && tag.ends_with(end))
+        };
+        this == other
+            || this.eq_ignore_ascii_case(other) && is_hexadecimal()
+            || matches(this, other)
+            || matches(other, this)
     }
 }
 
@@ -197,6 +208,22 @@ pub fn validate_object_name(name: &str) -> Result<(), InvalidObjectName> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_tag_of_a_file_equals_the_one_that_was_recorded_with_its_time_of_change() {
+        for (listed, recorded, is_same) in [
+            ("9-1798000000.000000500-*.*", "9-1798000000.000000500-1798000007.000000001", true),
+            ("9-1798000000.000000501-*.*", "9-1798000000.000000500-1798000007.000000001", false),
+            ("8-1798000000.000000500-*.*", "9-1798000000.000000500-1798000007.000000001", false),
+            ("9-1798000000.000000000-*.*-a1", "9-1798000000.000000000-1798000007.000000000-a1", true),
+            ("9-1798000000.000000000-*.*-a1", "9-1798000000.000000000-1798000007.000000000-ba1", false),
+            ("9-1798000000.000000000-*.*-a1", "9-1798000000.000000000-*.*-b2", false),
+            ("9-1.000000000-1798000008.000000001", "9-1.000000000-1798000007.000000001", false),
+        ] {
+            let (listed, recorded) = (ETag::new(listed), ETag::new(recorded));
+            assert_eq!([listed == recorded, recorded == listed], [is_same; 2], "{listed} {recorded}");
+        }
+    }
 
     #[test]
     fn letter_case_matters_only_in_tags_that_are_not_hexadecimal() {

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 use super::ca::create_file;
 use super::error::Error;
-use ossc_base::{Layout, Object, text};
+use ossc_base::{ETag, Layout, Object, text};
 use ossc_sys::small_file;
 
 /// File of the private key, which stays with the publisher of the model.
@@ -107,7 +107,7 @@ impl Manifest {
         let block_size = layout.block_size().bytes();
         let matches = |entry: &&Entry| {
             entry.key == object.key
-                && entry.etag == object.etag.as_str()
+                && ETag::new(&entry.etag) == object.etag
                 && (entry.size, entry.block_size) == (object.size, block_size)
         };
         let entry = self.objects.iter().filter(|_| self.bucket == bucket).find(matches)?;
@@ -185,7 +185,7 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
-    use ossc_base::{BlockSize, ETag, error_chain};
+    use ossc_base::{BlockSize, error_chain};
 
     fn model() -> (Object, Layout, Manifest) {
         let object = Object {

@@ -2,12 +2,13 @@
 
 use std::fs::{self, File, Permissions};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, AgentCommand, exit};
+use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, exit};
 use e2e::cluster::Cluster;
 use e2e::scratch::{run, unmount};
 use e2e::{page_cache, user};
@@ -250,7 +251,7 @@ fn two_folders_with_equal_whole_seconds_are_two_versions() -> anyhow::Result<()>
         fs::create_dir_all(images.join(version).join("m"))?;
         let file = images.join(version).join("m").join(SINGLE);
         fs::write(&file, version)?;
-        File::open(file)?.set_modified(std::time::UNIX_EPOCH)?;
+        File::open(file)?.set_modified(UNIX_EPOCH)?;
     }
     fs::create_dir(&mounted)?;
     run(Command::new("bindfs").arg("--ctime-from-mtime").arg(images).arg(&mounted))?;
@@ -261,6 +262,45 @@ fn two_folders_with_equal_whole_seconds_are_two_versions() -> anyhow::Result<()>
         site.expect(&with(&Files::new(), SINGLE, version))
     };
     load("version-1").and_then(|()| load("version-2")).and(unmount(&mounted))
+}
+
+/// Starts a download that needs more than a second after its listing.
+fn spawn_slow_download(site: &Site) -> anyhow::Result<Agent> {
+    let slow = site.download().option("--bandwidth-limit", "4M").option("--block-size", "128K");
+    let running = slow.option("--connections", "1").option("--threads", "1").spawn()?;
+    running.wait_for("objects_listed")?;
+    Ok(running)
+}
+
+#[test]
+fn a_new_link_or_owner_is_no_new_version() -> anyhow::Result<()> {
+    let (site, share, files) = share()?;
+    let running = spawn_slow_download(&site)?;
+    run(Command::new("cp").arg("-al").arg(&share).arg(share.with_file_name("linked")))?;
+    running.wait()?.expect_status(exit::OK)?;
+    let inode = || site.node.model_dir().join(shard(1, 2)).metadata().map(|about| about.ino());
+    let loaded = inode()?;
+    run(Command::new("chown").args(["-R", ":4711"]).arg(&share))?;
+    site.download().run()?.expect_status(exit::OK)?;
+    ensure!(inode()? == loaded, "the file was copied again");
+    site.expect(&files)
+}
+
+#[test]
+fn a_file_that_is_overwritten_is_a_new_version_also_with_a_fixed_time() -> anyhow::Result<()> {
+    let site = Site::with_share()?;
+    let file = site.share.clone().context("no share")?.join("model.bin");
+    for (text, seconds) in
+        [("v1", None), ("v2", None), ("v3", Some(1_750_000_000)), ("v4", Some(1_750_000_000))]
+    {
+        fs::write(&file, text)?;
+        if let Some(seconds) = seconds {
+            File::open(&file)?.set_modified(UNIX_EPOCH + Duration::from_secs(seconds))?;
+        }
+        site.download().run()?.expect_status(exit::OK)?;
+        site.expect(&with(&Files::new(), "model.bin", text))?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -386,9 +426,7 @@ fn the_folder_of_a_running_training_is_loaded() -> anyhow::Result<()> {
     let listed = "step 1\n".repeat(700_000);
     fs::write(share.join("train.log"), &listed)?;
     symlink("run-that-was-removed", share.join("latest-run"))?;
-    let slow = site.download().option("--bandwidth-limit", "4M").option("--block-size", "128K");
-    let running = slow.option("--connections", "1").spawn()?;
-    running.wait_for("objects_listed")?;
+    let running = spawn_slow_download(&site)?;
     std::io::Write::write_all(&mut File::options().append(true).open(share.join("train.log"))?, b"step 2\n")?;
     let ended = running.wait()?;
     ended.expect_status(exit::OK)?;

@@ -31,6 +31,8 @@ const MAX_ENTRIES: usize = 200_000;
 const OF_SERVERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
 /// Ends of the names of logs, to which a training only appends. Those of TensorBoard have `.tfevents.` in the middle.
 const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
+/// 2015, in seconds. Earlier times of modification are the constants of reproducible builds, such as 1 in the store of Nix.
+const EARLIEST_WRITE: i64 = 1_420_070_400;
 /// Longest header that safetensors accepts.
 const MAX_HEADER_BYTES: u64 = 100_000_000;
 
@@ -119,7 +121,7 @@ impl Directory {
     }
 
     pub(super) fn changed(&self, object: &Object, found: &str) -> Error {
-        let advice = "; the ETag of a file is its size, its time of modification and its time of change";
+        let advice = "; the ETag of a file is its size and its times";
         let (target, expected) = (self.url(&object.key), object.etag.to_string());
         Error::Changed { target, expected, found: found.to_owned(), advice }
     }
@@ -186,15 +188,19 @@ impl Root {
 }
 
 impl Directory {
-    /// The version of a file. A program can keep the time of modification, but not that of the change (inode(7)). Devices and inode
-    /// numbers differ among nodes. Whole seconds, as in images and mounted buckets, do not tell two folders apart, so the path does.
+    /// The version of a file. Its time of change also moves with ln(1) and chown(1), so it counts only if a program such as tar has set the
+    /// time of modification, which all versions may then have (inode(7)). Devices and inode numbers differ among nodes. Whole seconds,
+    /// as on Lustre and in mounted buckets, do not tell two folders apart, so the path does.
     pub(super) fn etag_of(&self, about: &Metadata) -> ETag {
-        let (modified, changed) = ((about.mtime(), about.mtime_nsec()), (about.ctime(), about.ctime_nsec()));
         let mut place = Crc64::new(PROVIDER.polynomial);
         place.update(self.0.bucket.as_bytes());
-        let place = if changed.1 == 0 { format!("-{:x}", place.value()) } else { String::new() };
-        let [modified, changed] = [modified, changed].map(|(seconds, nanos)| format!("{seconds}.{nanos:09}"));
-        ETag::new(&format!("{}-{modified}-{changed}{place}", about.len()))
+        let place = if about.ctime_nsec() == 0 { format!("-{:x}", place.value()) } else { String::new() };
+        let changed = if about.mtime_nsec() == 0 && (place.is_empty() || about.mtime() < EARLIEST_WRITE) {
+            &format!("{}.{:09}", about.ctime(), about.ctime_nsec())
+        } else {
+            ETag::ANY_TIME
+        };
+        ETag::new(&format!("{}-{}.{:09}-{changed}{place}", about.len(), about.mtime(), about.mtime_nsec()))
     }
 
     /// The object of a regular file, without its name.
