@@ -435,6 +435,29 @@ fn the_folder_of_a_running_training_is_loaded() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_slow_share_is_asked_for_the_times_of_a_file_about_once_for_each_block() -> anyhow::Result<()> {
+    const BLOCKS: usize = 10;
+    let site = Site::with_share()?;
+    let (file, calls) =
+        (site.share.clone().context("no share")?.join("model.bin"), site.node.scratch_dir().join("calls"));
+    File::create(&file)?.set_len(BLOCKS as u64 * (2 << 20))?;
+    // Less than 20 MiB/s, from which any source is read in large chunks.
+    let delay = "inject=pread64:delay_enter=15ms";
+    let strace = ["strace", "-f", "-e", delay, "-o", &calls.to_string_lossy(), "-P", &file.to_string_lossy()];
+    let download = site.agent().subcommand("download").arg(site.url()).arg(site.node.model_dir());
+    download
+        .option("--connections", "1")
+        .option("--threads", "1")
+        .wrapped_by(strace)
+        .run()?
+        .expect_status(exit::OK)?;
+    let calls = fs::read_to_string(calls)?;
+    let counts = ["AT_STATX_FORCE_SYNC", "O_NONBLOCK"].map(|word| calls.matches(word).count());
+    ensure!(counts.iter().all(|count| (1..=4 * BLOCKS).contains(count)), "statx(2) and open(2): {counts:?}");
+    Ok(())
+}
+
+#[test]
 fn a_load_outlasts_a_short_outage_of_its_share() -> anyhow::Result<()> {
     for errno in ["ECONNABORTED", "ESHUTDOWN", "ESTALE"] {
         let (site, share, files) = share()?;
