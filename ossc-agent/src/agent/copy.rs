@@ -127,7 +127,7 @@ fn run_copy(
             event = "disk_copy_found",
             copy_dir = %directory.display(),
             bytes = %ByteSize(copied),
-            "filling memory from the disk copy as well as from the object store"
+            "filling memory from the disk copy as well as from the source"
         );
         fetcher.fill_from(&copy)?;
     }

@@ -56,7 +56,7 @@ pub(super) async fn find_objects(
             tracing::warn!(
                 event = "recorded_model_used",
                 error = error_chain(&error),
-                "the object store cannot be reached; using the complete model of an earlier load. Restart the agent to load a newer one"
+                "the source cannot be reached; using the complete model of an earlier load. Start again to load a newer one"
             );
             return Ok(complete);
         }

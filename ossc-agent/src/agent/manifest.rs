@@ -52,7 +52,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
     for object in objects {
         let current = runtime.block_on(client.head(&object))?;
         if (current.size, &current.etag) != (object.size, &object.etag) {
-            let why = "the object was replaced in the bucket meanwhile; load it again".to_owned();
+            let why = "the object was replaced in the source meanwhile; load it again".to_owned();
             return Err(ManifestError { name: object.name, why }.into());
         }
         let entry = manifest_entry(&config.files.model_dir, &object, current.digest, block_size)?;
@@ -73,7 +73,7 @@ fn manifest_entry(
     let layout = Layout::new(object.size, block_size)
         .ok_or_else(|| fail("it has too many blocks; choose a larger --block-size".to_owned()))?;
     let expected =
-        digest.ok_or_else(|| fail("the store reports no checksum to compare the file with".to_owned()))?;
+        digest.ok_or_else(|| fail("the source reports no checksum to compare the file with".to_owned()))?;
     let mut hasher = Hasher::new(&expected, object.size);
     let hashes = checksum_file(model_dir, Path::new(&object.name), layout, |bytes| hasher.update(bytes))
         .map_err(|error| {

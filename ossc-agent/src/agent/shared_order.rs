@@ -25,14 +25,14 @@ pub(super) async fn download(client: &ossc_origin::Client, beside_model: &[Objec
         match tokio::time::timeout(TIMEOUT, read(client, object)).await {
             Ok(Ok(text)) => return Some(text),
             Ok(Err(error)) => error_chain(&error).to_string(),
-            Err(_) => format!("the store has not sent it within {TIMEOUT:?}"),
+            Err(_) => format!("the source has not sent it within {TIMEOUT:?}"),
         }
     };
     tracing::warn!(
         event = "shared_order_unreadable",
         object = object.key,
         problem,
-        "cannot use the learned order in the bucket; the load continues without it"
+        "cannot use the learned order in the source; the load continues without it"
     );
     None
 }

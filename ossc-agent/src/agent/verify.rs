@@ -82,7 +82,7 @@ pub struct Report {
 
 pub(super) const ADVICE_LOAD: &str = "run ossc-agent to load it";
 const ADVICE_RESUME: &str = "let ossc-agent continue the load, or run it again";
-const ADVICE_RELOAD: &str = "run ossc-agent again to replace the file with the version in the bucket";
+const ADVICE_RELOAD: &str = "run ossc-agent again to replace the file with the version in the source";
 const ADVICE_COMPARE: &str =
     "run ossc-agent again: it compares the file with the object, and sets it aside if they differ";
 pub(super) const ADVICE_REFETCH: &str = "remove the file, and run ossc-agent to load it again";
@@ -211,7 +211,7 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     let loaded = &found.object;
     if (loaded.size, &loaded.etag) != (object.size, &object.etag) {
         let what = format!(
-            "the file is of version {} with {} bytes; the bucket has version {} with {} bytes",
+            "the file is of version {} with {} bytes; the source has version {} with {} bytes",
             loaded.etag, loaded.size, object.etag, object.size
         );
         file.add_finding(Status::Different, what, ADVICE_RELOAD);
@@ -325,12 +325,12 @@ fn compare(file: &mut FileReport, expected: &Digest, found: &Digest) -> Option<S
 
 /// Describes the wrong digest of a file.
 pub(super) fn mismatch(expected: &Digest, found: &Digest) -> String {
-    format!("its {} is {found}, but that of the object in the bucket is {expected}", found.algorithm())
+    format!("its {} is {found}, but that of the object in the source is {expected}", found.algorithm())
 }
 
 /// The report of a file whose object is not in the bucket.
 fn report_unlisted(found: &InspectedFile) -> FileReport {
     let mut file = FileReport::new(&found.object, found.ready_bytes());
-    file.add_finding(Status::Different, "its object is no longer in the bucket", ADVICE_REMOVE);
+    file.add_finding(Status::Different, "its object is no longer in the source", ADVICE_REMOVE);
     file
 }

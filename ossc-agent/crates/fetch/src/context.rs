@@ -225,15 +225,6 @@ impl FetchContext {
         self.last_failure.with(|last| *last = LastFailure::of(error));
     }
 
-    /// Fails a file permanently, because its object was replaced.
-    pub(super) fn fail_changed_file(&self, file: &File, source: RequestError) {
-        let object = file.object();
-        self.fail_file(
-            file.id(),
-            Cause::Changed { key: object.key.clone(), etag: object.etag.clone(), source },
-        );
-    }
-
     /// Fails a file permanently.
     pub(super) fn fail_file(&self, file: FileId, cause: Cause) {
         let failure = FetchError::new(cause);

@@ -88,7 +88,7 @@ impl ModelCopy {
                 event = "disk_copy_damaged",
                 name = copy.file.object().name,
                 %damage,
-                "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from the object store"
+                "the copy of a file on the disk is damaged or cannot be read; the rest of the file comes from the source"
             ),
         }
         copy.file.invalidate();
@@ -154,7 +154,7 @@ impl Fetcher {
                     tracing::warn!(
                         event = "copied_block_failed",
                         %error,
-                        "cannot write a block from the copy on the disk; the rest of the model comes from the object store"
+                        "cannot write a block from the copy on the disk; the rest of the model comes from the source"
                     );
                 }
             };

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use nix::errno::Errno;
 
-use ossc_base::{ByteRange, Digest, ETag, FileId, error_chain};
+use ossc_base::{ByteRange, Digest, FileId, error_chain};
 
 /// A worker thread could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub(super) enum RequestError {
     #[error("the file has lost bytes, because another program has shortened it")]
     LostBytes,
     /// `silent` if its NIC receives nothing.
-    #[error("the request stalled: the store, its name server or the share does not answer")]
+    #[error("the request stalled: the source or its name server does not answer")]
     Stalled { silent: bool },
     /// `of_nic` if the others are those through another NIC.
     #[error("the request is far slower than the others")]
@@ -86,32 +86,26 @@ pub struct FetchError(Arc<Cause>);
 /// Cause of a permanent failure.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Cause {
-    #[error(
-        "object '{key}' was replaced or deleted in the object store since it was listed with ETag {etag}; start the agent again to \
-         load the current version"
-    )]
-    Changed { key: String, etag: ETag, source: RequestError },
-    #[error("cannot fetch bytes {range} of object '{key}'; a new read tries again")]
+    #[error(transparent)]
+    Changed(RequestError),
+    #[error("cannot fetch bytes {range} of '{key}'; a new read tries again")]
     Origin { key: String, range: ByteRange, source: RequestError },
     #[error(
-        "readers of object '{key}' have waited {seconds} s (--reader-timeout) for bytes that do not arrive; a new read \
+        "readers of '{key}' have waited {seconds} s (--reader-timeout) for bytes that do not arrive; a new read \
          tries again"
     )]
     Timeout { key: String, seconds: u64, source: BoxError },
     #[error(
-        "cannot write bytes {range} of object '{key}' to its file; free space on the disk or repair it, then read \
+        "cannot write bytes {range} of '{key}' to its file; free space on the disk or repair it, then read \
          again"
     )]
     Write { key: String, range: ByteRange, source: ossc_modeldir::Error },
     #[error(
-        "the file of object '{key}' has {} {found} instead of {expected}, also after fetching it again; check the \
-         network path to the object store for a proxy that changes bytes, then start the agent again",
+        "'{key}' has {} {found} instead of {expected}, also after fetching it again; the source is damaged, or a proxy changes bytes",
         found.algorithm()
     )]
     Checksum { key: String, expected: Digest, found: Digest },
-    #[error(
-        "cannot complete the file of object '{key}', although all its bytes are there; start the agent again"
-    )]
+    #[error("cannot complete '{key}', although all its bytes are there; start again")]
     Finalize { key: String, source: BoxError },
     #[error("there is no file number {}", .0.0)]
     UnknownFile(FileId),
@@ -135,7 +129,7 @@ impl FetchError {
     /// Whether the object was replaced or deleted, so that a new listing would show the current version.
     #[must_use]
     pub fn is_changed(&self) -> bool {
-        matches!(*self.0, Cause::Changed { .. })
+        matches!(*self.0, Cause::Changed(_))
     }
 
     /// The message followed by those of its causes, for a log line.

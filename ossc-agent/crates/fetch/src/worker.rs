@@ -20,7 +20,7 @@ pub(super) use self::idle::SharedConnections;
 use super::connection::Connection;
 use super::connections::Role;
 use super::context::{FetchContext, ShutdownPhase};
-use super::error::{RequestError, RetryAction};
+use super::error::{Cause, RequestError, RetryAction};
 use super::nic_balancer::NicFailure;
 use super::parts::Part;
 use super::peer_source::{PeerFetch, fetch_from_peers};
@@ -328,7 +328,9 @@ impl<C: Connection + 'static> Worker<C> {
                         RetryAction::SlowDown => shared.on_throttled(),
                         // The store may refuse only a later block of the range.
                         RetryAction::GiveUp if !is_stream.get() && transfer.keep_first_block() => continue,
-                        RetryAction::GiveUpFile => return shared.fail_changed_file(transfer.file, error),
+                        RetryAction::GiveUpFile => {
+                            return shared.fail_file(transfer.file.id(), Cause::Changed(error));
+                        }
                         RetryAction::TryAgain | RetryAction::GiveUp => {}
                     }
                     if !self.prepare_retry(transfer, &mut retry, error).await {

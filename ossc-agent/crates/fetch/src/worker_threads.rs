@@ -56,7 +56,7 @@ impl WorkerThreads {
                     tracing::error!(
                         event = "fetch_thread_panicked",
                         %error,
-                        "a fetch thread panicked; restart the agent to fetch its blocks"
+                        "a fetch thread panicked; start again to fetch its blocks"
                     );
                 }
             };
@@ -152,7 +152,7 @@ async fn supervise<C: Connection + 'static>(
                 Some(Err(error)) => tracing::error!(
                     event = "connection_panicked",
                     %error,
-                    "the task of a connection panicked; restart the agent to fetch its blocks"
+                    "the task of a connection panicked; start again to fetch its blocks"
                 ),
             },
         }

@@ -14,7 +14,7 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_status::RefusedFile;
 
 /// Most files that an error message names.
-const MAX_NAMED: usize = 10;
+const MAX_NAMED: usize = 3;
 /// Most files in the status. Programs that wait for the load compare their number with that of the missing files.
 const MAX_IN_STATUS: usize = 1000;
 
@@ -177,16 +177,24 @@ impl PendingFiles {
     /// The error that ends the load, if all of the files are refused.
     pub fn completion_error(&self) -> Option<Error> {
         let Self { model, incomplete, refused, .. } = self;
-        if incomplete.is_empty() || !incomplete.iter().all(|file| refused.contains_key(file)) {
+        if !incomplete.iter().all(|file| refused.contains_key(file)) {
             return None;
         }
-        let reasons = incomplete
+        // The files usually fail for one reason.
+        let reason = refused.get(incomplete.first()?)?;
+        let mut files = incomplete
             .iter()
-            .filter_map(|file| Some(format!("{}: {}", self.name(*file)?, refused.get(file)?)));
-        let mut files = reasons.take(MAX_NAMED).collect::<Vec<_>>().join("; ");
+            .filter_map(|file| self.name(*file))
+            .take(MAX_NAMED)
+            .collect::<Vec<_>>()
+            .join(", ");
         if let more @ 1.. = incomplete.len().saturating_sub(MAX_NAMED) {
-            files.push_str(&format!("; and {more} more"));
+            files.push_str(&format!(" and {more} more"));
         }
-        Some(Error::Missing { missing: incomplete.len(), all: model.files().len(), files })
+        Some(Error::Missing {
+            missing: incomplete.len(),
+            all: model.files().len(),
+            files: format!("{files}: {reason}"),
+        })
     }
 }

@@ -58,7 +58,7 @@ pub enum Error {
     #[error("{target}: the server ignores the header Range")]
     NoRanges { target: String },
     /// The object is not the version that was listed.
-    #[error("{target}: object replaced during the load: expected ETag {expected}, found {found}{advice}")]
+    #[error("{target}: {advice} (expected ETag {expected}, found {found})")]
     Changed { target: String, expected: String, found: String, advice: &'static str },
     /// A range that is empty or extends beyond the object.
     #[error("{target}: range {start}..{end} is not inside the object of {size} bytes")]
@@ -93,10 +93,10 @@ impl Error {
     /// The error for an object whose response has another ETag. `looks_same`: size and time are those of the listing.
     pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, looks_same: bool) -> Self {
         let advice = if looks_same {
-            "; its size and time are unchanged, so if each start ends like this, the store or a cache in front of it sends other \
-             ETags than it lists: set --endpoint to the store itself"
+            "its size and time are unchanged, so the store or a cache in front of it sends other ETags than it lists, unless it was \
+             replaced during the load within a second; set --endpoint to the store itself"
         } else {
-            ""
+            "replaced during the load"
         };
         Self::Changed {
             target: target.to_owned(),

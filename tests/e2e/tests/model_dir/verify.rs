@@ -161,7 +161,7 @@ pub(crate) fn verify_detects_changed_objects() -> anyhow::Result<()> {
     server.delete(&keys[1]);
     server.put(&format!("{PREFIX}new.bin"), Object::synthetic(78, MIB));
     let text = expect(&site, DIFFERENT, DIFFERENT)?;
-    expect_output(&text, &["the bucket has version", "no longer in the bucket", "never loaded", "1 of 4"])
+    expect_output(&text, &["the source has version", "no longer in the source", "never loaded", "1 of 4"])
 }
 
 #[test]

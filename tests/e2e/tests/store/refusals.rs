@@ -107,7 +107,7 @@ fn load_that_cannot_complete_exits_with_an_error() -> anyhow::Result<()> {
     };
     type SetUp = fn(&TestNode, &str);
     let failures: [(&str, SetUp); 3] =
-        [("restore", archive), ("AccessDenied", refuse), ("start the agent again", delete)];
+        [("restore", archive), ("AccessDenied", refuse), ("does not exist", delete)];
     for (reason, set_up) in failures {
         let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(3, 4 * MIB))?;
         let files = site.origin().files();

@@ -8,8 +8,9 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, exit};
+use e2e::agent::{AGENT_FAILED, ALL_COMPLETE, Agent, AgentCommand, exit};
 use e2e::cluster::Cluster;
+use e2e::events::named;
 use e2e::scratch::{run, unmount};
 use e2e::{page_cache, user};
 use nix::mount::{MsFlags, mount};
@@ -18,6 +19,7 @@ use oss_server::{Config, Dialect};
 use sha2::{Digest as _, Sha256};
 
 use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, with};
+use crate::download::MISSING;
 
 impl Site {
     pub(super) fn with_share() -> anyhow::Result<Self> {
@@ -270,6 +272,25 @@ fn spawn_slow_download(site: &Site) -> anyhow::Result<Agent> {
     let running = slow.option("--connections", "1").option("--threads", "1").spawn()?;
     running.wait_for("objects_listed")?;
     Ok(running)
+}
+
+#[test]
+fn files_that_change_during_a_load_end_it_with_one_short_line_of_true_words() -> anyhow::Result<()> {
+    let site = Site::with_share()?;
+    let share = site.share.clone().context("no share")?;
+    let resize = |bytes| {
+        (1..=5).try_for_each(|number| File::create(share.join(format!("{number}.bin")))?.set_len(bytes))
+    };
+    resize(4 << 20)?;
+    let running = spawn_slow_download(&site)?;
+    resize(1)?;
+    let ended = running.wait()?;
+    ended.expect_status(MISSING)?;
+    let message = named(&ended.log, AGENT_FAILED).next().context("no error")?.str_field("message");
+    ensure!(message.contains("changed during the load") && message.len() < 450, "{message}");
+    let log = ended.log_text();
+    ensure!(!["bucket", "object store", "agent again"].iter().any(|word| log.contains(word)), "{log}");
+    Ok(())
 }
 
 #[test]

@@ -40,7 +40,7 @@ impl<C: Connection + 'static> Worker<C> {
             self.shared.record_failure(&error);
             let action = error.action();
             if action == RetryAction::GiveUpFile {
-                self.shared.fail_changed_file(file, error);
+                self.shared.fail_file(file.id(), Cause::Changed(error));
                 return false;
             }
             // Some caches in front of a store refuse each HEAD.
@@ -53,7 +53,7 @@ impl<C: Connection + 'static> Worker<C> {
                     event = "checksum_unavailable",
                     object = file.object().key,
                     cause,
-                    "cannot get the checksum of the object from the object store; the file stays incomplete, retrying later"
+                    "cannot get the checksum of the file from the source; the file stays incomplete, retrying later"
                 );
                 let (shared, id) = (Arc::clone(&self.shared), file.id());
                 tokio::task::spawn_local(async move {
@@ -114,7 +114,7 @@ async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -> bool {
                 event = "file_finalized",
                 object = file.object().key,
                 verified = outcome == FinalizeOutcome::Verified,
-                "all blocks of the file are ready, and its checksum matches if the object store has one"
+                "all blocks of the file are ready, and its checksum matches if the source has one"
             );
             shared.send_event(Event::Complete(id));
             shared.notify_completion(id);
@@ -148,7 +148,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         None => Vec::new(),
     };
     if !suspects.is_empty() {
-        let what = "the suspect blocks, which peers sent, again from the object store";
+        let what = "the suspect blocks, which peers sent, again from the source";
         log_mismatch(file, &expected, &found, Some(suspects.len()), what);
         file.invalidate_blocks(&suspects);
         refetch(shared, file);

@@ -24,7 +24,7 @@ pub async fn add_checksums(
         tracing::info!(
             event = "checksums_requested",
             files = indices.len(),
-            "files exist already; asking the store for the checksums of their objects"
+            "files exist already; asking the source for their checksums"
         );
     }
     let current = head_objects(client, indices.iter().map(|index| &objects[*index])).await?;

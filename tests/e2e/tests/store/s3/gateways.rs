@@ -31,7 +31,9 @@ fn a_weak_etag_loads_and_another_one_is_explained() -> anyhow::Result<()> {
     ensure!(last.as_ref().is_some_and(|entry| entry.if_match.is_none()), "{last:?}");
     weak.remove();
     site.server.faults().add(Rule::new(header("ETag", "\"of-a-cache\"")).key(FILE));
-    expect_failure(&site.with_keys(), MISSING, "sends other ETags than it lists").map(drop)
+    let log = expect_failure(&site.with_keys(), MISSING, "sends other ETags than it lists")?;
+    ensure!(!log.contains("replaced or deleted"), "{log}");
+    Ok(())
 }
 
 #[test]

@@ -121,7 +121,7 @@ impl Directory {
     }
 
     pub(super) fn changed(&self, object: &Object, found: &str) -> Error {
-        let advice = "; the ETag of a file is its size and its times";
+        let advice = "changed during the load";
         let (target, expected) = (self.url(&object.key), object.etag.to_string());
         Error::Changed { target, expected, found: found.to_owned(), advice }
     }
