@@ -15,7 +15,7 @@ mod sso;
 mod stores;
 
 use self::endpoint::check_bucket;
-use self::stores::GOOGLE_ENDPOINT;
+use self::stores::{GOOGLE_ENDPOINT, Store};
 use super::bucket::{advice, after_scheme, checked};
 use crate::aws_domains::strip_aws_domain;
 use crate::config::Kind;
@@ -49,7 +49,7 @@ pub static S3: Kind = Kind {
         advice(error, config, permission, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or --profile")
     },
     parse_url,
-    provider: |endpoint| &stores::Store::at(endpoint).provider,
+    provider: |endpoint| &Store::at(endpoint).provider,
     open: |config, observer| bucket::open(config, observer).map(Source::Http),
 };
 
@@ -87,10 +87,14 @@ fn at_google(location: Location) -> Location {
     Location { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..location }
 }
 
-/// None if the host is none of AWS or Google.
+/// None if the host is that of no known store.
 fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static str> {
     let host = address.host.as_str();
     let google = |path: &str| Ok(Some(at_google(Location::in_bucket(path))));
+    let at = |host, path: &str| {
+        let endpoint = Some(format!("{}://{host}{}", address.scheme, address.port));
+        Ok(Some(Location { endpoint, ..Location::in_bucket(path) }))
+    };
     if host.ends_with("console.aws.amazon.com") {
         let path = address.object_path()?;
         let bucket = ["s3/buckets/", "s3/object/"].iter().find_map(|start| path.strip_prefix(start));
@@ -109,6 +113,10 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
         google(&format!("{bucket}/{}", address.object_path()?))
     } else if matches!(host, "storage.googleapis.com" | "storage.cloud.google.com") {
         google(&address.object_path()?)
+    } else if let Some((bucket, host)) = host.split_once('.').filter(|(_, rest)| Store::is_endpoint(rest)) {
+        at(host, &format!("{bucket}/{}", address.object_path()?))
+    } else if Store::is_endpoint(host) {
+        at(host, &address.object_path()?)
     } else {
         Ok(None)
     }

@@ -81,3 +81,10 @@ fn a_profile_of_aws_login_gets_its_keys_from_the_aws_command_whose_wait_is_named
     site.write("done", "")?;
     agent.wait()?.expect_status(exit::OK)
 }
+
+#[test]
+fn the_address_of_a_bucket_of_r2_is_a_source() -> anyhow::Result<()> {
+    let site = SmallDownload::new(Dialect::S3, Config { region: "auto".to_owned(), ..Config::default() })?;
+    let download = site.of("https://0123456789abcdef0123456789abcdef.r2.cloudflarestorage.com/test-bucket");
+    site.expect_loaded(&download.option("--endpoint", site.server.endpoint()).envs(KEYS)).map(drop)
+}

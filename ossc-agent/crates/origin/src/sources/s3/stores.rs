@@ -157,6 +157,12 @@ impl Store {
         !self.domains.is_empty()
     }
 
+    /// Whether a host name has no bucket in front of the endpoint, which begins with the service, or at R2 with the 32 digits of an account.
+    pub(super) fn is_endpoint(host: &str) -> bool {
+        let store = Self::at(host);
+        store.is_known() && (host.starts_with(store.service) || host.find('.') == Some(32))
+    }
+
     /// The region that the name of an endpoint contains.
     pub(super) fn region_of(&self, host: &str) -> Option<String> {
         if self.region.is_some() || !self.is_known() {
@@ -170,6 +176,27 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_names_its_endpoint_with_the_bucket_in_the_host_or_in_the_path() {
+        for endpoint in [
+            "0123456789abcdef0123456789abcdef.r2.cloudflarestorage.com",
+            "0123456789abcdef0123456789abcdef.eu.r2.cloudflarestorage.com",
+            "cos.ap-beijing.myqcloud.com",
+            "tos-s3-cn-beijing.ivolces.com",
+            "obs.cn-north-4.myhuaweicloud.com",
+            "s3.us-west-004.backblazeb2.com",
+        ] {
+            for url in
+                [format!("https://{endpoint}/s3-cos/a%20b/"), format!("https://s3-cos.{endpoint}/a%20b/")]
+            {
+                let found = crate::parse_url(&url).unwrap().1.unwrap();
+                assert_eq!((&*found.bucket, &*found.prefix), ("s3-cos", "a b/"), "{url}");
+                assert_eq!(found.endpoint, Some(format!("https://{endpoint}")));
+            }
+        }
+        assert!(crate::parse_url("https://s3.example.com/models/").is_none());
+    }
 
     #[test]
     fn provider_and_region_follow_from_the_endpoint() {
