@@ -213,7 +213,12 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
     // The kernel rejects a mode if no file is created.
     let mode = if flags.contains(OFlag::O_CREAT) { mode } else { Mode::empty() };
     let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).mode(mode).resolve(resolve);
-    Ok(File::from(openat2(dir, path, how)?))
+    match openat2(dir, path, how) {
+        Err(Errno::ENOSYS) => Err(io::Error::other(
+            "the kernel or sandbox lacks openat2(2); use Linux 5.6 or gVisor 20260831 or later, or allow the call in the seccomp profile",
+        )),
+        opened => Ok(opened?.into()),
+    }
 }
 
 /// Creates a directory and its missing parents, so that every user can enter them whatever the umask is. Calls `on_created` for

@@ -492,3 +492,19 @@ fn a_load_outlasts_a_short_outage_of_its_share() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_sandbox_without_openat2_is_named() -> anyhow::Result<()> {
+    let (site, ..) = share()?;
+    let strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "inject=openat2:error=ENOSYS"];
+    let download = site.agent().subcommand("download").arg(site.url()).arg(site.node.model_dir());
+    for start in [download, site.with_reader(site.agent().subcommand("run")), site.agent()] {
+        let ended = start.wrapped_by(strace).run()?;
+        ensure!(
+            !ended.status.success() && ended.log_text().contains("lacks openat2(2)"),
+            "{}",
+            ended.log_text()
+        );
+    }
+    Ok(())
+}
