@@ -6,6 +6,7 @@
 mod access;
 mod file_reader;
 mod listing;
+mod modes;
 mod overlap;
 mod thread_pool;
 

@@ -2,7 +2,7 @@
 //!
 //! Links are followed. An entry that cannot be an object is an error only if the patterns choose it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
@@ -58,6 +58,8 @@ pub(super) struct Shared {
     prefix: String,
     /// The folder of the first listing, which pins the target of a link, and the snapshot of a hub's cache.
     root: Mutex<Option<Root>>,
+    /// The keys of the files that their owner may execute.
+    pub(super) executables: Mutex<HashSet<String>>,
     pub(super) pool: ThreadPool,
     pub(super) access: DirectoryAccess,
     pub(super) timeout: Duration,
@@ -74,7 +76,8 @@ impl Directory {
         observer: Arc<RequestObserver>,
     ) -> io::Result<Self> {
         let pool = ThreadPool::start(&access)?;
-        Ok(Self(Arc::new(Shared { bucket, prefix, root: Mutex::default(), pool, access, timeout, observer })))
+        let (root, executables) = Default::default();
+        Ok(Self(Arc::new(Shared { bucket, prefix, root, executables, pool, access, timeout, observer })))
     }
 
     pub(crate) fn url(&self, key: &str) -> String {
@@ -219,6 +222,9 @@ impl Directory {
         };
         if is_checked && is_short() {
             return refuse("it is shorter than its header says; start again when it is completely written");
+        }
+        if about.mode() & 0o100 != 0 {
+            lock(&self.0.executables).insert(key.clone());
         }
         Ok(Object {
             size: about.len(),
