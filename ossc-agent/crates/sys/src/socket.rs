@@ -16,6 +16,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 pub use happy_eyeballs::{HappyEyeballs, Remote};
 use ossc_base::{Nic, TcpSample};
 
+/// Bit of `tcpi_options` (include/uapi/linux/tcp.h).
+const TCPI_OPT_TIMESTAMPS: u8 = 1;
 /// Length of an int socket option.
 const INT_LEN: libc::socklen_t = 4;
 const _: () = assert!(size_of::<libc::c_int>() == INT_LEN as usize);
@@ -101,9 +103,11 @@ impl TcpSampler {
         let out_of_order_bytes = bytes_since(&mut self.out_of_order, info.tcpi_rcv_ooopack);
         let in_order = info.tcpi_bytes_received;
         let in_order = in_order.saturating_sub(std::mem::replace(&mut self.in_order_bytes, in_order));
+        // Without timestamps, `tcpi_rcv_rtt` is the time in which a whole window has arrived (`tcp_rcv_rtt_measure()` in net/ipv4/tcp_input.c).
+        let rtt = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { info.tcpi_rcv_rtt };
         Ok(TcpSample {
             min_rtt: Duration::from_micros(min_rtt.into()),
-            queueing_delay: Duration::from_micros(info.tcpi_rcv_rtt.saturating_sub(min_rtt).into()),
+            queueing_delay: Duration::from_micros(rtt.saturating_sub(min_rtt).into()),
             // Segments may be shorter than the maximum, and the bytes in order jump when a lost segment arrives.
             bytes: if out_of_order_bytes == 0 { at_most.min(in_order) } else { at_most },
             out_of_order_bytes,
@@ -168,6 +172,29 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::AddrNotAvailable);
         let error = tcp_socket(remote, Some(&"no-such-nic".parse().unwrap())).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(Errno::ENODEV as i32));
+    }
+
+    #[test]
+    fn a_sender_without_timestamps_shows_no_queue() {
+        let measure = || {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+            let up = std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status();
+            assert!(up.unwrap().success());
+            std::fs::write("/proc/sys/net/ipv4/tcp_timestamps", "0").unwrap();
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let mut receiver = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let mut sender = listener.accept().unwrap().0;
+            // The path is empty, and the sender is slow.
+            for _ in 0..100 {
+                sender.write_all(&[1; 4096]).unwrap();
+                receiver.read_exact(&mut [0; 4096]).unwrap();
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            (tcp_info(&receiver).unwrap(), TcpSampler::default().sample(&receiver).unwrap())
+        };
+        let (info, sample) = std::thread::spawn(measure).join().unwrap();
+        assert!(info.tcpi_rcv_rtt > info.tcpi_min_rtt, "the kernel has measured nothing");
+        assert_eq!(sample.queueing_delay, Duration::ZERO);
     }
 
     #[test]
