@@ -18,6 +18,8 @@ use ossc_base::{Nic, TcpSample};
 
 /// Bit of `tcpi_options` (include/uapi/linux/tcp.h).
 const TCPI_OPT_TIMESTAMPS: u8 = 1;
+/// Largest IP packet (RFC 791). It bounds the mean size of a segment after the counter of segments has wrapped.
+const MAX_PACKET_BYTES: u64 = 65_535;
 /// Length of an int socket option.
 const INT_LEN: libc::socklen_t = 4;
 const _: () = assert!(size_of::<libc::c_int>() == INT_LEN as usize);
@@ -88,14 +90,22 @@ pub struct TcpSampler {
     segments: u32,
     out_of_order: u32,
     in_order_bytes: u64,
+    /// Bytes that were reported, and are not in order yet.
+    ahead: u64,
 }
 
 impl TcpSampler {
     /// What has arrived since the last call. Kernels before 5.4 lack `tcpi_rcv_ooopack`, and report all bytes as in order.
     pub fn sample(&mut self, socket: &impl AsFd) -> io::Result<TcpSample> {
-        let info = tcp_info(socket)?;
+        Ok(self.record(&tcp_info(socket)?))
+    }
+
+    fn record(&mut self, info: &libc::tcp_info) -> TcpSample {
+        // A packet that the host of a virtio NIC has coalesced counts as one segment (`tcp_segs_in()` in include/net/tcp.h).
+        let mean = info.tcpi_bytes_received / u64::from(info.tcpi_data_segs_in.max(1));
+        let segment = mean.min(MAX_PACKET_BYTES).max(info.tcpi_rcv_mss.into());
         let bytes_since = |last: &mut u32, count: u32| {
-            u64::from(count.wrapping_sub(std::mem::replace(last, count))) * u64::from(info.tcpi_rcv_mss)
+            u64::from(count.wrapping_sub(std::mem::replace(last, count))) * segment
         };
         // `minmax_reset(&tp->rtt_min, .., ~0U)` in net/ipv4/tcp.c: no round trip was measured.
         let min_rtt = if info.tcpi_min_rtt == u32::MAX { 0 } else { info.tcpi_min_rtt };
@@ -103,15 +113,21 @@ impl TcpSampler {
         let out_of_order_bytes = bytes_since(&mut self.out_of_order, info.tcpi_rcv_ooopack);
         let in_order = info.tcpi_bytes_received;
         let in_order = in_order.saturating_sub(std::mem::replace(&mut self.in_order_bytes, in_order));
+        // Segments may be shorter than the maximum, and the bytes in order jump when a lost segment arrives.
+        let bytes = if out_of_order_bytes == 0 {
+            at_most.clamp(in_order.saturating_sub(self.ahead), in_order)
+        } else {
+            at_most
+        };
+        self.ahead = (self.ahead + bytes).saturating_sub(in_order);
         // Without timestamps, `tcpi_rcv_rtt` is the time in which a whole window has arrived (`tcp_rcv_rtt_measure()` in net/ipv4/tcp_input.c).
         let rtt = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { info.tcpi_rcv_rtt };
-        Ok(TcpSample {
+        TcpSample {
             min_rtt: Duration::from_micros(min_rtt.into()),
             queueing_delay: Duration::from_micros(rtt.saturating_sub(min_rtt).into()),
-            // Segments may be shorter than the maximum, and the bytes in order jump when a lost segment arrives.
-            bytes: if out_of_order_bytes == 0 { at_most.min(in_order) } else { at_most },
+            bytes,
             out_of_order_bytes,
-        })
+        }
     }
 }
 
@@ -195,6 +211,25 @@ mod tests {
         let (info, sample) = std::thread::spawn(measure).join().unwrap();
         assert!(info.tcpi_rcv_rtt > info.tcpi_min_rtt, "the kernel has measured nothing");
         assert_eq!(sample.queueing_delay, Duration::ZERO);
+    }
+
+    #[test]
+    fn packets_that_a_host_has_coalesced_count_with_all_their_bytes() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (mut info, mut sampler) = (tcp_info(&listener).unwrap(), TcpSampler::default());
+        info.tcpi_rcv_mss = 1448;
+        // Packets, those of them behind a lost one, and bytes in order.
+        let mut arrive = |packets, out_of_order, in_order| {
+            info.tcpi_data_segs_in += packets;
+            info.tcpi_rcv_ooopack += out_of_order;
+            info.tcpi_bytes_received += in_order;
+            sampler.record(&info).bytes
+        };
+        assert_eq!(arrive(10, 0, 14_480), 14_480);
+        assert_eq!(arrive(1000, 0, 60_000_000), 60_000_000);
+        let (behind_the_gap, with_the_lost_one) = (arrive(10, 10, 0), arrive(1, 0, 660_000));
+        assert!((500_000..=600_000).contains(&behind_the_gap), "{behind_the_gap}");
+        assert_eq!(behind_the_gap + with_the_lost_one, 660_000);
     }
 
     #[test]
