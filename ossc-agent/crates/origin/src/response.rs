@@ -2,9 +2,9 @@
 //!
 //! It is strict on purpose: a response is used only if it has a known length and exactly the requested range, of an object with
 //! the size and ETag that were listed. A server that ignores `Range` sends the whole object, whose first bytes in the wrong
-//! place would be silent corruption. Pure.
+//! place would be silent corruption.
 
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::time::SystemTime;
 
 use super::error::Error;
@@ -101,6 +101,7 @@ impl ResponseHead {
             "location" => self.location = Some(Secret::new(value)),
             "x-goog-stored-content-encoding" => self.is_unpacked = value == "gzip",
             "content-encoding" => self.is_encoded = !value.eq_ignore_ascii_case("identity"),
+            "x-oss-qos-delay-time" if value != "0" => warn_of_bandwidth_limit(value),
             name => self.others.push((name.to_owned(), value.to_owned())),
         }
         Ok(())
@@ -202,6 +203,19 @@ impl ResponseHead {
         }
         fits
     }
+}
+
+/// OSS delays responses above the limit of an account, and tells the milliseconds (alibabacloud.com "Limits and performance metrics").
+fn warn_of_bandwidth_limit(delay_ms: &str) {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        tracing::warn!(
+            event = "store_bandwidth_limited",
+            delay_ms,
+            "OSS delays responses, because the account has reached its bandwidth limit, 5 or 10 Gbit/s in most regions; let the nodes \
+             share blocks (--peers), use an OSS accelerator, or ask Alibaba Cloud for a higher limit"
+        );
+    });
 }
 
 /// Whether the time in a listing is that of a `Last-Modified`, which has no fraction of a second.

@@ -5,7 +5,8 @@ use std::{env, fs};
 
 use anyhow::ensure;
 use e2e::agent::exit;
-use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Fault, Operation, Rule};
+use e2e::events::named;
+use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Fault, Object, Operation, Rule};
 
 use crate::download::MISSING;
 use crate::download::small::{FILE, IN_BUCKET, KEYS, SmallDownload, document, expect_failure, header};
@@ -87,4 +88,21 @@ fn the_address_of_a_bucket_of_r2_is_a_source() -> anyhow::Result<()> {
     let site = SmallDownload::new(Dialect::S3, Config { region: "auto".to_owned(), ..Config::default() })?;
     let download = site.of("https://0123456789abcdef0123456789abcdef.r2.cloudflarestorage.com/test-bucket");
     site.expect_loaded(&download.option("--endpoint", site.server.endpoint()).envs(KEYS)).map(drop)
+}
+
+#[test]
+fn responses_that_oss_delays_give_one_warning() -> anyhow::Result<()> {
+    let site = SmallDownload::new(Dialect::Oss, Config::default())?;
+    let keys = [("OSS_ACCESS_KEY_ID", ACCESS_KEY_ID), ("OSS_ACCESS_KEY_SECRET", ACCESS_KEY_SECRET)];
+    let download = site.of("oss://test-bucket/").option("--endpoint", site.server.endpoint()).envs(keys);
+    let download = download.option("--region", Config::default().region);
+    site.server.put("other.bin", Object::bytes("other"));
+    let warnings = || {
+        let ended = site.expect_loaded(&download)?;
+        anyhow::Ok(named(&ended.log, "store_bandwidth_limited").count())
+    };
+    ensure!(warnings()? == 0);
+    site.server.faults().add(Rule::new(header("x-oss-qos-delay-time", "120")).operation(Operation::Get));
+    ensure!(warnings()? == 1);
+    Ok(())
 }
