@@ -287,7 +287,7 @@ fn files_that_change_during_a_load_end_it_with_one_short_line_of_true_words() ->
     let ended = running.wait()?;
     ended.expect_status(MISSING)?;
     let message = named(&ended.log, AGENT_FAILED).next().context("no error")?.str_field("message");
-    ensure!(message.contains("changed during the load") && message.len() < 450, "{message}");
+    ensure!(message.contains("replaced during the load") && message.len() < 450, "{message}");
     let log = ended.log_text();
     ensure!(!["bucket", "object store", "agent again"].iter().any(|word| log.contains(word)), "{log}");
     Ok(())
@@ -372,7 +372,7 @@ fn a_load_for_pods_reads_as_an_ordinary_user() -> anyhow::Result<()> {
     let (site, share, files) = share()?;
     let start = site.agent().arg("--exit-when-complete").env("OSSC_VOLUME_ROOTS", &share);
     fs::set_permissions(share.join(CONFIG), Permissions::from_mode(0o640))?;
-    expect_error(&start, 10, &["as user 65534"])?;
+    expect_error(&start, MISSING, &["as user 65534"])?;
     fs::set_permissions(share.join(CONFIG), Permissions::from_mode(0o644))?;
     start.run()?.expect_status(exit::OK)?;
     site.expect(&files)

@@ -90,8 +90,7 @@ impl Config {
 }
 
 fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
-    let Config { bucket, prefix, access, request_timeout, .. } = config.clone();
     let (target, step) = (config.url(), "change to the user who called sudo to read");
     let failed = |source| Error::File { target, step, source, advice: String::new() };
-    Directory::open(bucket, prefix, access, request_timeout, observer).map(Source::Directory).map_err(failed)
+    Directory::open(config, observer).map(Source::Directory).map_err(failed)
 }

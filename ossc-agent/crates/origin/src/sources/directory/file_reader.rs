@@ -71,7 +71,7 @@ impl FileReader {
         let (buffer, received, about) = piece.map_err(|error| directory.read_error(object, error))?;
         let etag = directory.etag_of(&about);
         if etag != object.etag && !super::listing::is_grown_log(object, about.len()) {
-            return Err(directory.changed(object, etag.as_str()));
+            return Err(directory.changed(object, &etag));
         }
         if received.is_empty() {
             return Err(Error::protocol(&directory.url(&object.key), "the file is shorter than its size"));

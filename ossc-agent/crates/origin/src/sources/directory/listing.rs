@@ -15,6 +15,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use super::access::DirectoryAccess;
 use super::thread_pool::ThreadPool;
+use crate::config::Config;
 use crate::error::{Error, sanitize_for_log};
 use crate::list::choose::{Selection, is_weight, select_some, summarize_names};
 use crate::list::listed::ListedObject;
@@ -67,14 +68,8 @@ pub(super) struct Shared {
 }
 
 impl Directory {
-    /// `bucket` is the parent of the source, and `prefix` its name.
-    pub(super) fn open(
-        bucket: String,
-        prefix: String,
-        access: DirectoryAccess,
-        timeout: Duration,
-        observer: Arc<RequestObserver>,
-    ) -> io::Result<Self> {
+    pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> io::Result<Self> {
+        let Config { bucket, prefix, access, request_timeout: timeout, .. } = config.clone();
         let pool = ThreadPool::start(&access)?;
         let (root, executables) = Default::default();
         Ok(Self(Arc::new(Shared { bucket, prefix, root, executables, pool, access, timeout, observer })))
@@ -118,15 +113,13 @@ impl Directory {
     /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that out.
     pub(super) fn read_error(&self, object: &Object, error: io::Error) -> Error {
         if error.kind() == io::ErrorKind::NotFound {
-            return self.changed(object, "no such file");
+            return self.changed(object, &ETag::new("no such file"));
         }
         self.error(&object.key, "read", error)
     }
 
-    pub(super) fn changed(&self, object: &Object, found: &str) -> Error {
-        let advice = "changed during the load";
-        let (target, expected) = (self.url(&object.key), object.etag.to_string());
-        Error::Changed { target, expected, found: found.to_owned(), advice }
+    pub(super) fn changed(&self, object: &Object, found: &ETag) -> Error {
+        Error::changed(&self.url(&object.key), &object.etag, found, false)
     }
 
     /// A share that hangs or has lost its server is an outage. A soft mount of NFS gives `EIO` or `ETIMEDOUT` then (nfs(5)), a FUSE
