@@ -6,7 +6,9 @@
 
 use std::net::IpAddr;
 
+use crate::azure::AZURE_ACCOUNT;
 use crate::config::Config;
+use crate::dialect::Dialect;
 use crate::error::OssError;
 use crate::hub;
 use crate::request::{Request, decode_path};
@@ -29,6 +31,10 @@ pub(crate) fn resolve(request: &Request, config: &Config) -> Result<Address, Oss
     let host = request.host();
     let path = request.path.strip_prefix(&config.base_path).ok_or_else(|| OssError::of("NoSuchBucket"))?;
     let path = path.strip_prefix('/').unwrap_or(path);
+    let path = path
+        .strip_prefix(&format!("{AZURE_ACCOUNT}/"))
+        .filter(|_| *dialect == Dialect::Azure)
+        .unwrap_or(path);
     if custom_domains.iter().any(|domain| domain == host) {
         return address(bucket, path);
     }
@@ -65,7 +71,6 @@ fn not_utf8() -> OssError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dialect::Dialect;
 
     #[test]
     fn bucket_and_key_are_found_in_every_addressing_style() {

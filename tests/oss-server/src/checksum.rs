@@ -88,6 +88,11 @@ impl UploadChecksum {
         (self.algorithm == Algorithm::Md5).then(|| hex::lower(&self.sum))
     }
 
+    /// The MD5 of all bytes, if this is one.
+    pub(crate) fn whole_md5(&self) -> Option<&[u8]> {
+        (self.algorithm == Algorithm::Md5 && self.parts.is_empty()).then_some(&self.sum)
+    }
+
     /// Adds the checksum of the object, or of the part with this index.
     pub(crate) fn set_headers(&self, response: &mut Response, dialect: Dialect, part: Option<usize>) {
         let Some(header) = self.algorithm.header() else { return };

@@ -99,7 +99,7 @@ impl Default for Config {
     }
 }
 
-/// Configuration of the emulated services that issue credentials: those of Alibaba Cloud or, for S3, those of AWS. They use
+/// Configuration of the emulated services that issue credentials: those of Alibaba Cloud, Google, Azure or AWS. They use
 /// the port of the server.
 #[derive(Debug, Clone)]
 pub struct MetadataConfig {
@@ -115,6 +115,8 @@ pub struct MetadataConfig {
     pub oidc_token: String,
     /// Validity of issued credentials in seconds.
     pub lifetime: i64,
+    /// RSA key with which Google and Azure verify JWTs (PKCS #1, DER).
+    pub public_key: Vec<u8>,
 }
 
 impl Default for MetadataConfig {
@@ -126,6 +128,7 @@ impl Default for MetadataConfig {
             oidc_provider_arn: "acs:ram::1000:oidc-provider/test".to_owned(),
             oidc_token: "test-oidc-token".to_owned(),
             lifetime: 3600,
+            public_key: Vec::new(),
         }
     }
 }

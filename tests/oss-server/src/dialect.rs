@@ -17,7 +17,7 @@ pub enum Dialect {
     S3,
     /// Ceph object gateway.
     Ceph,
-    /// Google Cloud Storage with HMAC keys.
+    /// Google Cloud Storage with HMAC keys or access tokens.
     Google,
     /// Cloudflare R2.
     R2,
@@ -29,6 +29,8 @@ pub enum Dialect {
     Obs,
     /// Backblaze B2.
     B2,
+    /// Azure Blob Storage, whose own requests `azure` answers. Its ranges and conditions are those of S3.
+    Azure,
     /// Hugging Face, whose storage is one of S3 without checksums.
     HuggingFace,
     /// ModelScope, whose storage is OSS.
@@ -132,6 +134,12 @@ const OBS: Behaviour = Behaviour { server: "OBS", checksum: Checksum::Missing, t
 /// <https://github.com/ClickHouse/ClickHouse/pull/107318>
 const B2: Behaviour = Behaviour { server: "nginx", checksum: Checksum::Refused, ..S3 };
 
+const AZURE: Behaviour = Behaviour {
+    server: "Windows-Azure-Blob/1.0",
+    request_id: "x-ms-request-id",
+    checksum: Checksum::Missing,
+    ..S3
+};
 const HUGGING_FACE: Behaviour =
     Behaviour { server: "CloudFront", request_id: "x-request-id", checksum: Checksum::Missing, ..S3 };
 
@@ -155,6 +163,15 @@ const CODES: [(&str, &str, u16); 11] = [
     ("SecurityTokenExpired", "ExpiredToken", 400),
     ("TotalQpsLimitExceeded", "SlowDown", 503),
     ("UserDisable", "AccountProblem", 403),
+];
+
+/// The same for Azure ("Azure Blob Storage error codes").
+const AZURE_CODES: [(&str, &str, u16); 5] = [
+    ("InvalidObjectState", "BlobArchived", 409),
+    ("NoSuchBucket", "ContainerNotFound", 404),
+    ("NoSuchKey", "BlobNotFound", 404),
+    ("PreconditionFailed", "ConditionNotMet", 412),
+    ("QpsLimitExceeded", "ServerBusy", 503),
 ];
 
 /// Storage classes of OSS and S3.
@@ -191,6 +208,7 @@ impl Dialect {
             Self::Tos => &TOS,
             Self::Obs => &OBS,
             Self::B2 => &B2,
+            Self::Azure => &AZURE,
             Self::HuggingFace => &HUGGING_FACE,
         }
     }
@@ -200,7 +218,7 @@ impl Dialect {
         if !self.is_s3() || !name.starts_with("x-oss-") {
             return Some(name);
         }
-        HEADERS.iter().find(|(oss, _)| *oss == name).map(|(_, s3)| *s3)
+        HEADERS.iter().find(|(oss, _)| *oss == name && self != Self::Azure).map(|(_, s3)| *s3)
     }
 
     /// Name of a storage class of OSS in this store.
@@ -214,7 +232,8 @@ impl Dialect {
         if !self.is_s3() {
             return error;
         }
-        if let Some((_, code, status)) = CODES.iter().find(|(oss, ..)| *oss == error.code) {
+        let codes = if self == Self::Azure { &AZURE_CODES[..] } else { &CODES };
+        if let Some((_, code, status)) = codes.iter().find(|(oss, ..)| *oss == error.code) {
             (error.code, error.status) = ((*code).into(), *status);
         }
         for (name, _) in &mut error.details {

@@ -1,4 +1,4 @@
-//! Stand-alone test server for OSS, S3 and model hubs, with fault injection.
+//! Stand-alone test server for OSS, S3, Azure and model hubs, with fault injection.
 //!
 //! It implements the part of both protocols that is needed for reading: ListObjectsV2, HeadObject, GetObjectMeta,
 //! GetObject with ranges and conditions, signatures V4 and V1, and the services that issue credentials. It shares no
@@ -24,6 +24,7 @@
 
 mod address;
 mod auth;
+mod azure;
 mod checksum;
 mod clock;
 mod config;
@@ -39,6 +40,7 @@ mod hub;
 mod list;
 mod log;
 mod metadata;
+mod oauth;
 mod objects;
 mod range;
 mod rate;
@@ -55,6 +57,7 @@ mod xet;
 mod xml;
 
 pub use auth::{Authorization, Keys};
+pub use azure::{AZURE_ACCOUNT, azure_key, azure_sas};
 pub use checksum::Algorithm;
 pub use config::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, AccessKey, Config, MetadataConfig};
 pub use dialect::Dialect;
@@ -63,5 +66,6 @@ pub use faults::{Fault, Faults, Rule, RuleHandle};
 pub use hub::HubConfig;
 pub use log::{Entry, Log, Operation, ReplyState};
 pub use metadata::Metadata;
+pub use oauth::OAUTH_CLIENT;
 pub use objects::Object;
 pub use server::Server;

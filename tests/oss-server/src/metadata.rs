@@ -14,6 +14,7 @@ use crate::auth::Keys;
 use crate::clock;
 use crate::config::MetadataConfig;
 use crate::dialect::Dialect;
+use crate::oauth::TokenService;
 use crate::request::{Request, parse_query};
 use crate::response::Response;
 use crate::sync::lock;
@@ -96,6 +97,18 @@ impl Metadata {
     #[must_use]
     pub fn issued(&self) -> u64 {
         self.issued.load(Ordering::Relaxed)
+    }
+
+    /// Answers a request to a token service of Google or Azure. The `n`-th token is `issued-token-<n>`.
+    pub(crate) fn answer_oauth(&self, request: &Request, keys: &Keys, now: i64) -> Response {
+        let issue = || {
+            let token = format!("issued-token-{}", self.issued.fetch_add(1, Ordering::Relaxed) + 1);
+            let expires = now.saturating_add(self.lifetime.load(Ordering::Relaxed));
+            keys.add_issued(&token, "", "", Some(expires));
+            (token, expires)
+        };
+        let (secret, public_key) = (&lock(&self.oidc_token), &self.config.public_key);
+        TokenService { keys, secret, public_key, now, issue: &issue }.answer(request)
     }
 
     /// Answers a request to one of the services.

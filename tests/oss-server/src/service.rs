@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use crate::address::{self, Address};
 use crate::auth::{Authorization, Keys, SignatureVerifier};
+use crate::azure;
 use crate::clock::{self, Clock};
 use crate::config::Config;
 use crate::dialect::Dialect;
@@ -23,6 +24,7 @@ use crate::hub;
 use crate::list;
 use crate::log::{Entry, Log, Operation, ReplyState};
 use crate::metadata::Metadata;
+use crate::oauth;
 use crate::objects::{Objects, object_for_key};
 use crate::range::{Selection, select};
 use crate::rate::RateLimiter;
@@ -151,7 +153,7 @@ impl Service {
         ];
         if !dialect.is_s3() {
             common.push(("x-oss-server-time", &elapsed));
-        } else if named.key.is_empty() || response.status >= 300 {
+        } else if dialect != Dialect::Azure && (named.key.is_empty() || response.status >= 300) {
             common.push(("x-amz-bucket-region", &self.config.region));
         }
         let length = format!("Content-Length: {}\r\n", response.length);
@@ -162,8 +164,15 @@ impl Service {
         Some(Reply { id, head, body: response.body, plan })
     }
 
+    fn has_oauth(&self) -> bool {
+        matches!(self.config.dialect, Dialect::Google | Dialect::Azure)
+    }
+
     fn operation(&self, request: &Request, address: &Address) -> Operation {
         if self.metadata.is_some() {
+            if self.has_oauth() && oauth::is_for_tokens(request) {
+                return Operation::Sts;
+            }
             if request.path.starts_with("/latest/") {
                 return Operation::Metadata;
             }
@@ -217,11 +226,15 @@ impl Service {
         plan: &mut FaultPlan,
     ) -> Result<Response, OssError> {
         if let (Operation::Metadata | Operation::Sts, Some(metadata)) = (operation, &self.metadata) {
-            return Ok(metadata.answer(request, &self.keys, now));
+            let answer = if self.has_oauth() { Metadata::answer_oauth } else { Metadata::answer };
+            return Ok(answer(metadata, request, &self.keys, now));
         }
         let dialect = self.config.dialect;
         if dialect.is_hub() {
             return hub::answer(self, request, &address.key, plan.response_fault, now);
+        }
+        if dialect == Dialect::Azure {
+            return azure::answer(self, request, address, operation, plan.response_fault, now);
         }
         let verifier = SignatureVerifier {
             keys: &self.keys,
@@ -263,6 +276,13 @@ impl Service {
             return get::answer_symlink(&link);
         }
         let object = self.objects.resolve(&address.key)?;
+        // A generation is the time of the upload in microseconds.
+        if request
+            .param("generation")
+            .is_some_and(|wanted| wanted != format!("{}000000", object.last_modified))
+        {
+            return Err(OssError::of("NoSuchKey"));
+        }
         get::answer(request, &object, plan.response_fault, dialect)
     }
 
@@ -312,6 +332,12 @@ fn entry(
 /// Rejects a request that does not declare that the requester pays. The declaration is in a header, or in the query if
 /// the signature is there, too. The EC numbers are from the OSS pages "0003-00000701" to "0003-00000703".
 fn check_payer(request: &Request, dialect: Dialect) -> Result<(), OssError> {
+    if dialect == Dialect::Google {
+        return request
+            .non_empty_param("userProject")
+            .map(drop)
+            .ok_or(OssError::with_status(400, "UserProjectMissing"));
+    }
     let name = dialect.header("x-oss-request-payer").unwrap_or_default();
     let (value, ec) = match Authorization::of(request) {
         Authorization::Anonymous => (None, "0003-00000701"),

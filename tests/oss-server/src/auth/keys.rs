@@ -77,6 +77,11 @@ impl Keys {
         lock(&self.known).insert(id.to_owned(), key);
     }
 
+    /// Whether the value of an `Authorization` header has a valid access token, which is a temporary key without secrets.
+    pub(crate) fn accepts_bearer(&self, value: &str, now: i64) -> bool {
+        value.strip_prefix("Bearer ").is_some_and(|token| self.find(token, Some(""), now).is_ok())
+    }
+
     /// Returns the secret of the key `id`. Fails if the token does not match or has expired at `now`.
     pub(crate) fn find(&self, id: &str, token: Option<&str>, now: i64) -> Result<Secret, OssError> {
         let known = lock(&self.known);
