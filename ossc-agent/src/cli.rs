@@ -17,6 +17,7 @@ mod peers;
 mod plan;
 mod reference;
 mod run;
+mod signatures;
 mod status;
 mod supervise;
 mod trace;
@@ -129,17 +130,20 @@ pub fn command() -> clap::Command {
 /// Runs the program with this process's arguments; `main` ends with what it returns.
 #[must_use]
 pub fn run() -> Exit {
+    signatures::hide();
     ossc_sys::nss::disable_nss_modules();
     ossc_sys::process::reserve_fd_table();
     if let Err(source) = ossc_sys::signals::unblock() {
         return exit::of_system("unblock signals", source, false);
     }
-    let mut arguments = crate::run::role::arguments();
+    // Messages repeat these.
+    let arguments = crate::run::role::arguments();
+    let mut whole = signatures::restore(arguments.clone());
     // No `--` tells where the arguments of its program begin, which must stay as they are.
     if arguments.get(1).is_none_or(|first| first != "run") {
-        arguments = ossc_config::unquote_values(arguments);
+        whole = ossc_config::unquote_values(whole);
     }
-    let matches = help::abridged(command()).try_get_matches_from(&arguments);
+    let matches = help::abridged(command()).try_get_matches_from(whole);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments, &command()),
