@@ -35,7 +35,7 @@ const fn needs(program: &'static str, package: &'static str, purpose: &'static s
     Dependency { program, package, purpose }
 }
 
-const TEST_DEPENDENCIES: [Dependency; 17] = [
+const TEST_DEPENDENCIES: [Dependency; 18] = [
     needs("cc", "gcc", "links all programs and compiles the C code of ring"),
     needs("mkfs.ext4", "e2fsprogs", "ext4 for the reader tests"),
     needs("mkfs.xfs", "xfsprogs", "xfs for the reader tests"),
@@ -48,6 +48,7 @@ const TEST_DEPENDENCIES: [Dependency; 17] = [
     needs("nft", "nftables", "drops connections as a full NAT does"),
     needs("strace", "strace", "records the system calls of readers"),
     needs("curl", "curl", "sends plain HTTP requests"),
+    needs("openssl", "openssl", "creates the RSA keys of Google and Azure"),
     needs("bsdtar", "libarchive-tools", "an archiver that searches for holes"),
     needs("rsync", "rsync", "copies files as administrators do"),
     needs("sudo", "sudo", "starts the agent of `run --sudo`"),

@@ -131,6 +131,7 @@ impl Origin {
         match self.store {
             Dialect::HuggingFace => format!("hf://{}", self.bucket),
             Dialect::ModelScope => format!("ms://{}", self.bucket),
+            Dialect::Azure => format!("az://{}/{PREFIX}", self.bucket),
             Dialect::Oss => format!("oss://{}/{PREFIX}", self.bucket),
             _ => format!("s3://{}/{PREFIX}", self.bucket),
         }
@@ -140,6 +141,18 @@ impl Origin {
     #[must_use]
     pub fn environment(&self) -> [(&'static str, String); 5] {
         let names = match self.store {
+            Dialect::Azure => {
+                let account = ("AZURE_STORAGE_ACCOUNT", oss_server::AZURE_ACCOUNT.to_owned());
+                let (endpoint, from) =
+                    (("OSSC_ENDPOINT", self.server.endpoint()), ("OSSC_FROM", self.path()));
+                return [
+                    endpoint,
+                    account.clone(),
+                    account,
+                    ("AZURE_STORAGE_KEY", oss_server::azure_key()),
+                    from,
+                ];
+            }
             Dialect::HuggingFace => ["HF_ENDPOINT", "OSSC_INCLUDE", "OSSC_INCLUDE", "HF_TOKEN", "OSSC_FROM"],
             Dialect::ModelScope => {
                 ["MODELSCOPE_ENDPOINT", "OSSC_INCLUDE", "OSSC_INCLUDE", "MODELSCOPE_API_TOKEN", "OSSC_FROM"]

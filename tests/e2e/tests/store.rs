@@ -1,10 +1,13 @@
 //! Tests of what a store sends: listings, checksums, changed objects and faults.
 
+mod azure;
 mod checksums;
 pub(crate) mod faults;
+mod google;
 pub(crate) mod listing;
 pub(crate) mod on_change;
 mod ranges;
 mod refusals;
 mod s3;
 mod signatures;
+mod token_service;

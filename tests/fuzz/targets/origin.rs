@@ -2,6 +2,7 @@
 //! for endpoints that users write. Each target panics when a parser accepts impossible input, or when the result
 //! breaks a rule that the rest of the client relies on.
 
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::clock::ServerClock;
@@ -11,7 +12,8 @@ use super::error::{ErrorResponse, ServiceError};
 use super::response;
 use super::sources::bucket::page::{self, Paging};
 use super::sources::oss::codes::PROVIDER;
-use super::sources::{huggingface, modelscope, oss, s3};
+use super::sources::{azure, huggingface, modelscope, oss, s3};
+use super::{AZURE, Config, CredentialSource, Location, SettingError, Settings, Variables};
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::authority::Authority;
 use ossc_http::uri;
@@ -21,13 +23,14 @@ type Target = fn(&[u8]);
 /// The targets of this crate.
 pub const TARGETS: &[(&str, Target)] = &[
     ("credentials", credentials::fuzzing::documents),
+    ("cloud_settings", cloud_settings),
     ("endpoint", endpoint),
     ("error", error),
     ("listing", listing),
     ("reply", reply_head),
 ];
 
-/// A page of ListObjectsV2, below a prefix, or of a hub's listing.
+/// A page of ListObjectsV2 or List Blobs, below a prefix, or of a hub's listing.
 fn listing(bytes: &[u8]) {
     const BASE: &str = "m/";
     let check = |object: &Object| {
@@ -36,7 +39,8 @@ fn listing(bytes: &[u8]) {
     };
     modelscope::parse_page(bytes).unwrap_or_default().iter().for_each(check);
     huggingface::parse_page(bytes, SystemTime::UNIX_EPOCH).unwrap_or_default().iter().for_each(check);
-    let page = match page::parse(bytes, BASE, Paging::Encoded, Default::default()) {
+    let of_azure = azure::page::parse(bytes, BASE);
+    let page = match of_azure.or_else(|_| page::parse(bytes, BASE, Paging::Encoded, Default::default())) {
         Ok(page) => page,
         Err(reason) => {
             return assert!(!reason.contains(char::is_control), "it can forge lines of the log: {reason:?}");
@@ -107,6 +111,68 @@ fn reply_head(bytes: &[u8]) {
             // Panics on a time that HTTP dates cannot express.
             httpdate::fmt_http_date(clock.now());
         }
+    }
+}
+
+/// Variables with one value for some names.
+struct Same<'a>(&'a [&'a str], &'a str);
+
+impl Variables for Same<'_> {
+    fn get_raw(&self, name: &str) -> Option<&str> {
+        self.0.contains(&name).then_some(self.1)
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.get_raw(name)
+    }
+
+    fn path(&self, _: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
+        Ok(given.to_owned())
+    }
+}
+
+/// A URL of Azure or Google, a connection string, a key file, or the response of a token service.
+fn cloud_settings(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Err(message) = credentials::oauth::parse_token(bytes, SystemTime::UNIX_EPOCH) {
+        assert!(!message.contains(char::is_control), "it can forge lines of the log: {message:?}");
+    }
+    if let Ok(key) = s3::google::key::Key::of_text(&text) {
+        assert_eq!([key.field("token_uri"), key.field("token_url")], [None, None], "a pod chooses a server");
+    }
+    let location = match super::parse_url(&text) {
+        Some((kind, Ok(location))) if *kind == AZURE => location,
+        _ => Location::in_bucket("models/m/"),
+    };
+    let Location { bucket, prefix, endpoint, .. } = location.clone();
+    let mut config = Config {
+        kind: &AZURE,
+        revision: None,
+        endpoint: endpoint.unwrap_or_default(),
+        bucket,
+        prefix,
+        region: None,
+        metadata_service: None,
+        signature_v1: false,
+        addressing: None,
+        request_payer: false,
+        query: Vec::new(),
+        include: Vec::new(),
+        exclude: Vec::new(),
+        proxy: None,
+        proxy_variables: Default::default(),
+        ca_file: None,
+        credentials: CredentialSource::Anonymous,
+        access: Default::default(),
+        request_timeout: Default::default(),
+        nics: Vec::new(),
+    };
+    let env = Same(&["AZURE_STORAGE_CONNECTION_STRING"], &text);
+    if (AZURE.configure)(&mut config, &mut Settings { location, credentials: "env", ..Settings::new(&env) })
+        .is_ok()
+    {
+        assert!(config.bucket.bytes().all(|byte| byte.is_ascii_graphic()), "not for the head of a request");
+        assert!(!config.endpoint.contains('?'), "messages may show a SAS");
     }
 }
 

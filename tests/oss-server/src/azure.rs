@@ -76,6 +76,7 @@ pub(crate) fn answer(
         Operation::Get | Operation::Head => {
             let marker = || service.objects.resolve(&format!("{}/", address.key));
             let object = service.objects.resolve(&address.key).or_else(|_| marker())?;
+            let object = Object::clone(&object).etag(&etag(&object));
             let mut request = request.clone();
             if let Some(range) = request.header("x-ms-range").map(str::to_owned) {
                 request.headers.insert(0, ("range".to_owned(), range));
@@ -140,7 +141,7 @@ fn list(service: &Service, request: &Request) -> String {
     for (key, object) in rest.by_ref().take(service.page_limit().unwrap_or(MAX_RESULTS)) {
         let properties = Element::new("Properties")
             .text("Last-Modified", &clock::http_date(object.last_modified))
-            .text("Etag", object.etag.trim_matches('"'))
+            .text("Etag", &etag(object))
             .text("Content-Length", &object.size().to_string())
             .text("Content-Type", &object.content_type)
             .text("Content-MD5", &md5(object).unwrap_or_default())
@@ -159,6 +160,11 @@ fn list(service: &Service, request: &Request) -> String {
     let root =
         Element::new("EnumerationResults").text("Prefix", prefix).child(&blobs).text("NextMarker", &next);
     format!("\u{feff}{}", xml::document(root))
+}
+
+/// An ETag in Azure's form, which is no hash.
+fn etag(object: &Object) -> String {
+    format!("0x{:.15}", object.etag.trim_matches('"').to_uppercase())
 }
 
 /// The MD5 in base64, if the object has that [checksum](Object::checksum).

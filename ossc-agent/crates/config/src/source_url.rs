@@ -61,7 +61,7 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
         None if text.contains('/') && is_repository(text) => Err(Error::NoScheme { name: text.to_owned() }),
         None => Err(fail(
             "an OSS path",
-            "it does not begin with oss://, s3:// or gs://; the path of a directory begins with / or ./",
+            "it does not begin with oss://, s3://, gs:// or az://; the path of a directory begins with / or ./",
         )),
     }
 }
@@ -222,7 +222,10 @@ mod tests {
                 "https://m-1.oss-cn-beijing.aliyuncs.com/x?versionId=OLD&Signature=HUSH",
                 "only the latest version",
             ),
-            ("https://storage.googleapis.com/m-1/x?generation=7", "only the latest version"),
+            ("https://storage.googleapis.com/m-1/x/?generation=7", "not of a folder"),
+            ("az://Models/x?sv=1&sig=HUSH", "name of the container"),
+            ("https://one.blob.core.windows.net/models/x?snapshot=1&sig=HUSH", "only the latest version"),
+            ("abfss://models@one.example.com/x?sig=HUSH", "--endpoint"),
             ("https://minio.example/models/x?X-Amz-Signature=HUSH", "--endpoint"),
         ] {
             let error = parse(text).unwrap_err().to_string();

@@ -102,6 +102,15 @@ impl AgentSpec {
     }
 
     fn resolve(&self) -> Result<Config, Error> {
+        // A source without a secret counts as public, and everybody who may list pods would see the SAS.
+        if self
+            .config
+            .get("from")
+            .is_some_and(|from| from.to_string().split(['?', '&']).any(|pair| pair.starts_with("sig=")))
+        {
+            let advice = "the URL has a SAS: put that into a secret, as its entry AZURE_STORAGE_SAS_TOKEN";
+            return Err(Error::Volume(advice.to_owned()));
+        }
         let mut file = self.config.clone();
         // Without a directory, a model of a hub would be compared with the cache of the hub's clients.
         file.insert("modelDir".to_owned(), "/volume".into());

@@ -120,7 +120,8 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     if !secret.is_empty() && !secret.keys().any(|name| is_key(name)) {
         return Err(Error::Volume(
             "the volume's secret has no key for a store: name its entries OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, \
-             AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, HF_TOKEN or MODELSCOPE_API_TOKEN"
+             AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY, AZURE_STORAGE_SAS_TOKEN, \
+             AZURE_STORAGE_KEY, HF_TOKEN or MODELSCOPE_API_TOKEN"
                 .to_owned(),
         ));
     }
@@ -178,6 +179,9 @@ fn is_public(server: &str) -> bool {
         | [service, "dualstack", _, "amazonaws", "com"] => {
             ["s3", "s3-fips", "s3-accelerate"].contains(&service)
         }
+        [_, "blob", "core", "windows" | "usgovcloudapi", "net"]
+        | [_, _, "blob", "storage", "azure", "net"] => !host.ends_with(".cn"),
+        [_, "blob", "core", "chinacloudapi"] => host.ends_with(".cn"),
         _ => PUBLIC_SERVERS.contains(&server),
     }
 }
@@ -244,6 +248,42 @@ mod tests {
     }
 
     #[test]
+    fn the_secret_of_a_pod_gives_keys_of_azure_and_google_but_no_file_or_server() {
+        let keys_of = |from, secret: &[(&str, &str)]| {
+            open("trusted", &[("from", from)], secret)
+                .map(|(_, connected)| connected.config.sources[0].credentials.name())
+        };
+        let (azure, google, connection) =
+            ("az://models@one/m/", "gs://models/m/", "AZURE_STORAGE_CONNECTION_STRING");
+        let [tenant, client] = [("AZURE_TENANT_ID", "t"), ("AZURE_CLIENT_ID", "c")];
+        for (from, secret) in [
+            (azure, &[("AZURE_STORAGE_SAS_TOKEN", "sig=1")][..]),
+            (azure, &[("AZURE_CLIENT_SECRET", "s"), tenant, client]),
+            ("az://models/m/", &[("AZURE_STORAGE_KEY", "a2V5"), ("AZURE_STORAGE_ACCOUNT", "one")]),
+            ("az://models/m/", &[(connection, "AccountName=one;AccountKey=a2V5")]),
+            (google, &[("GOOGLE_SERVICE_ACCOUNT_KEY", r#"{"type": "service_account"}"#)]),
+        ] {
+            assert!(keys_of(from, secret).unwrap().contains(secret[0].0), "{secret:?}");
+        }
+        for (from, secret, cause) in [
+            (azure, &[tenant, client, ("AZURE_FEDERATED_TOKEN_FILE", "/token")][..], "no key for Azure"),
+            (
+                azure,
+                &[(connection, "BlobEndpoint=http://inner/one;AccountKey=a2V5")],
+                "may not read from http://inner",
+            ),
+            ("az://models@one/m/?sig=HUSH", &[], "AZURE_STORAGE_SAS_TOKEN"),
+            (google, &[("GOOGLE_SERVICE_ACCOUNT_KEY", r#"{"type": "external_account"}"#)], "must be one of"),
+            (google, &[("GOOGLE_APPLICATION_CREDENTIALS", "/key")], "has no key for a store"),
+        ] {
+            let error = keys_of(from, secret).unwrap_err();
+            assert!(error.contains(cause) && !error.contains("HUSH"), "{error}");
+        }
+        let (_, of_other) = open("other", &[("from", azure)], &[]).unwrap();
+        assert!(matches!(of_other.config.sources[0].credentials, CredentialSource::Anonymous));
+    }
+
+    #[test]
     fn only_listed_namespaces_get_memory() {
         let open = |namespace, in_memory| {
             open(namespace, &[("from", "s3://bucket/m/"), ("inMemory", in_memory)], &KEY).map(drop)
@@ -283,6 +323,8 @@ mod tests {
             "s3.cn-north-1.amazonaws.com.cn",
             "oss-cn-beijing-internal.aliyuncs.com",
             "huggingface.co",
+            "one.blob.core.windows.net",
+            "one.blob.core.chinacloudapi.cn",
         ] {
             assert!(is_public(&format!("https://{host}")), "{host}");
         }
@@ -292,6 +334,8 @@ mod tests {
             "https://s3.amazonaws.com:8443",
             "https://oss-x.fc.aliyuncs.com",
             "http://huggingface.co",
+            "https://one.blob.core.windows.net.cn",
+            "https://one.web.core.windows.net",
         ] {
             assert!(!is_public(server), "{server}");
         }

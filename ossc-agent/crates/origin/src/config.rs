@@ -128,6 +128,8 @@ pub struct Config {
     pub addressing: Option<AddressingStyle>,
     /// The requester pays: say so with each request.
     pub request_payer: bool,
+    /// Parameters of each request to a bucket, which [`Kind::configure`] chooses.
+    pub query: Vec<(&'static str, String)>,
     /// Patterns for names below the prefix; only objects that match one of them are listed. Empty = all.
     pub include: Vec<String>,
     /// Patterns for names below the prefix; objects that match one of them are not listed.
@@ -154,12 +156,11 @@ impl Config {
     /// URL of the model, such as `oss://bucket/prefix/` or `hf://org/name@revision/`.
     #[must_use]
     pub fn url(&self) -> String {
-        format!(
-            "{}://{}/{}",
-            (self.kind.provider)(&self.endpoint).scheme,
-            self.bucket_with_revision(),
-            self.prefix
-        )
+        let (scheme, prefix) = ((self.kind.provider)(&self.endpoint).scheme, &self.prefix);
+        match self.query.iter().find(|(name, _)| *name == "generation") {
+            Some((_, generation)) => format!("{scheme}://{}/{prefix}#{generation}", self.bucket),
+            None => format!("{scheme}://{}/{prefix}", self.bucket_with_revision()),
+        }
     }
 
     /// Bucket or repository, as URLs name it.
@@ -205,6 +206,7 @@ impl Config {
             endpoint: endpoint.with_proxy(first_hop),
             proxy,
             prefix: self.prefix.clone(),
+            query: self.query.clone(),
             signer: Box::new(signer),
             credentials: CredentialCache::new(self.credentials.clone(), clock.clone()),
             clock,

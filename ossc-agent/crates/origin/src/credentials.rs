@@ -9,8 +9,11 @@ pub(crate) mod file;
 #[path = "../../../../tests/fuzz/targets/credentials.rs"]
 pub(crate) mod fuzzing;
 pub(crate) mod instance_role;
+pub(crate) mod oauth;
 pub(crate) mod oidc;
 pub(crate) mod source;
+pub(crate) mod user_file;
+pub(crate) mod user_shell;
 
 use std::time::SystemTime;
 

@@ -52,7 +52,8 @@ pub use self::list::patterns::{is_default_excluded, is_excluded};
 pub use self::location::Location;
 pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sources::{
-    DIRECTORY, DirectoryAccess, HUGGING_FACE, KINDS, MAX_PARALLEL_READS, MODELSCOPE, OSS, S3, parse_url,
+    AZURE, DIRECTORY, DirectoryAccess, HUGGING_FACE, KINDS, MAX_PARALLEL_READS, MODELSCOPE, OSS, S3,
+    parse_url,
 };
 pub use ossc_http::dial::DialStats;
 pub use ossc_http::proxy_variables::ProxyVariables;

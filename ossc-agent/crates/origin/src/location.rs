@@ -2,6 +2,8 @@
 
 use percent_encoding::percent_decode_str;
 
+use ossc_http::secret::Secret;
+
 /// Location of a model in its store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Location {
@@ -9,7 +11,7 @@ pub struct Location {
     pub bucket: String,
     /// May be empty; has no leading slash, otherwise as written.
     pub prefix: String,
-    /// Branch, tag or commit of a hub's model, if the URL names one.
+    /// Branch, tag or commit of a hub's model, or generation of an object at Google, if the URL names one.
     pub revision: Option<String>,
     /// The endpoint, if the URL names one.
     pub endpoint: Option<String>,
@@ -17,6 +19,8 @@ pub struct Location {
     pub region: Option<String>,
     /// The profile in the shared files of AWS's clients, if the URL names one: `s3://PROFILE@BUCKET/PREFIX/`.
     pub profile: Option<String>,
+    /// The query of the URL, if it grants access to the model: a SAS of Azure.
+    pub signature: Option<Secret>,
 }
 
 /// A location, or what is wrong with its URL.
@@ -64,7 +68,7 @@ impl<'a> WebAddress<'a> {
 
     /// The decoded path. Refuses the address of one version of an object, because a listing has only the latest.
     pub(crate) fn object_path(&self) -> Result<String, &'static str> {
-        if self.parameter("versionId")?.or(self.parameter("generation")?).is_some() {
+        if self.parameter("versionId")?.or(self.parameter("snapshot")?).is_some() {
             return Err(
                 "only the latest version of an object can be loaded: remove the version from the URL, or copy that \
                         version to another key",

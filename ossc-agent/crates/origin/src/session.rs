@@ -49,6 +49,11 @@ pub(crate) trait Signer: Debug + Send + Sync {
         now: SystemTime,
     ) -> Result<Vec<Header>, Error>;
 
+    /// The path and query to send, with a signature if that belongs there.
+    fn sign_target(&self, target: &str, _: Option<&Credentials>, _now: SystemTime) -> Result<String, Error> {
+        Ok(target.to_owned())
+    }
+
     /// Settings that probably cause this error, and what to write instead.
     fn wrong_settings(&self, _: &Endpoint, _: &ServiceError, _is_signed: bool) -> Vec<String> {
         Vec::new()
@@ -62,6 +67,8 @@ pub(crate) struct Session {
     /// The proxy that a setting names.
     pub(crate) proxy: Option<Arc<Proxy>>,
     pub(crate) prefix: String,
+    /// Parameters of each request.
+    pub(crate) query: Vec<(&'static str, String)>,
     pub(crate) signer: Box<dyn Signer>,
     pub(crate) clock: ServerClock,
     pub(crate) credentials: CredentialCache,
@@ -98,6 +105,22 @@ impl Session {
         exchange::send(&self.dialer, request, Limits { timeout, max_body_bytes: MAX_RESPONSE_BYTES }).await
     }
 
+    /// `query`, and the parameters of each request.
+    fn whole_query<'a>(&'a self, query: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+        self.query.iter().map(|(name, value)| (*name, value.as_str())).chain(query.iter().copied()).collect()
+    }
+
+    /// Path and query of a request for a bucket or its object. They may have a signature.
+    pub(crate) fn target(
+        &self,
+        key: &str,
+        query: &[(&str, &str)],
+        credentials: Option<&Credentials>,
+    ) -> Result<String, Error> {
+        let target = format!("{}?{}", self.endpoint.path(key), uri::query(&self.whole_query(query)));
+        self.signer.sign_target(target.trim_end_matches('?'), credentials, self.clock.now())
+    }
+
     /// `headers`, those of each request, and those that sign the request.
     pub(crate) fn signed_headers(
         &self,
@@ -111,7 +134,7 @@ impl Session {
         let mut signed: Vec<Header> =
             headers.iter().map(|(name, value)| (*name, Zeroizing::new((*value).to_owned()))).collect();
         if let Some(credentials) = credentials {
-            let endpoint = &self.endpoint;
+            let (endpoint, query) = (&self.endpoint, &self.whole_query(query));
             let (bucket, host, path) =
                 (&endpoint.bucket, &endpoint.authority().host_header(), &endpoint.path(key));
             let request = sign::Request { method, bucket, key, host, path, query, headers };
@@ -238,11 +261,9 @@ impl Session {
         let headers = self.signed_headers(operation, key, query, headers, credentials.as_deref())?;
         let headers: Vec<(&str, &str)> =
             headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let path = || self.endpoint.path(key);
         let target = match hub_target {
             Some(target) => target.to_owned(),
-            None if query.is_empty() => path(),
-            None => format!("{}?{}", path(), uri::query(query)),
+            None => self.target(key, query, credentials.as_deref())?,
         };
         let prefix = query.iter().find(|(name, _)| *name == "prefix").map_or(key, |(_, prefix)| prefix);
         let kind = if key.is_empty() { Operation::List } else { Operation::Head };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::credentials::Credentials;
 use super::credentials::source::CredentialSource;
+use super::location::Location;
 use ossc_base::text::{parse_bool, unquote};
 use ossc_http::proxy::Proxy;
 use ossc_http::proxy_variables::ProxyVariables;
@@ -69,6 +70,8 @@ pub struct Settings<'a> {
     pub ecs_role: Option<&'a str>,
     /// The URL of the source names its server.
     pub has_endpoint_in_url: bool,
+    /// What the URL of the source says.
+    pub location: Location,
     /// Home directory of the user of this process.
     pub home: Option<PathBuf>,
     /// Home directory of the user who runs the engine, which may be the caller of sudo.
@@ -89,6 +92,7 @@ impl<'a> Settings<'a> {
             is_profile_flag: false,
             ecs_role: None,
             has_endpoint_in_url: false,
+            location: Location::default(),
             home: None,
             engine_home: None,
             warnings: Vec::new(),
@@ -166,7 +170,12 @@ impl<'a> Settings<'a> {
 
 /// Whether the firmware names this maker of the machine.
 pub(crate) fn is_machine_of(vendor: &str) -> bool {
-    std::fs::read_to_string("/sys/class/dmi/id/sys_vendor").is_ok_and(|found| found.trim() == vendor)
+    has_firmware_entry("sys_vendor", vendor)
+}
+
+/// Whether an entry of the firmware's DMI table has this value.
+pub(crate) fn has_firmware_entry(name: &str, value: &str) -> bool {
+    std::fs::read_to_string(format!("/sys/class/dmi/id/{name}")).is_ok_and(|found| found.trim() == value)
 }
 
 #[cfg(test)]

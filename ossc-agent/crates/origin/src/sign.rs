@@ -52,7 +52,7 @@ fn header_lines(headers: &[(&str, &str)], is_selected: impl Fn(&str) -> bool) ->
 }
 
 /// A keyed hash of `data`.
-fn mac<M: KeyInit + Mac>(key: &[u8], data: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
+pub(crate) fn mac<M: KeyInit + Mac>(key: &[u8], data: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
     let mac = <M as KeyInit>::new_from_slice(key)
         .map_err(|_| Error::Signing { reason: "the access key secret has an invalid length" })?;
     Ok(Zeroizing::new(mac.chain_update(data).finalize().into_bytes().to_vec()))

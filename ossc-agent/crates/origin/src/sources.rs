@@ -1,8 +1,9 @@
 //! The table of the kinds of sources.
 //!
-//! Each kind has a folder with its URLs, variables, credentials, listing and error codes. `bucket` has what OSS and S3 share,
+//! Each kind has a folder with its URLs, variables, credentials, listing and error codes. `bucket` has what OSS, S3 and Azure share,
 //! and `hub` what the hubs share. `tests/conformance.rs` has the tests that each kind must pass.
 
+pub(crate) mod azure;
 pub(crate) mod bucket;
 pub(crate) mod directory;
 pub(crate) mod hub;
@@ -11,6 +12,7 @@ pub(crate) mod modelscope;
 pub(crate) mod oss;
 pub(crate) mod s3;
 
+pub use self::azure::AZURE;
 pub use self::directory::{DIRECTORY, DirectoryAccess, MAX_PARALLEL_READS};
 pub use self::huggingface::HUGGING_FACE;
 pub use self::modelscope::MODELSCOPE;
@@ -20,7 +22,7 @@ use super::config::Kind;
 use super::location::Location;
 
 /// All kinds. A URL belongs to the first one that knows it.
-pub static KINDS: &[&Kind] = &[&OSS, &S3, &HUGGING_FACE, &MODELSCOPE, &DIRECTORY];
+pub static KINDS: &[&Kind] = &[&OSS, &S3, &AZURE, &HUGGING_FACE, &MODELSCOPE, &DIRECTORY];
 
 /// The kind of a URL, and the location that it names or what is wrong with it. None if no kind knows the URL.
 #[must_use]

@@ -1,14 +1,16 @@
 //! Tests of the client against small servers with canned responses. `conformance` has what each kind
 //! of source must do. `control` covers listings and metadata, `data`
 //! ranged GETs, `gateways` other forms of their responses, `hubs` model hubs, `locate` the discovery of region and addressing style, `tls`
-//! https, `proxy` clients behind a proxy, `s3` what S3 does in another way, `stores` each store as the
+//! https, `proxy` clients behind a proxy, `s3`, `google` and `azure` what these do in another way, `stores` each store as the
 //! test server behaves like it, and `parser_properties` unexpected bytes. `server` is the mock server, which
 //! the tests of the credential sources use too.
 
+mod azure;
 mod conformance;
 mod control;
 mod data;
 mod gateways;
+mod google;
 mod hubs;
 mod locate;
 mod parser_properties;
@@ -37,6 +39,7 @@ fn config(endpoint: &str, prefix: &str) -> Config {
         signature_v1: false,
         addressing: None,
         request_payer: false,
+        query: Vec::new(),
         include: Vec::new(),
         exclude: Vec::new(),
         proxy: None,

@@ -57,7 +57,7 @@ impl SignedHead {
         let headers = client.signed_headers("GET", &object.key, &[], form.headers, signing)?;
         let (to, path) = match &route {
             Some(route) => (&route.server, Cow::Borrowed(route.target())),
-            None => (client.endpoint.authority(), client.endpoint.path(&object.key).into()),
+            None => (client.endpoint.authority(), client.target(&object.key, &[], signing)?.into()),
         };
         // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file. The
         // ETag of the response is checked in any case.

@@ -1,4 +1,4 @@
-//! Runs the `credential_process` of a profile, as the user whose file names it.
+//! Runs a program that prints credentials, as the user whose file names it.
 //!
 //! Root cannot change its user once it has dropped its capabilities, and keys are renewed later than that. So the first run for
 //! another user starts a shell of that user, which runs each line that it reads, and ends when the agent does.
@@ -35,11 +35,19 @@ struct Shell {
 }
 
 impl UserShell {
-    /// Runs a command that prints keys. The first call for another user needs CAP_SETUID and CAP_SETGID on its own thread.
-    pub(super) async fn run(&self, command: &str, user: Uid) -> Result<Credentials, String> {
-        let fail = |error: io::Error| format!("credential_process failed: {error}");
+    /// Runs the `credential_process` of an AWS profile.
+    pub(crate) async fn run(&self, command: &str, user: Uid) -> Result<Credentials, String> {
+        let printed = self.output(command, user).await;
+        let (output, status) = printed.map_err(|error| format!("credential_process failed: {error}"))?;
+        let document: CredentialsDocument = serde_json::from_slice(&output)
+            .map_err(|_| format!("credential_process printed no JSON with keys (exit status: {status})"))?;
+        Ok(document.into_credentials()?)
+    }
+
+    /// Output and status of a command of one line. The first call for another user needs CAP_SETUID and CAP_SETGID on its own thread.
+    pub(crate) async fn output(&self, command: &str, user: Uid) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
         let kept = lock(&self.0).take().filter(|shell| shell.user == user);
-        let mut shell = kept.map_or_else(|| Shell::start(user), Ok).map_err(fail)?;
+        let mut shell = kept.map_or_else(|| Shell::start(user), Ok)?;
         let (this, command) = (self.clone(), command.to_owned());
         let run = move || {
             let printed = shell.run(&command)?;
@@ -53,16 +61,13 @@ impl UserShell {
                 // Without the command, whose arguments may be secrets.
                 tracing::warn!(
                     event = "credential_process_waiting",
-                    "waiting for the credential_process of the AWS profile, or for the `aws` command; it may be asking for a login \
-                     or a password"
+                    "waiting for the program that prints credentials, such as a credential_process, `aws` or `az`; it may be asking \
+                     for a login or a password"
                 );
                 running.await
             }
         };
-        let (output, status) = ended.map_err(io::Error::other).flatten().map_err(fail)?;
-        let document: CredentialsDocument = serde_json::from_slice(&output)
-            .map_err(|_| format!("credential_process printed no JSON with keys (exit status: {status})"))?;
-        Ok(document.into_credentials()?)
+        ended?
     }
 }
 

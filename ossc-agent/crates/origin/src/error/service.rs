@@ -144,6 +144,10 @@ impl ServiceError {
         } else {
             sanitize_for_log(&document.message)
         };
+        // A proxy or a redirect may quote the address, with the SAS of Azure in it.
+        if let Some(at) = ["sig=", "sig%3"].iter().find_map(|name| message.find(name)) {
+            message.replace_range(at.., "***");
+        }
         let (provider, mut ec) = (response.provider, response.ec);
         if document.code.is_empty() && (provider.is_web_api || text.is_empty()) {
             let of_status = provider.status_codes.iter().find(|(status, _)| *status == response.status);
@@ -222,7 +226,8 @@ impl ServiceError {
     /// Whether the store does not accept the access key or its signature.
     #[must_use]
     pub fn is_about_keys(&self) -> bool {
-        ["InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken"].contains(&self.code.as_str())
+        ["InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken", "AuthenticationFailed"]
+            .contains(&self.code.as_str())
     }
 
     /// Whether a signed address may have ended.

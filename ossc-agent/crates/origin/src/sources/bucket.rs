@@ -1,4 +1,4 @@
-//! What the buckets of OSS and S3 share: listing, metadata, names and advice.
+//! What the buckets of OSS, S3 and Azure share: listing, metadata, names and advice.
 
 pub(crate) mod head;
 pub(crate) mod listing;

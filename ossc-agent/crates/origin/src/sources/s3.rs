@@ -5,17 +5,16 @@ pub(crate) mod bucket;
 mod checksums;
 pub(crate) mod container;
 pub(crate) mod endpoint;
-mod google;
+pub(crate) mod google;
 mod ini;
 mod parts;
-mod process;
 pub(crate) mod profile;
 mod settings;
 mod sso;
 mod stores;
 
 use self::endpoint::check_bucket;
-use self::stores::{GOOGLE_ENDPOINT, Store};
+use self::stores::Store;
 use super::bucket::{advice, after_scheme, checked};
 use crate::aws_domains::strip_aws_domain;
 use crate::config::Kind;
@@ -38,13 +37,21 @@ pub static S3: Kind = Kind {
         ("AWS_PROFILE", "profile"),
     ],
     ignores: settings::ignores,
-    secret_variables: &[c"AWS_SECRET_ACCESS_KEY", c"AWS_SESSION_TOKEN", c"AWS_CONTAINER_AUTHORIZATION_TOKEN"],
-    key_variables: &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"],
+    secret_variables: &[
+        c"AWS_SECRET_ACCESS_KEY",
+        c"AWS_SESSION_TOKEN",
+        c"AWS_CONTAINER_AUTHORIZATION_TOKEN",
+        c"GOOGLE_SERVICE_ACCOUNT_KEY",
+    ],
+    key_variables: &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", google::KEY_TEXT],
     endpoint_variables: &["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_REGION", "AWS_DEFAULT_REGION"],
     has_global_keys: false,
     hub: None,
     configure: settings::configure,
     advice: |error, config, is_listing| {
+        if google::is_at(&config.endpoint) {
+            return advice(error, config, "the role Storage Object Viewer", google::KEYS);
+        }
         let permission = if is_listing { "s3:ListBucket" } else { "s3:GetObject" };
         advice(error, config, permission, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or --profile")
     },
@@ -59,7 +66,7 @@ fn parse_url(text: &str) -> Option<Parsed> {
     let location = match scheme.to_ascii_lowercase().as_str() {
         "arn" => in_arn(text),
         "s3" | "s3a" | "s3n" if rest.starts_with('/') => after_scheme(rest).map(with_profile),
-        "gs" if rest.starts_with('/') => after_scheme(rest).map(with_profile).map(at_google),
+        "gs" if rest.starts_with('/') => after_scheme(rest).map(with_profile).and_then(google::locate),
         _ => parse_address(&WebAddress::parse(text)?).transpose()?,
     };
     Some(checked(location, check_bucket))
@@ -83,14 +90,13 @@ fn with_profile(location: Location) -> Location {
     }
 }
 
-fn at_google(location: Location) -> Location {
-    Location { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..location }
-}
-
 /// None if the host is that of no known store.
 fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static str> {
     let host = address.host.as_str();
-    let google = |path: &str| Ok(Some(at_google(Location::in_bucket(path))));
+    let google = |path: &str| {
+        google::locate(Location { revision: address.parameter("generation")?, ..Location::in_bucket(path) })
+            .map(Some)
+    };
     let at = |host, path: &str| {
         let endpoint = Some(format!("{}://{host}{}", address.scheme, address.port));
         Ok(Some(Location { endpoint, ..Location::in_bucket(path) }))

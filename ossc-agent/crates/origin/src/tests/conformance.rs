@@ -4,7 +4,8 @@ use std::any::Any;
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Dialect, Fault, Operation, Rule, Server};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Algorithm, Dialect, Fault, Operation, Rule, Server};
 use sha2::{Digest as _, Sha256};
 
 use super::*;
@@ -19,15 +20,20 @@ fn start(kind: &'static Kind, secret: &str) -> (Server, Config) {
     let (dialect, bucket, prefix, [id, key]) = match kind.scheme {
         "oss" => (Dialect::Oss, "models", "m/", ["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET"]),
         "s3" => (Dialect::S3, "models", "m/", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]),
+        "az" => (Dialect::Azure, "models@devstoreaccount1", "m/", ["", "AZURE_STORAGE_KEY"]),
         "hf" => (Dialect::HuggingFace, "org/model", "", ["", "HF_TOKEN"]),
         "ms" => (Dialect::ModelScope, "org/model", "", ["", "MODELSCOPE_API_TOKEN"]),
         other => panic!("the test server cannot play {other}"),
     };
+    let secret = &if *kind == AZURE { BASE64_STANDARD.encode(secret) } else { secret.to_owned() };
+    let own_name = bucket.split('@').next().unwrap().to_owned();
     let settings =
-        oss_server::Config { dialect, bucket: bucket.to_owned(), page_limit: Some(2), ..Default::default() };
+        oss_server::Config { dialect, bucket: own_name, page_limit: Some(2), ..Default::default() };
     let server = Server::start(settings).unwrap();
     for name in NAMES {
-        server.put(&format!("{prefix}{name}"), oss_server::Object::bytes(contents(name)));
+        let object = oss_server::Object::bytes(contents(name));
+        let object = if *kind == AZURE { object.checksum(Algorithm::Md5, &[]).unwrap() } else { object };
+        server.put(&format!("{prefix}{name}"), object);
     }
     let (found, location) = parse_url(&format!("{}://{bucket}/{prefix}", kind.scheme)).unwrap();
     let Location { bucket, prefix, .. } = location.unwrap();

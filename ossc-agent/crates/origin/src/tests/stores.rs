@@ -32,6 +32,7 @@ fn start(store: Store) -> (Server, Config) {
         bucket: "test-bucket".to_owned(),
         region: None,
         request_payer: true,
+        query: Vec::from_iter((store == Store::Google).then(|| ("userProject", "payer".to_owned()))),
         credentials: CredentialSource::Static(credentials, ["ID", "KEY"]),
         ..config(&server.endpoint(), "m/")
     };

@@ -6,13 +6,12 @@ use std::io;
 use hyper::Method;
 use tokio::task::JoinSet;
 
-use super::page::{Cursor, Paging, parse};
+use super::page::{Cursor, Page, Paging, parse};
 use crate::error::Error;
 use crate::http_source::HttpSource;
 use crate::list::choose::{Selection, is_weight, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
-use crate::session::Session;
 
 /// Keys per page: the most that OSS returns.
 const MAX_KEYS: &str = "1000";
@@ -33,6 +32,29 @@ pub(crate) trait Bucket: HttpSource + Clone + 'static {
     /// The same as the first request to the store.
     fn first_stat(&self, key: &str) -> impl Future<Output = Result<ListedObject, Error>> + Send {
         self.stat(key)
+    }
+
+    /// One page of the objects below a prefix; by default that of ListObjectsV2.
+    fn page(
+        &self,
+        prefix: &str,
+        cursor: Option<&Cursor>,
+    ) -> impl Future<Output = Result<Page, Error>> + Send {
+        async move {
+            let (session, mut query) = (self.session(), vec![("max-keys", MAX_KEYS)]);
+            query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
+            query.extend((Self::PAGING != Paging::Plain).then_some(("encoding-type", "url")));
+            match cursor {
+                None => query.push(("list-type", "2")),
+                Some(Cursor::Token(token)) => {
+                    query.extend([("list-type", "2"), ("continuation-token", token)])
+                }
+                Some(Cursor::Marker(marker)) => query.push(("marker", marker)),
+            }
+            let response = session.request(Method::GET, "", &query, &[]).await?;
+            let page = parse(&response.body, prefix, Self::PAGING, session.endpoint.provider.polynomial);
+            page.map_err(|reason| session.bad_listing(prefix, &reason))
+        }
     }
 }
 
@@ -92,31 +114,21 @@ async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
 
 async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection, Error> {
     let session = bucket.session();
-    let listed = list_all_pages(session, prefix, B::PAGING).await?;
+    let listed = list_all_pages(bucket, prefix).await?;
     let (chosen, excluded) =
         select_some(listed, filter).map_err(|reason| session.bad_listing(prefix, &reason))?;
     Ok((resolve_symlinks(bucket, chosen).await?, excluded))
 }
 
 /// All objects below a prefix, in key order.
-async fn list_all_pages(session: &Session, prefix: &str, paging: Paging) -> Result<Vec<ListedObject>, Error> {
-    let refuse = |reason: String| session.bad_listing(prefix, &reason);
-    let is_plain = paging == Paging::Plain;
+async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<ListedObject>, Error> {
+    let refuse = |reason: String| bucket.session().bad_listing(prefix, &reason);
+    let is_plain = B::PAGING == Paging::Plain;
     let mut objects: Vec<ListedObject> = Vec::new();
     let mut cursor: Option<Cursor> = None;
     let mut seen = HashSet::new();
     for _ in 0..MAX_PAGES {
-        let mut query = vec![("max-keys", MAX_KEYS)];
-        query.extend((!prefix.is_empty()).then_some(("prefix", prefix)));
-        query.extend((!is_plain).then_some(("encoding-type", "url")));
-        match &cursor {
-            None => query.push(("list-type", "2")),
-            Some(Cursor::Token(token)) => query.extend([("list-type", "2"), ("continuation-token", token)]),
-            Some(Cursor::Marker(marker)) => query.push(("marker", marker)),
-        }
-        let response = session.request(Method::GET, "", &query, &[]).await?;
-        let page =
-            parse(&response.body, prefix, paging, session.endpoint.provider.polynomial).map_err(refuse)?;
+        let page = bucket.page(prefix, cursor.as_ref()).await?;
         // Some stores that speak S3 return the same pages repeatedly, with new tokens.
         let first = page.objects.first().filter(|_| is_plain).map(|first| first.object.key.clone());
         let token = match &page.next {

@@ -104,7 +104,9 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
     };
     let mut objects = Vec::with_capacity(document.contents.len());
     for entry in &document.contents {
-        let object = entry.object(decode(&entry.key)?, base, polynomial)?;
+        let modified = entry.last_modified.parse::<Timestamp>().ok().map(SystemTime::from);
+        let object =
+            checked_object(decode(&entry.key)?, base, entry.size, &entry.etag, modified, polynomial)?;
         let is_symlink = entry.kind == head::SYMLINK;
         let is_archived = head::is_archived(&entry.storage_class, entry.restore_info.as_deref());
         objects.extend((!object.name.is_empty()).then_some(ListedObject { object, is_symlink, is_archived }));
@@ -127,21 +129,24 @@ fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
     text.split_inclusive("<Key>").map(escape).collect()
 }
 
-impl Entry {
-    fn object(&self, key: String, base: &str, polynomial: Polynomial) -> Result<Object, String> {
-        let Some(name) = key.strip_prefix(base).map(str::to_owned) else {
-            return Err(format!("key {key} is not below the requested prefix"));
-        };
-        if self.size > Object::MAX_SIZE {
-            return Err(format!("{key} has a size of {} bytes, more than a store can have", self.size));
-        }
-        let etag = parse_etag(&self.etag).ok_or_else(|| format!("{key} has no usable ETag"))?;
-        let modified: Timestamp =
-            self.last_modified.parse().map_err(|_| format!("{key} has no usable LastModified"))?;
-        let modified = SystemTime::from(modified);
-        let source = SourceId::default();
-        Ok(Object { key, name, size: self.size, etag, modified, digest: None, polynomial, source })
+/// The object that a listing describes, if it can be one below `base`. `modified` is None if the time is unreadable.
+pub(crate) fn checked_object(
+    key: String,
+    base: &str,
+    size: u64,
+    etag: &str,
+    modified: Option<SystemTime>,
+    polynomial: Polynomial,
+) -> Result<Object, String> {
+    let Some(name) = key.strip_prefix(base).map(str::to_owned) else {
+        return Err(format!("key {key} is not below the requested prefix"));
+    };
+    if size > Object::MAX_SIZE {
+        return Err(format!("{key} has a size of {size} bytes, more than a store can have"));
     }
+    let etag = parse_etag(etag).ok_or_else(|| format!("{key} has no usable ETag"))?;
+    let modified = modified.ok_or_else(|| format!("{key} has no usable LastModified"))?;
+    Ok(Object { key, name, size, etag, modified, digest: None, polynomial, source: SourceId::default() })
 }
 
 #[cfg(test)]

@@ -9,8 +9,9 @@ use zeroize::Zeroizing;
 
 use super::checksums::{Offered, md5_of_rclone, offered};
 use super::endpoint::resolve;
+use super::google;
 use super::parts::{self, Ask, PartRequests};
-use super::stores::DEFAULT_REGION;
+use super::stores::{DEFAULT_REGION, GOOGLE};
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
@@ -83,11 +84,11 @@ impl Signer for S3Signer {
         }
     }
 
-    fn wrong_settings(&self, _: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
+    fn wrong_settings(&self, endpoint: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
         let is_refused = !is_signed && matches!(error.status, 401 | 403) && !error.is_from_proxy();
-        let advice =
-            "the request was anonymous: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE";
-        is_refused.then(|| advice.to_owned()).into_iter().collect()
+        let of_aws = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE";
+        let keys = if endpoint.provider.scheme == GOOGLE.scheme { google::KEYS } else { of_aws };
+        is_refused.then(|| format!("the request was anonymous: set {keys}")).into_iter().collect()
     }
 }
 

@@ -1,32 +1,116 @@
-//! Access token of the service account of a machine or pod in Google Cloud.
+//! Google Cloud Storage: its application default credentials, requester pays and generations.
 //!
-//! Protocol: cloud.google.com "Authenticate workloads to Google Cloud APIs using service accounts".
+//! Its XML API speaks S3, and takes an access token in place of a signature. The order of the credentials is that of
+//! google.aip.dev/auth/4110; `key` has the files.
 
-use std::time::Duration;
+pub(crate) mod key;
 
-use serde::Deserialize;
+use std::path::PathBuf;
 
+use self::key::Key;
+use super::stores::{GOOGLE, GOOGLE_ENDPOINT, Store};
 use crate::clock::ServerClock;
-use crate::credentials::Credentials;
-use crate::credentials::source::{CredentialProvider, Fetched};
-use crate::error::CredentialsError;
-use ossc_http::authority::Authority;
+use crate::config::Config;
+use crate::credentials::oauth::TokenClient;
+use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::location::{Location, Parsed};
+use crate::settings::{SettingError, Settings};
+use ossc_http::BoxFuture;
 use ossc_http::dial::Dialer;
-use ossc_http::secret::Secret;
-use ossc_http::{BoxFuture, exchange};
 
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
+/// Variable with the path of a key file.
+const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
+/// Variable with the text of one, as object_store has it.
+pub(super) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
+/// Digits of a generation, which is a time in microseconds. A shorter number after a `#` is part of a name.
+const GENERATION_DIGITS: usize = 16;
+/// How to give credentials.
+pub(super) const KEYS: &str =
+    "GOOGLE_APPLICATION_CREDENTIALS, or run `gcloud auth application-default login`";
 
-/// The service account that the metadata server at this host has.
+/// Whether Google runs the server at this endpoint.
+pub(super) fn is_at(endpoint: &str) -> bool {
+    Store::at(endpoint).provider.scheme == GOOGLE.scheme
+}
+
+/// The location at Google's endpoint. Its prefix may end in `#GENERATION`, as `gcloud storage ls --all-versions` prints it.
+pub(super) fn locate(mut location: Location) -> Parsed {
+    let is_generation =
+        |text: &str| text.len() >= GENERATION_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
+    if let Some((key, generation)) = location.prefix.rsplit_once('#').filter(|(_, last)| is_generation(last))
+    {
+        (location.revision, location.prefix) = (Some(generation.to_owned()), key.to_owned());
+    }
+    if location.revision.is_some() && (location.prefix.is_empty() || location.prefix.ends_with('/')) {
+        return Err("a generation is that of one object, not of a folder");
+    }
+    Ok(Location { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..location })
+}
+
+/// Sets the parameters of the requests, and returns the key file that counts, if any. `aws` has the keys for one that asks for them.
+pub(super) fn configure(
+    config: &mut Config,
+    settings: &Settings<'_>,
+    aws: CredentialSource,
+) -> Result<Option<CredentialSource>, SettingError> {
+    let (env, is_at_google) = (settings.env, is_at(&config.endpoint));
+    if !is_at_google && settings.location.endpoint.as_deref() != Some(GOOGLE_ENDPOINT) {
+        return Ok(None);
+    }
+    let key = find_key(settings, is_at_google)?;
+    // As a header, it could not stand beside those of S3 (`ExcessHeaderValues`).
+    let project =
+        |variable, field| env.get(variable).map(str::to_owned).or_else(|| key.as_ref()?.field(field));
+    let project = project("GOOGLE_CLOUD_QUOTA_PROJECT", "quota_project_id")
+        .or(project("GOOGLE_CLOUD_PROJECT", "project_id"));
+    config.query.extend(project.filter(|_| config.request_payer).map(|project| ("userProject", project)));
+    config.query.extend(config.revision.clone().map(|generation| ("generation", generation)));
+    Ok(key.map(|key| CredentialSource::provider(key.with_environment(env, aws))))
+}
+
+/// None if there is no key, or if the settings ask for an HMAC key. The login of `gcloud` goes only to Google's servers.
+fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, SettingError> {
+    let (env, choice) = (settings.env, settings.credentials.to_ascii_lowercase());
+    // The ids of AWS's own keys begin so (docs.aws.amazon.com "IAM identifiers").
+    let is_of_aws = |id: &str| id.starts_with("AKIA") || id.starts_with("ASIA");
+    let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_of_aws(id));
+    let named = settings.named_file()?.or_else(|| settings.unit_file());
+    let is_auto = choice == "auto" && !has_hmac_key;
+    if let Some(path) = named.as_ref().filter(|_| is_auto || choice == "file") {
+        // A file of another format has an HMAC key.
+        return Ok(Key::read(path).ok());
+    }
+    let is_auto = is_auto && settings.profile.is_none();
+    let text = env.get_raw(KEY_TEXT).filter(|text| !text.is_empty());
+    if let Some(text) = text.filter(|_| is_auto || choice == "env" && !has_hmac_key) {
+        return Key::of_text(text).map(Some).map_err(|wanted| SettingError::invalid(KEY_TEXT, "***", wanted));
+    }
+    let folder = env
+        .get("CLOUDSDK_CONFIG")
+        .map(PathBuf::from)
+        .or(settings.home.as_ref().map(|home| home.join(".config/gcloud")));
+    let login = folder.map(|folder| folder.join("application_default_credentials.json"));
+    let (name, path) = match (env.get(KEY_FILE), login) {
+        _ if !is_auto => return Ok(None),
+        (Some(text), _) if text.contains('{') => {
+            return Err(SettingError::invalid(
+                KEY_FILE,
+                "***",
+                format!("write a path, or put the text into {KEY_TEXT}"),
+            ));
+        }
+        (Some(path), _) => (KEY_FILE, env.path(KEY_FILE, path.as_ref())?),
+        (None, Some(path)) if is_at_google && path.exists() => ("the login of gcloud", path),
+        _ => return Ok(None),
+    };
+    Key::read(&path).map(Some).map_err(|reason| SettingError::invalid(name, &path.to_string_lossy(), reason))
+}
+
+/// The service account that the metadata server at this host has (cloud.google.com "Authenticate workloads to Google Cloud APIs using
+/// service accounts").
 #[derive(Debug)]
 pub(super) struct ServiceAccount(pub(super) String);
-
-#[derive(Deserialize)]
-struct Token {
-    access_token: Secret,
-    /// Seconds.
-    expires_in: u32,
-}
 
 impl CredentialProvider for ServiceAccount {
     fn name(&self) -> String {
@@ -38,25 +122,12 @@ impl CredentialProvider for ServiceAccount {
     }
 
     fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        Box::pin(async {
-            let fail = |reason: String| {
-                CredentialsError::transient(self.name(), format!("metadata server {}: {reason}", self.0))
-            };
-            let server =
-                Authority::parse(&format!("http://{}", self.0)).map_err(|reason| fail(reason.to_owned()))?;
-            let response =
-                exchange::get_credentials(dialer, &server, TOKEN_PATH, &[("metadata-flavor", "Google")])
-                    .await;
-            let response = response.map_err(|error| fail(error.to_string()))?;
-            match (response.status, serde_json::from_slice(&response.body)) {
-                (200, Ok(Token { access_token, expires_in })) => Ok(Some(Credentials::bearer(
-                    access_token,
-                    Some(clock.now() + Duration::from_secs(expires_in.into())),
-                ))),
-                // The machine has no service account, and can still read public buckets.
-                (404, _) => Ok(None),
-                (status, _) => Err(fail(format!("it answered {status} without a token"))),
-            }
+        Box::pin(async move {
+            let (client, url) =
+                (TokenClient::new(self, dialer, clock), format!("http://{}{TOKEN_PATH}", self.0));
+            let response = client.get_from_machine(&url, ("metadata-flavor", "Google")).await?;
+            // The machine has no service account, and can still read public buckets.
+            (response.status != 404).then(|| client.token(&response)).transpose()
         })
     }
 }

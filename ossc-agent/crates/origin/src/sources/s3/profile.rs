@@ -4,8 +4,7 @@
 //! docs.aws.amazon.com "Shared config and credentials files".
 
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use nix::unistd::{Uid, geteuid};
 use zeroize::Zeroizing;
@@ -13,24 +12,20 @@ use zeroize::Zeroizing;
 use super::assumed_role::AssumedRole;
 use super::endpoint::aws_host;
 use super::ini;
-use super::process::UserShell;
 use super::sso::SsoRole;
 use crate::clock::ServerClock;
 use crate::credentials::Credentials;
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::credentials::user_file::UserFile;
+use crate::credentials::user_shell::UserShell;
 use crate::error::CredentialsError;
 use ossc_http::BoxFuture;
 use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
-use ossc_sys::{small_file, user_path};
 
-/// Largest file, bytes: generated files have some 200 bytes for each of thousands of roles.
-const MAX_FILE_BYTES: u64 = 16 << 20;
 /// Most roles that are assumed one after another; a profile may lead back to itself.
 const MAX_ROLES: usize = 5;
-/// Write permission of group and others (inode(7)).
-const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// Keys that say where the keys of a profile come from.
 const SOURCE_KEYS: [&str; 6] =
     ["aws_access_key_id", "credential_process", "login_session", "role_arn", "sso_session", "sso_start_url"];
@@ -65,16 +60,7 @@ pub(super) struct Section<'a> {
 }
 
 /// The credentials file and the config file.
-pub(super) type SharedFiles = [io::Result<SharedFile>; 2];
-
-/// One of the two files. Text and owner come from one descriptor, because the user of a home directory can replace the file at any
-/// moment.
-pub(super) struct SharedFile {
-    path: PathBuf,
-    text: Zeroizing<String>,
-    /// The one user who has chosen the text, if there is only one.
-    author: Option<Uid>,
-}
+pub(super) type SharedFiles = [io::Result<UserFile>; 2];
 
 /// What a profile has.
 enum ProfileKeys {
@@ -88,21 +74,9 @@ enum ProfileKeys {
     Sso(SsoRole, Option<(String, Uid)>),
 }
 
-impl SharedFile {
-    fn read(path: &Path) -> io::Result<Self> {
-        let file = user_path::open(path)?;
-        let about = file.metadata()?;
-        // A user's link may lead to a file of root with text of that user in it, such as a log.
-        let is_direct = user_path::redirecting_user(path, &file)
-            .is_ok_and(|user| user.is_none_or(|user| user == about.uid()));
-        let author = (is_direct && about.mode() & WRITABLE_BY_OTHERS == 0).then(|| about.uid().into());
-        Ok(Self { path: path.to_owned(), text: small_file::read_text(&file, MAX_FILE_BYTES)?, author })
-    }
-}
-
 impl Section<'_> {
     /// The sections that may be the profile, each with its file, in the order of precedence.
-    fn candidates(&self) -> impl Iterator<Item = (&SharedFile, Vec<&str>)> {
+    fn candidates(&self) -> impl Iterator<Item = (&UserFile, Vec<&str>)> {
         let [credentials, config] = self.files;
         let plain = (self.name == "default").then(|| (config, vec![self.name]));
         let all =
@@ -144,15 +118,8 @@ impl Section<'_> {
 
     /// The user whose rights a program of the profile gets: the one who has written the files.
     fn author(&self) -> Result<Uid, String> {
-        let own = geteuid();
-        self.files.iter().flatten().try_fold(own, |chosen, file| match file.author {
-            Some(author) if author.is_root() || author == chosen => Ok(chosen),
-            Some(author) if chosen.is_root() => Ok(author),
-            _ => Err(format!(
-                "credential_process is not started, because other users can change {}",
-                file.path.display()
-            )),
-        })
+        let user = self.files.iter().flatten().try_fold(geteuid(), |chosen, file| file.user_after(chosen));
+        user.map_err(|reason| format!("credential_process is not started, because {reason}"))
     }
 }
 
@@ -208,7 +175,7 @@ impl CredentialProvider for AwsProfile {
 impl AwsProfile {
     /// Reads both files.
     pub(super) fn files(&self) -> SharedFiles {
-        [&self.credentials_file, &self.config_file].map(|path| SharedFile::read(path))
+        [&self.credentials_file, &self.config_file].map(|path| UserFile::read(path))
     }
 
     /// The keys, and the roles to assume with them, one after another.

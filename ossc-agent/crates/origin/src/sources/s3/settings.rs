@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::container::{ContainerRole, ECS_URL};
 use super::endpoint::aws_host;
-use super::google::ServiceAccount;
+use super::google::{self, ServiceAccount};
 use super::profile::{AwsProfile, Section};
 use super::stores::{GOOGLE_ENDPOINT, Store};
 use crate::config::Config;
@@ -69,7 +69,13 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     // As for the `aws` command, an endpoint for all services is also that of STS.
     let general = env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
     profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(general).map(str::to_owned);
-    config.credentials = credentials(settings, config, profile, section.has_keys())?;
+    let of_role =
+        || oidc(env, Oidc::aws_sts_url(None)).or_else(|| container(env)).unwrap_or_else(|| instance(env));
+    let aws = settings.key_pair(KEY_PAIR).ok().flatten().unwrap_or_else(of_role);
+    config.credentials = match google::configure(config, settings, aws)? {
+        Some(key) => key,
+        None => credentials(settings, config, profile, section.has_keys())?,
+    };
     Ok(())
 }
 

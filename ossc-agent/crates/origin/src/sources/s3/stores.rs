@@ -57,10 +57,10 @@ const fn named(name: &'static str) -> Provider {
 /// The first one is AWS, and the last one stands for all others.
 static STORES: [Store; 9] = [
     Store { domains: &AWS_DOMAINS, is_virtual_host: true, ..ANY },
-    // cloud.google.com "Interoperability with other storage providers"
+    // cloud.google.com "Interoperability with other storage providers"; the second domain is that of Private Service Connect.
     Store {
-        provider: Provider { scheme: "gs", ..named("Google Cloud Storage") },
-        domains: &["storage.googleapis.com"],
+        provider: GOOGLE,
+        domains: &["storage.googleapis.com", ".p.googleapis.com"],
         region: Some("auto"),
         ..ANY
     },
@@ -135,6 +135,38 @@ const CODES: &[Row] = &[
         "the bucket is at another endpoint: check endpoint and region",
     ),
 ];
+
+/// Codes: cloud.google.com "HTTP status and error codes for XML".
+pub(super) const GOOGLE: Provider = Provider {
+    name: "Google Cloud Storage",
+    scheme: "gs",
+    codes: &[
+        (
+            "AccessDenied",
+            Reaction::ByStatus,
+            "the credentials need the role Storage Object Viewer on the bucket",
+        ),
+        ("AuthenticationRequired", Reaction::RenewKeys, "the token has expired or is invalid"),
+        ("NoSuchBucket", Reaction::Refuse, "check the name of the bucket"),
+        ("InvalidAccessKeyId", Reaction::RenewKeys, HMAC_ADVICE),
+        ("InvalidSecurity", Reaction::RenewKeys, HMAC_ADVICE),
+        ("SignatureDoesNotMatch", Reaction::ByStatus, HMAC_ADVICE),
+        ("SlowDown", Reaction::SlowDown, ""),
+        ("UserProjectMissing", Reaction::Refuse, PAYER_ADVICE),
+        ("BadRequest", Reaction::Refuse, PAYER_ADVICE),
+    ],
+    status_codes: &[
+        (400, "BadRequest"),
+        (401, "AuthenticationRequired"),
+        (403, "AccessDenied"),
+        (404, "NoSuchKey"),
+        (503, "SlowDown"),
+    ],
+    ..PROVIDER
+};
+const HMAC_ADVICE: &str = "the access key must be an HMAC key of Google, with its secret";
+const PAYER_ADVICE: &str =
+    "if the requester pays, set --request-payer, and the project in GOOGLE_CLOUD_QUOTA_PROJECT";
 
 impl Store {
     /// The store at an endpoint; "" means AWS.

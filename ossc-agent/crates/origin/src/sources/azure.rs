@@ -1,0 +1,106 @@
+//! Azure Blob Storage as a kind of source.
+//!
+//! The name of a bucket is `CONTAINER@ACCOUNT`, because the name of a container is unique only in its account.
+
+mod container;
+mod identity;
+pub(crate) mod page;
+mod settings;
+mod signer;
+pub(crate) mod url;
+
+use crate::config::{Config, Kind};
+use crate::error::Error;
+use crate::provider::{Provider, Reaction};
+use ossc_base::Polynomial;
+
+/// `az://CONTAINER/PREFIX/`, and the other forms of `url`.
+pub static AZURE: Kind = Kind {
+    scheme: "az",
+    noun: "the store",
+    url_noun: "a path in Azure Blob Storage",
+    variables: &[],
+    ignores: |_, _, _| false,
+    secret_variables: &[
+        c"AZURE_STORAGE_KEY",
+        c"AZURE_STORAGE_ACCOUNT_KEY",
+        c"AZURE_STORAGE_ACCESS_KEY",
+        c"AZURE_STORAGE_SAS_TOKEN",
+        c"AZURE_STORAGE_CONNECTION_STRING",
+        c"AZURE_CLIENT_SECRET",
+        c"IDENTITY_HEADER",
+        // Has the URLs with a SAS that were on the command line.
+        c"OSSC_SIGNED_URLS",
+    ],
+    key_variables: &[
+        "AZURE_STORAGE_KEY",
+        "AZURE_STORAGE_ACCOUNT_KEY",
+        "AZURE_STORAGE_ACCESS_KEY",
+        "AZURE_STORAGE_SAS_TOKEN",
+        "AZURE_STORAGE_CONNECTION_STRING",
+        "AZURE_CLIENT_SECRET",
+        "AZURE_CLIENT_ID",
+        "AZURE_TENANT_ID",
+    ],
+    endpoint_variables: &settings::ACCOUNT,
+    // An identity has roles in many accounts. `settings` keeps the keys of one account from the others.
+    has_global_keys: true,
+    hub: None,
+    configure: settings::configure,
+    advice,
+    parse_url: url::parse,
+    provider: |_| &PROVIDER,
+    open: container::open,
+};
+
+/// Codes: learn.microsoft.com "Common REST API error codes" and "Azure Blob Storage error codes".
+static PROVIDER: Provider = Provider {
+    name: "Azure",
+    scheme: "az",
+    id_prefix: "az:",
+    polynomial: Polynomial::Nvme,
+    codes: &[
+        (
+            "AuthenticationFailed",
+            Reaction::RenewKeys,
+            "the key is wrong, the SAS has expired or is for another path, or the clock of this machine is wrong",
+        ),
+        ("InvalidAuthenticationInfo", Reaction::RenewKeys, "the token has expired, or is for another tenant"),
+        ("NoAuthenticationInformation", Reaction::Refuse, ""),
+        ("Unauthorized", Reaction::RenewKeys, ""),
+        (
+            "AuthorizationPermissionMismatch",
+            Reaction::Refuse,
+            "a SAS needs the permissions read and list (sp=rl), and an identity the role Storage Blob Data Reader",
+        ),
+        (
+            "AuthorizationFailure",
+            Reaction::Refuse,
+            "check the network rules of the account, and the credentials",
+        ),
+        ("ContainerNotFound", Reaction::Refuse, "check the names of container and account"),
+        ("ConditionNotMet", Reaction::ByStatus, "the blob was replaced during the load: load again"),
+        ("BlobArchived", Reaction::Refuse, "the blob is archived: rehydrate it first"),
+        // "Scalability and performance targets for Blob storage" names both for a busy partition.
+        ("ServerBusy", Reaction::SlowDown, ""),
+        ("OperationTimedOut", Reaction::SlowDown, ""),
+    ],
+    finer_codes: &[],
+    status_codes: &[
+        (401, "Unauthorized"),
+        (403, "Forbidden"),
+        (404, "BlobNotFound"),
+        (409, "Conflict"),
+        (503, "ServerBusy"),
+    ],
+    is_web_api: false,
+};
+
+fn advice(error: &Error, config: &Config, _: bool) -> Option<String> {
+    matches!(error.service()?.status, 401 | 403 | 404 | 409).then(|| {
+        format!(
+            "check account, container and path, and the rights of the credentials ({})",
+            config.credentials.name()
+        )
+    })
+}

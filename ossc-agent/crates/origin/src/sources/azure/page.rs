@@ -1,0 +1,96 @@
+//! Parses a page of a container's listing into checked objects.
+//!
+//! A page may be short or empty, and is the last one only if its marker is empty. Document: learn.microsoft.com "List Blobs". Pure.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+
+use super::PROVIDER;
+use crate::list::listed::ListedObject;
+use crate::sources::bucket::page::{Cursor, Page, checked_object};
+use ossc_base::{Algorithm, Digest, Object};
+use ossc_http::uri;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EnumerationResults {
+    blobs: Blobs,
+    next_marker: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Blobs {
+    #[serde(rename = "Blob", default)]
+    all: Vec<Blob>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Blob {
+    name: Name,
+    properties: Properties,
+    metadata: Option<Metadata>,
+}
+
+#[derive(Deserialize)]
+struct Name {
+    #[serde(rename = "$text")]
+    text: String,
+    /// It is percent-encoded, because XML has no form for one of its characters.
+    #[serde(rename = "@Encoded", default)]
+    is_encoded: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Properties {
+    #[serde(rename = "Last-Modified")]
+    modified: String,
+    etag: String,
+    #[serde(rename = "Content-Length")]
+    size: Option<u64>,
+    #[serde(rename = "Content-MD5")]
+    md5: String,
+    blob_type: String,
+    access_tier: String,
+    resource_type: String,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    #[serde(alias = "Hdi_isfolder")]
+    hdi_isfolder: Option<String>,
+}
+
+/// Parses a page of the listing below `base`, which is removed from the names.
+pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
+    let document: EnumerationResults = quick_xml::de::from_reader(body)
+        .map_err(|error| format!("the response is not a listing: {error}"))?;
+    let mut objects = Vec::new();
+    for Blob { name, properties, metadata } in document.blobs.all {
+        let decoded = if name.is_encoded { uri::decode(&name.text) } else { Some(name.text.as_str().into()) };
+        let mut key = decoded.ok_or("a name is not UTF-8")?.into_owned();
+        let size = properties.size.ok_or("a blob has no size")?;
+        // The marker of a folder is an empty blob without a slash at its end.
+        let is_marked = metadata.is_some_and(|metadata| metadata.hdi_isfolder.as_deref() == Some("true"));
+        if (is_marked || properties.resource_type == "directory") && size == 0 && !key.ends_with('/') {
+            key.push('/');
+        }
+        let modified = httpdate::parse_http_date(&properties.modified).ok();
+        let object = checked_object(key, base, size, &properties.etag, modified, PROVIDER.polynomial)?;
+        let object = Object { digest: md5(&properties.blob_type, &properties.md5), ..object };
+        let is_archived = properties.access_tier == "Archive";
+        objects.extend((!object.name.is_empty()).then_some(ListedObject {
+            object,
+            is_symlink: false,
+            is_archived,
+        }));
+    }
+    Ok(Page { objects, next: document.next_marker.filter(|marker| !marker.is_empty()).map(Cursor::Token) })
+}
+
+/// The MD5 of a blob, if its upload has left one. Other types than block blobs keep theirs when they are written to.
+pub(super) fn md5(blob_type: &str, base64: &str) -> Option<Digest> {
+    Digest::new(Algorithm::Md5, &STANDARD.decode(base64).ok()?).filter(|_| blob_type == "BlockBlob")
+}

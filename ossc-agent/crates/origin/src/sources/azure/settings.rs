@@ -1,0 +1,151 @@
+//! Chooses account, endpoint and credentials for Azure, from the variables of its clients.
+//!
+//! `auto` takes the first that is set: a SAS, a connection string, a key, and then an identity, in the order of the SDKs'
+//! `DefaultAzureCredential`. Keys that name another account than the URL does are not used.
+
+use super::identity::{self, Proof};
+use super::url::{account_at, check_bucket, is_of_azure, is_sas};
+use crate::config::Config;
+use crate::credentials::Credentials;
+use crate::credentials::source::CredentialSource;
+use crate::settings::{SettingError, Settings};
+use ossc_base::text::unquote;
+use ossc_http::secret::Secret;
+
+/// Variables with the account: that of vLLM and SGLang, and that of `az` and Triton.
+pub(super) const ACCOUNT: [&str; 2] = ["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"];
+/// Variables with its key: those of `az` and Triton, of object_store, and of KServe.
+const KEY: [&str; 3] = ["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_ACCESS_KEY"];
+const SAS: &str = "AZURE_STORAGE_SAS_TOKEN";
+const CONNECTION: &str = "AZURE_STORAGE_CONNECTION_STRING";
+
+/// `NAME=VALUE;...` (learn.microsoft.com "Configure Azure Storage connection strings").
+struct ConnectionString<'a>(&'a str);
+
+impl<'a> ConnectionString<'a> {
+    fn get(&self, name: &str) -> Option<&'a str> {
+        let mut pairs = self.0.split(';').filter_map(|pair| pair.split_once('='));
+        pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| unquote(value))
+    }
+
+    fn account(&self) -> Option<&'a str> {
+        self.get("AccountName").or_else(|| account_at(self.get("BlobEndpoint")?))
+    }
+
+    /// The endpoint of an account; that in the public cloud if the string is empty.
+    fn endpoint(&self, account: Option<&str>) -> Option<String> {
+        let scheme = self.get("DefaultEndpointsProtocol").unwrap_or("https");
+        let suffix = self.get("EndpointSuffix").unwrap_or("core.windows.net");
+        self.get("BlobEndpoint")
+            .map(str::to_owned)
+            .or_else(|| Some(format!("{scheme}://{}.blob.{suffix}", account?)))
+    }
+}
+
+pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+    config.proxy_variables = settings.proxy_variables();
+    let (bucket, endpoint) = (config.bucket.clone(), config.endpoint.clone());
+    let mut parts = bucket.split('@');
+    let container = parts.next().unwrap_or_default();
+    let mut connection = ConnectionString(settings.env.get(CONNECTION).unwrap_or_default());
+    let named = ACCOUNT.iter().find_map(|name| settings.first_word(name));
+    let account = parts.next().or(account_at(&endpoint)).or(named).or(connection.account());
+    let mut is_other = |owner: Option<&str>| {
+        let other = owner.filter(|_| owner != account);
+        other
+            .inspect(|_| settings.warn(format!("keys of another storage account are not used for {bucket}")))
+            .is_some()
+    };
+    if is_other(connection.account()) {
+        connection.0 = "";
+    }
+    let are_keys_usable = !is_other(named);
+    if let Some(account) = account {
+        config.bucket = format!("{container}@{account}");
+        // A key may have been pasted into the wrong variable.
+        check_bucket(&config.bucket)
+            .map_err(|wanted| SettingError::invalid("storage account", "***", wanted))?;
+    }
+    let endpoint =
+        Some(endpoint.clone()).filter(|text| !text.is_empty()).or_else(|| connection.endpoint(account));
+    let missing = SettingError::Missing {
+        what: "storage account",
+        flag: "--from az://CONTAINER@ACCOUNT/PREFIX/",
+        env: ACCOUNT[0],
+        key: "from",
+    };
+    // Messages show the endpoint, so a SAS that was pasted with it must go.
+    endpoint
+        .ok_or(missing)?
+        .split('?')
+        .next()
+        .unwrap_or_default()
+        .trim_end_matches('/')
+        .clone_into(&mut config.endpoint);
+    let keys = || keys(settings, &connection, account, are_keys_usable);
+    let principal =
+        |proof: Option<Proof>| proof.map(|proof| identity::principal(settings, proof)).transpose();
+    let (secret, certificate, federated) =
+        (Proof::secret(settings), Proof::certificate(settings), Proof::federated(settings));
+    let missing = SettingError::no_credentials;
+    config.credentials = match settings.credentials.to_ascii_lowercase().as_str() {
+        "anonymous" => CredentialSource::Anonymous,
+        // The secret of a pod sets these, so they must not lead to a file.
+        "env" => match keys()? {
+            Some(keys) => keys,
+            None => principal(secret)?
+                .ok_or(missing("key for Azure", "AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_KEY"))?,
+        },
+        "oidc" => principal(federated)?.ok_or(missing("workload identity", "AZURE_FEDERATED_TOKEN_FILE"))?,
+        "instance" => identity::managed(settings),
+        "auto" => match keys()? {
+            Some(keys) => keys,
+            // A token opens all accounts of its identity, so a URL cannot send it to another server.
+            None if settings.has_endpoint_in_url && !is_of_azure(&config.endpoint) => {
+                CredentialSource::Anonymous
+            }
+            None => principal(secret.or(certificate).or(federated))?
+                .unwrap_or_else(|| identity::of_machine(settings, is_of_azure(&config.endpoint))),
+        },
+        other => {
+            return Err(SettingError::invalid(
+                "credentials",
+                other,
+                "write auto, env, instance, oidc or anonymous",
+            ));
+        }
+    };
+    Ok(())
+}
+
+/// A SAS or a key. `are_usable`: the variables that have one alone are for this account.
+fn keys(
+    settings: &Settings<'_>,
+    connection: &ConnectionString<'_>,
+    account: Option<&str>,
+    are_usable: bool,
+) -> Result<Option<CredentialSource>, SettingError> {
+    let variable = |name: &'static str| Some((settings.first_word(name).filter(|_| are_usable)?, name));
+    let in_connection = |name| Some((connection.get(name)?, CONNECTION));
+    let in_url = settings.location.signature.as_ref().map(|sas| (sas.expose(), "the SAS in the URL"));
+    let sas = in_url.or(variable(SAS)).or(in_connection("SharedAccessSignature"));
+    if let Some((text, name)) = sas {
+        // The portal shows a SAS with its `?`, and as part of a URL.
+        let sas = text.rsplit('?').next().filter(|sas| is_sas(sas));
+        let sas =
+            sas.ok_or(SettingError::invalid(name, "***", "write the whole SAS, with its sig=, in quotes"))?;
+        return Ok(Some(CredentialSource::Token(Secret::new(sas), name)));
+    }
+    let key = match in_connection("AccountKey") {
+        None if !connection.0.is_empty() && connection.get("BlobEndpoint").is_none() => {
+            let wanted = "write the whole string, with its AccountKey or SharedAccessSignature, in quotes";
+            return Err(SettingError::invalid(CONNECTION, "***", wanted));
+        }
+        key => key.or(KEY.into_iter().find_map(variable)),
+    };
+    let Some((key, name)) = key else { return Ok(None) };
+    let account = account.ok_or(SettingError::IncompleteKeyPair { given: name, missing: ACCOUNT[0] })?;
+    let keys =
+        Credentials { access_key_id: account.to_owned(), ..Credentials::bearer(Secret::new(key), None) };
+    Ok(Some(CredentialSource::Static(keys, ["the name of the account", name])))
+}

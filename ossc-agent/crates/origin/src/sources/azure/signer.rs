@@ -1,0 +1,95 @@
+//! Authorizes requests to Azure with a token, a SAS or the key of the account.
+//!
+//! The key signs a short-lived SAS for reading the container. Unlike the scheme Shared Key, which signs `Range`, one SAS serves all
+//! ranges of a blob. Protocol: learn.microsoft.com "Create a service SAS", and `_shared_access_signature.py` of the Python SDK.
+
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hmac::Hmac;
+use jiff::Timestamp;
+use sha2::Sha256;
+use zeroize::Zeroizing;
+
+use super::url::is_sas;
+use crate::credentials::Credentials;
+use crate::endpoint::Endpoint;
+use crate::error::{Error, ServiceError};
+use crate::session::{Headers, Signer};
+use crate::sign::{Header, Request, mac};
+use ossc_http::uri;
+
+/// Version of the protocol: the first with the present form of a SAS.
+const VERSION: &str = "2020-12-06";
+/// A SAS is valid for so long before and after its signing: the 15 minutes of clock skew that Azure allows a key, and the 5 minutes
+/// for which a connection reuses a signature.
+const VALIDITY: Duration = Duration::from_secs(20 * 60);
+
+/// The signer for the container with this name.
+#[derive(Debug)]
+pub(super) struct AzureSigner(pub(super) String);
+
+impl AzureSigner {
+    fn create_sas(&self, keys: &Credentials, now: SystemTime) -> Result<String, Error> {
+        let key = STANDARD.decode(keys.access_key_secret.expose()).map(Zeroizing::new);
+        let key = key.map_err(|_| Error::Signing {
+            reason: "the key of the storage account is not base64: copy it again",
+        })?;
+        let [start, end] = [now - VALIDITY, now + VALIDITY].map(|time| {
+            Timestamp::try_from(time).unwrap_or_default().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+        });
+        let (account, container) = (&keys.access_key_id, &self.0);
+        let text =
+            format!("rl\n{start}\n{end}\n/blob/{account}/{container}\n\n\n\n{VERSION}\nc\n\n\n\n\n\n\n");
+        let signature = STANDARD.encode(mac::<Hmac<Sha256>>(&key, text.as_bytes())?);
+        Ok(uri::query(&[
+            ("sp", "rl"),
+            ("st", &start),
+            ("se", &end),
+            ("sv", VERSION),
+            ("sr", "c"),
+            ("sig", &signature),
+        ]))
+    }
+}
+
+impl Signer for AzureSigner {
+    fn headers(&self) -> Headers {
+        &[("x-ms-version", VERSION)]
+    }
+
+    fn sign(
+        &self,
+        _: &Request<'_>,
+        _: Option<&str>,
+        keys: &Credentials,
+        _: SystemTime,
+    ) -> Result<Vec<Header>, Error> {
+        let token = keys.bearer_token().filter(|token| !is_sas(token));
+        Ok(token.map(|token| ("authorization", format!("Bearer {token}").into())).into_iter().collect())
+    }
+
+    fn sign_target(
+        &self,
+        target: &str,
+        keys: Option<&Credentials>,
+        now: SystemTime,
+    ) -> Result<String, Error> {
+        // The path of a container has no slash at its end.
+        let target = target.replace("/?", "?");
+        let sas = match keys.map(|keys| (keys, keys.bearer_token())) {
+            Some((keys, None)) => self.create_sas(keys, now)?,
+            Some((_, Some(sas))) if is_sas(sas) => sas.to_owned(),
+            _ => return Ok(target),
+        };
+        Ok(format!("{target}{}{sas}", if target.contains('?') { '&' } else { '?' }))
+    }
+
+    fn wrong_settings(&self, _: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
+        let is_private = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
+        let advice =
+            "the request was anonymous: set AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_KEY, or run `az login`";
+        (is_private && !is_signed && !error.is_from_proxy()).then(|| advice.to_owned()).into_iter().collect()
+    }
+}

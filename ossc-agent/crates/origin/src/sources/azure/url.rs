@@ -1,0 +1,100 @@
+//! Parses the URLs of Azure Blob Storage, as engines and platforms write them. Pure.
+
+use crate::location::{Location, Parsed, WebAddress};
+use crate::sources::bucket::{after_scheme, checked};
+use ossc_http::secret::Secret;
+use ossc_http::uri;
+
+/// Domains of the public cloud, of its DNS zones, of China and of the US government.
+const DOMAINS: [&str; 4] = [
+    ".blob.core.windows.net",
+    ".blob.storage.azure.net",
+    ".blob.core.chinacloudapi.cn",
+    ".blob.core.usgovcloudapi.net",
+];
+
+/// None if the URL is not one of Azure.
+pub(super) fn parse(text: &str) -> Option<Parsed> {
+    let (url, sas) = text.split_once('?').filter(|(_, query)| is_sas(query)).unzip();
+    let (scheme, rest) = url.unwrap_or(text).split_once(':')?;
+    let location = match scheme.to_ascii_lowercase().as_str() {
+        "az" | "azure" | "abfs" | "abfss" | "wasb" | "wasbs" if rest.starts_with('/') => {
+            after_scheme(rest).and_then(with_host)
+        }
+        // Triton's form.
+        "as" if rest.starts_with('/') => after_scheme(rest).map(|at| in_account(&at.bucket, &at.prefix)),
+        _ => parse_address(&WebAddress::parse(text)?)?,
+    };
+    Some(
+        checked(location, check_bucket)
+            .map(|location| Location { signature: sas.map(Secret::new), ..location }),
+    )
+}
+
+/// Whether a text is a shared access signature. An access token has no `=` inside.
+pub(crate) fn is_sas(text: &str) -> bool {
+    text.split('&').any(|pair| pair.starts_with("sig="))
+}
+
+/// Whether Azure runs the server at this endpoint.
+pub(crate) fn is_of_azure(endpoint: &str) -> bool {
+    DOMAINS.iter().any(|domain| uri::split_address(endpoint).0.ends_with(domain))
+}
+
+/// The account in the host name of Azure's endpoints, or in the path of Azurite's.
+pub(super) fn account_at(endpoint: &str) -> Option<&str> {
+    let (server, path) = uri::split_address(endpoint);
+    let of_host = server.rsplit('/').next().filter(|host| host.contains(".blob."));
+    of_host.map_or(path.split('/').nth(1), |host| host.split('.').next()).filter(|name| !name.is_empty())
+}
+
+/// Resolves `CONTAINER@HOST`. The `dfs` host of an account has the same data as its `blob` host.
+fn with_host(location: Location) -> Parsed {
+    let Some((container, host)) = location.bucket.split_once('@') else { return Ok(location) };
+    let Some((account, _)) = host.split_once('.') else { return Ok(location) };
+    let endpoint = format!("https://{}", host.replacen(".dfs.", ".blob.", 1));
+    if !is_of_azure(&endpoint) {
+        return Err(
+            "the host is none of Azure Storage; write az://CONTAINER/PREFIX/, and the server as --endpoint",
+        );
+    }
+    Ok(Location { bucket: format!("{container}@{account}"), endpoint: Some(endpoint), ..location })
+}
+
+/// `CONTAINER/PREFIX` in an account.
+fn in_account(account: &str, path: &str) -> Location {
+    let location = Location::in_bucket(path);
+    Location { bucket: format!("{}@{account}", location.bucket), ..location }
+}
+
+/// None for another host than Azure's. Azurite is known by its default port or its default account.
+fn parse_address(address: &WebAddress<'_>) -> Option<Parsed> {
+    let WebAddress { scheme, host, port, path, .. } = address;
+    let server = format!("{scheme}://{}{port}", host.replacen(".dfs.", ".blob.", 1));
+    let is_emulator = *port == ":10000" || path.starts_with("devstoreaccount1/");
+    (is_emulator || is_of_azure(&server)).then(|| {
+        let path = address.object_path()?;
+        let (first, rest) = path.split_once('/').unwrap_or((&path, ""));
+        let (endpoint, path) =
+            if is_of_azure(&server) { (server, &*path) } else { (format!("{server}/{first}"), rest) };
+        let location = in_account(account_at(&endpoint).unwrap_or_default(), path);
+        Ok(Location { endpoint: Some(endpoint), ..location })
+    })
+}
+
+/// Checks `CONTAINER` or `CONTAINER@ACCOUNT` (learn.microsoft.com "Naming rules and restrictions for Azure resources"). `$web` and
+/// `$root` are containers, too.
+pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
+    let (container, account) = name.split_once('@').map_or((name, None), |(one, other)| (one, Some(other)));
+    let is_name = |name: &str, longest, more: &str| {
+        (3..=longest).contains(&name.len())
+            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c))
+    };
+    if !is_name(container, 63, "-$") {
+        Err("the name of the container must be 3 to 63 of a-z, 0-9 and '-'")
+    } else if account.is_some_and(|account| !is_name(account, 24, "")) {
+        Err("the name of the account must be 3 to 24 of a-z and 0-9")
+    } else {
+        Ok(())
+    }
+}

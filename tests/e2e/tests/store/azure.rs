@@ -1,0 +1,186 @@
+//! Tests with a container of Azure Blob Storage: its credentials, checksums and folders, and tests of other modules.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, exit};
+use e2e::origin::from_store;
+use oss_server::{
+    AZURE_ACCOUNT, Algorithm, Config, Dialect, Fault, OAUTH_CLIENT, Object, Operation, Rule, azure_key,
+    azure_sas,
+};
+
+use super::token_service::{SECRET, expect_tokens, program, rsa_key, start};
+use crate::download::MISSING;
+use crate::download::small::{CONTENTS, FILE, SmallDownload, expect_failure};
+use crate::peers;
+
+const METADATA_HOST: &str = "AZURE_POD_IDENTITY_AUTHORITY_HOST";
+const LATER: &str = "2099-01-01T00:00:00Z";
+
+fn site() -> anyhow::Result<SmallDownload> {
+    start(Dialect::Azure, Vec::new(), Config::default())
+}
+
+/// A download without credentials, for which the test server stands for all servers of Azure.
+fn download(site: &SmallDownload) -> AgentCommand {
+    let servers =
+        ["OSSC_ENDPOINT", "AZURE_AUTHORITY_HOST", METADATA_HOST].map(|name| (name, site.server.endpoint()));
+    site.of("az://test-bucket/").envs(servers).env("AZURE_STORAGE_ACCOUNT_NAME", AZURE_ACCOUNT)
+}
+
+fn principal(site: &SmallDownload) -> AgentCommand {
+    download(site).envs([("AZURE_TENANT_ID", "test-tenant"), ("AZURE_CLIENT_ID", OAUTH_CLIENT)])
+}
+
+/// The address of the container, as Azurite has it.
+fn address(site: &SmallDownload) -> String {
+    format!("{}/{AZURE_ACCOUNT}/test-bucket", site.server.endpoint())
+}
+
+#[test]
+fn two_nodes_read_the_model_once_slow() -> anyhow::Result<()> {
+    from_store(Dialect::Azure, peers::two_nodes_read_the_model_once)
+}
+
+#[test]
+fn keys_and_signatures_are_taken_from_each_variable() -> anyhow::Result<()> {
+    let (site, sas) = (site()?, azure_sas("test-bucket", "rl", LATER));
+    for variable in [
+        ("AZURE_STORAGE_SAS_TOKEN", format!("?{sas}")),
+        ("AZURE_STORAGE_ACCESS_KEY", azure_key()),
+        (
+            "AZURE_STORAGE_CONNECTION_STRING",
+            format!("AccountName={AZURE_ACCOUNT};AccountKey={}", azure_key()),
+        ),
+    ] {
+        expect_tokens(&site, &download(&site).envs([variable]), 0)?;
+    }
+    // One blob needs no permission to list.
+    expect_tokens(
+        &site,
+        &site.of(&format!("{}/{FILE}?{}", address(&site), azure_sas("test-bucket", "r", LATER))),
+        0,
+    )
+}
+
+#[test]
+fn each_identity_gets_a_token() -> anyhow::Result<()> {
+    let (pem, public_key) = rsa_key()?;
+    let site = start(Dialect::Azure, public_key, Config::default())?;
+    let of_app = [
+        ("IDENTITY_ENDPOINT", site.server.endpoint() + "/msi/token"),
+        ("IDENTITY_HEADER", SECRET.to_owned()),
+    ];
+    for download in [
+        principal(&site).env("AZURE_CLIENT_SECRET", SECRET),
+        principal(&site).env("AZURE_CLIENT_CERTIFICATE_PATH", site.write("certificate", &pem)?),
+        principal(&site).env("AZURE_FEDERATED_TOKEN_FILE", site.write("token", &format!("{SECRET}\n"))?),
+        principal(&site).option("--credentials", "instance"),
+        download(&site).envs(of_app).option("--credentials", "instance"),
+    ] {
+        expect_tokens(&site, &download, 1)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_token_that_the_store_refuses_is_renewed() -> anyhow::Result<()> {
+    let site = site()?;
+    let refusal = Fault::Error { status: 401, code: "InvalidAuthenticationInfo".to_owned() };
+    site.server.faults().add(Rule::new(refusal).operation(Operation::Get).times(1));
+    expect_tokens(&site, &principal(&site).env("AZURE_CLIENT_SECRET", SECRET), 2)
+}
+
+/// The test server is the proxy for a name in Azure's domain, because only those get the identity of a machine unasked.
+#[test]
+fn a_machine_without_an_identity_uses_the_login_of_az() -> anyhow::Result<()> {
+    let site = site()?;
+    let download = download(&site).env("http_proxy", site.server.endpoint());
+    let download = download.env("OSSC_ENDPOINT", format!("http://{AZURE_ACCOUNT}.blob.core.windows.net"));
+    expect_tokens(&site, &download, 1)?;
+    let no_identity = Fault::Document { status: 400, text: r#"{"error": "invalid_request"}"#.to_owned() };
+    site.server.faults().add(Rule::new(no_identity).operation(Operation::Sts));
+    expect_failure(&download, exit::REFUSED, "the request was anonymous: set AZURE_STORAGE_SAS_TOKEN")?;
+    site.write(".azure/azureProfile.json", "\u{feff}{\"subscriptions\": [{\"tenantId\": \"test-tenant\"}]}")?;
+    let download = download.env("PATH", program(&site, "az", "exit 1")?);
+    expect_failure(&download, exit::REFUSED, "(exit status: 1): run `az login`")?;
+    site.server.keys().add_temporary("HUSH", "", "", None);
+    let script = r#"[ "$*" = "account get-access-token --output json --resource https://storage.azure.com" ] &&
+        echo '{"accessToken": "HUSH", "expires_on": 4000000000}'"#;
+    program(&site, "az", script)?;
+    expect_tokens(&site, &download, 0)
+}
+
+#[test]
+fn credentials_that_fail_are_an_error_although_another_identity_works() -> anyhow::Result<()> {
+    let site = site()?;
+    let download = principal(&site).env("AZURE_FEDERATED_TOKEN_FILE", site.write("token", SECRET)?);
+    for (variable, value, words) in [
+        (
+            "AZURE_STORAGE_SAS_TOKEN",
+            azure_sas("test-bucket", "rl", "2020-01-01T00:00:00Z"),
+            "the SAS has expired",
+        ),
+        ("AZURE_STORAGE_SAS_TOKEN", azure_sas("test-bucket", "r", LATER), "sp=rl"),
+        ("AZURE_STORAGE_KEY", "HUSH".to_owned(), "AZURE_STORAGE_KEY"),
+        ("AZURE_CLIENT_SECRET", "HUSH".to_owned(), "AZURE_CLIENT_SECRET: the token service answered 400"),
+    ] {
+        let log = expect_failure(&download.clone().env(variable, value), exit::REFUSED, words)?;
+        ensure!(!log.contains("HUSH") && !log.contains("sig="), "{log}");
+    }
+    ensure!(site.server.metadata().context("the token service")?.issued() == 0, "another identity was tried");
+    Ok(())
+}
+
+#[test]
+fn the_md5_of_a_blob_is_compared_and_markers_become_folders() -> anyhow::Result<()> {
+    let site =
+        start(Dialect::Azure, Vec::new(), Config { public: true, page_limit: Some(1), ..Config::default() })?;
+    site.server.put(FILE, Object::bytes(CONTENTS).checksum(Algorithm::Md5, &[])?);
+    for (key, bytes) in [("empty/", ""), ("sub/", ""), ("sub/a", "a")] {
+        site.server.put(key, Object::bytes(bytes).checksum(Algorithm::Md5, &[])?);
+    }
+    let flip =
+        site.server.faults().add(Rule::new(Fault::Flip { offset: 3 }).operation(Operation::Get).key(FILE));
+    expect_failure(&site.of(&address(&site)), MISSING, "25f9e794323b453885f5181f1b624d0b")?;
+    flip.remove();
+    site.of(&address(&site)).run()?.expect_status(exit::OK)?;
+    ensure!(
+        site.path("model/empty").is_dir() && fs::read(site.path("model/sub/a"))? == b"a",
+        "wrong folders"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_sas_on_the_command_line_reaches_no_process_list_status_or_state() -> anyhow::Result<()> {
+    let (site, sas) = (site()?, azure_sas("test-bucket", "rl", LATER));
+    let script = format!(
+        "cat /proc/$PPID/cmdline model/{FILE} > seen; \"$0\" status --json --model-dir model >> seen"
+    );
+    let run = AgentCommand::new(&site.path(""))
+        .subcommand("run")
+        .option("--from", format!("{}?{sas}", address(&site)));
+    let agent = e2e::agent::Build::UnderTest.binary()?;
+    let run = run.option("--model-dir", site.path("model")).command([
+        "sh",
+        "-c",
+        &script,
+        &agent.to_string_lossy(),
+    ]);
+    let ended = run.option("--audit-path", site.path("audit")).run()?;
+    ended.expect_status(exit::OK)?;
+    let seen = fs::read_to_string(site.path("seen"))?;
+    for words in ["test-bucket?***", "123456789", "az://test-bucket@devstoreaccount1/"] {
+        ensure!(seen.contains(words), "no '{words}' in {seen}");
+    }
+    ensure!(fs::read_to_string(site.path("audit"))?.contains(FILE), "no request is in the audit log");
+    let found = Command::new("grep").args(["-rlD", "skip", "sig="]).arg(site.path("")).output()?;
+    ensure!(
+        found.stdout.is_empty() && !ended.log_text().contains("sig="),
+        "the SAS is in {found:?} or the log"
+    );
+    Ok(())
+}
