@@ -91,10 +91,16 @@ fn a_share_of_nfs_gives_a_whole_model_or_an_error() -> anyhow::Result<()> {
         if !is_in_place {
             fs::remove_file(export.join(&large))?;
         }
+        let listed = site.uploaded.clone();
         site.publish(&new)?;
         let ended = running.wait()?;
-        ended.expect_status(MISSING)?;
-        ensure!(!site.node.model_dir().join(&large).exists(), "{}", ended.log_text());
+        // A server may keep a removed file for the requests that have it open.
+        if !is_in_place && ended.status.success() {
+            site.expect(&listed)?;
+        } else {
+            ended.expect_status(MISSING)?;
+            ensure!(!site.node.model_dir().join(&large).exists(), "{}", ended.log_text());
+        }
         // The client's attributes are old, and the next start must not depend on them.
         with_sudo.run()?.expect_status(exit::OK)?;
         site.expect(&new)?;

@@ -193,24 +193,33 @@ async fn a_prefix_without_objects_is_an_error() {
 
 #[tokio::test]
 async fn a_file_that_changes_within_a_range_gives_no_new_byte() {
-    let changes: [fn(&std::path::Path); 3] = [
-        // As `cp -p` does.
-        |path| {
-            let (file, before) =
-                (fs::File::options().write(true).open(path).unwrap(), fs::metadata(path).unwrap());
-            while file.metadata().map(|now| (now.ctime(), now.ctime_nsec())).unwrap()
-                == (before.ctime(), before.ctime_nsec())
-            {
-                file.write_all_at(b"new", LARGE - 3).unwrap();
+    /// Writes until the clock of the file system has advanced.
+    fn write(path: &std::path::Path, keeps_time: bool) {
+        let (file, before) =
+            (fs::File::options().write(true).open(path).unwrap(), fs::metadata(path).unwrap());
+        while file.metadata().map(|now| (now.ctime(), now.ctime_nsec())).unwrap()
+            == (before.ctime(), before.ctime_nsec())
+        {
+            file.write_all_at(b"new", LARGE - 3).unwrap();
+            if keeps_time {
                 file.set_modified(before.modified().unwrap()).unwrap();
             }
-        },
-        |path| fs::write(path, "short").unwrap(),
-        |path| fs::remove_file(path).unwrap(),
+        }
+    }
+    type Change = fn(&std::path::Path);
+    // Each with the nanoseconds of the listed time of modification.
+    let changes: [(Change, u32); 4] = [
+        (|path| write(path, false), 1),
+        // As `cp -p` does with the files of an archive.
+        (|path| write(path, true), 0),
+        (|path| fs::write(path, "short").unwrap(), 1),
+        (|path| fs::remove_file(path).unwrap(), 1),
     ];
-    for change in changes {
+    for (change, nanoseconds) in changes {
         let (_source, config) = start_any(&DIRECTORY);
         let (path, client) = (config.path().unwrap().join(NAMES[1]), Client::new(config).unwrap());
+        let modified = std::time::UNIX_EPOCH + std::time::Duration::new(1_750_000_000, nanoseconds);
+        fs::File::open(&path).unwrap().set_modified(modified).unwrap();
         let (large, mut connection) = (&client.list().await.unwrap()[1], client.connection(None));
         let mut body = connection.get(large, ByteRange::new(0, LARGE)).await.unwrap();
         body.next(usize::MAX).await.unwrap();
