@@ -76,11 +76,6 @@ pub(super) trait Body {
     /// Announces that no call will ask for more bytes at once.
     fn limit_pieces(&mut self, _bytes: usize) {}
 
-    /// See [`ossc_origin::Body::is_file`].
-    fn is_file(&self) -> bool {
-        false
-    }
-
     /// As `fill`, but may wait for fewer bytes, at least one.
     async fn fill_some(&mut self, max: usize) -> Result<(), RequestError> {
         self.fill(max).await
@@ -169,10 +164,6 @@ impl Body for ossc_origin::Body<'_> {
 
     fn limit_pieces(&mut self, bytes: usize) {
         Self::limit_pieces(self, bytes);
-    }
-
-    fn is_file(&self) -> bool {
-        Self::is_file(self)
     }
 
     async fn fill_some(&mut self, max: usize) -> Result<(), RequestError> {

@@ -37,10 +37,6 @@ use ossc_sys::file::ALIGNMENT;
 /// Bytes that are added to the checksum at once, while they are in the processor's cache.
 const CHECKSUM_BYTES: usize = 256 << 10;
 
-/// Bytes per second from which a file is read in large chunks, because each chunk costs a share a request for the file's times. A
-/// chunk then takes at most half a second.
-const FAST_FILE_SPEED: f64 = (4 << 20) as f64;
-
 /// Number of stalled requests in a row that counts as a failure.
 const MAX_CONSECUTIVE_STALLS: u32 = 6;
 
@@ -205,9 +201,6 @@ impl<'a> Transfer<'a> {
             }
         };
         meter.on_response(&mut body);
-        if body.is_file() && connections.with(|path| path.speed()) >= Some(FAST_FILE_SPEED) {
-            self.choose_chunk_size(true);
-        }
         self.latency = sent_at.elapsed();
         nics.on_bytes(nic, 0, Instant::now());
         if !is_new_connection {

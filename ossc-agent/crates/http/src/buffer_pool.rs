@@ -23,10 +23,10 @@ thread_local! {
 pub struct PooledBuffer(AlignedBuffer);
 
 impl PooledBuffer {
-    /// The buffer of this size, [`SMALL_BYTES`] or [`LARGE_BYTES`], that was returned last, or a new one.
+    /// The buffer that was returned last among the small or the larger ones, if it has this size, or a new one.
     pub fn acquire(bytes: usize) -> Self {
         let hot = IDLE.with_borrow_mut(|idle| idle[usize::from(bytes > SMALL_BYTES)].pop());
-        Self(hot.unwrap_or_else(|| AlignedBuffer::new(bytes)))
+        Self(hot.filter(|hot| hot.len() == bytes).unwrap_or_else(|| AlignedBuffer::new(bytes)))
     }
 }
 

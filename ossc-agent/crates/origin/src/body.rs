@@ -159,12 +159,6 @@ impl<'a> Body<'a> {
         self.pieces.limit_pieces(bytes);
     }
 
-    /// Whether each piece is a read of a file, after which the file's server is asked for its version.
-    #[must_use]
-    pub fn is_file(&self) -> bool {
-        self.file.is_some()
-    }
-
     /// Whether [`Self::receive_into`] is possible.
     #[must_use]
     pub fn is_plain(&self) -> bool {

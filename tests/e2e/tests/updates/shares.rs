@@ -456,14 +456,14 @@ fn the_folder_of_a_running_training_is_loaded() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_slow_share_is_asked_for_the_times_of_a_file_about_once_for_each_block() -> anyhow::Result<()> {
+fn a_slow_share_is_asked_for_the_times_of_a_file_a_few_times_for_each_block() -> anyhow::Result<()> {
     const BLOCKS: usize = 10;
     let site = Site::with_share()?;
     let (file, calls) =
         (site.share.clone().context("no share")?.join("model.bin"), site.node.scratch_dir().join("calls"));
     File::create(&file)?.set_len(BLOCKS as u64 * (2 << 20))?;
     // Less than 20 MiB/s, from which any source is read in large chunks.
-    let delay = "inject=pread64:delay_enter=15ms";
+    let delay = "inject=pread64:delay_enter=55ms";
     let strace = ["strace", "-f", "-e", delay, "-o", &calls.to_string_lossy(), "-P", &file.to_string_lossy()];
     let download = site.agent().subcommand("download").arg(site.url()).arg(site.node.model_dir());
     download

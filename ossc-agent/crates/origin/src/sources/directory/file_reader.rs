@@ -8,6 +8,8 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
@@ -19,6 +21,11 @@ use ossc_http::buffer_pool::PooledBuffer;
 use ossc_http::piece_buffer::PieceBuffer;
 use ossc_http::request_observer::{ObservedRequest, RequestInfo};
 use ossc_sys::file::{ALIGNMENT, current_metadata};
+
+/// Each piece costs a request for the times of its file, so it has at least this many bytes: 64 MiB for the most reads at a time.
+const MIN_PIECE: usize = 1 << 20;
+/// Bytes per second below which pieces are as small as the caller asks. A larger one would take so long that it counts as stalled.
+const MIN_SPEED: f64 = 2e6;
 
 /// A buffer, its bytes of the range, and the metadata of the file after they were read.
 type Piece = (PooledBuffer, Range<usize>, Metadata);
@@ -63,8 +70,17 @@ impl FileReader {
         let Self { directory, object, file, end, reading } = self;
         let job = reading.get_or_insert_with(|| {
             let (file, range) = (file.clone(), ByteRange::new(*end - remaining, *end));
-            let buffer = PooledBuffer::acquire(pieces.capacity());
-            directory.0.pool.spawn(move || read_piece(&*file.ok_or(io::ErrorKind::NotFound)?, range, buffer))
+            let shared = Arc::clone(&directory.0);
+            let buffer =
+                PooledBuffer::acquire(pieces.capacity().max(shared.min_piece.load(Ordering::Relaxed)));
+            directory.0.pool.spawn(move || {
+                let deadline = Instant::now() + Duration::from_secs_f64(buffer.len() as f64 / MIN_SPEED);
+                let piece = read_piece(&*file.ok_or(io::ErrorKind::NotFound)?, range, buffer);
+                shared
+                    .min_piece
+                    .store(if Instant::now() < deadline { MIN_PIECE } else { 0 }, Ordering::Relaxed);
+                piece
+            })
         });
         let piece = job.wait(directory.0.timeout).await;
         *reading = None;

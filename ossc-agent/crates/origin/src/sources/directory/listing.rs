@@ -7,6 +7,7 @@ use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -61,6 +62,8 @@ pub(super) struct Shared {
     root: Mutex<Option<Root>>,
     /// The keys of the files that their owner may execute.
     pub(super) executables: Mutex<HashSet<String>>,
+    /// Fewest bytes of the next read, by the speed of the last one.
+    pub(super) min_piece: AtomicUsize,
     pub(super) pool: ThreadPool,
     pub(super) access: DirectoryAccess,
     pub(super) timeout: Duration,
@@ -71,8 +74,18 @@ impl Directory {
     pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> io::Result<Self> {
         let Config { bucket, prefix, access, request_timeout: timeout, .. } = config.clone();
         let pool = ThreadPool::start(&access)?;
-        let (root, executables) = Default::default();
-        Ok(Self(Arc::new(Shared { bucket, prefix, root, executables, pool, access, timeout, observer })))
+        let (root, executables, min_piece) = Default::default();
+        Ok(Self(Arc::new(Shared {
+            bucket,
+            prefix,
+            root,
+            executables,
+            min_piece,
+            pool,
+            access,
+            timeout,
+            observer,
+        })))
     }
 
     pub(crate) fn url(&self, key: &str) -> String {
