@@ -5,16 +5,14 @@
 
 use std::path::PathBuf;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use nix::unistd::Uid;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;
 use sha1::{Digest as _, Sha1};
 
 use crate::clock::ServerClock;
-use crate::credentials::file::{read_text, read_token};
+use crate::credentials::file::read_token;
 use crate::credentials::oauth::{TokenClient, parse_token};
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
 use crate::credentials::user_file::UserFile;
@@ -26,104 +24,89 @@ use ossc_http::{BoxFuture, uri};
 
 const RESOURCE: &str = "https://storage.azure.com";
 const CLIENT_ID: &str = "AZURE_CLIENT_ID";
+/// Variables with the proof of a service principal: its secret, a PEM file with its certificate and key, and the file of a workload
+/// identity, which Kubernetes rotates.
+pub(super) const SECRET: &str = "AZURE_CLIENT_SECRET";
+pub(super) const CERTIFICATE: &str = "AZURE_CLIENT_CERTIFICATE_PATH";
+pub(super) const TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
 /// Replaces the address of the metadata service.
 const METADATA_HOST: &str = "AZURE_POD_IDENTITY_AUTHORITY_HOST";
 /// The firmware of each virtual machine of Azure has this tag (cloud-init, `DataSourceAzure.py`).
 const ASSET_TAG: &str = "7783-7084-3265-9085-8269-3286-77";
 
-/// How a service principal proves who it is.
-#[derive(Debug)]
-pub(super) enum Proof {
-    Secret(Secret),
-    /// A PEM file with certificate and key.
-    Certificate(PathBuf),
-    /// A file with the token of a workload identity, which Kubernetes rotates.
-    Federated(PathBuf),
-}
-
 #[derive(Debug)]
 struct Principal {
     token_url: String,
     client_id: String,
-    proof: Proof,
+    /// The variable with the proof, and its value.
+    variable: &'static str,
+    proof: Secret,
 }
 
 /// The managed identity of the machine, or without one the login of `az`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Machine {
     /// Address of the service for managed identities, with its query.
     url: Option<String>,
     /// The secret that App Service and Container Apps ask for.
     secret: Option<Secret>,
-    /// The machine need not have an identity.
-    is_optional: bool,
     /// The user who has logged in.
     login: Option<Uid>,
     shell: UserShell,
 }
 
-impl Proof {
-    pub(super) fn secret(settings: &Settings<'_>) -> Option<Self> {
-        Some(Self::Secret(Secret::new(settings.first_word("AZURE_CLIENT_SECRET")?)))
-    }
-
-    pub(super) fn certificate(settings: &Settings<'_>) -> Option<Self> {
-        Some(Self::Certificate(settings.env.get("AZURE_CLIENT_CERTIFICATE_PATH")?.into()))
-    }
-
-    pub(super) fn federated(settings: &Settings<'_>) -> Option<Self> {
-        Some(Self::Federated(settings.env.get("AZURE_FEDERATED_TOKEN_FILE")?.into()))
-    }
+/// The service principal whose proof is in this variable.
+pub(super) fn principal(
+    settings: &Settings<'_>,
+    variable: &'static str,
+) -> Result<CredentialSource, SettingError> {
+    let get = |name| settings.env.get(name).ok_or(SettingError::no_credentials("key for Azure", name));
+    let host =
+        get("AZURE_AUTHORITY_HOST").unwrap_or("https://login.microsoftonline.com").trim_end_matches('/');
+    Ok(CredentialSource::provider(Principal {
+        proof: Secret::new(get(variable)?),
+        token_url: format!("{host}/{}/oauth2/v2.0/token", uri::component(get("AZURE_TENANT_ID")?)),
+        client_id: get(CLIENT_ID)?.to_owned(),
+        variable,
+    }))
 }
 
-/// The service principal that has this proof.
-pub(super) fn principal(settings: &Settings<'_>, proof: Proof) -> Result<CredentialSource, SettingError> {
-    let id = |name| {
-        settings.first_word(name).ok_or(SettingError::no_credentials("id of the service principal", name))
-    };
-    let host = settings.env.get("AZURE_AUTHORITY_HOST").unwrap_or("https://login.microsoftonline.com");
-    let token_url = format!(
-        "{}/{}/oauth2/v2.0/token",
-        host.trim_end_matches('/'),
-        uri::component(id("AZURE_TENANT_ID")?)
-    );
-    Ok(CredentialSource::provider(Principal { token_url, client_id: id(CLIENT_ID)?.to_owned(), proof }))
-}
-
-/// The managed identity.
-pub(super) fn managed(settings: &Settings<'_>) -> CredentialSource {
-    CredentialSource::provider(Machine::managed(settings))
-}
-
-/// The identity that the machine or its user has, if any. No variable asks for it, so only servers of Azure get it.
-pub(super) fn of_machine(settings: &Settings<'_>, is_for_azure: bool) -> CredentialSource {
-    let (env, mut machine) = (settings.env, Machine::managed(settings));
-    let is_near = machine.secret.is_some()
-        || env.get(METADATA_HOST).is_some()
-        || has_firmware_entry("chassis_asset_tag", ASSET_TAG);
-    machine.url.take_if(|_| !is_near);
-    machine.is_optional = env.get(CLIENT_ID).is_none();
+/// The identity that the machine or its user has, if any. `is_named`: a setting says that the machine is in Azure.
+pub(super) fn of_machine(settings: &Settings<'_>, is_named: bool) -> CredentialSource {
+    let env = settings.env;
+    let (of_app, secret) = env.get("IDENTITY_ENDPOINT").zip(env.get("IDENTITY_HEADER")).unzip();
+    let is_in_azure = is_named || has_firmware_entry("chassis_asset_tag", ASSET_TAG);
+    let host = env.get(METADATA_HOST).or(is_in_azure.then_some("http://169.254.169.254"));
+    let of_host = host.map(|host| {
+        format!("{}/metadata/identity/oauth2/token?api-version=2018-02-01", host.trim_end_matches('/'))
+    });
+    let url = of_app.map(|url| format!("{url}?api-version=2019-08-01")).or(of_host);
+    let client =
+        env.get(CLIENT_ID).map(|id| format!("&client_id={}", uri::component(id))).unwrap_or_default();
+    let url = url.map(|url| format!("{url}&resource={RESOURCE}{client}"));
     let folder = env
         .get("AZURE_CONFIG_DIR")
         .map(PathBuf::from)
         .or(settings.home.as_ref().map(|home| home.join(".azure")));
     let profile = folder.and_then(|folder| UserFile::read(&folder.join("azureProfile.json")).ok());
     // `az logout` leaves the file with an empty list of subscriptions.
-    machine.login = profile.filter(|file| file.text.contains("tenantId")).and_then(|file| file.user().ok());
-    match is_for_azure && (is_near || machine.login.is_some()) {
-        true => CredentialSource::provider(machine),
-        false => CredentialSource::Anonymous,
+    match (
+        url,
+        profile.filter(|file| !is_named && file.text.contains("tenantId")).and_then(|file| file.user().ok()),
+    ) {
+        (None, None) => CredentialSource::Anonymous,
+        (url, login) => CredentialSource::provider(Machine {
+            url,
+            secret: secret.map(Secret::new),
+            login,
+            shell: UserShell::default(),
+        }),
     }
 }
 
 impl CredentialProvider for Principal {
     fn name(&self) -> String {
-        let variable = match self.proof {
-            Proof::Secret(_) => "AZURE_CLIENT_SECRET",
-            Proof::Certificate(_) => "AZURE_CLIENT_CERTIFICATE_PATH",
-            Proof::Federated(_) => "AZURE_FEDERATED_TOKEN_FILE",
-        };
-        format!("{CLIENT_ID} and {variable}")
+        format!("{CLIENT_ID} and {}", self.variable)
     }
 
     fn is_bearer(&self) -> bool {
@@ -132,51 +115,28 @@ impl CredentialProvider for Principal {
 
     fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
         Box::pin(async move {
-            let (client, Self { token_url, client_id, proof }) =
-                (TokenClient::new(self, dialer, clock), self);
-            let scope = format!("{RESOURCE}/.default");
+            let (client, proof, scope) =
+                (TokenClient::new(self, dialer, clock), self.proof.expose(), format!("{RESOURCE}/.default"));
             let mut form =
-                vec![("grant_type", "client_credentials"), ("client_id", client_id), ("scope", &scope)];
-            let (field, value) = match proof {
-                Proof::Secret(secret) => ("client_secret", secret.expose().to_owned().into()),
-                Proof::Federated(path) => {
-                    ("client_assertion", read_token(path).await.map_err(|why| client.fail(why))?)
-                }
-                Proof::Certificate(path) => {
-                    let pem = read_text(path, ossc_sys::user_path::open).await?;
-                    let certificate = CertificateDer::from_pem_slice(pem.as_bytes())
+                vec![("grant_type", "client_credentials"), ("client_id", &self.client_id), ("scope", &scope)];
+            let mut assertion;
+            if self.variable == SECRET {
+                form.push(("client_secret", proof));
+            } else {
+                assertion = read_token(proof.as_ref()).await.map_err(|reason| client.fail(reason))?;
+                if self.variable == CERTIFICATE {
+                    let certificate = CertificateDer::from_pem_slice(assertion.as_bytes())
                         .map_err(|_| client.refuse("the file has no certificate in PEM format"))?;
-                    let header = json!({"x5t": URL_SAFE_NO_PAD.encode(Sha1::digest(certificate))});
-                    let id = fastrand::u128(..).to_string();
-                    let claims = json!({"aud": token_url, "iss": client_id, "sub": client_id, "jti": id});
-                    ("client_assertion", client.sign_jwt(header, claims, &pem)?.into())
+                    let header = json!({"x5t": BASE64_URL_SAFE_NO_PAD.encode(Sha1::digest(certificate))});
+                    let (id, unique) = (&self.client_id, fastrand::u128(..).to_string());
+                    let claims = json!({"aud": self.token_url, "iss": id, "sub": id, "jti": unique});
+                    assertion = client.sign_jwt(header, claims, &assertion)?.into();
                 }
-            };
-            form.push((field, value.trim()));
-            if field == "client_assertion" {
-                form.push((
-                    "client_assertion_type",
-                    "urn:ietf:params:oauth:client-assertion-type:jwt-bearer",
-                ));
+                let kind = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
+                form.extend([("client_assertion", assertion.trim()), ("client_assertion_type", kind)]);
             }
-            client.post_form(token_url, None, &form).await.map(Some)
+            client.post_form(&self.token_url, None, &form).await.map(Some)
         })
-    }
-}
-
-impl Machine {
-    fn managed(settings: &Settings<'_>) -> Self {
-        let env = settings.env;
-        let of_app = env.get("IDENTITY_ENDPOINT").zip(env.get("IDENTITY_HEADER"));
-        let host = env.get(METADATA_HOST).unwrap_or("http://169.254.169.254").trim_end_matches('/');
-        let url = match of_app {
-            Some((url, _)) => format!("{url}?api-version=2019-08-01"),
-            None => format!("{host}/metadata/identity/oauth2/token?api-version=2018-02-01"),
-        };
-        let mut query = vec![("resource", RESOURCE)];
-        query.extend(env.get(CLIENT_ID).map(|id| ("client_id", id)));
-        let url = Some(format!("{url}&{}", uri::query(&query)));
-        Self { url, secret: of_app.map(|(_, secret)| Secret::new(secret)), ..Self::default() }
     }
 }
 
@@ -200,8 +160,8 @@ impl CredentialProvider for Machine {
                     .as_ref()
                     .map_or(("metadata", "true"), |secret| ("x-identity-header", secret.expose()));
                 let response = client.get_from_machine(url, header).await?;
-                // Status 400 says that the machine has no identity.
-                if response.status != 400 || !self.is_optional {
+                // Status 400 says that the machine has no such identity, which is an error only if one was named.
+                if response.status != 400 || url.contains("client_id=") {
                     return client.token(&response).map(Some);
                 }
             }
@@ -210,10 +170,9 @@ impl CredentialProvider for Machine {
             let (output, status) =
                 self.shell.output(&command, user).await.map_err(|error| client.fail(error.to_string()))?;
             let advice = "run `az login`, or set --credentials anonymous for a public container";
-            let token = parse_token(&output, clock.now());
-            token.map(Some).map_err(|_| {
-                client.refuse(format!("`az` printed no token (exit status: {status}): {advice}"))
-            })
+            let refuse =
+                |_| client.refuse(format!("`az` printed no token (exit status: {status}): {advice}"));
+            parse_token(&output, clock.now()).map(Some).map_err(refuse)
         })
     }
 }

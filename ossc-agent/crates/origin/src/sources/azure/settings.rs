@@ -3,7 +3,7 @@
 //! `auto` takes the first that is set: a SAS, a connection string, a key, and then an identity, in the order of the SDKs'
 //! `DefaultAzureCredential`. Keys that name another account than the URL does are not used.
 
-use super::identity::{self, Proof};
+use super::identity::{CERTIFICATE, SECRET, TOKEN_FILE, of_machine, principal};
 use super::url::{account_at, check_bucket, is_of_azure, is_sas};
 use crate::config::Config;
 use crate::credentials::Credentials;
@@ -82,35 +82,27 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
         .unwrap_or_default()
         .trim_end_matches('/')
         .clone_into(&mut config.endpoint);
-    let keys = || keys(settings, &connection, account, are_keys_usable);
-    let principal =
-        |proof: Option<Proof>| proof.map(|proof| identity::principal(settings, proof)).transpose();
-    let (secret, certificate, federated) =
-        (Proof::secret(settings), Proof::certificate(settings), Proof::federated(settings));
-    let missing = SettingError::no_credentials;
-    config.credentials = match settings.credentials.to_ascii_lowercase().as_str() {
-        "anonymous" => CredentialSource::Anonymous,
-        // The secret of a pod sets these, so they must not lead to a file.
-        "env" => match keys()? {
-            Some(keys) => keys,
-            None => principal(secret)?
-                .ok_or(missing("key for Azure", "AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_KEY"))?,
-        },
-        "oidc" => principal(federated)?.ok_or(missing("workload identity", "AZURE_FEDERATED_TOKEN_FILE"))?,
-        "instance" => identity::managed(settings),
-        "auto" => match keys()? {
-            Some(keys) => keys,
-            // A token opens all accounts of its identity, so a URL cannot send it to another server.
-            None if settings.has_endpoint_in_url && !is_of_azure(&config.endpoint) => {
-                CredentialSource::Anonymous
-            }
-            None => principal(secret.or(certificate).or(federated))?
-                .unwrap_or_else(|| identity::of_machine(settings, is_of_azure(&config.endpoint))),
-        },
-        other => {
+    let (choice, is_azure) = (settings.credentials.to_ascii_lowercase(), is_of_azure(&config.endpoint));
+    let keys = if choice == "auto" || choice == "env" {
+        keys(settings, &connection, account, are_keys_usable)?
+    } else {
+        None
+    };
+    let proof = [SECRET, CERTIFICATE, TOKEN_FILE].into_iter().find(|name| settings.env.get(name).is_some());
+    config.credentials = match (&*choice, keys, proof) {
+        (_, Some(keys), _) => keys,
+        // The secret of a pod sets the variables of `env`, so they must not lead to a file.
+        ("env", ..) => principal(settings, SECRET)?,
+        ("oidc", ..) => principal(settings, TOKEN_FILE)?,
+        ("instance", ..) => of_machine(settings, true),
+        // A token opens all accounts of its identity, so a URL cannot send it to another server.
+        ("auto", _, Some(proof)) if is_azure || !settings.has_endpoint_in_url => principal(settings, proof)?,
+        ("auto", ..) if is_azure => of_machine(settings, false),
+        ("auto" | "anonymous", ..) => CredentialSource::Anonymous,
+        _ => {
             return Err(SettingError::invalid(
                 "credentials",
-                other,
+                &choice,
                 "write auto, env, instance, oidc or anonymous",
             ));
         }
