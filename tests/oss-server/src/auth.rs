@@ -78,7 +78,7 @@ impl SignatureVerifier<'_> {
         match Authorization::of(request) {
             Authorization::Anonymous if self.public => Ok(()),
             Authorization::Anonymous => Err(OssError::of("AccessDenied")),
-            Authorization::Aws if self.dialect.is_s3() => aws::header(self, request, "s3"),
+            Authorization::Aws if self.dialect.is_s3() => aws::header(self, request),
             Authorization::V1Header if self.dialect == Dialect::Google => {
                 let is_valid =
                     self.keys.accepts_bearer(request.header("authorization").unwrap_or_default(), self.now);
@@ -102,12 +102,6 @@ impl SignatureVerifier<'_> {
     fn check_clock_skew(&self, signed: i64) -> Result<(), OssError> {
         if (signed - self.now).abs() <= MAX_SKEW { Ok(()) } else { Err(OssError::of("RequestTimeTooSkewed")) }
     }
-}
-
-/// Whether a request to the STS of AWS has a valid signature, for any region.
-pub(crate) fn is_signed_for_sts(keys: &Keys, request: &Request, now: i64) -> bool {
-    let verifier = SignatureVerifier { keys, dialect: Dialect::Google, region: "", public: false, now };
-    aws::header(&verifier, request, "sts").is_ok()
 }
 
 /// Error for a missing or malformed header.

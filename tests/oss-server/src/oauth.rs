@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::auth::Keys;
 use crate::clock;
-use crate::request::{Request, decode_path, parse_query};
+use crate::request::{Request, parse_query};
 use crate::response::Response;
 
 /// Id of the only client, and address of the only service account.
@@ -125,33 +125,13 @@ impl TokenService<'_> {
                 field("refresh_token") == self.secret && request.header("authorization") == Some(&basic)
             }
             ("/v1/token", "urn:ietf:params:oauth:grant-type:token-exchange") => {
-                let (subject, audience) = (field("subject_token"), field("audience"));
                 is_google_scope(field("scope"))
                     && field("requested_token_type") == "urn:ietf:params:oauth:token-type:access_token"
-                    && if field("subject_token_type").ends_with("aws4_request") {
-                        self.is_caller_identity(subject, audience)
-                    } else {
-                        subject == self.secret
-                    }
+                    && field("subject_token") == self.secret
+                    && !field("audience").is_empty()
             }
             _ => false,
         }
-    }
-
-    /// Whether the token is a request to AWS for this audience, with a signature of a key of the server.
-    fn is_caller_identity(&self, subject: &str, audience: &str) -> bool {
-        let document: Value =
-            serde_json::from_str(&decode_path(subject).unwrap_or_default()).unwrap_or_default();
-        let headers = document["headers"].as_array().into_iter().flatten();
-        let headers = headers
-            .filter_map(|header| Some((header["key"].as_str()?, header["value"].as_str()?.as_bytes())));
-        let query =
-            document["url"].as_str().and_then(|url| url.split_once('?')).map_or("", |(_, query)| query);
-        let request =
-            Request::new(document["method"].as_str().unwrap_or_default(), &format!("/?{query}"), headers);
-        request.header("x-goog-cloud-target-resource") == Some(audience)
-            && request.param("Action") == Some("GetCallerIdentity")
-            && crate::auth::is_signed_for_sts(self.keys, &request, self.now)
     }
 
     /// The claims of a valid JWT of the client, whose header names its key in `key_field`.

@@ -1,6 +1,7 @@
 //! Tests with a container of Azure Blob Storage: its credentials, checksums and folders, and tests of other modules.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -11,7 +12,7 @@ use oss_server::{
     azure_sas,
 };
 
-use super::token_service::{SECRET, expect_tokens, program, rsa_key, start};
+use super::token_service::{SECRET, expect_tokens, rsa_key, start};
 use crate::download::MISSING;
 use crate::download::small::{CONTENTS, FILE, SmallDownload, expect_failure};
 use crate::peers;
@@ -37,6 +38,13 @@ fn principal(site: &SmallDownload) -> AgentCommand {
 /// The address of the container, as Azurite has it.
 fn address(site: &SmallDownload) -> String {
     format!("{}/{AZURE_ACCOUNT}/test-bucket", site.server.endpoint())
+}
+
+/// Writes a shell script into `bin`, and returns a `PATH` that has it.
+fn program(site: &SmallDownload, name: &str, script: &str) -> anyhow::Result<String> {
+    let path = site.write(&format!("bin/{name}"), &format!("#!/bin/sh\n{script}\n"))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
+    Ok(format!("{}:/usr/bin:/bin", site.path("bin").display()))
 }
 
 #[test]

@@ -7,7 +7,7 @@ use e2e::agent::{AgentCommand, exit};
 use oss_server::{Config, Dialect, OAUTH_CLIENT, Object};
 use serde_json::{Value, json};
 
-use super::token_service::{SECRET, expect_tokens, program, rsa_key, start};
+use super::token_service::{SECRET, expect_tokens, rsa_key, start};
 use crate::download::small::{CONTENTS, FILE, KEYS, SmallDownload, expect_failure};
 
 /// A download without credentials, for which the test server stands for the store and the metadata server.
@@ -27,10 +27,10 @@ fn login(site: &SmallDownload, kind: &str, url: (&str, &str)) -> Value {
     })
 }
 
-fn external(site: &SmallDownload, kind: &str, source: Value) -> Value {
+fn external(site: &SmallDownload, source: Value) -> Value {
     json!({
         "type": "external_account", "audience": "//iam.googleapis.com/pool", "token_url": site.server.endpoint() + "/v1/token",
-        "subject_token_type": format!("urn:ietf:params:{kind}"), "credential_source": source,
+        "subject_token_type": "urn:ietf:params:oauth:token-type:jwt", "credential_source": source,
     })
 }
 
@@ -38,7 +38,7 @@ fn external(site: &SmallDownload, kind: &str, source: Value) -> Value {
 fn each_type_of_key_file_gets_a_token() -> anyhow::Result<()> {
     let (pem, public_key) = rsa_key()?;
     let site = start(Dialect::Google, public_key, Config::default())?;
-    let (server, jwt) = (site.server.endpoint(), "oauth:token-type:jwt");
+    let server = site.server.endpoint();
     let account = json!({
         "type": "service_account", "client_email": OAUTH_CLIENT, "private_key_id": "1", "private_key": pem,
         "token_uri": format!("{server}/token"),
@@ -55,8 +55,8 @@ fn each_type_of_key_file_gets_a_token() -> anyhow::Result<()> {
         (impersonated, 2),
         (login(&site, "authorized_user", ("token_uri", "/token")), 1),
         (login(&site, "external_account_authorized_user", ("token_url", "/v1/oauthtoken")), 1),
-        (external(&site, jwt, json!({"file": site.write("token", SECRET)?})), 1),
-        (external(&site, jwt, of_url), 1),
+        (external(&site, json!({"file": site.write("token", SECRET)?})), 1),
+        (external(&site, of_url), 1),
     ] {
         expect_tokens(&site, &with_key(&site, &key)?, tokens)
             .map_err(|error| error.context(key["type"].clone()))?;
@@ -67,25 +67,15 @@ fn each_type_of_key_file_gets_a_token() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_external_account_may_use_keys_of_aws_or_an_allowed_program() -> anyhow::Result<()> {
+fn an_external_account_of_aws_or_of_a_program_is_refused() -> anyhow::Result<()> {
     let site = start(Dialect::Google, Vec::new(), Config::default())?;
-    site.server.keys().add_temporary("ASIA1", "HUSH", "HUSH-token", None);
-    let keys = [
-        ("AWS_ACCESS_KEY_ID", "ASIA1"),
-        ("AWS_SECRET_ACCESS_KEY", "HUSH"),
-        ("AWS_SESSION_TOKEN", "HUSH-token"),
-    ];
-    let url = "https://sts.{region}.invalid?Action=GetCallerIdentity&Version=2011-06-15";
-    let of_aws =
-        external(&site, "aws:token-type:aws4_request", json!({"regional_cred_verification_url": url}));
-    expect_tokens(&site, &with_key(&site, &of_aws)?.envs(keys), 1)?;
-    let script =
-        format!(r#"touch ran; [ "$GOOGLE_EXTERNAL_ACCOUNT_AUDIENCE" ] && echo '{{"id_token": "{SECRET}"}}'"#);
-    let of_program = external(&site, "oauth:token-type:jwt", json!({"executable": {"command": "subject"}}));
-    let download = with_key(&site, &of_program)?.env("PATH", program(&site, "subject", &script)?);
-    expect_failure(&download, exit::REFUSED, "GOOGLE_EXTERNAL_ACCOUNT_ALLOW_EXECUTABLES is not 1")?;
-    ensure!(!site.path("ran").exists(), "the program has run");
-    expect_tokens(&site, &download.env("GOOGLE_EXTERNAL_ACCOUNT_ALLOW_EXECUTABLES", "1"), 1)
+    for source in [
+        json!({"environment_id": "aws1", "url": site.server.endpoint()}),
+        json!({"executable": {"command": "true"}}),
+    ] {
+        expect_failure(&with_key(&site, &external(&site, source))?, exit::REFUSED, "not AWS or a program")?;
+    }
+    Ok(())
 }
 
 #[test]

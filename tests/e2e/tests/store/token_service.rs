@@ -1,7 +1,6 @@
 //! A small download from Google or Azure, whose token services the test server plays.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -31,13 +30,6 @@ pub(super) fn rsa_key() -> anyhow::Result<(String, Vec<u8>)> {
     }
     let read = |name| fs::read(folder.path().join(name));
     Ok((String::from_utf8([read("key")?, read("certificate")?].concat())?, read("public")?))
-}
-
-/// Writes a shell script into `bin`, and returns a `PATH` that has it.
-pub(super) fn program(site: &SmallDownload, name: &str, script: &str) -> anyhow::Result<String> {
-    let path = site.write(&format!("bin/{name}"), &format!("#!/bin/sh\n{script}\n"))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
-    Ok(format!("{}:/usr/bin:/bin", site.path("bin").display()))
 }
 
 /// Runs a download that must need so many new tokens, and show no secret in its log.

@@ -16,11 +16,7 @@ use crate::request::{Request, decode_path};
 pub(super) const ALGORITHM: Algorithm = Algorithm { name: "AWS4-HMAC-SHA256", key_prefix: b"AWS4" };
 
 /// Verifies a signature in the `Authorization` header.
-pub(super) fn header(
-    verifier: &SignatureVerifier<'_>,
-    request: &Request,
-    service: &str,
-) -> Result<(), OssError> {
+pub(super) fn header(verifier: &SignatureVerifier<'_>, request: &Request) -> Result<(), OssError> {
     let [credential, names, signature] =
         authorization_fields(request, ALGORITHM.name, ["Credential", "SignedHeaders", "Signature"])?;
     let (access_key, scope) = split_credential(credential)?;
@@ -28,7 +24,7 @@ pub(super) fn header(
         || OssError::of("AccessDenied").with_message("AWS authentication requires a valid x-amz-date.");
     let time = request.header("x-amz-date").ok_or_else(no_date)?;
     verifier.check_clock_skew(clock::parse_signing_date(time).ok_or_else(no_date)?)?;
-    check_scope(verifier, scope, time, service)?;
+    check_scope(verifier, scope, time)?;
     let names: Vec<&str> = names.unwrap_or_default().split(';').collect();
     let is_required = |name: &str| name == "host" || name.starts_with("x-amz-");
     let unsigned = |(name, _): &&(String, String)| is_required(name) && !names.contains(&name.as_str());
@@ -47,22 +43,14 @@ pub(super) fn header(
 }
 
 /// Compares `DAY/REGION/s3/aws4_request`. The error for a wrong region contains the right one.
-fn check_scope(
-    verifier: &SignatureVerifier<'_>,
-    scope: &str,
-    time: &str,
-    service: &str,
-) -> Result<(), OssError> {
+fn check_scope(verifier: &SignatureVerifier<'_>, scope: &str, time: &str) -> Result<(), OssError> {
     let wrong = |message: String| {
         Err(OssError::with_status(400, "AuthorizationHeaderMalformed").with_message(message))
     };
     let parts: Vec<&str> = scope.split('/').collect();
-    let &[day, region, named, "aws4_request"] = parts.as_slice() else {
+    let &[day, region, "s3", "aws4_request"] = parts.as_slice() else {
         return wrong(format!("the credential scope {scope:?} is not DAY/REGION/s3/aws4_request"));
     };
-    if named != service {
-        return wrong(format!("the service {named:?} is not {service}"));
-    }
     if !time.starts_with(day) {
         return wrong(format!("the day {day:?} is not that of x-amz-date"));
     }

@@ -48,11 +48,10 @@ pub(super) fn locate(mut location: Location) -> Parsed {
     Ok(Location { endpoint: Some(GOOGLE_ENDPOINT.to_owned()), ..location })
 }
 
-/// Sets the parameters of the requests, and returns the key file that counts, if any. `aws` has the keys for one that asks for them.
+/// Sets the parameters of the requests, and returns the key file that counts, if any.
 pub(super) fn configure(
     config: &mut Config,
     settings: &Settings<'_>,
-    aws: CredentialSource,
 ) -> Result<Option<CredentialSource>, SettingError> {
     let (env, is_at_google) = (settings.env, is_at(&config.endpoint));
     if !is_at_google && settings.location.endpoint.as_deref() != Some(GOOGLE_ENDPOINT) {
@@ -66,7 +65,7 @@ pub(super) fn configure(
         .or(project("GOOGLE_CLOUD_PROJECT", "project_id"));
     config.query.extend(project.filter(|_| config.request_payer).map(|project| ("userProject", project)));
     config.query.extend(config.revision.clone().map(|generation| ("generation", generation)));
-    Ok(key.map(|key| CredentialSource::provider(key.with_environment(env, aws))))
+    Ok(key.map(CredentialSource::provider))
 }
 
 /// None if there is no key, or if the settings ask for an HMAC key. The login of `gcloud` goes only to Google's servers.

@@ -69,10 +69,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     // As for the `aws` command, an endpoint for all services is also that of STS.
     let general = env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
     profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(general).map(str::to_owned);
-    let of_role =
-        || oidc(env, Oidc::aws_sts_url(None)).or_else(|| container(env)).unwrap_or_else(|| instance(env));
-    let aws = settings.key_pair(KEY_PAIR).ok().flatten().unwrap_or_else(of_role);
-    config.credentials = match google::configure(config, settings, aws)? {
+    config.credentials = match google::configure(config, settings)? {
         Some(key) => key,
         None => credentials(settings, config, profile, section.has_keys())?,
     };

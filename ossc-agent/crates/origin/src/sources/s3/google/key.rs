@@ -7,29 +7,21 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nix::unistd::Uid;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use crate::clock::ServerClock;
 use crate::credentials::Credentials;
 use crate::credentials::file::read_token;
 use crate::credentials::oauth::TokenClient;
-use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::credentials::source::{CredentialProvider, Fetched};
 use crate::credentials::user_file::UserFile;
-use crate::credentials::user_shell::UserShell;
 use crate::error::CredentialsError;
-use crate::settings::Variables;
-use crate::sign::{Request, v4};
-use crate::sources::s3::stores::DEFAULT_REGION;
-use ossc_base::text::hex;
 use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
 use ossc_http::{BoxFuture, uri};
 
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
 const IMPERSONATION_URL: &str = "service_account_impersonation_url";
-const ALLOW_PROGRAMS: &str = "GOOGLE_EXTERNAL_ACCOUNT_ALLOW_EXECUTABLES";
 /// Values of `type`. The first two need no URL, path or program.
 const TYPES: [&str; 5] = [
     "service_account",
@@ -57,40 +49,21 @@ pub(crate) struct Key {
     name: String,
     /// JSON with a known type.
     text: Secret,
-    /// The user who runs its program, or why it is not run.
-    user: Result<Uid, String>,
-    shell: UserShell,
-    /// The keys of AWS that an external account may ask for.
-    aws: CredentialSource,
 }
 
 impl Key {
     /// The key in a file, or what is wrong with that.
     pub(crate) fn read(path: &Path) -> Result<Self, String> {
         let file = UserFile::read(path).map_err(|error| error.to_string())?;
-        Ok(Self::new(format!("file {}", path.display()), &parse(&file.text, &TYPES)?, file.user()))
+        let text = Secret::new(&parse(&file.text, &TYPES)?.to_string());
+        Ok(Self { name: format!("file {}", path.display()), text })
     }
 
     /// The key in a text, which the secret of a pod may have set. So it loses each field that names a URL, a path or a program.
     pub(crate) fn of_text(text: &str) -> Result<Self, String> {
         let document = parse(text, &TYPES[..2])?;
-        let plain = PLAIN_FIELDS.into_iter().map(|name| (name, document[name].clone())).collect();
-        Ok(Self::new(super::KEY_TEXT.to_owned(), &plain, Err(String::new())))
-    }
-
-    fn new(name: String, document: &Value, user: Result<Uid, String>) -> Self {
-        let text = Secret::new(&document.to_string());
-        Self { name, text, user, shell: UserShell::default(), aws: CredentialSource::Anonymous }
-    }
-
-    /// The same with what an external account takes from the environment.
-    pub(super) fn with_environment(self, env: &dyn Variables, aws: CredentialSource) -> Self {
-        let is_allowed = env.get(ALLOW_PROGRAMS) == Some("1");
-        Self {
-            user: if is_allowed { self.user } else { Err(format!("{ALLOW_PROGRAMS} is not 1")) },
-            aws,
-            ..self
-        }
+        let plain: Value = PLAIN_FIELDS.into_iter().map(|name| (name, document[name].clone())).collect();
+        Ok(Self { name: super::KEY_TEXT.to_owned(), text: Secret::new(&plain.to_string()) })
     }
 
     fn document(&self) -> Value {
@@ -126,7 +99,7 @@ impl Key {
                 client.post_form(url, None, &form).await
             }
             "external_account" => {
-                let subject = self.subject_token(client, key).await?;
+                let subject = subject_token(client, &key["credential_source"]).await?;
                 let mut form = vec![
                     ("grant_type", "urn:ietf:params:oauth:grant-type:token-exchange"),
                     ("requested_token_type", "urn:ietf:params:oauth:token-type:access_token"),
@@ -151,71 +124,6 @@ impl Key {
                 client.post_form(url, Some(&format!("Basic {basic}")), &refresh()?).await
             }
         }
-    }
-
-    /// The token of another provider that an external account exchanges.
-    async fn subject_token(&self, client: &TokenClient<'_>, key: &Value) -> Result<String, CredentialsError> {
-        let source = &key["credential_source"];
-        let mut name = source["format"]["subject_token_field_name"].as_str();
-        let text = if let Some(url) = source["regional_cred_verification_url"].as_str() {
-            return self.caller_identity(client, url, required(client, key, "audience")?).await;
-        } else if let Some(path) = source["file"].as_str() {
-            read_token(path.as_ref()).await.map_err(|reason| client.fail(reason))?.as_bytes().to_vec()
-        } else if let Some(url) = source["url"].as_str() {
-            let headers = source["headers"].as_object().into_iter().flatten();
-            let headers: Vec<_> =
-                headers.filter_map(|(name, value)| Some((&**name, value.as_str()?))).collect();
-            let response = client.send(url, &headers, String::new()).await?;
-            if response.status != 200 {
-                return Err(client.fail(format!("its credential_source answered {}", response.status)));
-            }
-            response.body.to_vec()
-        } else {
-            let command = required(client, &source["executable"], "command")?;
-            let user = self
-                .user
-                .clone()
-                .map_err(|reason| client.refuse(format!("its program is not started: {reason}")))?;
-            let (audience, kind) =
-                (required(client, key, "audience")?, required(client, key, "subject_token_type")?);
-            let variables = [("AUDIENCE", audience), ("TOKEN_TYPE", kind), ("INTERACTIVE", "0")];
-            let variables =
-                variables.map(|(name, value)| format!("GOOGLE_EXTERNAL_ACCOUNT_{name}='{value}' "));
-            name = Some(if kind.ends_with("saml2") { "saml_response" } else { "id_token" });
-            let printed = self.shell.output(&(variables.concat() + command).replace('\n', " "), user).await;
-            printed.map_err(|error| client.fail(error.to_string()))?.0.to_vec()
-        };
-        let Some(name) = name else { return Ok(String::from_utf8_lossy(&text).into_owned()) };
-        let document: Value = serde_json::from_slice(&text).unwrap_or_default();
-        let token = document[name].as_str().map(str::to_owned);
-        token.ok_or_else(|| client.fail("its credential_source gave no JSON with a token".to_owned()))
-    }
-
-    /// A signed GetCallerIdentity, which Google sends to AWS. Each region of STS knows all keys.
-    async fn caller_identity(
-        &self,
-        client: &TokenClient<'_>,
-        url: &str,
-        audience: &str,
-    ) -> Result<String, CredentialsError> {
-        let keys = self.aws.fetch(client.dialer, client.clock).await?;
-        let keys = keys.ok_or_else(|| client.refuse("it needs keys of AWS"))?;
-        let url = url.replace("{region}", DEFAULT_REGION);
-        let host = url.split(['/', '?']).nth(2).unwrap_or_default();
-        let query = &[("Action", "GetCallerIdentity"), ("Version", "2011-06-15")];
-        let request = Request { method: "POST", bucket: "", key: "", host, path: "/", query, headers: &[] };
-        let signed = v4::sign(
-            &v4::sts(&hex(&Sha256::digest([]))),
-            &request,
-            DEFAULT_REGION,
-            &keys,
-            client.clock.now(),
-        );
-        let signed = signed.map_err(|error| client.refuse(error.to_string()))?;
-        let headers = signed.iter().map(|(name, value)| (*name, value.as_str()));
-        let headers = headers.chain([("host", host), ("x-goog-cloud-target-resource", audience)]);
-        let headers: Vec<_> = headers.map(|(name, value)| json!({"key": name, "value": value})).collect();
-        Ok(uri::component(&json!({"url": url, "method": "POST", "headers": headers}).to_string()))
     }
 }
 
@@ -247,6 +155,31 @@ impl CredentialProvider for Key {
             Ok(Some(token))
         })
     }
+}
+
+/// The token of another provider that an external account exchanges.
+async fn subject_token(client: &TokenClient<'_>, source: &Value) -> Result<String, CredentialsError> {
+    let text = match (source["file"].as_str(), source["url"].as_str()) {
+        (Some(path), _) => read_token(path.as_ref()).await.map_err(|reason| client.fail(reason))?.to_string(),
+        // The URL of an environment is that of AWS's metadata service.
+        (_, Some(url)) if source["environment_id"].is_null() => {
+            let headers = source["headers"].as_object().into_iter().flatten();
+            let headers: Vec<_> =
+                headers.filter_map(|(name, value)| Some((&**name, value.as_str()?))).collect();
+            let response = client.send(url, &headers, String::new()).await?;
+            if response.status != 200 {
+                return Err(client.fail(format!("its credential_source answered {}", response.status)));
+            }
+            String::from_utf8_lossy(&response.body).into_owned()
+        }
+        _ => {
+            return Err(
+                client.refuse("only a file or a URL is supported as credential_source, not AWS or a program")
+            );
+        }
+    };
+    let Some(name) = source["format"]["subject_token_field_name"].as_str() else { return Ok(text) };
+    required(client, &serde_json::from_str(&text).unwrap_or_default(), name).map(str::to_owned)
 }
 
 /// The document, if it has one of these types.
