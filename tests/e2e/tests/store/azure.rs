@@ -148,7 +148,7 @@ fn the_md5_of_a_blob_is_compared_and_markers_become_folders() -> anyhow::Result<
         start(Dialect::Azure, Vec::new(), Config { public: true, page_limit: Some(1), ..Config::default() })?;
     site.server.put(FILE, Object::bytes(CONTENTS).checksum(Algorithm::Md5, &[])?);
     for (key, bytes) in [("empty/", ""), ("sub/", ""), ("sub/a", "a")] {
-        site.server.put(key, Object::bytes(bytes).checksum(Algorithm::Md5, &[])?);
+        site.server.put(key, Object::bytes(bytes));
     }
     let flip =
         site.server.faults().add(Rule::new(Fault::Flip { offset: 3 }).operation(Operation::Get).key(FILE));

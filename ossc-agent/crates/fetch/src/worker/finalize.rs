@@ -162,6 +162,8 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
             return false;
         }
     } else if found.algorithm() == Algorithm::Md5
+        // The MD5 of Azure is a property of its own. Its ETags have fewer than the 32 digits of one.
+        && file.object().etag.as_str().len() > 32
         && (is_repeated || is_first && md5_etags::is_undecided(shared, file))
     {
         let (shared, file) = (Arc::clone(shared), Arc::clone(file));
