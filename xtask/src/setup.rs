@@ -101,6 +101,13 @@ const STORE_DEPENDENCIES: [Dependency; 3] = [
 const STORE_PACKAGES: [&str; 5] =
     ["minio-server=2025.01.20.14.49.07", "garage=2.2.0", "seaweedfs=4.18", "rclone=1.73.3", "awscli=2.36.47"];
 
+const AZURITE_DEPENDENCIES: [Dependency; 1] =
+    [needs("npm", "npm", "installs Azurite, and brings the Node.js that runs it")];
+/// Package of npm. Later versions need Node.js 22.
+const AZURITE: &str = "azurite@3.35.0";
+/// Azure's SDK, and what it needs besides the packages of the tests.
+const AZURE_WHEELS: [&str; 3] = ["azure-storage-blob==12.31.1", "azure-core==1.41.0", "isodate==0.7.2"];
+
 const KUBERNETES_DEPENDENCIES: [Dependency; 9] = [
     needs("containerd", "containerd", "the container runtime of the nodes"),
     needs("runc", "runc", "starts their containers"),
@@ -285,6 +292,22 @@ pub(crate) fn stores() -> Result<()> {
 /// Installs further S3 servers and the `aws` command from conda-forge, for `stores`. Returns the folder of the programs.
 pub(crate) fn conda_stores() -> Result<PathBuf> {
     conda(&tools_dir().join("s3-servers"), &STORE_PACKAGES)
+}
+
+/// Installs Azurite and Azure's SDK, for `stores`. Returns the program of the one, and the folder of the other.
+pub(crate) fn azurite() -> Result<(PathBuf, PathBuf)> {
+    programs(&AZURITE_DEPENDENCIES)?;
+    let folder = tools_dir().join("azurite");
+    if !has_wheels(&folder, &[AZURITE]) {
+        println!("setup: installing {AZURITE} into {}", folder.display());
+        cmd::run_quietly(
+            Command::new("npm")
+                .args(["install", "--ignore-scripts", "--no-audit", AZURITE, "--prefix"])
+                .arg(&folder),
+        )?;
+        fs::write(folder.join(INSTALLED), AZURITE)?;
+    }
+    Ok((folder.join("node_modules/.bin/azurite-blob"), wheels("azure-sdk", &AZURE_WHEELS)?))
 }
 
 /// Installs the programs of a cluster, for `kubernetes`.

@@ -1,9 +1,11 @@
-//! `cargo xtask stores`: loads a model from S3 servers of other projects.
+//! `cargo xtask stores`: loads a model from servers of other projects.
 //!
 //! They are a Ceph object gateway, which checks signatures, and moto, which closes the connection after each reply. boto3
 //! uploads a model in parts, and small files with unusual names. llama.cpp reads the model while the agent loads it. Then
-//! all files are compared. `flipped_bits` loads from further servers while bits change on the way.
+//! all files are compared. `flipped_bits` loads from further servers while bits change on the way, and
+//! `azurite` from the emulator of Azure.
 
+mod azurite;
 mod ceph;
 mod flipped_bits;
 mod servers;
@@ -38,22 +40,44 @@ const POLL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Options {
     /// Load from these servers only, with changed bits [default: from all, and from moto and Ceph]
-    servers: Vec<Kind>,
+    servers: Vec<Store>,
+}
+
+/// A server that can be named.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Store {
+    Minio,
+    Garage,
+    Seaweedfs,
+    Rclone,
+    Azurite,
+}
+
+impl Store {
+    fn test(self, scratch: &Path) -> Result<()> {
+        let kind = match self {
+            Self::Minio => Kind::Minio,
+            Self::Garage => Kind::Garage,
+            Self::Seaweedfs => Kind::Seaweedfs,
+            Self::Rclone => Kind::Rclone,
+            Self::Azurite => return azurite::test(&scratch.join("azurite")),
+        };
+        flipped_bits::test(&[kind], &setup::conda_stores()?, &scratch.join("flipped"))
+    }
 }
 
 /// Installs the servers, and loads the model from each.
 pub(crate) fn stores(options: &Options) -> Result<()> {
     cmd::require_root("stores")?;
     if options.servers.is_empty() { setup::stores() } else { setup::tests() }?;
-    let programs = setup::conda_stores()?;
     build::debug(&["ossc-agent"])?;
     let target = cmd::root().join("target");
     let scratch = tempfile::Builder::new().prefix("stores-").tempdir_in(&target);
     let scratch = scratch.with_context(|| format!("cannot create a directory in {}", target.display()))?;
-    let run = |kinds| flipped_bits::test(kinds, &programs, &scratch.path().join("flipped"));
+    let run = |stores: &[Store]| stores.iter().try_for_each(|store| store.test(scratch.path()));
     let outcome = match &options.servers[..] {
         [] => test(scratch.path()).and_then(|()| run(clap::ValueEnum::value_variants())),
-        kinds => run(kinds),
+        stores => run(stores),
     };
     scratch.close().context("cannot remove the files of the test")?;
     outcome

@@ -18,7 +18,7 @@ use super::{PREFIX, shared_order};
 use crate::{cmd, toolchain};
 
 /// Names and sizes. Both clients upload files above 8 MiB in parts.
-const FILES: [(&str, usize); 3] =
+pub(super) const FILES: [(&str, usize); 3] =
     [("config 1+1.json", 700), ("small.bin", 3 << 20), ("large.bin", (20 << 20) + 3)];
 /// File number N has so many bytes of the value `MARK + N` in its middle, by which the proxy knows it.
 const MARK_BYTES: usize = 256;
@@ -27,13 +27,7 @@ const MARK: u8 = 0xa0;
 /// Loads from each of these servers. `programs` is the folder of their programs.
 pub(super) fn test(kinds: &[Kind], programs: &Path, scratch: &Path) -> Result<()> {
     let files = scratch.join("files");
-    fs::create_dir_all(&files)?;
-    for ((name, size), mark) in FILES.into_iter().zip(MARK..) {
-        let mut bytes = vec![0; size];
-        File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-        bytes[size / 2..][..MARK_BYTES].fill(mark);
-        fs::write(files.join(name), bytes)?;
-    }
+    write_files(&files)?;
     for kind in kinds {
         println!("\n== {kind:?}");
         let dir = scratch.join(format!("{kind:?}"));
@@ -69,6 +63,18 @@ pub(super) fn test(kinds: &[Kind], programs: &Path, scratch: &Path) -> Result<()
     Ok(())
 }
 
+/// Writes new random files with their marks.
+pub(super) fn write_files(files: &Path) -> Result<()> {
+    fs::create_dir_all(files)?;
+    for ((name, size), mark) in FILES.into_iter().zip(MARK..) {
+        let mut bytes = vec![0; size];
+        File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+        bytes[size / 2..][..MARK_BYTES].fill(mark);
+        fs::write(files.join(name), bytes)?;
+    }
+    Ok(())
+}
+
 /// Returns the last line of the download, without the directory.
 fn download(url: &str, port: u16, dir: &Path) -> Result<String> {
     let mut agent = client(&cmd::root().join("target/debug/ossc-agent"), port, dir);
@@ -78,14 +84,14 @@ fn download(url: &str, port: u16, dir: &Path) -> Result<String> {
 }
 
 /// Passes connections on to a server until this program ends, and changes one bit the first time that it sees each mark.
-struct Proxy {
-    port: u16,
+pub(super) struct Proxy {
+    pub(super) port: u16,
     /// One bit for each file.
-    flipped: Arc<AtomicU8>,
+    pub(super) flipped: Arc<AtomicU8>,
 }
 
 impl Proxy {
-    fn start(server: u16) -> Result<Self> {
+    pub(super) fn start(server: u16) -> Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0))?;
         let proxy = Self { port: listener.local_addr()?.port(), flipped: Arc::default() };
         let flipped = Arc::clone(&proxy.flipped);

@@ -10,8 +10,8 @@ use super::{KEY_ID, KEY_SECRET, free_ports, wait_for};
 use crate::cmd::{self, ChildGuard};
 
 /// A server program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Kind {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
     Minio,
     Garage,
     Seaweedfs,
