@@ -49,6 +49,7 @@ pub(crate) enum Dialect {
     #[default]
     Oss,
     S3,
+    Azure,
     HuggingFace,
 }
 
@@ -113,6 +114,7 @@ impl Server {
         let (dialect, bucket) = match settings.dialect {
             Dialect::Oss => ("oss", BUCKET),
             Dialect::S3 => ("s3", BUCKET),
+            Dialect::Azure => ("azure", BUCKET),
             Dialect::HuggingFace => ("hugging-face", settings.repository.as_deref().unwrap_or(REPOSITORY)),
         };
         command.args(["--listen", &listen.to_string(), "--dialect", dialect, "--bucket", bucket]);
@@ -171,7 +173,12 @@ impl Server {
 
     /// URL of the objects below `prefix`.
     pub(crate) fn url(&self, prefix: &str) -> String {
-        format!("{}://{BUCKET}/{prefix}", if self.dialect == Dialect::S3 { "s3" } else { "oss" })
+        match self.dialect {
+            Dialect::S3 => format!("s3://{BUCKET}/{prefix}"),
+            // The address as Azurite has it, which needs no settings.
+            Dialect::Azure => format!("{}/devstoreaccount1/{BUCKET}/{prefix}", self.endpoint),
+            _ => format!("oss://{BUCKET}/{prefix}"),
+        }
     }
 
     /// Environment variables with which the agent loads the objects below `prefix`.

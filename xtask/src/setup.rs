@@ -294,6 +294,11 @@ pub(crate) fn conda_stores() -> Result<PathBuf> {
     conda(&tools_dir().join("s3-servers"), &STORE_PACKAGES)
 }
 
+/// Installs a recent rclone from conda-forge, for `bench --tcp`. Returns the program.
+pub(crate) fn rclone() -> Result<PathBuf> {
+    Ok(conda(&tools_dir().join("rclone"), &["rclone=1.73.3"])?.join("rclone"))
+}
+
 /// Installs Azurite and Azure's SDK, for `stores`. Returns the program of the one, and the folder of the other.
 pub(crate) fn azurite() -> Result<(PathBuf, PathBuf)> {
     programs(&AZURITE_DEPENDENCIES)?;

@@ -17,7 +17,7 @@ use super::agent::{self, Agent, Options};
 use super::reader::{self, Done};
 use crate::cmd::{self, ChildGuard};
 use crate::server::{BUCKET, Dialect, KEY_ID, KEY_SECRET, REPOSITORY, Server};
-use crate::toolchain;
+use crate::{setup, toolchain};
 
 /// How long to wait until the files appear.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,6 +39,7 @@ pub(super) enum Tool {
     HfDownload,
     LikeOssutil,
     Aria2,
+    RcloneCopy,
     Rclone,
     S3fs,
     Connector,
@@ -59,6 +60,7 @@ impl Tool {
             Self::HfDownload => "hf download",
             Self::LikeOssutil => "like ossutil",
             Self::Aria2 => "aria2",
+            Self::RcloneCopy => "rclone copy",
             Self::Rclone => "rclone",
             Self::S3fs => "s3fs",
             Self::Connector => "OSS Connector's core",
@@ -234,6 +236,13 @@ impl Run<'_> {
                 // Without `--force-sequential`, the addresses would be mirrors of one file.
                 command.args(["--quiet", "--no-conf", "--force-sequential=true", "--dir"]).arg(files);
                 command.args(self.files.iter().map(|file| format!("{folder}{file}")));
+            }
+            Tool::RcloneCopy => {
+                command = self.command(setup::rclone()?);
+                let remote = format!(":azureblob,sas_url='{}'", self.server.url("").trim_end_matches('/'));
+                command
+                    .args(["--config", "/dev/null", "copy", &format!("{remote}:{BUCKET}/{PREFIX}")])
+                    .arg(files);
             }
             Tool::Rclone => {
                 command = self.command("rclone");

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use test_network::SERVER;
 use test_network::path::CongestionControl::{self, Bbr, Cubic};
 use test_network::path::{EmulatedPath, Shape};
@@ -22,7 +22,7 @@ use super::quotes::MIN_ROUNDS;
 use super::reader::{self, Reader};
 use super::table::{median, sorted};
 use super::{Args, Workload, agent, page, select, turns};
-use crate::server::{Server, Settings};
+use crate::server::{Dialect, Server, Settings};
 use crate::setup;
 
 /// Number of files of each model.
@@ -31,7 +31,19 @@ const FILES: u32 = 4;
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Another tool is stopped, and left out of later rounds, when it has taken this many times as long as the agent. It might take hours.
 const MAX_SLOWDOWN: f64 = 2.0;
-const TOOLS: [Tool; 4] = [Tool::AgentDownload, Tool::S5cmd, Tool::Crt, Tool::HfTransfer];
+
+/// What the server stands for, and the tools that download from it.
+#[derive(Debug, Clone, Copy)]
+struct Store {
+    /// None = each tool gets the protocol that it is made for.
+    dialect: Option<Dialect>,
+    tools: &'static [Tool],
+}
+
+const ANY: Store =
+    Store { dialect: None, tools: &[Tool::AgentDownload, Tool::S5cmd, Tool::Crt, Tool::HfTransfer] };
+/// Its blobs have no MD5, like those that were uploaded in blocks.
+const AZURE: Store = Store { dialect: Some(Dialect::Azure), tools: &[Tool::AgentDownload, Tool::RcloneCopy] };
 
 /// A path and a model.
 #[derive(Debug)]
@@ -40,18 +52,20 @@ pub(super) struct Case {
     name: &'static str,
     shape: Shape,
     file_mib: u64,
+    store: Store,
 }
 
-const CASES: [Case; 9] = [
-    Case { name: "gigabit-cubic", shape: shape(30, 1000, 20, 0.0, Cubic), file_mib: 256 },
-    Case { name: "gigabit-bbr-short", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 256 },
-    Case { name: "gigabit-bbr-long", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 640 },
-    Case { name: "slow-bbr", shape: shape(30, 100, 50, 0.0, Bbr), file_mib: 40 },
-    Case { name: "slow-bufferbloat", shape: shape(40, 10, 500, 0.0, Cubic), file_mib: 6 },
-    Case { name: "loss-1-short", shape: shape(150, 200, 50, 0.01, Cubic), file_mib: 180 },
-    Case { name: "loss-1-long", shape: shape(150, 200, 50, 0.01, Cubic), file_mib: 360 },
-    Case { name: "loss-2-short", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 20 },
-    Case { name: "loss-2-long", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 180 },
+const CASES: [Case; 10] = [
+    Case { name: "gigabit-cubic", shape: shape(30, 1000, 20, 0.0, Cubic), file_mib: 256, store: ANY },
+    Case { name: "gigabit-bbr-short", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 256, store: ANY },
+    Case { name: "gigabit-bbr-long", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 640, store: ANY },
+    Case { name: "slow-bbr", shape: shape(30, 100, 50, 0.0, Bbr), file_mib: 40, store: ANY },
+    Case { name: "slow-bufferbloat", shape: shape(40, 10, 500, 0.0, Cubic), file_mib: 6, store: ANY },
+    Case { name: "loss-1-short", shape: shape(150, 200, 50, 0.01, Cubic), file_mib: 180, store: ANY },
+    Case { name: "loss-1-long", shape: shape(150, 200, 50, 0.01, Cubic), file_mib: 360, store: ANY },
+    Case { name: "loss-2-short", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 20, store: ANY },
+    Case { name: "loss-2-long", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 180, store: ANY },
+    Case { name: "azure", shape: shape(30, 1000, 20, 0.0, Cubic), file_mib: 640, store: AZURE },
 ];
 
 /// A path of 1 Gbit/s has jumbo frames, because the emulation would otherwise take a processor from the tools.
@@ -63,6 +77,7 @@ const fn shape(rtt_ms: u64, mbit: u32, queue_ms: u64, loss: f64, sender: Congest
 struct Contender {
     name: String,
     tool: Tool,
+    dialect: Dialect,
     /// Program of the agent.
     agent: PathBuf,
 }
@@ -74,6 +89,8 @@ struct Download {
     /// Share of the server's packets.
     dropped: f64,
     peak_connections: usize,
+    /// Most memory of the tool itself, in bytes.
+    peak_memory: Option<u64>,
     /// Connections after [`SETTLED_AFTER`], unless the download had ended.
     settled_connections: Option<usize>,
 }
@@ -108,7 +125,11 @@ pub(super) fn cases(names: &[String]) -> Result<Vec<&'static Case>> {
 
 /// Runs the measurement and returns the report.
 pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<String> {
-    let contenders = contenders(args)?;
+    let cases = cases(&args.columns)?;
+    let is_measured = |tool: &Tool| cases.iter().any(|case| case.store.tools.contains(tool));
+    if let Some(tool) = args.tool.iter().find(|tool| !is_measured(tool)) {
+        bail!("--tcp does not measure {} on these paths", tool.name());
+    }
     let bench = Bench {
         reader: Reader::compile()?,
         packages: setup::contender_wheels()?,
@@ -123,7 +144,8 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
          needs for the files' bytes, divided by the tool's time. Dropped packets include those that are lost at random. \
          A tool is stopped when it has taken {MAX_SLOWDOWN} times as long as the agent.\n"
     );
-    for case in cases(&args.columns)? {
+    for case in cases {
+        let contenders = contenders(args, case.store);
         let file_bytes = (case.file_mib << 20) / if args.quick { QUICK_DIVISOR } else { 1 };
         let workload = Workload { files: FILES, file_bytes, connections: 0 };
         let mut results: Vec<Downloads> = vec![Ok(Vec::new()); contenders.len()];
@@ -161,22 +183,18 @@ pub(super) fn report(args: &Args, machine: &str, scratch: &Path) -> Result<Strin
 }
 
 /// The selected tools, with each selected build of the agent.
-fn contenders(args: &Args) -> Result<Vec<Contender>> {
-    ensure!(
-        args.tool.iter().all(|tool| TOOLS.contains(tool)),
-        "--tcp measures only agent-download, s5cmd, crt and hf-transfer"
-    );
+fn contenders(args: &Args, store: Store) -> Vec<Contender> {
     let mut contenders = Vec::new();
-    for tool in TOOLS.into_iter().filter(|tool| args.tool.is_empty() || args.tool.contains(tool)) {
+    for &tool in store.tools.iter().filter(|tool| args.tool.is_empty() || args.tool.contains(tool)) {
+        let new =
+            |name, agent| Contender { name, tool, dialect: store.dialect.unwrap_or(tool.dialect()), agent };
         if tool == Tool::AgentDownload && !args.agent.is_empty() {
-            let build =
-                |agent: &PathBuf| Contender { name: agent.display().to_string(), tool, agent: agent.clone() };
-            contenders.extend(args.agent.iter().map(build));
+            contenders.extend(args.agent.iter().map(|agent| new(agent.display().to_string(), agent.clone())));
         } else {
-            contenders.push(Contender { name: tool.name().to_owned(), tool, agent: agent::release_build() });
+            contenders.push(new(tool.name().to_owned(), agent::release_build()));
         }
     }
-    Ok(contenders)
+    contenders
 }
 
 impl Bench {
@@ -188,10 +206,14 @@ impl Bench {
         workload: Workload,
         limit: f64,
     ) -> Result<Download> {
+        if contender.tool == Tool::RcloneCopy {
+            // The emulated path leads to no registry of packages.
+            setup::rclone()?;
+        }
         let path = EmulatedPath::new(shape)?;
         let settings = Settings {
             synthetic: workload.objects(),
-            dialect: contender.tool.dialect(),
+            dialect: contender.dialect,
             public: true,
             listen: Some(format!("{SERVER}:0").parse()?),
             build: self.server_build,
@@ -224,6 +246,7 @@ impl Bench {
             seconds: timing.seconds,
             dropped: counters.dropped_share(),
             peak_connections: counters.peak_connections,
+            peak_memory: timing.max_rss,
             settled_connections,
         })
     }
@@ -240,26 +263,27 @@ fn table<'a>(
     let row = |(name, downloads): (&str, &Downloads)| {
         let downloads = match downloads {
             Ok(downloads) => downloads,
-            Err(text) => return format!("| {name} | {text} | - | - | - | - |\n"),
+            Err(text) => return format!("| {name} | {text} | - | - | - | - | - |\n"),
         };
         let figure = |decimals: usize, value: &dyn Fn(&Download) -> Option<f64>| {
             let median = median(&sorted(downloads.iter().filter_map(value)));
             if median.is_nan() { "-".to_owned() } else { format!("{median:.decimals$}") }
         };
         format!(
-            "| {name} | {} | {} | {} | {} | {} |\n",
+            "| {name} | {} | {} | {} | {} | {} | {} |\n",
             page::seconds(downloads.iter().map(|download| download.seconds)),
             figure(2, &|download| Some(link_seconds / download.seconds)),
             figure(1, &|download| Some(download.dropped * 100.0)),
             figure(0, &|download| Some(download.peak_connections as f64)),
             figure(0, &|download| download.settled_connections.map(|count| count as f64)),
+            figure(0, &|download| download.peak_memory.map(|bytes| (bytes >> 20) as f64)),
         )
     };
     format!(
         "\n## {}\n\n{} over {mbit} Mbit/s, with a round trip of {rtt:?}, a queue of {queue:?}, {:.1} % loss, {} and an MTU of \
          {mtu}. The link alone needs {link_seconds:.1} s.\n\n\
-         | tool | seconds | share of the link | dropped packets, % | peak connections | connections after {SETTLED_AFTER:?} |\n\
-         |---|---|---|---|---|---|\n{}",
+         | tool | seconds | share of the link | dropped packets, % | peak connections | connections after {SETTLED_AFTER:?} | peak memory, MiB |\n\
+         |---|---|---|---|---|---|---|\n{}",
         case.name,
         describe_files(workload.files, workload.file_bytes),
         loss * 100.0,
@@ -278,6 +302,7 @@ mod tests {
             seconds,
             dropped,
             peak_connections,
+            peak_memory: Some(40 << 20),
             settled_connections,
         };
         let long = vec![
@@ -289,8 +314,8 @@ mod tests {
         let rows = [("long", &Ok(long)), ("short", &Ok(short)), ("slow", &Err(TooSlow(20.9).to_string()))];
         let workload = Workload { files: 4, file_bytes: 250_000_000, connections: 0 };
         let text = table(&CASES[0], workload, rows.into_iter());
-        let rows = "| long | 10.0 (9.0-16.0) | 0.80 | 2.0 | 30 | 9 |\n| short | 4.0 | 2.00 | 0.0 | 4 | - |\n\
-                    | slow | more than 20 | - | - | - | - |\n";
+        let rows = "| long | 10.0 (9.0-16.0) | 0.80 | 2.0 | 30 | 9 | 40 |\n| short | 4.0 | 2.00 | 0.0 | 4 | - | 40 |\n\
+                    | slow | more than 20 | - | - | - | - | - |\n";
         assert!(text.contains("The link alone needs 8.0 s.") && text.ends_with(rows), "{text}");
     }
 }
