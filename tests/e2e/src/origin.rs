@@ -132,6 +132,7 @@ impl Origin {
             Dialect::HuggingFace => format!("hf://{}", self.bucket),
             Dialect::ModelScope => format!("ms://{}", self.bucket),
             Dialect::Azure => format!("az://{}/{PREFIX}", self.bucket),
+            Dialect::Registry => format!("oci://{}/{}:latest", self.server.address(), self.bucket),
             Dialect::Oss => format!("oss://{}/{PREFIX}", self.bucket),
             _ => format!("s3://{}/{PREFIX}", self.bucket),
         }
@@ -152,6 +153,12 @@ impl Origin {
                     ("AZURE_STORAGE_KEY", oss_server::azure_key()),
                     from,
                 ];
+            }
+            Dialect::Registry => {
+                let keys = serde_json::json!({"username": ACCESS_KEY_ID, "password": ACCESS_KEY_SECRET});
+                let config = serde_json::json!({"auths": {self.server.endpoint(): keys}}).to_string();
+                let pair = [("DOCKER_AUTH_CONFIG", config), ("OSSC_FROM", self.path())];
+                return std::array::from_fn(|index| pair[index % 2].clone());
             }
             Dialect::HuggingFace => ["HF_ENDPOINT", "OSSC_INCLUDE", "OSSC_INCLUDE", "HF_TOKEN", "OSSC_FROM"],
             Dialect::ModelScope => {

@@ -8,6 +8,7 @@ pub(crate) mod listing;
 pub(crate) mod on_change;
 mod ranges;
 mod refusals;
+mod registry;
 mod s3;
 mod signatures;
 mod token_service;

@@ -12,7 +12,7 @@ use super::error::{ErrorResponse, ServiceError};
 use super::response;
 use super::sources::bucket::page::{self, Paging};
 use super::sources::oss::codes::PROVIDER;
-use super::sources::{azure, huggingface, modelscope, oss, s3};
+use super::sources::{azure, huggingface, modelscope, oci, oss, s3};
 use super::{AZURE, Config, CredentialSource, Location, SettingError, Settings, Variables};
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::authority::Authority;
@@ -27,7 +27,9 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("endpoint", endpoint),
     ("error", error),
     ("listing", listing),
+    ("oci", oci_documents),
     ("reply", reply_head),
+    ("tar", tar),
 ];
 
 /// A page of ListObjectsV2 or List Blobs, below a prefix, or of a hub's listing.
@@ -50,6 +52,47 @@ fn listing(bytes: &[u8]) {
         assert!(!object.name.is_empty() && object.key == format!("{BASE}{}", object.name), "{object:?}");
         check(&object);
     }
+}
+
+/// A manifest of a registry, Docker's configuration, or a reference.
+fn oci_documents(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Ok(manifest) = oci::manifest::Manifest::parse(bytes) {
+        _ = (manifest.in_index(), manifest.created());
+        assert!(manifest.layers().unwrap_or_default().iter().all(|layer| layer.size <= Object::MAX_SIZE));
+    }
+    if let Ok((_, Some(helper))) = oci::keys::parse(&text, "r.io") {
+        assert!(
+            !helper.contains([' ', ';', '$', '/', '\n', '`']),
+            "it becomes part of a command: {helper:?}"
+        );
+    }
+    if let Some(Ok(location)) = oci::reference::parse(&text) {
+        let path = format!("{}/{}", location.bucket, location.revision.unwrap_or_default());
+        assert!(
+            !path.contains("/../") && !path.contains(['?', '#', ' ', '\n']),
+            "it becomes part of a request: {path:?}"
+        );
+    }
+}
+
+/// A tar layer, which is read in ranges of the size that its last byte chooses.
+fn tar(bytes: &[u8]) {
+    let (mut index, size) = (oci::tar::TarIndex::default(), bytes.len() as u64);
+    let most = 1024 + 64 * usize::from(bytes.last().copied().unwrap_or_default());
+    let mut last = None;
+    while let Some(range) = index.next_range(size) {
+        assert!(last.replace(range.start()) < Some(range.start()), "the search does not advance");
+        let rest = bytes.get(usize::try_from(range.start()).unwrap_or_default()..).unwrap_or_default();
+        if index.add(rest.get(..most).unwrap_or(rest), size, "").is_err() {
+            return;
+        }
+    }
+    assert!(index.members.iter().all(|member| member.range.end() <= size));
+    let unread =
+        index.members.iter().filter(|member| member.digest.is_none()).map(|member| member.range.len());
+    let kept = index.unread.iter().map(|(before, _)| before.len()).sum::<usize>() + index.tail.len();
+    assert!(unread.sum::<u64>() + kept as u64 == size || index.unread.iter().any(|(_, name)| name.is_none()));
 }
 
 /// An error document, in a body and, as base64, in `x-oss-err`.

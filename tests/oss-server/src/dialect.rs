@@ -35,6 +35,8 @@ pub enum Dialect {
     HuggingFace,
     /// ModelScope, whose storage is OSS.
     ModelScope,
+    /// An OCI registry, which has repositories and a storage as Hugging Face does.
+    Registry,
 }
 
 /// Checksum of a whole object in the headers of a response.
@@ -193,7 +195,7 @@ impl Dialect {
     /// Whether the store is a hub.
     #[must_use]
     pub fn is_hub(self) -> bool {
-        matches!(self, Self::HuggingFace | Self::ModelScope)
+        matches!(self, Self::HuggingFace | Self::ModelScope | Self::Registry)
     }
 
     /// Behaviour of the store.
@@ -209,7 +211,7 @@ impl Dialect {
             Self::Obs => &OBS,
             Self::B2 => &B2,
             Self::Azure => &AZURE,
-            Self::HuggingFace => &HUGGING_FACE,
+            Self::HuggingFace | Self::Registry => &HUGGING_FACE,
         }
     }
 

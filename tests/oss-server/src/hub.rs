@@ -36,7 +36,7 @@ pub struct HubConfig {
     pub lifetime: i64,
     /// Whether files are only for accounts that have accepted the terms of the model. The only account has.
     pub gated: bool,
-    /// Whether this is a mirror, which sends all files itself, and their ETags only in responses to HEAD.
+    /// Whether this is a mirror, which sends all files itself, and their ETags only in responses to HEAD. A registry asks for a password then, not a token.
     pub mirror: bool,
     /// Whether clients with hf_xet get the files of the storage through Xet.
     pub xet: bool,
@@ -91,6 +91,9 @@ pub(crate) fn answer(
             return get::answer(request, &xet::xorb(&object)?, fault, dialect);
         }
         return get::answer(request, &object, fault, dialect);
+    }
+    if dialect == Dialect::Registry {
+        return crate::registry::answer(service, request, key, fault, now);
     }
     if let Some(path) = request.path.strip_prefix(xet::CAS) {
         let objects = service.objects.read();
@@ -214,7 +217,7 @@ fn answer_for_file(
 }
 
 /// The address of a file in the storage, which is this server by another name: getaddrinfo(3) takes an address as one number.
-fn signed_address(service: &Service, request: &Request, key: &str, now: i64) -> String {
+pub(crate) fn signed_address(service: &Service, request: &Request, key: &str, now: i64) -> String {
     let (host, port) = request.header("host").and_then(|host| host.split_once(':')).unwrap_or_default();
     let host = host.parse::<Ipv4Addr>().map_or_else(|_| host.to_owned(), |ip| u32::from(ip).to_string());
     let (key, ends) = (utf8_percent_encode(key, NON_ALPHANUMERIC), now + service.config.hub.lifetime);

@@ -44,6 +44,7 @@ mod oauth;
 mod objects;
 mod range;
 mod rate;
+mod registry;
 mod request;
 mod response;
 mod send;

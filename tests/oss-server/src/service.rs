@@ -103,7 +103,10 @@ impl Service {
     pub(crate) fn answer(&self, request: &Request, client: ClientInfo) -> Option<Reply> {
         let started = Instant::now();
         let dialect = self.config.dialect;
-        let address = address::resolve(request, &self.config);
+        let address = match dialect {
+            Dialect::Registry => crate::registry::address(self, request),
+            _ => address::resolve(request, &self.config),
+        };
         let named = address.as_ref().map_or_else(|_| Address::default(), Clone::clone);
         let operation = self.operation(request, &named);
         let subject_key = match operation {

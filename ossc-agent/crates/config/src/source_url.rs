@@ -61,7 +61,7 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
         None if text.contains('/') && is_repository(text) => Err(Error::NoScheme { name: text.to_owned() }),
         None => Err(fail(
             "an OSS path",
-            "it does not begin with oss://, s3://, gs:// or az://; the path of a directory begins with / or ./",
+            "it does not begin with oss://, s3://, gs://, az:// or oci://; the path of a directory begins with / or ./",
         )),
     }
 }

@@ -20,7 +20,11 @@ const ATTRIBUTES: [(&str, &str); 5] = [
 ];
 /// Keys of the chart's `config` that choose the files of its own models.
 const OF_MODELS: [&str; 3] = ["include", "exclude", "offline"];
-const PUBLIC_SERVERS: [&str; 4] = [
+const PUBLIC_SERVERS: &[&str] = &[
+    "https://registry-1.docker.io",
+    "https://ghcr.io",
+    "https://quay.io",
+    "https://registry.ollama.ai",
     "https://huggingface.co",
     "https://www.modelscope.cn",
     "https://www.modelscope.ai",
@@ -121,7 +125,7 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
         return Err(Error::Volume(
             "the volume's secret has no key for a store: name its entries OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET, \
              AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY, AZURE_STORAGE_SAS_TOKEN, \
-             AZURE_STORAGE_KEY, HF_TOKEN or MODELSCOPE_API_TOKEN"
+             AZURE_STORAGE_KEY, HF_TOKEN, MODELSCOPE_API_TOKEN or .dockerconfigjson"
                 .to_owned(),
         ));
     }

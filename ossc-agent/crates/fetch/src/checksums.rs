@@ -32,13 +32,22 @@ pub(super) struct Checksums {
     pub(super) undecided: Lock<HashSet<FileId>>,
     /// Files of which a block could not be fetched. The undecided ones do not wait for them.
     pub(super) unavailable: Lock<HashSet<FileId>>,
+    /// Full files that wait for the digest of their archive.
+    pub(super) in_archives: Lock<HashSet<FileId>>,
 }
 
 impl Checksums {
     pub(super) fn new(files: usize) -> Self {
         let states = (0..files).map(|_| AtomicU8::new(UNKNOWN)).collect();
-        let (mismatches, undecided, unavailable) = Default::default();
-        Self { states, requests: Semaphore::new(MAX_REQUESTS), mismatches, undecided, unavailable }
+        let (mismatches, undecided, unavailable, in_archives) = Default::default();
+        Self {
+            states,
+            requests: Semaphore::new(MAX_REQUESTS),
+            mismatches,
+            undecided,
+            unavailable,
+            in_archives,
+        }
     }
 
     /// Whether the file has its checksum, or the origin has said that it has none.

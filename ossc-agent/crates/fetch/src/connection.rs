@@ -1,9 +1,11 @@
 //! Traits for a connection to an origin and for the body of its response. Connections to stores and peers implement
 //! them. Tests run `worker` against a scripted source, and other origins can be added.
 
+use std::sync::Arc;
+
 use super::error::RequestError;
 use ossc_base::{ByteRange, Digest, Object, Priority, TcpSample};
-use ossc_origin::{DialStats, Sink};
+use ossc_origin::{Archive, DialStats, Sink};
 
 /// One connection, owned by one task.
 pub(super) trait Connection {
@@ -45,6 +47,11 @@ pub(super) trait Connection {
     /// The same with the sizes of all parts, which may take a request for each.
     async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
         self.object_digest(object).await
+    }
+
+    /// The archive whose digest covers this object.
+    fn archive_of(&self, _object: &Object) -> Option<Arc<Archive>> {
+        None
     }
 
     /// Whether a range of this object comes without the checksum, which [`Self::object_digest`] may bring.
@@ -138,6 +145,10 @@ impl Connection for ossc_origin::Connection {
 
     async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
         Ok(Self::exact_digest(self, object).await?)
+    }
+
+    fn archive_of(&self, object: &Object) -> Option<Arc<Archive>> {
+        Self::archive_of(self, object)
     }
 
     fn needs_digest_request(&self, object: &Object) -> bool {

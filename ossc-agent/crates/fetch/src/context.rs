@@ -202,7 +202,9 @@ impl FetchContext {
     pub(super) fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.completion_waiters.with(|waiters| waiters.push((file, done)));
         // Afterwards, because the file may become complete at any moment.
-        if self.model.file(file).is_some_and(|file| file.is_complete()) || self.hashers.is_awaited(file) {
+        let lacks_digest =
+            self.checksums.in_archives.with(|held| held.contains(&file)) || self.hashers.is_awaited(file);
+        if lacks_digest || self.model.file(file).is_some_and(|file| file.is_complete()) {
             self.notify_completion(file);
         }
     }

@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
-use ossc_base::{FileId, lock};
-use ossc_modeldir::{Error, File};
+use ossc_base::{BlockIndex, Digest, FileId, lock};
+use ossc_modeldir::{Error, File, Hasher};
+use ossc_origin::Archive;
 use ossc_sys::{privileges, process};
 
 /// The threads, which exist while they have work.
@@ -69,6 +70,34 @@ impl Hashers {
             let (state, file) = (Arc::clone(&self.state), Arc::clone(file));
             pool.spawn_blocking(move || state.run(&file));
         }
+    }
+
+    /// The digest of an archive whose `files` are full. Nothing is sent after [`Self::stop`].
+    pub(super) fn hash_archive(
+        &self,
+        archive: Arc<Archive>,
+        files: Vec<Arc<File>>,
+    ) -> oneshot::Receiver<Result<Digest, Error>> {
+        let ((sender, receiver), state) = (oneshot::channel(), Arc::clone(&self.state));
+        let hash = move || {
+            let mut hasher = Hasher::new(&archive.digest, archive.size);
+            for ((before, _), file) in archive.parts.iter().zip(files) {
+                hasher.update(before);
+                for block in (0..file.layout().block_count()).map(BlockIndex) {
+                    if state.is_stopped.load(Ordering::Relaxed) {
+                        return Ok(None);
+                    }
+                    file.hash_range(file.layout().range_of(block), &mut hasher)?;
+                    state.hashed_blocks.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+            hasher.update(&archive.tail);
+            Ok(Some(hasher.finish()))
+        };
+        if let Some(pool) = &self.pool {
+            pool.spawn_blocking(move || hash().transpose().map(|hashed| sender.send(hashed)));
+        }
+        receiver
     }
 
     /// Whether nothing but the digest is missing of a file.

@@ -51,7 +51,10 @@ fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
 fn default_dir(bucket: &str, prefix: &str, is_object: bool) -> PathBuf {
     // Without a name, if the path ends in `..`.
     let name = Path::new(prefix).file_name().filter(|_| !is_object);
-    name.map_or_else(|| if is_object { "." } else { bucket }.into(), PathBuf::from)
+    name.map_or_else(
+        || if is_object { "." } else { bucket.rsplit('/').next().unwrap_or(bucket) }.into(),
+        PathBuf::from,
+    )
 }
 
 #[cfg(test)]
@@ -67,7 +70,11 @@ mod tests {
             ("", false, "bucket"),
             ("m/..", false, "bucket"),
         ] {
-            assert_eq!(default_dir("bucket", prefix, is_object), Path::new(expected), "{prefix}");
+            assert_eq!(
+                default_dir("registry.example/bucket", prefix, is_object),
+                Path::new(expected),
+                "{prefix}"
+            );
         }
     }
 }

@@ -109,7 +109,7 @@ impl fmt::Debug for Kind {
 pub struct Config {
     /// Kind of the source.
     pub kind: &'static Kind,
-    /// Branch, tag or commit of a hub's repository; None = the default branch.
+    /// Branch, tag or commit of a hub's repository, or tag or digest in a registry; None = the default branch.
     pub revision: Option<String>,
     /// Endpoint as the user wrote it, e.g. `oss-cn-hangzhou-internal.aliyuncs.com` or `http://127.0.0.1:9000`. Without
     /// a scheme: https. With S3, "" means AWS in the region of the bucket.
@@ -165,7 +165,9 @@ impl Config {
 
     /// Bucket or repository, as URLs name it.
     pub(crate) fn bucket_with_revision(&self) -> String {
-        let revision = self.revision.as_ref().map(|revision| format!("@{revision}")).unwrap_or_default();
+        // A registry has `:TAG` and `@sha256:HEX`.
+        let mark = |revision: &str| if self.is_hub() || revision.contains(':') { '@' } else { ':' };
+        let revision = self.revision.as_ref().map(|it| format!("{}{it}", mark(it))).unwrap_or_default();
         format!("{}{revision}", self.bucket)
     }
 
@@ -196,8 +198,11 @@ impl Config {
         let proxy = proxy.map_err(|reason| Error::setting("origin proxy", "***", reason))?.map(Arc::new);
         let of_variables = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
         let first_hop = proxy.clone().or_else(of_variables);
-        // A hub may redirect to an https address.
-        let needs_tls = endpoint.authority().tls || self.credentials.needs_tls() || self.is_hub();
+        // A hub or a registry may redirect to an https address.
+        let needs_tls = endpoint.authority().tls
+            || self.credentials.needs_tls()
+            || self.is_hub()
+            || self.revision.is_some();
         let tls = needs_tls.then(|| tls::client_config(self.ca_file.as_deref())).transpose()?;
         let mut dialer = Dialer::new(tls, self.nics.clone(), observer);
         dialer.proxies = self.proxy_variables.clone();

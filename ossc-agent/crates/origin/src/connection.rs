@@ -19,7 +19,7 @@ use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Response};
 use super::credentials::Credentials;
 use super::error::{Error, ErrorResponse};
-use super::http_source::HttpSource;
+use super::http_source::{Archive, HttpSource};
 use super::located::{Sources, source_of};
 use super::response::{self, MAX_HEAD, ResponseHead};
 use super::route::{MAX_REDIRECTS, Route};
@@ -157,6 +157,10 @@ impl Connection {
             }
         };
         located.locate_once().await;
+        let blob = source.in_blob(object).map(|(offset, size)| (offset, Object { size, ..object.clone() }));
+        let (object, range) = blob.as_ref().map_or((object, range), |(offset, blob)| {
+            (blob, ByteRange::new(range.start().saturating_add(*offset), range.end().saturating_add(*offset)))
+        });
         let is_whole = range.len() == object.size && source.needs_digest_request();
         let form = Form { is_whole, headers: source.get_headers(is_whole) };
         let recovery = AuthRecovery::default();
@@ -205,6 +209,12 @@ impl Connection {
     pub fn needs_digest_request(&self, object: &Object) -> bool {
         source_of(&self.sources, object)
             .is_ok_and(|located| located.source.http().is_some_and(HttpSource::needs_digest_request))
+    }
+
+    /// The archive whose digest covers an object.
+    #[must_use]
+    pub fn archive_of(&self, object: &Object) -> Option<Arc<Archive>> {
+        source_of(&self.sources, object).ok()?.source.http()?.archive_of(object)
     }
 
     /// Digest of the whole object, if the source has one.

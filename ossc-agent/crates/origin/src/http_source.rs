@@ -18,6 +18,19 @@ use ossc_http::BoxFuture;
 /// Finds the value of a response header by its name in lower case.
 pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
 
+/// A tar archive with files that have no digests of their own.
+#[derive(Debug)]
+pub struct Archive {
+    /// Of all its bytes.
+    pub digest: Digest,
+    /// Bytes.
+    pub size: u64,
+    /// The key of each such file, after the bytes that come before it.
+    pub parts: Vec<(Vec<u8>, String)>,
+    /// The bytes after the last one.
+    pub tail: Vec<u8>,
+}
+
 /// A bucket or a repository. Only `session` and `list` are required; the defaults are those of a server that sends each object
 /// from its endpoint, and has no checksums beside those in its listing.
 pub(crate) trait HttpSource: Debug + Send + Sync {
@@ -58,6 +71,16 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     /// The digest in the response to a GET, and whether a HEAD would tell nothing more.
     fn digest_in(&self, _header: HeaderLookup<'_>, _is_whole: bool) -> (Option<Digest>, bool) {
         (None, true)
+    }
+
+    /// The offset of an object that is a part of a larger blob, and the size of this blob.
+    fn in_blob(&self, _: &Object) -> Option<(u64, u64)> {
+        None
+    }
+
+    /// The archive whose digest covers a listed object.
+    fn archive_of(&self, _: &Object) -> Option<Arc<Archive>> {
+        None
     }
 
     /// Where to request an object; None = at the endpoint, by its key.

@@ -46,6 +46,7 @@ pub use self::credentials::oidc::Oidc;
 pub use self::credentials::source::{CredentialSource, SharedProvider};
 pub use self::endpoint::AddressingStyle;
 pub use self::error::{CredentialsError, Error, ServiceError};
+pub use self::http_source::Archive;
 pub use self::list::choose::summarize_names;
 pub use self::list::listed::Listing;
 pub use self::list::patterns::{is_default_excluded, is_excluded};

@@ -17,8 +17,10 @@ use super::credentials::cache::CredentialCache;
 use super::endpoint::Endpoint;
 use super::error::{Error, ErrorResponse, ServiceError, sanitize_for_log};
 use super::response::is_same_second;
+use super::route::Route;
 use super::sign::{self, Header};
 use ossc_base::{Backoff, Digest, Object, ThrottleBackoff, error_chain, lock, millis};
+use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 use ossc_http::exchange::{self, Limits, Response};
 use ossc_http::proxy::Proxy;
@@ -185,6 +187,19 @@ impl Session {
         name.unwrap_or_else(|| key.rsplit('/').next().unwrap_or(key))
     }
 
+    /// The address in a redirect of the server `from`. `key` is for messages.
+    pub(crate) fn follow(&self, location: &str, from: &Authority, key: &str) -> Result<Route, Error> {
+        let unusable = |reason| {
+            Error::protocol(&self.object_url(key), format!("a redirect to an unusable address: {reason}"))
+        };
+        let mut route =
+            Route::parse(location, from, self.endpoint.authority(), self.clock.now()).map_err(unusable)?;
+        if self.proxy.is_none() && !route.is_at_hub {
+            route.server = self.dialer.proxies.apply(route.server);
+        }
+        Ok(route)
+    }
+
     /// Has all requests to the server wait, as it has asked for. They do so even if the load gives up the refused one.
     pub(crate) fn pause(&self, wait: Duration) {
         let (now, mut until) = (Instant::now(), lock(&self.paused_until));
@@ -192,7 +207,7 @@ impl Session {
             tracing::warn!(
                 event = "hub_limit_reached",
                 wait_ms = millis(wait),
-                "the hub limits the number of requests; waiting as long as it asks for. With a token it allows more"
+                "the server limits the number of requests; waiting as long as it asks for. With a token it allows more"
             );
         }
         *until = (*until).max(Some(now + wait));
@@ -216,7 +231,7 @@ impl Session {
         query: &[(&str, &str)],
         headers: &[(&'static str, &str)],
     ) -> Result<Response, Error> {
-        self.send(&ControlRequest { method, key, query, headers, hub_target: None }).await
+        self.send(&ControlRequest { method, key, query, headers, route: None }).await
     }
 
     /// Sends a request until it succeeds (200), or until a retry cannot help.
@@ -253,23 +268,24 @@ impl Session {
         attempt: u32,
         recovery: &mut AuthRecovery,
     ) -> Result<Response, Error> {
-        let &ControlRequest { ref method, key, query, headers, hub_target } = request;
+        let &ControlRequest { ref method, key, query, headers, route } = request;
         self.wait_for_pause().await;
         let credentials = self.credentials.get(&self.dialer).await?;
         recovery.last_credentials.clone_from(&credentials);
+        let credentials = credentials.filter(|_| route.is_none_or(|route| route.is_at_hub));
         let operation = if *method == Method::HEAD { "HEAD" } else { "GET" };
         let headers = self.signed_headers(operation, key, query, headers, credentials.as_deref())?;
         let headers: Vec<(&str, &str)> =
             headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let target = match hub_target {
-            Some(target) => target.to_owned(),
+        let target = match route {
+            Some(route) => route.target().to_owned(),
             None => self.target(key, query, credentials.as_deref())?,
         };
         let prefix = query.iter().find(|(name, _)| *name == "prefix").map_or(key, |(_, prefix)| prefix);
         let kind = if key.is_empty() { Operation::List } else { Operation::Head };
         let request = exchange::Request {
             method: method.clone(),
-            authority: self.endpoint.authority(),
+            authority: route.map_or_else(|| self.endpoint.authority(), |route| &route.server),
             target: &target,
             headers: &headers,
             body: Bytes::new(),
@@ -281,10 +297,13 @@ impl Session {
         let mut response = exchange::send(&self.dialer, request, limits)
             .await
             .map_err(|error| Error::transport(&url, operation, error))?;
-        let is_redirect = hub_target.is_some() && (300..400).contains(&response.status);
+        let is_redirect = route.is_some() && (300..400).contains(&response.status);
         // A part of an object has status 206.
         if matches!(response.status, 200 | 206) || is_redirect {
             return Ok(response);
+        }
+        if let Some(route) = route.filter(|route| !route.is_at_hub) {
+            *response.body = route.redact(&response.body);
         }
         let (provider, proxy) = (self.endpoint.provider, self.endpoint.authority().forward_proxy());
         let error_response =
@@ -308,8 +327,8 @@ pub(crate) struct ControlRequest<'a> {
     pub(crate) key: &'a str,
     pub(crate) query: &'a [(&'a str, &'a str)],
     pub(crate) headers: &'a [(&'static str, &'a str)],
-    /// Path and query of a request to a hub, whose redirects are not errors; None for a bucket.
-    pub(crate) hub_target: Option<&'a str>,
+    /// Address of a request to a hub or a registry, whose redirects are not errors; None for a bucket.
+    pub(crate) route: Option<&'a Route>,
 }
 
 /// Corrects clock skew and region and renews rejected credentials, each once per attempt of a request.

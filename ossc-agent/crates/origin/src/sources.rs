@@ -9,6 +9,7 @@ pub(crate) mod directory;
 pub(crate) mod hub;
 pub(crate) mod huggingface;
 pub(crate) mod modelscope;
+pub(crate) mod oci;
 pub(crate) mod oss;
 pub(crate) mod s3;
 
@@ -16,13 +17,14 @@ pub use self::azure::AZURE;
 pub use self::directory::{DIRECTORY, DirectoryAccess, MAX_PARALLEL_READS};
 pub use self::huggingface::HUGGING_FACE;
 pub use self::modelscope::MODELSCOPE;
+use self::oci::OCI;
 pub use self::oss::OSS;
 pub use self::s3::S3;
 use super::config::Kind;
 use super::location::Location;
 
 /// All kinds. A URL belongs to the first one that knows it.
-pub static KINDS: &[&Kind] = &[&OSS, &S3, &AZURE, &HUGGING_FACE, &MODELSCOPE, &DIRECTORY];
+pub static KINDS: &[&Kind] = &[&OSS, &S3, &AZURE, &HUGGING_FACE, &MODELSCOPE, &OCI, &DIRECTORY];
 
 /// The kind of a URL, and the location that it names or what is wrong with it. None if no kind knows the URL.
 #[must_use]

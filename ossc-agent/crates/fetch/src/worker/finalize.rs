@@ -1,5 +1,6 @@
 //! Finalizes a full file: gets the checksum of its object, and compares. A file with wrong bytes is fetched again.
 
+mod archives;
 mod md5_etags;
 
 use std::sync::Arc;
@@ -80,9 +81,11 @@ impl<C: Connection + 'static> Worker<C> {
         if is_asked_for && !self.fetch_digest(&file).await {
             return;
         }
-        if !try_finalize(&self.shared, &file).await {
-            // This connection is free for other readers meanwhile.
-            while self.verifications.try_join_next().is_some() {}
+        // This connection is free for other readers during the following tasks.
+        while self.verifications.try_join_next().is_some() {}
+        if let Some(archive) = self.source.archive_of(file.object()) {
+            self.verifications.spawn_local(archives::finalize(Arc::clone(&self.shared), file, archive));
+        } else if !try_finalize(&self.shared, &file).await {
             self.verifications.spawn_local(finalize_when_hashed(Arc::clone(&self.shared), file));
         }
     }

@@ -188,8 +188,7 @@ impl File {
     /// to do. Keeps neither writers nor readers waiting.
     pub fn hash_next_block(&self) -> Result<bool, Error> {
         let Some((epoch, mut hasher, range)) = self.take_hasher() else { return Ok(false) };
-        let hash = |bytes: &[u8]| hasher.update(bytes);
-        let read = self.open().and_then(|file| verifier::read(&file, range, &mut vec![0; READ_SIZE], hash));
+        let read = self.hash_range(range, &mut hasher);
         if let Some(progress) =
             lock(&self.verification.progress).as_mut().filter(|known| known.epoch == epoch)
         {
@@ -199,7 +198,20 @@ impl File {
                 progress.waiting.push_front(hasher);
             }
         }
-        read.map(|()| true).map_err(Error::io("read", &self.path))
+        read.map(|()| true)
+    }
+
+    /// Adds a range of ready blocks to a digest.
+    pub fn hash_range(&self, range: ByteRange, hasher: &mut Hasher) -> Result<(), Error> {
+        let hash = |bytes: &[u8]| hasher.update(bytes);
+        let read = self.open().and_then(|file| verifier::read(&file, range, &mut vec![0; READ_SIZE], hash));
+        read.map_err(Error::io("read", &self.path))
+    }
+
+    /// Records that a digest of several files has proven the bytes of this full one.
+    pub fn set_verified(&self) {
+        let crc64 = || combine_crcs(self.object.polynomial, self.layout, self.blocks.crcs());
+        self.verification.verified_crc64.get_or_init(crc64);
     }
 
     /// A hasher whose next bytes are ready, and these bytes up to the end of their block.

@@ -146,12 +146,13 @@ impl<'a> TokenClient<'a> {
     }
 }
 
-/// The token in a JSON document, or the error that it describes. Beside the names of RFC 6749, those of `az` and Google's IAM count.
+/// The token in a JSON document, or the error that it describes. Beside the names of RFC 6749, those of `az`, Google's IAM and registries count.
 pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, String> {
     let document: Value = serde_json::from_slice(body).unwrap_or_default();
     let text = |paths: &[&str]| paths.iter().find_map(|path| document.pointer(path)?.as_str());
-    let Some(token) = text(&["/access_token", "/accessToken"]) else {
-        let error = text(&["/error_description", "/error/message", "/error", "/message"]);
+    let Some(token) = text(&["/access_token", "/accessToken", "/token"]) else {
+        let error =
+            text(&["/error_description", "/error/message", "/error", "/message", "/errors/0/message"]);
         return Err(sanitize_for_log(error.unwrap_or("the response has no token")));
     };
     // Azure writes some numbers as strings.

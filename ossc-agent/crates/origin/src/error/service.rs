@@ -265,7 +265,7 @@ impl ServiceError {
             return proxy::advice(self.status).trim_start_matches("; ");
         }
         if self.is_outage {
-            return "the hub's storage refuses an address that the hub has just issued: this is a fault of the hub";
+            return "the storage refuses an address that the hub or registry has just issued: this is a fault of that service";
         }
         if let Some((_, advice)) = self.provider.finer_codes.iter().find(|(ec, _)| *ec == self.ec) {
             return advice;
@@ -306,10 +306,12 @@ fn parse_wait(text: &str) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-/// The message in the JSON document of a hub's error.
+/// The message in the JSON document of an error of a hub or a registry.
 fn hub_message(text: &str) -> Option<String> {
-    let document: serde_json::Map<String, serde_json::Value> = serde_json::from_str(text).ok()?;
-    ["error", "Message"].iter().find_map(|name| document.get(*name)?.as_str().map(str::to_owned))
+    let document: serde_json::Value = serde_json::from_str(text).ok()?;
+    ["/error", "/Message", "/errors/0/message"]
+        .iter()
+        .find_map(|path| document.pointer(path)?.as_str().map(str::to_owned))
 }
 
 /// The beginning of a body that is not an error document.

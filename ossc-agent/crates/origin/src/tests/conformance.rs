@@ -23,6 +23,7 @@ fn start(kind: &'static Kind, secret: &str) -> (Server, Config) {
         "az" => (Dialect::Azure, "models@devstoreaccount1", "m/", ["", "AZURE_STORAGE_KEY"]),
         "hf" => (Dialect::HuggingFace, "org/model", "", ["", "HF_TOKEN"]),
         "ms" => (Dialect::ModelScope, "org/model", "", ["", "MODELSCOPE_API_TOKEN"]),
+        "oci" => (Dialect::Registry, "org/model", "", ["", "DOCKER_AUTH_CONFIG"]),
         other => panic!("the test server cannot play {other}"),
     };
     let secret = &if *kind == AZURE { BASE64_STANDARD.encode(secret) } else { secret.to_owned() };
@@ -36,8 +37,12 @@ fn start(kind: &'static Kind, secret: &str) -> (Server, Config) {
         server.put(&format!("{prefix}{name}"), object);
     }
     let (found, location) = parse_url(&format!("{}://{bucket}/{prefix}", kind.scheme)).unwrap();
-    let Location { bucket, prefix, .. } = location.unwrap();
-    let mut config = Config { kind: found, bucket, region: None, ..config(&server.endpoint(), &prefix) };
+    let Location { bucket, prefix, revision, .. } = location.unwrap();
+    let mut config =
+        Config { kind: found, bucket, revision, region: None, ..config(&server.endpoint(), &prefix) };
+    let of_docker =
+        serde_json::json!({"auths": {server.endpoint(): {"username": ACCESS_KEY_ID, "password": secret}}});
+    let secret = &if dialect == Dialect::Registry { of_docker.to_string() } else { secret.clone() };
     let env = vec![(id, ACCESS_KEY_ID), (key, secret), ("INTRA_CLOUD_ACCELERATION", "false")];
     (kind.configure)(&mut config, &mut Settings::new(&env)).unwrap();
     assert!(found == kind && kind.secret_variables.iter().any(|name| name.to_str() == Ok(key)), "{kind:?}");

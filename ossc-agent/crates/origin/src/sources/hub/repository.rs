@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
+use crate::list::listed::ListedObject;
 use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::{AuthRecovery, ControlRequest, Session, Signer};
@@ -133,22 +134,36 @@ impl Repository {
     /// Sends a request to the hub. `key` names the file in messages. Redirects are responses like any other.
     pub(crate) async fn ask(&self, method: Method, key: &str, target: &str) -> Result<Response, Error> {
         let region = self.headers.region.zip(self.session.endpoint.region());
-        let request =
-            ControlRequest { method, key, query: &[], headers: region.as_slice(), hub_target: Some(target) };
-        self.session.send(&request).await
+        let route = Route::at_hub(self.session.endpoint.authority().clone(), target);
+        self.session
+            .send(&ControlRequest {
+                method,
+                key,
+                query: &[],
+                headers: region.as_slice(),
+                route: Some(&route),
+            })
+            .await
     }
 
     /// Sends a GET once.
     pub(crate) async fn ask_once(&self, target: &str) -> Result<(), Error> {
-        let request = ControlRequest {
-            method: Method::GET,
-            key: "",
-            query: &[],
-            headers: &[],
-            hub_target: Some(target),
-        };
+        let route = Route::at_hub(self.session.endpoint.authority().clone(), target);
+        let request =
+            ControlRequest { method: Method::GET, key: "", query: &[], headers: &[], route: Some(&route) };
         self.session.attempt(&request, 1, &mut AuthRecovery::default()).await.map(drop)
     }
+}
+
+/// The files of a repository at the prefix of the session, which is a folder or a file, in key order.
+pub(crate) fn below_prefix(session: &Session, mut files: Vec<Object>) -> Vec<ListedObject> {
+    let prefix = session.prefix.as_str();
+    let is_folder = prefix.is_empty() || prefix.ends_with('/');
+    let is_below = |rest: &str| is_folder || rest.is_empty() || rest.starts_with('/');
+    files.retain(|file| file.key.strip_prefix(prefix).is_some_and(is_below));
+    files.sort_by(|a, b| a.key.cmp(&b.key));
+    files.iter_mut().for_each(|file| file.name = session.name(&file.key).to_owned());
+    files.into_iter().map(|object| ListedObject { object, is_symlink: false, is_archived: false }).collect()
 }
 
 /// Parses a document of a hub.

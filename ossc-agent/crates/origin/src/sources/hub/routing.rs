@@ -15,11 +15,10 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinHandle;
 
 use super::formats::split_off_copies;
-use super::repository::Repository;
+use super::repository::{Repository, below_prefix};
 use crate::error::Error;
 use crate::http_source::{HeaderLookup, HttpSource};
 use crate::list::choose::{Selection, select_some};
-use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
@@ -28,7 +27,6 @@ use crate::sources::bucket::head::crc64_xz;
 use ossc_base::text::hex;
 use ossc_base::{Algorithm, Digest, ETag, Object, lock};
 use ossc_http::BoxFuture;
-use ossc_http::authority::Authority;
 use ossc_http::exchange::Response;
 
 /// Size from which a hub is asked where a file is before its first range is requested, bytes. Requests for smaller files go
@@ -102,22 +100,11 @@ impl<A: Api> HttpSource for Hub<A> {
     fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>> {
         Box::pin(async {
             let session = self.session();
-            // It is a folder or a file.
-            let prefix = session.prefix.as_str();
-            let is_folder = prefix.is_empty() || prefix.ends_with('/');
-            let is_below = |rest: &str| is_folder || rest.is_empty() || rest.starts_with('/');
-            let mut files = self.0.api.files().await?;
-            files.retain(|file| file.key.strip_prefix(prefix).is_some_and(is_below));
-            files.sort_by(|a, b| a.key.cmp(&b.key));
-            files.iter_mut().for_each(|file| file.name = session.name(&file.key).to_owned());
-            let listed = files
-                .into_iter()
-                .map(|object| ListedObject { object, is_symlink: false, is_archived: false })
-                .collect();
+            let listed = below_prefix(session, self.0.api.files().await?);
             let (listed, mut copies) =
                 if filter.is_empty() { split_off_copies(listed) } else { (listed, Vec::new()) };
-            let (chosen, mut excluded) =
-                select_some(listed, filter).map_err(|reason| session.bad_listing(prefix, &reason))?;
+            let (chosen, mut excluded) = select_some(listed, filter)
+                .map_err(|reason| session.bad_listing(&session.prefix, &reason))?;
             excluded.append(&mut copies);
             Ok((chosen, excluded))
         })
@@ -163,8 +150,9 @@ impl<A: Api> HttpSource for Hub<A> {
     }
 
     fn reroute(&self, object: &Object, from: &Arc<Route>, location: Option<&str>) -> Result<(), Error> {
-        let route =
-            location.map(|location| self.0.parse_route(location, &from.server, object)).transpose()?;
+        let route = location
+            .map(|location| self.session().follow(location, &from.server, &object.key))
+            .transpose()?;
         let route = route.map(|route| self.0.pin(route, &object.key));
         let mut routes = lock(&self.0.routes);
         let file = routes.entry(object.key.clone()).or_default();
@@ -201,21 +189,6 @@ impl<A: Api> Shared<A> {
         Arc::new(route)
     }
 
-    fn parse_route(&self, location: &str, from: &Authority, object: &Object) -> Result<Route, Error> {
-        let session = self.session();
-        let mut route = Route::parse(location, from, session.endpoint.authority(), session.clock.now())
-            .map_err(|reason| {
-                Error::protocol(
-                    &session.object_url(&object.key),
-                    format!("the hub redirects to an unusable address: {reason}"),
-                )
-            })?;
-        if session.proxy.is_none() && !route.is_at_hub {
-            route.server = session.dialer.proxies.apply(route.server);
-        }
-        Ok(route)
-    }
-
     /// Asks the hub where a file is, and follows redirects as huggingface_hub does: with the token to the hub itself, and
     /// to no other server before the bytes are requested. Small files are mostly at the hub.
     async fn find_route(&self, object: &Object) -> Result<Route, Error> {
@@ -234,7 +207,7 @@ impl<A: Api> Shared<A> {
                 return Ok(Route::at_hub(at.clone(), &target));
             }
             let location = response.header("location").unwrap_or_default();
-            let route = self.parse_route(location, at, object)?;
+            let route = self.session().follow(location, at, &object.key)?;
             if !route.is_at_hub {
                 tracing::debug!(
                     event = "file_located",

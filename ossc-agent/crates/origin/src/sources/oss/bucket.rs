@@ -177,7 +177,7 @@ async fn resolves(session: &Session, authority: &Authority) -> bool {
 async fn discover_region(session: &Session) -> bool {
     let mut recovery = AuthRecovery::default();
     let query = &[("location", "")];
-    let request = ControlRequest { method: Method::GET, key: "", query, headers: &[], hub_target: None };
+    let request = ControlRequest { method: Method::GET, key: "", query, headers: &[], route: None };
     let outcome = loop {
         match session.attempt(&request, 1, &mut recovery).await {
             Err(error) if recovery.recover(session, &error).await => {}

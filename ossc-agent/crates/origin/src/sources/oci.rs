@@ -1,0 +1,101 @@
+//! OCI registries as a kind of source, with the keys of Docker's configuration.
+//!
+//! The files of a model are the raw layers of an artifact, or the members of plain tar layers. Protocol: the OCI Distribution
+//! Specification 1.1.
+
+pub(crate) mod keys;
+mod login;
+pub(crate) mod manifest;
+pub(crate) mod reference;
+mod registry;
+pub(crate) mod tar;
+
+use std::path::PathBuf;
+
+use crate::config::{Config, Kind};
+use crate::credentials::source::CredentialSource;
+use crate::error::Error;
+use crate::provider::{Provider, Reaction};
+use crate::settings::{SettingError, Settings};
+use crate::source::Source;
+use ossc_http::secret::Secret;
+
+/// The text of a `config.json`, as Docker and GitLab's runners take it, and the entry of a pod's pull secret.
+const KEY_VARIABLES: &[&str] = &["DOCKER_AUTH_CONFIG", ".dockerconfigjson"];
+
+static PROVIDER: Provider = Provider {
+    codes: &[
+        (
+            "Unauthorized",
+            Reaction::RenewKeys,
+            "check the name of the repository; for a private one, use `docker login` or `oras login`",
+        ),
+        (
+            "Forbidden",
+            Reaction::Refuse,
+            "the repository does not exist, or this account may not pull from it",
+        ),
+        ("NotFound", Reaction::ByStatus, "check the name and the tag; `oras repo tags` lists the tags"),
+        // Those of the storage behind a redirect.
+        ("SlowDown", Reaction::SlowDown, ""),
+        ("LimitExceeded", Reaction::SlowDown, ""),
+    ],
+    ..super::hub::provider("the registry", "oci", "oci:")
+};
+
+/// `oci://HOST/NAME:TAG`.
+pub(crate) static OCI: Kind = Kind {
+    scheme: "oci",
+    noun: "the registry",
+    url_noun: "a reference to a registry",
+    variables: &[],
+    ignores: |_, _, _| false,
+    secret_variables: &[c"DOCKER_AUTH_CONFIG", c".dockerconfigjson"],
+    key_variables: KEY_VARIABLES,
+    endpoint_variables: &[],
+    has_global_keys: true,
+    hub: None,
+    configure,
+    advice: |error, _, _| {
+        matches!(error, Error::Credentials(error) if !error.is_retryable()).then(|| "log in again".to_owned())
+    },
+    parse_url: reference::parse,
+    provider: |_| &PROVIDER,
+    open: |config, observer| registry::open(config, observer).map(Source::Http),
+};
+
+/// Chooses the place of the keys, in the order of Docker, and then that of Podman (containers-auth.json(5)).
+fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+    let env = settings.env;
+    config.proxy_variables = settings.proxy_variables();
+    if config.endpoint.is_empty() {
+        config.endpoint = reference::endpoint(&config.bucket);
+    }
+    let is_set = |text: &&str| !text.trim().is_empty();
+    let of_variable = KEY_VARIABLES
+        .iter()
+        .find_map(|name| Some(CredentialSource::Token(Secret::new(env.get_raw(name).filter(is_set)?), name)));
+    let within = |variable, name| Some(PathBuf::from(env.get(variable)?).join(name));
+    let usual = [
+        env.get("REGISTRY_AUTH_FILE").map(PathBuf::from),
+        within("DOCKER_CONFIG", "config.json")
+            .or_else(|| Some(settings.engine_home.as_ref()?.join(".docker/config.json"))),
+        within("XDG_RUNTIME_DIR", "containers/auth.json"),
+    ];
+    let found = usual.into_iter().flatten().find(|path| path.exists()).map(CredentialSource::File);
+    let named = settings.named_file()?.map(CredentialSource::File);
+    config.credentials = match settings.credentials {
+        "anonymous" => None,
+        "env" => of_variable,
+        "auto" | "file" => named.or(of_variable).or(found),
+        other => {
+            return Err(SettingError::invalid(
+                "credentials",
+                other,
+                "write auto or anonymous for a registry",
+            ));
+        }
+    }
+    .unwrap_or(CredentialSource::Anonymous);
+    Ok(())
+}

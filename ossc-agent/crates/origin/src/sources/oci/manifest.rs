@@ -1,0 +1,242 @@
+//! Finds the layers of a model in a manifest, and how each is packed. Pure.
+//!
+//! Sources: the OCI Image Specification 1.1, ModelPack's `docs/spec.md`, Docker Model Runner's `pkg/distribution/types`, and Ollama's
+//! `server/images.go`.
+
+use std::collections::HashMap;
+use std::time::SystemTime;
+
+use serde::Deserialize;
+
+use super::reference::sha256;
+use ossc_base::{ByteSize, Digest, Object};
+
+/// The `Accept` of a request for a manifest. A registry answers 404 if the type is not among them.
+pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
+    application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
+/// Most layers. A manifest of 4 MiB, the most that registries must take, has about so many.
+const MAX_LAYERS: usize = 20_000;
+/// Largest compressed layer that counts as a part of the base image. That of ubi9 has 80 MB.
+const MAX_BASE_BYTES: u64 = 256 << 20;
+/// Annotations with the name of a layer's file.
+const NAME_KEYS: [&str; 3] =
+    ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
+/// Names for the layers of Ollama and Docker that have none, by the end of their media type.
+const ROLES: [(&str, &str, &str); 11] = [
+    ("ollama.image.model", "model", ".gguf"),
+    ("ollama.image.projector", "mmproj", ".gguf"),
+    ("ollama.image.adapter", "adapter", ".gguf"),
+    ("ollama.image.template", "template", ""),
+    ("ollama.image.system", "system", ""),
+    ("ollama.image.params", "params", ".json"),
+    ("ollama.image.messages", "messages", ".json"),
+    ("docker.ai.gguf.v3", "model", ".gguf"),
+    ("docker.ai.mmproj", "mmproj", ".gguf"),
+    ("docker.ai.safetensors", "model", ".safetensors"),
+    ("docker.ai.chat.template.jinja", "chat_template", ".jinja"),
+];
+
+/// A manifest, or an index of them.
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Manifest {
+    manifests: Vec<Descriptor>,
+    artifact_type: Option<String>,
+    config: Descriptor,
+    layers: Vec<Descriptor>,
+    annotations: Option<HashMap<String, String>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "camelCase")]
+struct Descriptor {
+    media_type: String,
+    digest: String,
+    size: u64,
+    annotations: Option<HashMap<String, String>>,
+    platform: serde_json::Value,
+}
+
+/// A layer with files of the model.
+#[derive(Debug)]
+pub(crate) struct Layer {
+    pub(crate) digest: Digest,
+    pub(crate) size: u64,
+    pub(crate) packing: Packing,
+}
+
+/// How a layer has its files.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Packing {
+    /// It is the file with this name.
+    Raw(String),
+    /// A tar archive with the model in this folder. olot also tells the digest of its only file.
+    Tar { folder: &'static str, of_file: Option<Digest> },
+}
+
+impl Descriptor {
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations.as_ref()?.get(key).map(String::as_str)
+    }
+
+    fn is_compressed(&self) -> bool {
+        [".tar+", ".tar.gzip", ".tar.zstd"].iter().any(|mark| self.media_type.contains(mark))
+    }
+}
+
+impl Manifest {
+    pub(crate) fn parse(body: &[u8]) -> Result<Self, String> {
+        serde_json::from_slice(body).map_err(|error| format!("the response is not a manifest: {error}"))
+    }
+
+    /// For an index, the digest of its manifest for this machine, or else of the first one.
+    pub(crate) fn in_index(&self) -> Option<Digest> {
+        let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+        let of_machine = self.manifests.iter().find(|entry| entry.platform["architecture"] == own);
+        sha256(&of_machine.or(self.manifests.first())?.digest)
+    }
+
+    /// The time of its files. Layers have none.
+    pub(crate) fn created(&self) -> SystemTime {
+        let time = || {
+            self.annotations
+                .as_ref()?
+                .get("org.opencontainers.image.created")?
+                .parse::<jiff::Timestamp>()
+                .ok()
+        };
+        time().map_or(SystemTime::UNIX_EPOCH, SystemTime::from)
+    }
+
+    /// The layers of the model. A container image has it in `/models`, as KServe's modelcars do, above a compressed base image.
+    pub(crate) fn layers(&self) -> Result<Vec<Layer>, String> {
+        if !(1..=MAX_LAYERS).contains(&self.layers.len()) {
+            return Err(format!(
+                "the manifest has {} layers; a model has 1 to {MAX_LAYERS}",
+                self.layers.len()
+            ));
+        }
+        let is_image = self.artifact_type.is_none() && self.config.media_type.contains(".image.");
+        // Ollama's configuration has the type of an image.
+        let is_image = is_image && self.layers.iter().all(|layer| layer.media_type.contains(".tar"));
+        let is_base = |layer: &&Descriptor| is_image && layer.is_compressed() && layer.size <= MAX_BASE_BYTES;
+        let base = self.layers.iter().take_while(is_base).count();
+        let is_card =
+            |layer: &Descriptor| layer.annotation("io.opendatahub.modelcar.layer.type") == Some("modelcard");
+        // Without a layer above them, the last one is taken for the model, and refused.
+        let own = self.layers.iter().enumerate().skip(base.min(self.layers.len() - 1));
+        let layer = |(index, layer): (usize, &Descriptor)| {
+            let fail = |reason| {
+                format!("layer {} ({}, {}) {reason}", index + 1, layer.media_type, ByteSize(layer.size))
+            };
+            let digest = sha256(&layer.digest).filter(|_| layer.size <= Object::MAX_SIZE);
+            let digest = digest.ok_or_else(|| fail("has no SHA-256 or no usable size"))?;
+            Ok(Layer {
+                digest,
+                size: layer.size,
+                packing: self.packing(index, layer, is_image).map_err(fail)?,
+            })
+        };
+        own.filter(|(_, layer)| !is_card(layer)).map(layer).collect()
+    }
+
+    fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, &'static str> {
+        let (kind, name) = (&layer.media_type, NAME_KEYS.iter().find_map(|key| layer.annotation(key)));
+        // oras labels each file as a tar.
+        let is_of_oras = !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
+        if layer.is_compressed() {
+            Err(
+                "is compressed, so it has no ranges: push the files, not their folder, with `oras push`, or pack them with modctl, \
+                 with olot, or with `kit pack --compression none`",
+            )
+        } else if kind.ends_with(".tar") && !is_of_oras {
+            let of_file = layer.annotation("olot.layer.content.digest").and_then(sha256);
+            Ok(Packing::Tar { folder: if is_image || of_file.is_some() { "models/" } else { "" }, of_file })
+        } else if let Some(name) = name {
+            Ok(Packing::Raw(name.to_owned()))
+        } else {
+            let license = kind.ends_with(".license").then_some(("", "LICENSE", ""));
+            let role = ROLES.into_iter().find(|(end, ..)| kind.ends_with(end)).or(license);
+            let (_, stem, extension) =
+                role.ok_or("has no file name; Ollama's models load only if they are GGUF files")?;
+            let count =
+                |layers: usize| self.layers.iter().take(layers).filter(|it| it.media_type == *kind).count();
+            let (number, all) = (count(index + 1), count(MAX_LAYERS));
+            let part = if all > 1 { format!("-{number:05}-of-{all:05}") } else { String::new() };
+            Ok(Packing::Raw(format!("{stem}{part}{extension}")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const TAR: &str = "oci.image.layer.v1.tar";
+    const GZIP: &str = "oci.image.layer.v1.tar+gzip";
+    const IMAGE: &str = "oci.image.config.v1+json";
+
+    /// Each layer has a media type, and perhaps an annotation with the value `a.bin`.
+    fn packings(config: &str, layers: &[(&str, &str)]) -> String {
+        let layer = |(kind, key): &(&str, &str)| {
+            let value = if key.contains("modelcar") { "modelcard" } else { "a.bin" };
+            let (size, digest) =
+                (if *key == "large" { 1 << 30 } else { 9 }, format!("sha256:{}", "0".repeat(64)));
+            json!({"mediaType": format!("application/vnd.{kind}"), "digest": digest, "size": size, "annotations": {*key: value}})
+        };
+        let layers: Vec<_> = layers.iter().map(layer).collect();
+        let manifest =
+            json!({"config": {"mediaType": format!("application/vnd.{config}")}, "layers": layers});
+        let name = |layer: Layer| match layer.packing {
+            Packing::Raw(name) => name,
+            Packing::Tar { folder, .. } => format!("tar:{folder}"),
+        };
+        let layers = Manifest::parse(manifest.to_string().as_bytes()).unwrap().layers();
+        layers.map_or_else(|reason| reason, |layers| Vec::from_iter(layers.into_iter().map(name)).join(" "))
+    }
+
+    #[test]
+    fn each_packer_has_its_layers() {
+        let [path, _, title] = NAME_KEYS;
+        let (model, license) = (("docker.ai.gguf.v3", ""), ("ollama.image.license", ""));
+        for (config, layers, wanted) in [
+            ("oci.empty.v1+json", &[(TAR, title)][..], "a.bin"),
+            (
+                "cncf.model.config.v1+json",
+                &[("cncf.model.weight.v1.raw", path), ("cncf.model.doc.v1.tar", path)],
+                "a.bin tar:",
+            ),
+            ("kitops.modelkit.config.v1+json", &[("kitops.modelkit.model.v1.tar", "")], "tar:"),
+            (IMAGE, &[(GZIP, ""), (TAR, title), (GZIP, "io.opendatahub.modelcar.layer.type")], "tar:models/"),
+            ("docker.container.image.v1+json", &[("ollama.image.model", ""), license], "model.gguf LICENSE"),
+            (
+                "docker.ai.model.config.v0.1+json",
+                &[model, model],
+                "model-00001-of-00002.gguf model-00002-of-00002.gguf",
+            ),
+        ] {
+            assert_eq!(packings(config, layers), wanted);
+        }
+    }
+
+    #[test]
+    fn a_layer_that_may_have_weights_is_never_left_out() {
+        for (config, layers, words) in [
+            (
+                IMAGE,
+                &[(GZIP, ""), (GZIP, "")][..],
+                "layer 2 (application/vnd.oci.image.layer.v1.tar+gzip, 9 B) is compressed",
+            ),
+            (IMAGE, &[(GZIP, "large"), (TAR, "")], "layer 1 "),
+            (IMAGE, &[(TAR, ""), ("docker.image.rootfs.diff.tar.gzip", "")], "layer 2 "),
+            ("oci.empty.v1+json", &[(GZIP, NAME_KEYS[2]), (TAR, NAME_KEYS[2])], "with `oras push`"),
+            ("docker.container.image.v1+json", &[("ollama.image.tensor", "")], "has no file name"),
+            (IMAGE, &[], "has 0 layers"),
+        ] {
+            let reason = packings(config, layers);
+            assert!(reason.contains(words), "{reason}");
+        }
+    }
+}

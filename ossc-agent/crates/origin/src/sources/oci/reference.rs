@@ -1,0 +1,97 @@
+//! References to models in registries, as Docker and Ollama write them. Pure.
+
+use crate::location::{Location, Parsed};
+use ossc_base::{Algorithm, Digest};
+use ossc_http::authority::Authority;
+
+/// The registry of a reference without a host, and its server.
+const DOCKER_HUB: (&str, &str) = ("docker.io", "https://registry-1.docker.io");
+
+/// Parses `oci://[HOST/]NAME[:TAG][@DIGEST][/PATH]`, or the same with `ollama://`. The bucket is `HOST/NAME`.
+pub(crate) fn parse(text: &str) -> Option<Parsed> {
+    let (scheme, rest) = text.split_once("://")?;
+    let default = match &*scheme.to_ascii_lowercase() {
+        "oci" => DOCKER_HUB.0,
+        "ollama" => "registry.ollama.ai",
+        _ => return None,
+    };
+    // The rule of github.com/distribution/reference, `splitDockerDomain`.
+    let is_host = |(first, _): &(&str, &str)| first.contains(['.', ':']) || *first == "localhost";
+    let (host, rest) = rest.split_once('/').filter(is_host).unwrap_or((default, rest));
+    let (name, rest) = rest.split_at(rest.find([':', '@']).unwrap_or(rest.len()));
+    let (version, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+    let (tag, digest) = version.split_once('@').map_or((version, None), |(tag, digest)| (tag, Some(digest)));
+    let (name, tag) = (name.trim_end_matches('/'), tag.strip_prefix(':').unwrap_or("latest"));
+    let is_word = |word: &str| {
+        word.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '_')
+            && word.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
+    };
+    let library = if host == default && !name.contains('/') { "library/" } else { "" };
+    let bucket = format!("{}/{library}{name}", host.to_ascii_lowercase());
+    let endpoint = Some(endpoint(&bucket));
+    Some(if host.contains('@') || Authority::parse(host).is_err() {
+        Err(
+            "write oci://HOST[:PORT]/NAME:TAG, and log in with `docker login` instead of a password in the URL",
+        )
+    } else if !name.split('/').all(is_word) || name.contains(char::is_uppercase) {
+        Err(
+            "the name of a repository has lower-case letters, digits, '.', '_', '-' and '/': oci://HOST/NAME:TAG",
+        )
+    } else if !is_word(tag) || digest.is_some_and(|digest| sha256(digest).is_none()) {
+        Err("the version must be :TAG, or @sha256: and 64 hexadecimal digits")
+    } else {
+        let revision = Some(digest.unwrap_or(tag).to_owned());
+        Ok(Location { bucket, prefix: prefix.to_owned(), revision, endpoint, ..Location::default() })
+    })
+}
+
+/// The server of `HOST/NAME`. Like Docker, it expects no TLS on this machine.
+pub(super) fn endpoint(repository: &str) -> String {
+    let host = repository.split('/').next().unwrap_or_default();
+    match host.rsplit_once(':').map_or(host, |(name, _)| name) {
+        name if name == DOCKER_HUB.0 => DOCKER_HUB.1.to_owned(),
+        "localhost" | "127.0.0.1" | "[::1]" => format!("http://{host}"),
+        _ => format!("https://{host}"),
+    }
+}
+
+/// The value of `sha256:HEX`.
+pub(super) fn sha256(digest: &str) -> Option<Digest> {
+    Digest::from_hex(Algorithm::Sha256, digest.strip_prefix("sha256:")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_are_completed_as_docker_does() {
+        let digest = format!("sha256:{}", "a".repeat(64));
+        let pinned = format!("oci://r.io/m:v1@{digest}/sub/");
+        for (text, bucket, revision, prefix, endpoint) in [
+            ("oci://ghcr.io/org/m:v1.0", "ghcr.io/org/m", "v1.0", "", "https://ghcr.io"),
+            ("OCI://GHCR.io/org/m/", "ghcr.io/org/m", "latest", "", "https://ghcr.io"),
+            ("oci://ai/smollm2:135M-Q4_0", "docker.io/ai/smollm2", "135M-Q4_0", "", DOCKER_HUB.1),
+            ("oci://m:1", "docker.io/library/m", "1", "", DOCKER_HUB.1),
+            ("oci://localhost:5000/m:1/a b", "localhost:5000/m", "1", "a b", "http://localhost:5000"),
+            (
+                "ollama://qwen2.5:0.5b",
+                "registry.ollama.ai/library/qwen2.5",
+                "0.5b",
+                "",
+                "https://registry.ollama.ai",
+            ),
+            (&pinned, "r.io/m", &digest, "sub/", "https://r.io"),
+        ] {
+            let found = parse(text).unwrap().unwrap();
+            let found =
+                (&*found.bucket, found.revision.as_deref(), &*found.prefix, found.endpoint.as_deref());
+            assert_eq!(found, (bucket, Some(revision), prefix, Some(endpoint)), "{text}");
+        }
+        for wrong in
+            ["", "r.io/", "r.io/M", "r.io/a/../b", "r.io/m:", "r.io/m:a?b", "r.io/m@md5:1", "u:p@r.io/m"]
+        {
+            assert!(parse(&format!("oci://{wrong}")).unwrap().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Finds the files in a tar layer from a few ranges of it. Pure.
+//!
+//! A range begins at a header, and tells where the next one begins. So the contents of a large file are never read.
+
+use std::io::Cursor;
+
+use sha2::{Digest as _, Sha256};
+use tar::EntryType;
+
+use ossc_base::{Algorithm, ByteRange, Digest};
+
+/// Bytes of a range. The headers of a file must fit into it, and so must the end of the archive.
+const WINDOW_BYTES: u64 = 256 << 10;
+/// Headers and contents are padded to a multiple of this size (tar(5)).
+const RECORD_BYTES: u64 = 512;
+/// Most entries of a layer, and most bytes of it that stay in memory for the check of its digest.
+const MAX_ENTRIES: usize = 100_000;
+const MAX_KEPT_BYTES: usize = 64 << 20;
+
+/// A file in a layer.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) range: ByteRange,
+    /// None if its contents were not read.
+    pub(crate) digest: Option<Digest>,
+}
+
+/// The state of the search in one layer.
+#[derive(Debug, Default)]
+pub(crate) struct TarIndex {
+    /// The files in the folder of the model.
+    pub(crate) members: Vec<Member>,
+    /// The bytes before each file whose contents were not read, and its name; None if it is outside of the model's folder.
+    pub(crate) unread: Vec<(Vec<u8>, Option<String>)>,
+    /// The bytes after the last of these files.
+    pub(crate) tail: Vec<u8>,
+    /// Offset of the first byte that is not accounted for.
+    position: u64,
+    entries: usize,
+    kept_bytes: usize,
+}
+
+impl TarIndex {
+    /// The range of a layer of `size` bytes that [`Self::add`] needs next. None after its end.
+    pub(crate) fn next_range(&self, size: u64) -> Option<ByteRange> {
+        (self.position < size).then(|| ByteRange::new(self.position, size.min(self.position + WINDOW_BYTES)))
+    }
+
+    /// Takes the bytes of that range. The model is in `folder`.
+    pub(crate) fn add(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
+        let (start, end) = (self.position, self.position + window.len() as u64);
+        let first = start.next_multiple_of(RECORD_BYTES);
+        let part = |from: u64, to: u64| {
+            let index = |offset: u64| usize::try_from(offset.min(end) - start).unwrap_or(usize::MAX);
+            window.get(index(from)..index(to)).unwrap_or_default()
+        };
+        let mut archive = tar::Archive::new(Cursor::new(part(first, end)));
+        let mut is_at_end = true;
+        for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
+            let entry = match entry {
+                Ok(entry) => entry,
+                // The range may end within the headers of this entry.
+                Err(_) if self.position > start => return Ok(()),
+                Err(error) => return Err(format!("it is no tar archive at byte {first}: {error}")),
+            };
+            let at = first + entry.raw_file_position();
+            let stop = at
+                .checked_add(entry.size())
+                .filter(|stop| *stop <= size)
+                .ok_or("a file ends after the layer")?;
+            let path =
+                String::from_utf8(entry.path_bytes().into_owned()).map_err(|_| "a name is not UTF-8")?;
+            let name =
+                path.trim_start_matches('/').trim_start_matches("./").strip_prefix(folder).map(str::to_owned);
+            let name = match (entry.header().entry_type(), name) {
+                (EntryType::Directory | EntryType::XGlobalHeader, _) | (_, None) => None,
+                // A whiteout removes a file of a lower layer (OCI Image Specification, layer.md).
+                (EntryType::Regular, name) if !path.contains("/.wh.") => name,
+                _ => {
+                    return Err(format!(
+                        "{path} is not a regular file: pack the files themselves, not links to them"
+                    ));
+                }
+            };
+            let is_read = stop <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
+            let kept = part(self.position, if is_read { stop } else { at });
+            self.tail.extend(kept);
+            (self.position, self.entries, self.kept_bytes) =
+                (stop, self.entries + 1, self.kept_bytes + kept.len());
+            if self.entries > MAX_ENTRIES || self.kept_bytes > MAX_KEPT_BYTES {
+                return Err(format!(
+                    "it has more than {MAX_ENTRIES} entries, or {} MiB of headers",
+                    MAX_KEPT_BYTES >> 21
+                ));
+            }
+            if !is_read && stop > at {
+                self.unread.push((std::mem::take(&mut self.tail), name.clone()));
+            }
+            let digest = Digest::new(Algorithm::Sha256, &Sha256::digest(part(at, stop)))
+                .filter(|_| is_read || stop == at);
+            self.members.extend(name.map(|name| Member { name, range: ByteRange::new(at, stop), digest }));
+            is_at_end = false;
+        }
+        if is_at_end || end == size && self.position <= end {
+            if end < size {
+                return Err("it has further data after the end of its archive".to_owned());
+            }
+            self.tail.extend(part(self.position, end));
+            self.position = end;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// An archive of GNU tar with files of these sizes, whose bytes are 7.
+    pub(crate) fn archive(files: &[(&str, usize)]) -> Vec<u8> {
+        let mut builder = tar::Builder::new(Vec::new());
+        for (name, size) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(*size as u64);
+            builder.append_data(&mut header, name, &vec![7; *size][..]).unwrap();
+        }
+        builder.into_inner().unwrap()
+    }
+
+    /// The index, and the number of ranges that it took.
+    fn index(layer: &[u8], folder: &str) -> Result<(TarIndex, usize), String> {
+        let (mut index, mut ranges, size) = (TarIndex::default(), 0, layer.len() as u64);
+        while let Some(range) = index.next_range(size) {
+            let [start, end] = [range.start(), range.end()].map(|at| usize::try_from(at).unwrap());
+            index.add(&layer[start..end], size, folder)?;
+            ranges += 1;
+        }
+        Ok((index, ranges))
+    }
+
+    #[test]
+    fn kept_bytes_and_unread_files_make_up_the_layer() {
+        let long = format!("models/{}/a", "x".repeat(200));
+        // The second header begins before, at and after the end of the first range.
+        for first in [0, 1, 260_000, 260_600, 261_100, 261_120, 261_632, 261_633, 900_001] {
+            let files = [
+                ("models/first", first),
+                (&long, 3),
+                ("bin/sh", 5),
+                ("models/w", 1 << 20),
+                ("./models/e", 0),
+            ];
+            let layer = archive(&files);
+            let (found, ranges) = index(&layer, "models/").unwrap();
+            let sizes: Vec<_> = found.members.iter().map(|it| (it.name.as_str(), it.range.len())).collect();
+            assert_eq!(sizes, [("first", first as u64), (&long[7..], 3), ("w", 1 << 20), ("e", 0)]);
+            let mut whole = Vec::new();
+            for (before, name) in &found.unread {
+                let member = found.members.iter().find(|member| Some(&member.name) == name.as_ref());
+                whole.extend(before);
+                assert!(
+                    member.is_none_or(|it| it.digest.is_none() && it.range.start() == whole.len() as u64)
+                );
+                whole.extend(vec![7; member.map_or(5, |it| usize::try_from(it.range.len()).unwrap())]);
+            }
+            whole.extend(found.tail);
+            assert!(whole == layer && ranges <= 3, "{first}: {ranges} ranges");
+        }
+    }
+
+    #[test]
+    fn links_whiteouts_and_broken_archives_are_refused() {
+        let mut builder = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(EntryType::Symlink);
+        header.set_size(0);
+        builder.append_link(&mut header, "models/w", "/etc/passwd").unwrap();
+        let link = builder.into_inner().unwrap();
+        assert!(index(&link, "other/").unwrap().0.members.is_empty());
+        let (whole, mut flipped) =
+            (archive(&[("models/w", 1 << 20)]), archive(&[("models/a", 1), ("models/w", 1)]));
+        flipped[1024 + 7] ^= 1;
+        for (layer, words) in [
+            (link, "not a regular file"),
+            (archive(&[("models/.wh.w", 0)]), "not a regular file"),
+            (whole[..1 << 19].to_vec(), "ends after the layer"),
+            ([whole, vec![0; 1 << 20]].concat(), "further data"),
+            (flipped, "no tar archive at byte 1024"),
+            (vec![1; 100], "no tar archive at byte 0"),
+        ] {
+            let reason = index(&layer, "models/").unwrap_err();
+            assert!(reason.contains(words), "{reason}");
+        }
+    }
+}

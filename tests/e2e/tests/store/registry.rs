@@ -1,0 +1,178 @@
+//! Tests of loads from an OCI registry: layers, their digests, and keys.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::ensure;
+use e2e::agent::{AgentCommand, TIMEOUT, exit};
+use oss_server::{
+    ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Entry, Fault, HubConfig, Object, Operation, Rule,
+};
+
+use crate::download::MISSING;
+use crate::download::small::{FILE, SmallDownload, expect_failure};
+
+/// The files of a tar layer. The shards are not read with its headers.
+const MEMBERS: [(&str, usize); 4] =
+    [("config.json", 10), ("a.safetensors", 3_000_001), ("sub/empty", 0), ("sub/b.safetensors", 1_500_000)];
+
+fn contents(size: usize) -> Vec<u8> {
+    (0..size).map(|at| (at ^ (at >> 9) ^ size).to_le_bytes()[0]).collect()
+}
+
+fn archive(files: &[(&str, usize)]) -> anyhow::Result<Object> {
+    let mut builder = tar::Builder::new(Vec::new());
+    for (name, size) in files {
+        let mut header = tar::Header::new_gnu();
+        // The builder refuses names that leave the archive.
+        header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+        header.set_size(*size as u64);
+        header.set_cksum();
+        builder.append(&header, &contents(*size)[..])?;
+    }
+    Ok(Object::bytes(builder.into_inner()?))
+}
+
+fn site(config: Config) -> anyhow::Result<SmallDownload> {
+    SmallDownload::new(Dialect::Registry, config)
+}
+
+fn anonymous(site: &SmallDownload) -> AgentCommand {
+    site.of(&format!("oci://{}/org/name", site.server.address())).option("--block-size", "1M")
+}
+
+fn docker_config(site: &SmallDownload, password: &str) -> String {
+    let host = site.server.address();
+    format!(r#"{{"auths": {{"{host}": {{"username": "{ACCESS_KEY_ID}", "password": "{password}"}}}}}}"#)
+}
+
+fn with_keys(site: &SmallDownload) -> AgentCommand {
+    anonymous(site).env("DOCKER_AUTH_CONFIG", docker_config(site, ACCESS_KEY_SECRET))
+}
+
+fn expect_members(site: &SmallDownload, download: &AgentCommand) -> anyhow::Result<String> {
+    let ended = download.run()?;
+    ended.expect_status(exit::OK)?;
+    for (name, size) in MEMBERS {
+        ensure!(fs::read(site.path("model").join(name))? == contents(size), "{name}:\n{}", ended.log_text());
+    }
+    let completed = e2e::events::named(&ended.log, "load_completed");
+    ensure!(
+        completed.into_iter().all(|line| line.line().contains(r#""unverified":0"#)),
+        "{}",
+        ended.log_text()
+    );
+    Ok(ended.log_text())
+}
+
+#[test]
+fn the_files_of_a_tar_are_fetched_once_and_checked_against_its_digest() -> anyhow::Result<()> {
+    // A redirect would use up a fault.
+    let site = site(Config { hub: HubConfig { mirror: true, ..HubConfig::default() }, ..Config::default() })?;
+    site.server.put("weights.tar", archive(&MEMBERS)?);
+    expect_members(&site, &with_keys(&site))?;
+    let sent = site.server.log().bytes_sent(|entry| entry.key == "weights.tar");
+    ensure!((4_500_000..5_100_000).contains(&sent), "{sent} bytes");
+    expect_members(&site, &with_keys(&site))?;
+    let again = site.server.log().bytes_sent(|entry| entry.key == "weights.tar") - sent;
+    ensure!(again < 600_000, "the second load has fetched {again} bytes");
+    // In the first shard, which is full before the second one.
+    let flip = Rule::new(Fault::Flip { offset: 2_000_000 }).key("weights.tar").at(2_000_000);
+    fs::remove_dir_all(site.path("model"))?;
+    let always = site.server.faults().add(flip.clone());
+    expect_failure(&with_keys(&site), MISSING, "SHA-256")?;
+    ensure!(!site.path("model/a.safetensors").exists(), "a wrong file is visible");
+    always.remove();
+    expect_members(&site, &with_keys(&site))?;
+    fs::remove_dir_all(site.path("model"))?;
+    site.server.faults().add(flip.times(1));
+    ensure!(expect_members(&site, &with_keys(&site))?.contains("checksum_mismatched"), "no bit was changed");
+    Ok(())
+}
+
+#[test]
+fn a_changed_bit_in_a_small_tar_or_a_raw_layer_is_fetched_again() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    site.server.put("small.tar", archive(&MEMBERS[..1])?);
+    for (key, offset) in [("small.tar", 515), (FILE, 3)] {
+        site.server
+            .faults()
+            .add(Rule::new(Fault::Flip { offset }).operation(Operation::Get).key(key).times(1));
+    }
+    with_keys(&site).run()?.expect_status(exit::OK)?;
+    ensure!(fs::read(site.path("model/config.json"))? == contents(10), "wrong bytes");
+    site.expect_loaded(&with_keys(&site)).map(drop)
+}
+
+#[test]
+fn names_of_a_publisher_stay_in_the_directory_and_compressed_layers_are_refused() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    for (key, object, words) in [
+        ("../outside", Object::bytes("x"), "'..'"),
+        ("a.tar", archive(&[("sub/../../outside", 1)])?, "'..'"),
+        ("a.tar", archive(&[("a//b", 1)])?, "empty component"),
+        ("a.tar", archive(&[(FILE, 1)])?, "two files named model.bin"),
+        ("a.tar+gzip", Object::bytes("x"), "oras push"),
+    ] {
+        site.server.put(key, object);
+        let ended = with_keys(&site).run()?;
+        ensure!(!ended.status.success() && ended.log_text().contains(words), "{key}: {}", ended.log_text());
+        ensure!(
+            !site.path("outside").exists() && !site.path("model").join(FILE).exists(),
+            "{key} left a file"
+        );
+        site.server.delete(key);
+    }
+    Ok(())
+}
+
+#[test]
+fn keys_come_from_dockers_file_its_helper_or_a_pull_secret() -> anyhow::Result<()> {
+    for mirror in [false, true] {
+        let site = site(Config { hub: HubConfig { mirror, ..HubConfig::default() }, ..Config::default() })?;
+        let (host, right) = (site.server.address(), docker_config(&site, ACCESS_KEY_SECRET));
+        expect_failure(&anonymous(&site), exit::REFUSED, "docker login")?;
+        site.expect_loaded(&anonymous(&site).env(".dockerconfigjson", &right))?;
+        site.write(".docker/config.json", &right)?;
+        site.expect_loaded(&anonymous(&site))?;
+        site.write(".docker/config.json", &docker_config(&site, "HUSH"))?;
+        let log = expect_failure(&anonymous(&site), exit::REFUSED, ".docker/config.json")?;
+        ensure!(!log.contains("HUSH"), "{log}");
+        let user = if mirror { ACCESS_KEY_ID } else { "<token>" };
+        let answer = format!(r#"{{"Username": "{user}", "Secret": "{ACCESS_KEY_SECRET}"}}"#);
+        let helper = site.write(
+            "bin/docker-credential-test",
+            &format!("#!/bin/sh\ntest $1$(cat) = get{host} && echo '{answer}'"),
+        )?;
+        fs::set_permissions(helper, Permissions::from_mode(0o755))?;
+        let with_helper = anonymous(&site).env("PATH", format!("{}:/usr/bin", site.path("bin").display()));
+        let named = format!(r#"{{"credsStore": "missing", "credHelpers": {{"{host}": "test"}}}}"#);
+        expect_failure(&with_helper.clone().env(".dockerconfigjson", &named), exit::REFUSED, "docker login")?;
+        site.write(".docker/config.json", &named)?;
+        site.expect_loaded(&with_helper)?;
+        site.write(".docker/config.json", r#"{"credsStore": "missing"}"#)?;
+        expect_failure(&with_helper, exit::REFUSED, "docker-credential-missing has failed")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_token_and_an_address_that_end_during_the_load_are_renewed() -> anyhow::Result<()> {
+    let site = site(Config { public: true, ..Config::default() })?;
+    site.server.put("weights.tar", archive(&MEMBERS)?);
+    let outage = Rule::new(Fault::Error { status: 500, code: "InternalError".to_owned() });
+    let outage = site.server.faults().add(outage.key("weights.tar").at(1_200_000));
+    let running = anonymous(&site).spawn()?;
+    // Other blocks have come from the storage, so its address is known.
+    let has_block = |entries: &[Entry]| entries.iter().any(|entry| entry.sent >= 1 << 20);
+    ensure!(site.server.log().wait(TIMEOUT, has_block), "no block was sent");
+    site.server.set_clock_offset(7200);
+    outage.remove();
+    let ended = running.wait()?;
+    ended.expect_status(exit::OK)?;
+    let refusals = |status| site.server.log().count(|entry| entry.status == status && entry.method == "GET");
+    ensure!(refusals(401) > 0 && refusals(403) > 0, "nothing has ended");
+    let log = ended.log_text();
+    ensure!(!log.contains("REGISTRY-TOKEN") && !log.contains("STORAGE-SIGNATURE"), "{log}");
+    expect_members(&site, &anonymous(&site)).map(drop)
+}
