@@ -51,6 +51,8 @@ pub(crate) enum Dialect {
     S3,
     Azure,
     HuggingFace,
+    /// It sends the layers itself.
+    Registry,
 }
 
 /// Settings of the server.
@@ -115,6 +117,10 @@ impl Server {
             Dialect::Oss => ("oss", BUCKET),
             Dialect::S3 => ("s3", BUCKET),
             Dialect::Azure => ("azure", BUCKET),
+            Dialect::Registry => {
+                command.arg("--mirror");
+                ("registry", REPOSITORY)
+            }
             Dialect::HuggingFace => ("hugging-face", settings.repository.as_deref().unwrap_or(REPOSITORY)),
         };
         command.args(["--listen", &listen.to_string(), "--dialect", dialect, "--bucket", bucket]);
@@ -177,6 +183,9 @@ impl Server {
             Dialect::S3 => format!("s3://{BUCKET}/{prefix}"),
             // The address as Azurite has it, which needs no settings.
             Dialect::Azure => format!("{}/devstoreaccount1/{BUCKET}/{prefix}", self.endpoint),
+            Dialect::Registry => {
+                format!("{}/{REPOSITORY}:latest/{prefix}", self.endpoint.replace("http:", "oci:"))
+            }
             _ => format!("oss://{BUCKET}/{prefix}"),
         }
     }

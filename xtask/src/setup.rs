@@ -108,6 +108,18 @@ const AZURITE: &str = "azurite@3.35.0";
 /// Azure's SDK, and what it needs besides the packages of the tests.
 const AZURE_WHEELS: [&str; 3] = ["azure-storage-blob==12.31.1", "azure-core==1.41.0", "isodate==0.7.2"];
 
+const REGISTRY_DEPENDENCIES: [Dependency; 1] =
+    [needs("docker-registry", "docker-registry", "a real registry to load from")];
+/// The packer of modelcars, and what it needs.
+const OLOT_WHEELS: [&str; 6] = [
+    "olot==1.2.1",
+    "pydantic==2.14.4",
+    "pydantic_core==2.50.5",
+    "annotated-types==0.9.0",
+    "typing-inspection==0.4.5",
+    "typing_extensions==4.16.0",
+];
+
 const KUBERNETES_DEPENDENCIES: [Dependency; 9] = [
     needs("containerd", "containerd", "the container runtime of the nodes"),
     needs("runc", "runc", "starts their containers"),
@@ -297,6 +309,17 @@ pub(crate) fn conda_stores() -> Result<PathBuf> {
 /// Installs a recent rclone from conda-forge, for `bench --tcp`. Returns the program.
 pub(crate) fn rclone() -> Result<PathBuf> {
     Ok(conda(&tools_dir().join("rclone"), &["rclone=1.73.3"])?.join("rclone"))
+}
+
+/// Installs oras from conda-forge, for `stores` and `bench --tcp`. Returns the program.
+pub(crate) fn oras() -> Result<PathBuf> {
+    Ok(conda(&tools_dir().join("oras"), &["oras=1.2.3"])?.join("oras"))
+}
+
+/// Installs a registry and olot, for `stores`. Returns the folder of olot.
+pub(crate) fn registry() -> Result<PathBuf> {
+    programs(&REGISTRY_DEPENDENCIES)?;
+    wheels("olot", &OLOT_WHEELS)
 }
 
 /// Installs Azurite and Azure's SDK, for `stores`. Returns the program of the one, and the folder of the other.

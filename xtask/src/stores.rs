@@ -2,12 +2,14 @@
 //!
 //! They are a Ceph object gateway, which checks signatures, and moto, which closes the connection after each reply. boto3
 //! uploads a model in parts, and small files with unusual names. llama.cpp reads the model while the agent loads it. Then
-//! all files are compared. `flipped_bits` loads from further servers while bits change on the way, and
-//! `azurite` from the emulator of Azure.
+//! all files are compared. `flipped_bits` loads from further servers while bits change on the way,
+//! `azurite` from the emulator of Azure, and `registry` from Docker's registry.
 
 mod azurite;
 mod ceph;
+mod downloads;
 mod flipped_bits;
+mod registry;
 mod servers;
 mod shared_order;
 
@@ -51,6 +53,7 @@ enum Store {
     Seaweedfs,
     Rclone,
     Azurite,
+    Registry,
 }
 
 impl Store {
@@ -61,6 +64,7 @@ impl Store {
             Self::Seaweedfs => Kind::Seaweedfs,
             Self::Rclone => Kind::Rclone,
             Self::Azurite => return azurite::test(&scratch.join("azurite")),
+            Self::Registry => return registry::test(&scratch.join("registry")),
         };
         flipped_bits::test(&[kind], &setup::conda_stores()?, &scratch.join("flipped"))
     }

@@ -44,6 +44,9 @@ struct Arguments {
     /// Allow unsigned reads
     #[arg(long)]
     public: bool,
+    /// As a hub or a registry, send all files without a redirect
+    #[arg(long)]
+    mirror: bool,
     /// Rate limit for all connections together, in bytes per second; 0 = no limit
     #[arg(long, default_value = "0", value_parser = size_argument)]
     rate: u64,
@@ -141,6 +144,7 @@ fn config(arguments: &Arguments) -> Result<Config> {
         region: arguments.region.clone(),
         access_keys,
         public: arguments.public,
+        hub: oss_server::HubConfig { mirror: arguments.mirror, ..Default::default() },
         rate: arguments.rate,
         connection_rate: arguments.connection_rate,
         distance: Distance {

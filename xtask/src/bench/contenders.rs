@@ -40,6 +40,7 @@ pub(super) enum Tool {
     LikeOssutil,
     Aria2,
     RcloneCopy,
+    OrasPull,
     Rclone,
     S3fs,
     Connector,
@@ -61,6 +62,7 @@ impl Tool {
             Self::LikeOssutil => "like ossutil",
             Self::Aria2 => "aria2",
             Self::RcloneCopy => "rclone copy",
+            Self::OrasPull => "oras pull",
             Self::Rclone => "rclone",
             Self::S3fs => "s3fs",
             Self::Connector => "OSS Connector's core",
@@ -205,6 +207,9 @@ impl Run<'_> {
                 command = self.command(self.agent);
                 command.arg("download").arg(self.server.url(PREFIX)).arg(files);
                 command.args(ca_file.iter().flat_map(|file| [Path::new("--ca-file"), file]));
+                if self.server.dialect() == Dialect::Registry {
+                    command.args(["--endpoint", endpoint]);
+                }
             }
             Tool::S5cmd => {
                 command = self.command(self.packages.join("s5cmd/bin/s5cmd"));
@@ -243,6 +248,13 @@ impl Run<'_> {
                 command
                     .args(["--config", "/dev/null", "copy", &format!("{remote}:{BUCKET}/{PREFIX}")])
                     .arg(files);
+            }
+            Tool::OrasPull => {
+                command = self.command(setup::oras()?);
+                let reference = format!("{}/{REPOSITORY}:latest", endpoint.trim_start_matches("http://"));
+                command.args(["pull", "--plain-http", &reference, "--output"]).arg(self.work);
+                // The names of the layers begin with the prefix.
+                std::os::unix::fs::symlink(files, self.work.join(PREFIX.trim_end_matches('/')))?;
             }
             Tool::Rclone => {
                 command = self.command("rclone");

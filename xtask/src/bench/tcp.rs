@@ -44,6 +44,8 @@ const ANY: Store =
     Store { dialect: None, tools: &[Tool::AgentDownload, Tool::S5cmd, Tool::Crt, Tool::HfTransfer] };
 /// Its blobs have no MD5, like those that were uploaded in blocks.
 const AZURE: Store = Store { dialect: Some(Dialect::Azure), tools: &[Tool::AgentDownload, Tool::RcloneCopy] };
+const REGISTRY: Store =
+    Store { dialect: Some(Dialect::Registry), tools: &[Tool::AgentDownload, Tool::OrasPull] };
 
 /// A path and a model.
 #[derive(Debug)]
@@ -55,7 +57,7 @@ pub(super) struct Case {
     store: Store,
 }
 
-const CASES: [Case; 10] = [
+const CASES: [Case; 11] = [
     Case { name: "gigabit-cubic", shape: shape(30, 1000, 20, 0.0, Cubic), file_mib: 256, store: ANY },
     Case { name: "gigabit-bbr-short", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 256, store: ANY },
     Case { name: "gigabit-bbr-long", shape: shape(100, 1000, 20, 0.001, Bbr), file_mib: 640, store: ANY },
@@ -66,6 +68,7 @@ const CASES: [Case; 10] = [
     Case { name: "loss-2-short", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 20, store: ANY },
     Case { name: "loss-2-long", shape: shape(200, 100, 50, 0.02, Cubic), file_mib: 180, store: ANY },
     Case { name: "azure", shape: shape(30, 1000, 20, 0.0, Cubic), file_mib: 640, store: AZURE },
+    Case { name: "registry", shape: shape(30, 1000, 20, 0.0, Cubic), file_mib: 640, store: REGISTRY },
 ];
 
 /// A path of 1 Gbit/s has jumbo frames, because the emulation would otherwise take a processor from the tools.
@@ -206,9 +209,11 @@ impl Bench {
         workload: Workload,
         limit: f64,
     ) -> Result<Download> {
-        if contender.tool == Tool::RcloneCopy {
-            // The emulated path leads to no registry of packages.
-            setup::rclone()?;
+        // The emulated path leads to no registry of packages.
+        match contender.tool {
+            Tool::RcloneCopy => drop(setup::rclone()?),
+            Tool::OrasPull => drop(setup::oras()?),
+            _ => {}
         }
         let path = EmulatedPath::new(shape)?;
         let settings = Settings {

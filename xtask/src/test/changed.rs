@@ -35,6 +35,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("xtask stores", &[":origin/src/sources/s3", ":origin/src/sources/bucket"]),
+    ("xtask stores registry", &[":origin/src/sources/oci"]),
     ("xtask stores azurite", &[":origin/src/sources/azure"]),
     ("xtask vm local 6.12 6.1", &[":gate", ":bpf", ":sys", "ossc-ebpf", "ossc-common"]),
     ("xtask vm 6.12 --test recovery::keeper readers::", &[":gate", ":keeper", "ossc-ebpf/src/lock"]),
