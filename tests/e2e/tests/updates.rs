@@ -194,9 +194,9 @@ fn files_that_the_source_has_lost_are_removed_and_others_stay() -> anyhow::Resul
     for (version, start) in [
         (checkpoint("v2", 2), site.download()),
         (three, site.run_as_user()),
-        (one.clone(), site.download()),
+        (with(&one, "README.md", "v4"), site.download()),
         // Nothing is missing of this one.
-        (without(&one, &[CONFIG]), site.download()),
+        (one, site.download()),
     ] {
         site.upload(&version);
         start.run()?.expect_status(exit::OK)?;
@@ -333,8 +333,8 @@ fn a_snapshot_of_modelscope_loses_the_files_that_the_hub_has_dropped() -> anyhow
     for (version, start) in [
         (checkpoint("v1", 0), &download),
         (checkpoint("v2", 2), &download),
-        (checkpoint("v3", 0), &agent),
-        (without(&checkpoint("v3", 0), &[CONFIG]), &download),
+        (with(&checkpoint("v3", 0), "README.md", "v3"), &agent),
+        (checkpoint("v3", 0), &download),
     ] {
         site.upload(&version);
         start.run()?.expect_status(exit::OK)?;

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-/// Names with which transformers, diffusers and Mistral's programs begin.
-const CONFIGURATIONS: [&str; 3] = ["config.json", "model_index.json", "params.json"];
+/// Names with which transformers, diffusers, Mistral's programs and `torch.distributed.checkpoint` begin.
+const CONFIGURATIONS: [&str; 4] = ["config.json", "model_index.json", "params.json", ".metadata"];
 
 /// The roles, in the order in which files get their names. They lose them in the reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

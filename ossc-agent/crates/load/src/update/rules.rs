@@ -85,10 +85,11 @@ impl Update {
         if !self.is_replacement() {
             return None;
         }
-        let weights = self.weights(&names);
+        let (weights, loaded) =
+            (self.weights(&names), self.loaded.keys().map(|it| unsharded_name(it)).collect());
         self.find_short_series(&weights, &names)
-            .or_else(|| self.find_lost_weights(&weights))
-            .or_else(|| self.find_lost_description(&names))
+            .or_else(|| self.find_lost_weights(&weights, &loaded))
+            .or_else(|| self.find_lost_description(&weights, &loaded, &names))
     }
 
     /// The listed weights by their unsharded names. `names` are all files of the source, and those that stay.
@@ -127,8 +128,9 @@ impl Update {
         })
     }
 
-    /// Finds removed weights without a successor: the same weights in any number of shards, or others in their folder.
-    fn find_lost_weights(&self, weights: &HashMap<String, Weights>) -> Option<String> {
+    /// Finds removed weights without a successor: the same weights in any number of shards, or others in their folder. `loaded` has
+    /// the unsharded names of the loaded files.
+    fn find_lost_weights(&self, weights: &HashMap<String, Weights>, loaded: &Names) -> Option<String> {
         let is_whole = |it: &Weights| it.is_single || it.has_all_shards;
         let mut lost = BTreeMap::<_, (&String, u64)>::new();
         for (name, size) in self.removed().filter(|(name, size)| **size > 0 && is_weights(name, **size)) {
@@ -137,7 +139,6 @@ impl Update {
                 *bytes = bytes.saturating_add(*size);
             }
         }
-        let loaded: Names = self.loaded.keys().map(|name| unsharded_name(name)).collect();
         let has_successor = |kind: (&str, &str), bytes: u64| {
             // Files of the same kind that were there before are further parts of the model.
             let candidates = weights.iter().filter(|(name, it)| {
@@ -159,8 +160,13 @@ impl Update {
         Some(format!("it has no weights that clearly take the place of {name}"))
     }
 
-    /// Finds a removed file that engines need for weights which the source has under the same name.
-    fn find_lost_description(&self, names: &Names) -> Option<String> {
+    /// Finds a removed file that engines need for weights which the source has under the same name, in any number of shards.
+    fn find_lost_description(
+        &self,
+        weights: &HashMap<String, Weights>,
+        loaded: &Names,
+        names: &Names,
+    ) -> Option<String> {
         let mut removed = self.removed().map(|(name, _)| name).filter(|name| !names.contains(*name));
         removed.find_map(|name| {
             let unsharded = unsharded_name(name);
@@ -170,17 +176,14 @@ impl Update {
             };
             let has_successor =
                 names.contains(&unsharded) || names.contains(&format!("{unsharded}.index.json"));
-            let has_new_weights = |(other, size): (&String, &u64)| {
-                other.starts_with(folder_of(name)) && is_weights(other, *size)
-            };
             let is_entry =
                 FileRole::of(name) == FileRole::Index || is_weights(name, 0) && series_of(name).is_none();
             if is_entry && !has_successor && self.listed.keys().any(is_sharded) {
                 return Some(format!("it has shards, but no index in place of {name}"));
             }
-            let describes = FileRole::of(name) == FileRole::Configuration || name.ends_with(".metadata");
-            (describes && self.replaced().any(has_new_weights))
-                .then(|| format!("it has new weights, but no {name}"))
+            let is_described = |other: &String| other.starts_with(folder_of(name)) && loaded.contains(other);
+            (FileRole::of(name) == FileRole::Configuration && weights.keys().any(is_described))
+                .then(|| format!("it has the weights, but no {name}"))
         })
     }
 }
@@ -254,6 +257,8 @@ mod tests {
             (SINGLE, "q-1-of-3.gguf q-2-of-3.gguf", "only 2 of them"),
             (SINGLE, "*config.json -m.safetensors", "place of m.safetensors"),
             (SINGLE, "*m.safetensors", "no config.json"),
+            (SINGLE, "m.safetensors", "no config.json"),
+            (SHARDS, "m.bin", "no config.json"),
             (SINGLE, "config.json *m.safetensors=lfs", "git lfs pull"),
             (SINGLE, "config.json m-1-of-2.safetensors m-2-of-2.safetensors", "no index"),
             (SHARDS, "config.json m.bin.index.json=m-1-of-2.bin,m-2-of-2.bin *m-1-of-2.bin", "absent: m-2"),
@@ -281,7 +286,6 @@ mod tests {
     fn a_whole_version_replaces_the_loaded_one() {
         for (loaded, listed) in [
             (SINGLE, "*config.json *m.safetensors:1"),
-            (SINGLE, "m.safetensors"),
             (SINGLE, "config.json m.safetensors.index.json=m-1-of-1.safetensors m-1-of-1.safetensors:1"),
             (SINGLE, "q4.gguf:45"),
             (SINGLE, "q-1-of-2.gguf:1 q-2-of-2.gguf:1"),
