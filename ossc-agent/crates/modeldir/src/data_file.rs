@@ -64,8 +64,8 @@ pub enum ExternalChange {
 pub struct File {
     id: FileId,
     object: Object,
-    bucket: Option<String>,
-    name: ObjectPath,
+    pub(super) bucket: Option<String>,
+    pub(super) name: ObjectPath,
     path: PathBuf,
     layout: Layout,
     descriptor: Descriptor,

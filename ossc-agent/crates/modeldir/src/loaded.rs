@@ -4,7 +4,6 @@
 //! model ([`Scope`]).
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::path::Path;
 
 use super::error::Error;
@@ -115,7 +114,7 @@ pub fn loaded_files(
             // A copy of the directory has other inodes.
             of_inode(Identity::of(stat)).or_else(|| complete().find(|it| it.object.size == stat.size))?
         } else {
-            of_inode(*previous.get(name.as_str())?)?
+            of_inode(*previous.get(name)?)?
         };
         Some(LoadedFile {
             object: record.object.clone(),
@@ -148,18 +147,15 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
                 |digest| Some(digest_of(&model.open_read_only(&name).ok()?, digest).ok()? == *digest);
             return (object.size == 0 || is_equal(object.digest.as_ref()?)?).then_some(false);
         };
-        let is_equal = validate(record, &stat, &cache_epoch) == Validity::Complete
-            || has_blocks_of(&model.open_read_only(&name).ok()?, record);
+        let is_equal = validate(record, &stat, &cache_epoch) == Validity::Complete || {
+            let file = model.open_read_only(&name).ok()?;
+            let piece = |(block, _)| (&file, record.layout.range_of(block), object.polynomial);
+            let (found, _) =
+                verifier::compute(&Vec::from_iter(record.ready_blocks().map(piece)), None, |_, _| ());
+            found.iter().flatten().eq(&record.crcs)
+        };
         is_equal.then_some(!record.is_verified() && object.size > 0)
     };
     let files = objects.iter().filter(|object| !object.name.ends_with('/'));
     files.map(|object| is_unverified(object).map(usize::from)).sum()
-}
-
-/// Reads a file, and compares each block with its checksum in a ready file.
-pub(super) fn has_blocks_of(file: &File, record: &ReadyRecord) -> bool {
-    let piece = |(block, _)| (file, record.layout.range_of(block), record.object.polynomial);
-    let pieces: Vec<_> = record.ready_blocks().map(piece).collect();
-    let (found, _) = verifier::compute(&pieces, None, |_, _| ());
-    found.into_iter().map(Result::ok).eq(record.crcs.iter().copied().map(Some))
 }

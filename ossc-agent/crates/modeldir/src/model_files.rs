@@ -3,8 +3,8 @@
 //! The files of the old version lose their names before those of the new one get theirs. So the directory never has files of both, also
 //! after a kill at any step. Only an index is exchanged in one step, because it makes an engine miss the shards that are absent.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use super::rename::Directories;
 use super::rollback::{Rollback, UndoStep};
 use super::start_plan::UnlistedFile;
 use super::state_dir::Owner;
-use super::{model_link, placeholder, previous_version};
+use super::{model_link, placeholder};
 use ossc_base::{FileId, lock, natural_order};
 
 /// Up to this number, complete files are synced one by one, which costs the disk two cache flushes each; 10 000 small
@@ -94,9 +94,42 @@ impl ModelFiles {
 
     /// `flush_records`, and syncs complete files so that they survive a power loss. Blocks for as long as the disk
     /// needs; call it off the data path.
+    pub fn sync(&self) -> Result<(), Error> {
+        self.flush_records().and(self.make_durable(&self.is_sync_cancelled))
+    }
+
+    /// [`Self::sync`]. If the model is complete and visible, also removes earlier versions, and lets other users walk through the whole
+    /// model directory.
     pub fn persist(&self) -> Result<(), Error> {
-        self.flush_records().and(self.make_durable(&self.is_sync_cancelled))?;
-        self.remove_earlier()
+        self.sync()?;
+        if !self.is_complete() || !self.pending().is_published {
+            return Ok(());
+        }
+        if self.has_earlier.load(Ordering::Acquire) {
+            self.sync_update()?;
+            self.has_earlier.store(false, Ordering::Release);
+            let files = self.directories.state.remove_all_earlier(&self.kept_earlier)?;
+            if files > 0 {
+                tracing::info!(
+                    event = "earlier_versions_removed",
+                    files,
+                    "removed files of an earlier version or of another model"
+                );
+            }
+        }
+        self.directories.state.share()
+    }
+
+    /// Whether each file is complete.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.files.iter().all(|file| file.is_complete())
+    }
+
+    /// Whether the model replaces another version, and a power loss could still damage a complete file.
+    #[must_use]
+    pub fn awaits_sync(&self) -> bool {
+        self.needs_sync.load(Ordering::Relaxed) && self.files.iter().any(|file| file.is_unsynced())
     }
 
     /// Ends a sync that runs, and has later calls of [`Self::persist`] sync nothing. Complete files that the kernel has not
@@ -141,55 +174,48 @@ impl ModelFiles {
 
     /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN to recognize the files.
     pub fn hide_incomplete(&self) -> Result<(), Error> {
-        if self.files.iter().any(|file| !file.is_complete()) {
+        if !self.is_complete() {
             model_link::remove_for(self.directories.model.root());
         }
         for_each_file(&self.files, File::hide_incomplete)
     }
 
     /// Makes the files of the model visible, and hides all other files that agents made. The caller has marked each
-    /// incomplete file for the gate. After an error the caller has to call `roll_back`.
+    /// incomplete file for the gate. After an error the names are as before, and the load has to end.
     pub fn publish_all(&self) -> Result<(), Error> {
-        let PendingStart { unlisted, old_folders, mut stale_records, unused, .. } = {
-            let mut pending = self.pending();
-            let steps = std::mem::take(&mut pending.undo_steps);
-            std::mem::replace(&mut *pending, PendingStart { undo_steps: steps, ..PendingStart::default() })
-        };
-        let state = &self.directories.state;
-        for record in unlisted.iter().filter_map(|file| file.record.as_ref()) {
+        let (mut pending, mut switch, directories) = (self.pending(), Rollback::default(), &self.directories);
+        let state = &directories.state;
+        for record in pending.unlisted.iter().filter_map(|file| file.record.as_ref()) {
             state.write_earlier(record)?;
-            let (directories, hash) = (Arc::clone(&self.directories), record.name.hash());
-            let remove = move || directories.state.remove_earlier_record(&hash).map_err(io::Error::other);
-            self.pending().undo_steps.push(Box::new(remove));
+            directories
+                .add_undo(&mut switch, &record.name, |it, name| it.state.remove_earlier_record(&name.hash()));
         }
         // After a power loss, a new name must have its bytes, or the old version its ready files.
         self.sync_update()?;
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
-        hidden.sort_by_cached_key(|file| FileRole::of(&file.object().name));
-        let with_role = |role| hidden.iter().filter(move |file| FileRole::of(&file.object().name) == role);
-        let withdraw_unlisted = |role| {
-            for file in unlisted.iter().filter(|file| FileRole::of(file.name.as_str()) == role) {
-                let undo = self.directories.withdraw(&file.name, file.former)?;
-                self.pending().undo_steps.extend(undo);
-            }
-            Ok::<_, Error>(())
-        };
         // A single file is exchanged, so that its name never is missing.
-        let is_single = hidden.len() + unlisted.len() == 1;
-        for role in [FileRole::Configuration, FileRole::Data] {
-            for file in with_role(role).filter(|_| !is_single) {
-                let undo = file.withdraw_former()?;
-                self.pending().undo_steps.extend(undo);
-            }
-            withdraw_unlisted(role)?;
+        let is_exchanged = hidden.len() + pending.unlisted.len() == 1;
+        let role = |name: &ObjectPath| FileRole::of(name.as_str());
+        hidden.sort_by_cached_key(|file| role(&file.name));
+        let (indexes, others) =
+            hidden.split_at(hidden.partition_point(|file| role(&file.name) == FileRole::Index));
+        let replaced =
+            others.iter().filter(|_| !is_exchanged).filter_map(|file| Some((&file.name, file.former()?)));
+        let mut old: Vec<_> =
+            replaced.chain(pending.unlisted.iter().map(|it| (&it.name, it.former))).collect();
+        old.sort_by_cached_key(|(name, _)| Reverse(role(name)));
+        let (old, old_indexes) = old.split_at(old.partition_point(|(name, _)| role(name) != FileRole::Index));
+        for (old, new) in [(old, indexes), (old_indexes, others)] {
+            old.iter().try_for_each(|(name, former)| directories.withdraw(name, *former, &mut switch))?;
+            new.iter().try_for_each(|file| file.publish(&mut switch))?;
         }
-        with_role(FileRole::Index).try_for_each(|file| self.publish(file.id()))?;
-        withdraw_unlisted(FileRole::Index)?;
-        hidden.iter().try_for_each(|file| self.publish(file.id()))?;
+        switch.disarm();
+        let PendingStart { unlisted, old_folders, mut stale_records, unused, .. } =
+            std::mem::take(&mut *pending);
+        pending.is_published = true;
         stale_records.extend(unlisted.iter().map(|file| file.name.hash()));
-        self.pending().undo_steps.clear();
-        placeholder::remove_all(&self.directories.model);
-        old_folders.iter().rev().for_each(|name| self.directories.model.remove_if_empty(name));
+        placeholder::remove_all(&directories.model);
+        old_folders.iter().rev().for_each(|name| directories.model.remove_if_empty(name));
         // The model is visible, and leftover files do no harm.
         let removed = stale_records.iter().map(|hash| state.remove_record(hash));
         let removed =
@@ -208,7 +234,7 @@ impl ModelFiles {
     #[must_use]
     pub fn is_update(&self) -> bool {
         let has_unlisted = !self.pending().unlisted.is_empty();
-        has_unlisted || self.files.iter().any(|file| file.has_former())
+        has_unlisted || self.files.iter().any(|file| file.former().is_some())
     }
 
     /// Whether the load of another node has removed a hidden file, or has taken its name. That needs locks that hold only within a node.
@@ -220,9 +246,8 @@ impl ModelFiles {
     /// Makes one file visible under its name. The caller has marked it for the gate, or it is complete. Does nothing if
     /// it is visible already, or if the id is unknown.
     pub fn publish(&self, id: FileId) -> Result<(), Error> {
-        let undo = self.file(id).map_or(Ok(None), |file| file.publish())?;
-        self.pending().undo_steps.extend(undo);
-        Ok(())
+        let mut rollback = Rollback::default();
+        self.file(id).map_or(Ok(()), |file| file.publish(&mut rollback)).map(|()| drop(rollback.disarm()))
     }
 
     /// Hides incomplete files, calls `on_hidden`, and undoes what this start has changed. The directory is then as before,
@@ -234,29 +259,8 @@ impl ModelFiles {
         let hidden = self.hide_incomplete();
         on_hidden();
         let flushed = self.flush_records();
-        drop(Rollback::from(std::mem::take(&mut self.pending().undo_steps)));
+        drop(Rollback(std::mem::take(&mut self.pending().undo_steps)));
         hidden.and(flushed)
-    }
-
-    /// Removes earlier versions once the model is complete and synced, and lets other users walk through the whole model
-    /// directory.
-    fn remove_earlier(&self) -> Result<(), Error> {
-        if !self.files.iter().all(|file| file.is_complete()) || !self.pending().undo_steps.is_empty() {
-            return Ok(());
-        }
-        if self.has_earlier.load(Ordering::Acquire) {
-            self.sync_update()?;
-            self.has_earlier.store(false, Ordering::Release);
-            let files = self.directories.state.remove_all_earlier(&self.kept_earlier)?;
-            if files > 0 {
-                tracing::info!(
-                    event = "earlier_versions_removed",
-                    files,
-                    "removed files of an earlier version or of another model"
-                );
-            }
-        }
-        self.directories.state.share()
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingStart> {
@@ -273,9 +277,7 @@ impl ModelFiles {
         let (owner, is_team) = (Owner { group: team.unwrap_or(owner.group), ..owner }, team.is_some());
         for file in &self.files {
             let give = || {
-                let name =
-                    ObjectPath::new(&file.object().name, model.path_len()).map_err(io::Error::other)?;
-                for directory in name.ancestors() {
+                for directory in file.name.ancestors() {
                     // The user may have removed it.
                     if let Ok(entry) = open_path(model.root(), directory)
                         && entry.metadata()?.is_dir()
@@ -289,39 +291,6 @@ impl ModelFiles {
             give().map_err(Error::io("change the owner of", file.path()))?;
         }
         state.give_to(owner, is_team)
-    }
-
-    /// Rolls this load back if it is an unfinished update. Its last step: the ready files are written, and no gate holds readers.
-    pub fn roll_back_update(&self) -> Result<(), Error> {
-        if previous_version::restore(&self.directories)? {
-            self.create_link();
-        }
-        Ok(())
-    }
-
-    /// Whether a rollback would have a version to return to.
-    #[must_use]
-    pub fn has_previous_version(&self) -> bool {
-        previous_version::available(&self.directories).is_some()
-    }
-
-    /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
-    pub fn confirm_update(&self) -> Result<(), Error> {
-        self.pending().undo_steps.clear();
-        if self.files.iter().any(|file| file.is_unsynced()) {
-            return Ok(());
-        }
-        self.directories.state.remove_ready(previous_version::PREVIOUS)
-    }
-
-    /// Adds these processes to the programs that have read the update.
-    pub fn add_update_readers(&self, pids: &[u32]) -> Result<(), Error> {
-        previous_version::add_readers(&self.directories, pids)
-    }
-
-    /// Forgets these programs, because the update is complete.
-    pub fn forget_update_readers(&self) -> Result<(), Error> {
-        self.directories.state.remove_ready(previous_version::READERS)
     }
 }
 
@@ -343,6 +312,7 @@ pub(super) struct PendingStart {
     pub(super) unused: Vec<String>,
     /// Undo steps, oldest first.
     pub(super) undo_steps: Vec<UndoStep>,
+    pub(super) is_published: bool,
     pub(super) is_rolled_back: bool,
 }
 

@@ -24,7 +24,7 @@ use super::object_path::{self, ObjectPath, STATE_DIR};
 use super::ready_file::ReadyRecord;
 use super::reclaim::{self, SpaceNeeded};
 use super::recover::{self, FileLocation, FilePlan, InheritedFds, VersionRecords};
-use super::rename::{Directories, VisibleFile};
+use super::rename::Directories;
 use super::reuse::LocalFiles;
 use super::rollback::Rollback;
 use super::start_plan::{self, PlanOptions, StartPlan};
@@ -107,7 +107,7 @@ pub(super) fn open(
     if let Some((_, object)) = tree.files.iter().find(|(_, object)| object.size > Object::MAX_SIZE) {
         return Err(Error::TooLarge { key: object.key.clone(), size: object.size });
     }
-    let total = tree.files.iter().fold(0u64, |sum, (_, object)| sum.saturating_add(object.size));
+    let total = ossc_base::total_size(tree.files.iter().map(|(_, object)| object));
     let block_size = config.block_size.unwrap_or_else(|| BlockSize::for_model(total));
 
     let mut rollback = Rollback::default();
@@ -121,7 +121,7 @@ pub(super) fn open(
     let cache_epoch = model.cache_epoch_in(boot_id)?;
     let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, &mut rollback)?;
     state.record_load()?;
-    let mut records = state.read_records(model.path_len())?;
+    let mut records = state.read_records(&model)?;
     if is_ungated && previous_version::has_held_files(&model, &records) {
         return Err(Error::HeldByKeeper { path: model.path().to_owned() });
     }
@@ -151,9 +151,9 @@ pub(super) fn open(
             Some(object) => !recover::is_same_version(record, object),
             None => !record.is_unlisted && !excluded.contains_key(record.name.as_str()),
         };
-        let update = previous_version::Start { changes: &changes, is_ungated, is_takeover };
-        if previous_version::prepare(&directories, &records, &update, &mut rollback)? {
-            records = directories.state.read_records(directories.model.path_len())?;
+        if previous_version::prepare(&directories, &records, changes, is_ungated, is_takeover, &mut rollback)?
+        {
+            records = directories.state.read_records(&directories.model)?;
         }
         scope = scope.map(|_| Scope::new(&records, &start.locations, objects.values().copied()));
         let may_go = |record: &ReadyRecord| scope.as_ref().is_none_or(|scope| scope.contains(record));
@@ -165,9 +165,11 @@ pub(super) fn open(
             &mut rollback,
         )?;
     }
-    // The cache of a hub has each blob once.
-    let local =
-        if is_staging { LocalFiles::default() } else { LocalFiles::find(&records, &start.other_copies) };
+    // The cache of a hub has each blob once. Opening the file of a keeper would wait for a gate.
+    let may_copy = |name: &ObjectPath| {
+        !is_takeover || directories.model.identity_of(name).is_some_and(|it| !inherited.contains(it.ino))
+    };
+    let local = (!is_staging).then(|| LocalFiles::find(&records, may_copy, &start.other_copies)).flatten();
     let options = PlanOptions {
         block_size,
         cache_epoch: &cache_epoch,
@@ -215,14 +217,8 @@ pub(super) fn open(
     by_size.sort_unstable();
     let on_demand: HashSet<usize> =
         by_size.iter().skip(start.descriptors.unwrap_or(usize::MAX)).map(|(_, at)| *at).collect();
-    let shared = Start {
-        options: &start,
-        block_size,
-        directories: &directories,
-        cache_epoch: &cache_epoch,
-        local: &local,
-    };
-    let mut files = Vec::with_capacity(plans.len());
+    let shared = Start { options: &start, block_size, directories: &directories, cache_epoch: &cache_epoch };
+    let mut files = Vec::new();
     for (at, planned) in plans.into_iter().enumerate() {
         report.count(&planned.1, &planned.2);
         if !matches!(planned.2, FilePlan::KeepEdited) {
@@ -251,8 +247,8 @@ pub(super) fn open(
         unlisted,
         stale_records,
         unused,
-        undo_steps: rollback.into_steps(),
-        is_rolled_back: false,
+        undo_steps: rollback.disarm(),
+        ..PendingStart::default()
     });
     let model_files = ModelFiles {
         files,
@@ -267,6 +263,9 @@ pub(super) fn open(
     };
     if !is_offline && !is_staging && (has_earlier || model_files.is_update()) {
         model_files.require_sync();
+    }
+    if let Some(local) = local {
+        model_files.fill_new_files(|file| local.copy(&model_files.directories.model, file));
     }
     Ok(model_files)
 }
@@ -296,7 +295,7 @@ pub fn hide_incomplete_with(
     let directories = Directories::lock(ModelDir::open_existing(model_dir)?, timeout)?;
     let Directories { model, state } = &directories;
     let cache_epoch = model.cache_epoch()?;
-    let Records { by_hash, mut earlier, damaged, .. } = state.read_records(model.path_len())?;
+    let Records { by_hash, mut earlier, damaged, .. } = state.read_records(model)?;
     // Ready files that a power loss has emptied do not say which files they describe.
     let undescribed: Vec<_> = if damaged.is_empty() {
         Vec::new()
@@ -379,12 +378,11 @@ struct Start<'a> {
     block_size: BlockSize,
     directories: &'a Arc<Directories>,
     cache_epoch: &'a Arc<str>,
-    local: &'a LocalFiles,
 }
 
-/// Carries out the plan for one object: opens or creates its file, and records it.
+/// Carries out any plan but [`FilePlan::KeepEdited`] for one object: opens or creates its file, and records it.
 fn apply_plan(
-    &Start { options, block_size, directories, cache_epoch, local }: &Start<'_>,
+    &Start { options, block_size, directories, cache_epoch }: &Start<'_>,
     id: FileId,
     (name, object, plan): (ObjectPath, Object, FilePlan),
     keeps_descriptor: bool,
@@ -411,52 +409,43 @@ fn apply_plan(
         if plan.former().is_some() {
             directories.state.make_record_earlier(&name.hash())?;
         }
-        let directories = Arc::clone(directories);
-        rollback
-            .push(move || directories.state.rename_data(&current, &earlier).map_err(std::io::Error::other));
+        directories.add_undo(rollback, &name, move |it, _| it.state.rename_data(&current, &earlier));
     }
     let (former, model) = (plan.former(), &directories.model);
+    let (visible, ino) = match &plan {
+        FilePlan::Keep { record, location, .. } => {
+            (*location == FileLocation::Visible, Some(record.identity.ino))
+        }
+        FilePlan::Resume { record, visible, .. } => (*visible, Some(record.identity.ino)),
+        FilePlan::Compare(unproven) => (true, Some(unproven.stat.ino)),
+        FilePlan::New { .. } | FilePlan::KeepEdited => (false, None),
+    };
     let kept = match plan {
-        FilePlan::Keep { location: FileLocation::Visible, .. } if options.is_ungated => model.find(&name)?,
+        FilePlan::Keep { .. } if options.is_ungated && visible => model.find(&name)?,
         FilePlan::Keep { .. } if options.is_ungated && model.is_team() => {
             directories.state.find_data(&name)?
         }
         _ => None,
     };
     let is_unchangeable = kept.is_some_and(|entry| model.is_unchangeable(&entry.stat));
-    let (handle, visible) = match &plan {
-        FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. } => {
-            let visible = matches!(
-                plan,
-                FilePlan::Keep { location: FileLocation::Visible, .. }
-                    | FilePlan::Resume { visible: true, .. }
-            );
-            let handle = match inherited.take(record.identity.ino) {
-                Some(handle) => handle,
-                None if is_unchangeable && visible => model.open_read_only(&name)?,
-                None if is_unchangeable => directories.state.open_data_read_only(&name)?,
-                None if visible => model.open_read_write(&name)?,
-                None => directories.state.open_data(&name)?,
-            };
-            (handle, visible)
-        }
-        FilePlan::New { .. } => {
-            (create_data_file(directories, &name, object.size, options.is_sparse, rollback)?, false)
-        }
-        FilePlan::Compare(unproven) => {
-            (inherited.take(unproven.stat.ino).map_or_else(|| model.open_read_write(&name), Ok)?, true)
-        }
-        FilePlan::KeepEdited => (model.open_read_write(&name)?, true),
-    };
+    let handle = match ino.map(|ino| inherited.take(ino)) {
+        None => create_data_file(directories, &name, object.size, options.is_sparse, rollback),
+        Some(Some(handle)) => Ok(handle),
+        _ if is_unchangeable && visible => model.open_read_only(&name),
+        _ if is_unchangeable => directories.state.open_data_read_only(&name),
+        _ if visible => model.open_read_write(&name),
+        _ => directories.state.open_data(&name),
+    }?;
     if !visible {
         model.make_directories(&name, false, rollback)?;
     }
-    let copy = || local.copy(model, (&name, &object, bucket.as_deref()), &handle, inherited);
-    let copied = matches!(plan, FilePlan::New { .. }).then(copy).flatten();
-    let layout = copied.as_ref().map_or(layout, |record| record.layout);
     let path = model.path_of(&name);
     let stat = FileStat::of(&handle).map_err(Error::io("examine", &path))?;
-    if stat.mode != DATA_MODE.bits() && !is_unchangeable && (!keeps_mode || stat.mode == 0 && !visible) {
+    // A program stays executable.
+    if stat.mode & !0o111 != DATA_MODE.bits()
+        && !is_unchangeable
+        && (!keeps_mode || stat.mode == 0 && !visible)
+    {
         // The umask or a chmod removed a bit, or a keeper all of them.
         unless_dictated(fchmod(&handle, DATA_MODE), model.is_local())
             .map_err(Error::io("set the mode of", &path))?;
@@ -491,25 +480,24 @@ fn apply_plan(
         FilePlan::Resume { record, .. } => file.restore(&record)?,
         FilePlan::New { known, .. } => {
             // An edited file may be another inode than the one that was loaded.
-            let is_of = |former: VisibleFile, record: &ReadyRecord| {
-                former.identity == record.identity || known.earlier.is_none()
-            };
-            let loaded = known.current.as_ref().filter(|record| record.completion.is_some());
-            let loaded = loaded.filter(|record| former.is_some_and(|former| is_of(former, record)));
-            if let Some(record) = loaded {
-                directories.state.write_earlier(record)?;
+            if let (Some(record), Some(former)) = (&known.current, former)
+                && record.completion.is_some()
+                && (former.identity == record.identity || known.earlier.is_none())
+            {
+                // A copy would not survive a power loss, but has what `verify` has found.
+                match record.is_wrong {
+                    true => directories.state.write_earlier(record)?,
+                    false => directories.state.make_record_earlier(&name.hash())?,
+                }
             }
-            let (directories, name) = (Arc::clone(directories), name.clone());
-            rollback.push(move || restore_records(&directories, &name, &known));
-            if let Some(record) = &copied {
-                file.restore(record)?;
-            } else if layout.block_count() == 0 {
+            directories.add_undo(rollback, &name, move |it, name| restore_records(&it.state, name, &known));
+            if layout.block_count() == 0 {
                 file.finalize()?;
             }
             file.persist()?;
         }
         FilePlan::Compare(unproven) => file.set_unproven(*unproven),
-        FilePlan::KeepEdited => return Ok(file),
+        FilePlan::KeepEdited => {}
     }
     // The ready file has taken over what `verify` found, or the file is another one.
     directories.state.remove_wrong_mark(&name.hash())?;
@@ -540,12 +528,7 @@ fn create_data_file(
 }
 
 /// Restores the ready files of `name` from before this start.
-fn restore_records(
-    directories: &Directories,
-    name: &ObjectPath,
-    known: &VersionRecords,
-) -> std::io::Result<()> {
-    let state = &directories.state;
+fn restore_records(state: &StateDir, name: &ObjectPath, known: &VersionRecords) -> Result<(), Error> {
     let current = match &known.current {
         Some(record) => {
             state.write_record(record, false).and_then(|()| state.remove_temporaries(&name.hash()))
@@ -556,5 +539,5 @@ fn restore_records(
         Some(record) => state.write_earlier(record),
         None => state.remove_earlier_record(&name.hash()),
     };
-    current.and(earlier).map_err(std::io::Error::other)
+    current.and(earlier)
 }

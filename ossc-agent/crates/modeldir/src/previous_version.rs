@@ -15,6 +15,7 @@ use super::control_socket::{ConnectOutcome, ControlSocket};
 use super::error::Error;
 use super::file_role::FileRole;
 use super::model_dir::ModelDir;
+use super::model_files::ModelFiles;
 use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
@@ -24,7 +25,7 @@ use super::state_dir::{self, Records};
 use ossc_sys::{file, procfs};
 
 /// The file among the ready files that lists the previous version during an update. It goes with the earlier ready files.
-pub(super) const PREVIOUS: &str = "files.old";
+const PREVIOUS: &str = "files.old";
 
 /// A file of the previous version, as it is stored.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,12 +44,16 @@ pub enum NewFiles {
     Discard,
 }
 
-/// The visible files, unless a load is unfinished.
-fn whole_version(directories: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
+/// The visible files, unless a load is unfinished. So is an update that was not synced before a power loss.
+fn whole_version(Directories { model, state }: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
+    let (cache_epoch, is_update) = (model.cache_epoch().ok()?, !read(model).is_empty());
+    if is_update && !records.damaged.is_empty() {
+        return None;
+    }
     let file = |record: &ReadyRecord| {
-        let is_shown =
-            record.completion.is_some() && directories.state.find_data(&record.name).ok()?.is_none();
-        let identity = directories.model.identity_of(&record.name).filter(|_| is_shown)?;
+        let is_stored = record.completion?.durable || !is_update || record.cache_epoch == *cache_epoch;
+        let is_shown = is_stored && state.find_data(&record.name).ok()?.is_none();
+        let identity = model.identity_of(&record.name).filter(|_| is_shown)?;
         Some(PreviousFile { name: record.name.as_str().to_owned(), key: record.object.key.clone(), identity })
     };
     records.by_hash.values().filter(|record| !record.is_unlisted).map(file).collect()
@@ -61,100 +66,84 @@ fn read(model: &ModelDir) -> Vec<PreviousFile> {
 }
 
 /// The inodes of the previous version by their names. Empty unless an update is unfinished.
-pub(super) fn identities(model: &ModelDir) -> HashMap<String, Identity> {
-    read(model).into_iter().map(|file| (file.name, file.identity)).collect()
-}
-
-/// What a start does to the files that it finds.
-pub(super) struct Start<'a> {
-    /// Whether it replaces or removes the file of a record.
-    pub(super) changes: &'a dyn Fn(&ReadyRecord) -> bool,
-    pub(super) is_ungated: bool,
-    /// A keeper holds readers.
-    pub(super) is_takeover: bool,
+pub(super) fn identities(model: &ModelDir) -> HashMap<ObjectPath, Identity> {
+    let named =
+        |file: PreviousFile| Some((ObjectPath::new(&file.name, model.path_len()).ok()?, file.identity));
+    read(model).into_iter().filter_map(named).collect()
 }
 
 /// Records a whole model before a start changes it. If an update is unfinished instead, keeps the start from losing the previous
-/// version. Returns whether ready files have changed.
+/// version. Returns whether ready files have changed. `changes`: the start replaces or removes the file of a record. `is_takeover`: a keeper
+/// holds readers.
 pub(super) fn prepare(
     directories: &Arc<Directories>,
     records: &Records,
-    start: &Start<'_>,
+    changes: impl Fn(&ReadyRecord) -> bool,
+    is_ungated: bool,
+    is_takeover: bool,
     rollback: &mut Rollback,
 ) -> Result<bool, Error> {
-    let Directories { model, state } = &**directories;
-    let changes = records.by_hash.values().any(start.changes);
+    let (Directories { model, state }, has_changes) =
+        (&**directories, records.by_hash.values().any(&changes));
     match whole_version(directories, records) {
-        Some(files) if changes => {
+        Some(files) if has_changes => {
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
             let locked = Arc::clone(directories);
             rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
             // A full disk is reported later, or gets room from the old version.
-            state.write_note(PREVIOUS, &bytes).or_else(|_| state.remove_ready(PREVIOUS)).map(|()| false)
+            state.write_note(PREVIOUS, &bytes).or_else(|_| state.remove_ready(PREVIOUS))?;
         }
-        Some(_) => state.remove_ready(PREVIOUS).map(|()| false),
+        Some(_) => state.remove_ready(PREVIOUS)?,
         // An agent continues its update where it is.
-        None if !changes && !start.is_ungated => Ok(false),
-        None if start.is_takeover || !living(model).is_empty() => {
-            hide_superseded(directories, records, start.changes).map(|()| false)
+        None if !has_changes && !is_ungated => {}
+        None if !is_takeover && living(model).is_empty() => return restore(directories),
+        // The complete files that a third version changes would take the place of the previous version.
+        None => {
+            let mut new = available(directories).map_or(Vec::new(), |old| new_files(model, records, &old));
+            new.retain(|record| record.completion.is_some() && changes(record));
+            hide(directories, &new, &[FileRole::Configuration, FileRole::Data, FileRole::Index])?;
         }
-        None => restore(directories),
     }
+    Ok(false)
 }
 
 /// The previous version, if all of its files exist, visible or hidden.
-pub(super) fn available(directories: &Directories) -> Option<HashMap<ObjectPath, Identity>> {
-    let previous = read(&directories.model);
-    let found = |file: &PreviousFile| {
-        let name = ObjectPath::new(&file.name, directories.model.path_len()).ok()?;
-        let exists = directories.model.identity_of(&name) == Some(file.identity)
-            || directories.find_backup(&name, file.identity).is_some();
-        exists.then_some((name, file.identity))
+fn available(directories: &Directories) -> Option<HashMap<ObjectPath, Identity>> {
+    let (model, previous) = (&directories.model, identities(&directories.model));
+    let exists = |(name, identity): (_, &Identity)| {
+        model.identity_of(name) == Some(*identity) || directories.find_backup(name, *identity).is_some()
     };
     // Other file systems cannot exchange names, and no agent fills them.
-    let is_possible = directories.model.is_local() && !previous.is_empty();
-    is_possible.then(|| previous.iter().map(found).collect())?
+    (model.is_local() && !previous.is_empty() && previous.iter().all(exists)).then_some(previous)
 }
 
 /// The visible files that are not of the `old` version.
 fn new_files<'a>(
-    directories: &Directories,
+    model: &ModelDir,
     records: &'a Records,
     old: &HashMap<ObjectPath, Identity>,
 ) -> Vec<&'a ReadyRecord> {
     let is_new = |record: &&ReadyRecord| {
         old.get(&record.name) != Some(&record.identity)
-            && directories.model.identity_of(&record.name) == Some(record.identity)
+            && model.identity_of(&record.name) == Some(record.identity)
     };
     records.by_hash.values().filter(is_new).collect()
 }
 
-fn hide(directories: &Directories, new: &[&ReadyRecord], role: FileRole) -> Result<(), Error> {
-    let mut files = new.iter().filter(|record| FileRole::of(record.name.as_str()) == role);
+/// Hides the files that have these roles, in this order.
+fn hide(directories: &Directories, new: &[&ReadyRecord], roles: &[FileRole]) -> Result<(), Error> {
+    let with_role = |role| new.iter().filter(move |record| FileRole::of(record.name.as_str()) == role);
+    let mut files = roles.iter().copied().flat_map(with_role);
     files.try_for_each(|record| directories.hide(&record.name, record.identity.ino))
 }
 
-/// Hides the complete files of an unfinished update that a third version `changes`. They would take the place of the previous version.
-fn hide_superseded(
-    directories: &Directories,
-    records: &Records,
-    changes: &dyn Fn(&ReadyRecord) -> bool,
-) -> Result<(), Error> {
-    let Some(old) = available(directories) else { return Ok(()) };
-    let mut new = new_files(directories, records, &old);
-    new.retain(|record| record.completion.is_some() && changes(record));
-    [FileRole::Configuration, FileRole::Data, FileRole::Index]
-        .into_iter()
-        .try_for_each(|role| hide(directories, &new, role))
-}
-
 /// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns whether there were any.
-pub(super) fn restore(directories: &Directories) -> Result<bool, Error> {
+fn restore(directories: &Directories) -> Result<bool, Error> {
     let Directories { model, state } = directories;
     let Some(mut old) = available(directories) else { return Ok(false) };
-    let records = &state.read_records(model.path_len())?;
-    let new = new_files(directories, records, &old);
-    old.retain(|name, identity| directories.model.identity_of(name) != Some(*identity));
+    let records = &state.read_records(model)?;
+    let new = new_files(model, records, &old);
+    old.retain(|name, identity| model.identity_of(name) != Some(*identity));
     // A file that a user has put there is not this program's to replace.
     let replaced: HashSet<_> = new.iter().map(|record| &record.name).collect();
     let is_taken = |name: &ObjectPath| !replaced.contains(name) && model.identity_of(name).is_some();
@@ -168,13 +157,12 @@ pub(super) fn restore(directories: &Directories) -> Result<bool, Error> {
             {
                 state.write_record(record, false)?;
             }
-            directories.show_backup(name, *identity)
+            directories.show_backup(name, &directories.find_backup(name, *identity).unwrap_or_default(), true)
         })
     };
-    hide(directories, &new, FileRole::Configuration)?;
-    hide(directories, &new, FileRole::Data)?;
+    hide(directories, &new, &[FileRole::Configuration, FileRole::Data])?;
     show(FileRole::Index)?;
-    hide(directories, &new, FileRole::Index)?;
+    hide(directories, &new, &[FileRole::Index])?;
     show(FileRole::Data)?;
     show(FileRole::Configuration)?;
     placeholder::remove_all(model);
@@ -194,25 +182,23 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
     }
     let directories = Directories::lock(model.shared_with_team(), Duration::ZERO)?;
     let Directories { model, state } = &directories;
-    let previous = read(model);
-    let records = state.read_records(model.path_len())?;
+    let records = state.read_records(model)?;
     if has_held_files(model, &records) || whole_version(&directories, &records).is_some() {
         return Ok(false);
     }
     restore(&directories)?;
-    let is_shown = previous.iter().all(|file| {
-        ObjectPath::new(&file.name, model.path_len())
-            .is_ok_and(|it| directories.model.identity_of(&it) == Some(file.identity))
-    });
+    let is_shown = identities(model).into_iter().all(|(name, it)| model.identity_of(&name) == Some(it));
     if is_shown && new_files == NewFiles::Discard {
         discard_hidden(&directories)?;
     }
     Ok(is_shown)
 }
 
-/// Removes the hidden files of a load, and gives the visible ones their ready files back.
+/// Removes the hidden files of a load and its damaged ready files, and gives the visible ones their ready files back.
 fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Error> {
-    let Records { by_hash, earlier, .. } = state.read_records(model.path_len())?;
+    let Records { by_hash, earlier, damaged, .. } = state.read_records(model)?;
+    let mut damaged = damaged.iter().filter_map(|(path, _)| path.file_name()?.to_str());
+    damaged.try_for_each(|hash| state.remove_record(hash))?;
     for (hash, record) in by_hash.iter().filter(|(_, record)| !record.is_unlisted) {
         let visible = model.identity_of(&record.name);
         match (visible, earlier.get(hash)) {
@@ -229,7 +215,7 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Erro
 }
 
 /// The file among the ready files, with one line for each process. It goes with the earlier ready files.
-pub(super) const READERS: &str = "readers.old";
+const READERS: &str = "readers.old";
 
 /// Tells a living process from all others that have had its id.
 fn line_of(pid: u32) -> Option<String> {
@@ -253,13 +239,49 @@ pub fn reader_of_update(model_dir: &Path) -> Option<u32> {
     living(&ModelDir::open_existing(model_dir).ok()?).pop()
 }
 
-/// Adds these processes to the programs that have read the update.
-pub(super) fn add_readers(directories: &Directories, pids: &[u32]) -> Result<(), Error> {
-    let mut pids = [pids, &living(&directories.model)].concat();
-    pids.sort_unstable();
-    pids.dedup();
-    let lines: Vec<_> = pids.into_iter().filter_map(line_of).collect();
-    directories.state.write_note(READERS, lines.join("\n").as_bytes())
+impl ModelFiles {
+    /// Whether a rollback would have a version to return to. That of a hub's cache is not kept here.
+    #[must_use]
+    pub fn has_previous_version(&self) -> bool {
+        available(&self.directories).is_some()
+    }
+
+    /// Rolls this load back if it is an unfinished update. Its last step: the ready files are written, and no gate holds readers.
+    pub fn roll_back_update(&self) -> Result<(), Error> {
+        if restore(&self.directories)? {
+            self.create_link();
+        }
+        Ok(())
+    }
+
+    /// Makes a complete update an unfinished one: its new files are hidden, and none of their blocks is ready.
+    pub fn revoke_update(&self) -> Result<(), Error> {
+        let old = identities(&self.directories.model);
+        let new =
+            self.files.iter().filter(|file| old.get(&file.name).is_none_or(|it| it.ino != file.inode().ino));
+        new.for_each(|file| file.invalidate());
+        self.hide_incomplete()
+    }
+
+    /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
+    pub fn confirm_update(&self) -> Result<(), Error> {
+        if self.awaits_sync() { Ok(()) } else { self.directories.state.remove_ready(PREVIOUS) }
+    }
+
+    /// Adds these processes to the programs that have read the update, if this load is one.
+    pub fn add_update_readers(&self, pids: &[u32]) -> Result<(), Error> {
+        if !self.has_previous_version() {
+            return Ok(());
+        }
+        let pids = living(&self.directories.model).into_iter().chain(pids.iter().copied());
+        let lines = Vec::from_iter(pids.filter_map(line_of).collect::<HashSet<_>>());
+        self.directories.state.write_note(READERS, lines.join("\n").as_bytes())
+    }
+
+    /// Forgets these programs, because the update is complete.
+    pub fn forget_update_readers(&self) -> Result<(), Error> {
+        self.directories.state.remove_ready(READERS)
+    }
 }
 
 /// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, with the lock that the keeper needs

@@ -240,12 +240,7 @@ pub(super) fn free_names<'a>(
         {
             state.write_earlier(record)?;
             let former = VisibleFile { identity: entry.identity(), is_edited: false };
-            if directories.withdraw(&record.name, former)?.is_some() {
-                let (directories, name) = (Arc::clone(directories), record.name.clone());
-                rollback.push(move || {
-                    directories.show_backup(&name, former.identity).map_err(std::io::Error::other)
-                });
-            }
+            directories.withdraw(&record.name, former, rollback)?;
         }
     }
     for name in

@@ -3,6 +3,7 @@
 //! file is checked again afterwards, and moved back if it is not the agent's.
 
 use std::fs::File;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,21 +12,24 @@ use jiff::Timestamp;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, RenameFlags, renameat, renameat2};
 use nix::sys::stat::fstatat;
-use nix::unistd::linkat;
+use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
 
-use super::dir::{file_names, is_unsupported};
+use super::dir::{file_names, is_placeholder, is_unsupported, open_path};
 use super::error::Error;
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::placeholder;
 use super::ready_file::Identity;
-use super::rollback::{Rollback, UndoStep};
-use super::state_dir::{StateDir, earlier_name};
+use super::rollback::Rollback;
+use super::state_dir::{StateDir, earlier_name, is_earlier};
 
 /// Longest name of a file, bytes (NAME_MAX, limits.h).
 const NAME_MAX: usize = 255;
 /// In the name of the backup of an edited file.
 const EDITED: &str = ".edited-";
+
+/// A folder, and a name in it.
+type Place<'a> = (&'a File, &'a str);
 
 /// The model directory with its state directory.
 #[derive(Debug)]
@@ -54,56 +58,70 @@ impl Directories {
         Ok(Self { model, state })
     }
 
-    /// Gives a hidden file its visible name. The file `former`, which may have that name, is kept under another one;
-    /// the returned step restores it.
+    /// Adds the step that undoes a change of `name`.
+    pub(super) fn add_undo(
+        self: &Arc<Self>,
+        rollback: &mut Rollback,
+        name: &ObjectPath,
+        step: impl FnOnce(&Self, &ObjectPath) -> Result<(), Error> + Send + 'static,
+    ) {
+        let (directories, name) = (Arc::clone(self), name.clone());
+        rollback.push(move || step(&directories, &name).map_err(io::Error::other));
+    }
+
+    /// Gives a hidden file its visible name. The file `former`, which may have that name, is kept under another one.
     pub(super) fn publish(
         self: &Arc<Self>,
         name: &ObjectPath,
         former: Option<VisibleFile>,
-    ) -> Result<Option<UndoStep>, Error> {
-        let parent = self.model.parent_of(name)?;
+        rollback: &mut Rollback,
+    ) -> Result<(), Error> {
+        let (parent, incoming) = (self.model.parent_of(name)?, self.state.incoming());
         let (hidden, path) = (self.state.data_name(name), self.model.path_of(name));
-        let incoming = self.state.incoming();
-        let rename = |flags| renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags);
-        let mut renamed = rename(RenameFlags::RENAME_NOREPLACE);
-        if renamed == Err(Errno::EEXIST) && placeholder::remove(&parent, name.file_name()) {
-            renamed = rename(RenameFlags::RENAME_NOREPLACE);
-        }
-        match (renamed, former) {
-            (Ok(()), _) => return Ok(None),
-            // NFS and others only rename without flags, and the backup may have taken the name away.
-            (Err(Errno::EINVAL | Errno::EEXIST), Some(former))
-                if (!self.model.is_local() || self.model.is_team())
-                    && self.is_still_visible(name, former)? =>
-            {
-                let undo = self.keep_backup(name, &parent, former)?;
-                return rename(RenameFlags::empty())
-                    .map(|()| Some(undo))
-                    .map_err(Error::io("publish", &path));
-            }
-            (Err(Errno::EINVAL), _) => {
-                self.link((incoming, &hidden), (&parent, name.file_name()))
-                    .map_err(Error::io("publish", &path))?;
-                return self.state.remove_data(&hidden).map(|()| None);
-            }
-            (Err(Errno::EEXIST), Some(former)) if self.is_still_visible(name, former)? => {
-                let undo = self.keep_backup(name, &parent, former)?;
+        let rename = |flags| {
+            renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags)
+                .map_err(Error::io("publish", &path))
+        };
+        match (self.move_to((incoming, &hidden), (&parent, name.file_name())), former) {
+            (Err(Errno::EEXIST), Some(former)) if self.model.identity_of(name) == Some(former.identity) => {
+                self.keep_backup(name, former, rollback)?;
+                // NFS and others only rename without flags, and the backup may have taken the name away.
+                if !self.model.is_local() || self.model.is_team() {
+                    return rename(RenameFlags::empty());
+                }
                 // The exchange moves the old file to the hidden name, where no other process can replace it before the
                 // check.
-                rename(RenameFlags::RENAME_EXCHANGE).map_err(Error::io("publish", &path))?;
+                rename(RenameFlags::RENAME_EXCHANGE)?;
                 if self.state.find_data(name)?.is_some_and(|entry| entry.identity() == former.identity) {
-                    return self.state.remove_data(&hidden).map(|()| Some(undo));
+                    return self.state.remove_data(&hidden);
                 }
-                rename(RenameFlags::RENAME_EXCHANGE).map_err(Error::io("move back", &path))?;
+                rename(RenameFlags::RENAME_EXCHANGE)?;
             }
             (Err(Errno::EEXIST), _) => {}
-            (Err(error), _) => return Err(Error::io("publish", &path)(error)),
+            (moved, _) => return moved.map_err(Error::io("publish", &path)),
         }
         Err(Error::PathOccupied { path, what: "a file that appeared during the start" })
     }
 
+    /// Renames a file. The new name must be free, or have a placeholder.
+    fn move_to(&self, from: Place<'_>, to: Place<'_>) -> nix::Result<()> {
+        match renameat2(from.0, from.1, to.0, to.1, RenameFlags::RENAME_NOREPLACE) {
+            // In one step, because a running program must not miss the name.
+            Err(Errno::EEXIST) if is_placeholder(to.0, to.1) => renameat(from.0, from.1, to.0, to.1),
+            // NFS and others only rename without flags.
+            Err(Errno::EINVAL) => {
+                self.link(from, to)?;
+                match unlinkat(from.0, from.1, UnlinkatFlags::NoRemoveDir) {
+                    Err(Errno::ENOENT) => Ok(()),
+                    removed => removed,
+                }
+            }
+            moved => moved,
+        }
+    }
+
     /// Gives a file a further name that must be free. On a file system without hard links, such as exFAT, it loses the first name.
-    fn link(&self, (from_dir, from): (&File, &str), (to_dir, to): (&File, &str)) -> nix::Result<()> {
+    fn link(&self, (from_dir, from): Place<'_>, (to_dir, to): Place<'_>) -> nix::Result<()> {
         match linkat(from_dir, from, to_dir, to, AtFlags::empty()) {
             // Also for the file of another user (`protected_hardlinks`, proc_sys_fs(5)).
             Err(error) if is_unsupported(error) && (!self.model.is_local() || self.model.is_team()) => {
@@ -116,148 +134,123 @@ impl Directories {
         }
     }
 
-    /// Whether `former` still has the visible name.
-    fn is_still_visible(&self, name: &ObjectPath, former: VisibleFile) -> Result<bool, Error> {
-        Ok(self.model.find(name)?.is_some_and(|entry| entry.identity() == former.identity))
-    }
-
-    /// Takes its name from a complete file that is not part of the model, and keeps it as [`Self::keep_backup`] does. The returned step
-    /// makes it visible again. Does nothing if `former` has lost the name already.
+    /// Takes its name from a complete file that is not part of the model, and keeps it as [`Self::keep_backup`] does. Does nothing if
+    /// `former` has lost the name already.
     pub(super) fn withdraw(
         self: &Arc<Self>,
         name: &ObjectPath,
         former: VisibleFile,
-    ) -> Result<Option<UndoStep>, Error> {
-        if !self.is_still_visible(name, former)? {
-            return Ok(None);
+        rollback: &mut Rollback,
+    ) -> Result<(), Error> {
+        let is_visible = || self.model.identity_of(name) == Some(former.identity);
+        if !is_visible() {
+            return Ok(());
         }
-        let (parent, path) = (self.model.parent_of(name)?, self.model.path_of(name));
         if former.is_edited {
-            let undo = self.keep_backup(name, &parent, former)?;
-            if self.is_still_visible(name, former)? {
-                self.model.remove(name)?;
-            }
-            return Ok(Some(undo));
+            self.keep_backup(name, former, rollback)?;
+            return if is_visible() { self.model.remove(name) } else { Ok(()) };
         }
-        let (_closed, leaf) = (self.state.close()?, earlier_name(&name.hash()));
+        let leaf = earlier_name(&name.hash());
         self.state.remove_data(&leaf)?;
-        renameat(&*parent, name.file_name(), self.state.incoming(), leaf.as_str())
-            .map_err(Error::io("hide", &path))?;
-        let (directories, visible_name) = (Arc::clone(self), name.clone());
-        let restore = move || {
-            let (incoming, flags) = (directories.state.incoming(), RenameFlags::RENAME_NOREPLACE);
-            placeholder::remove(&parent, visible_name.file_name());
-            Ok(renameat2(incoming, leaf.as_str(), &*parent, visible_name.file_name(), flags)?)
-        };
-        // Elsewhere a rename may change the inode number.
-        let is_other = |moved: Entry| self.model.is_local() && moved.identity() != former.identity;
-        if self.state.find_earlier(name)?.is_some_and(is_other) {
-            return restore().map(|()| None).map_err(Error::io::<std::io::Error>("move back", &path));
+        if self.move_aside(name, &leaf, |entry| entry.identity() == former.identity)? {
+            self.add_undo(rollback, name, move |it, name| it.show_backup(name, &leaf, false));
         }
-        Ok(Some(Box::new(restore)))
+        Ok(())
     }
 
     /// Links a visible file to a second name: beside it if it was edited, otherwise among the hidden files until the
-    /// model is complete. The returned step restores the visible name if that is free.
+    /// model is complete.
     fn keep_backup(
         self: &Arc<Self>,
         name: &ObjectPath,
-        parent: &Arc<File>,
         former: VisibleFile,
-    ) -> Result<UndoStep, Error> {
-        let path = self.model.path_of(name);
-        let link = |dir: &File, leaf: &str| self.link((parent, name.file_name()), (dir, leaf));
-        let (directories, visible_name, visible_parent) =
-            (Arc::clone(self), name.clone(), Arc::clone(parent));
-        let restore = move |dir: &File, leaf: &str| {
-            let flags = RenameFlags::RENAME_NOREPLACE;
-            placeholder::remove(&visible_parent, visible_name.file_name());
-            Ok(renameat2(dir, leaf, &*visible_parent, visible_name.file_name(), flags)?)
+        rollback: &mut Rollback,
+    ) -> Result<(), Error> {
+        let (parent, mut leaf) = (self.model.parent_of(name)?, earlier_name(&name.hash()));
+        let link = |dir: &File, leaf: &str| {
+            self.link((&parent, name.file_name()), (dir, leaf))
+                .map_err(Error::io("make a backup link of", &self.model.path_of(name)))
         };
-        if !former.is_edited {
-            let leaf = earlier_name(&name.hash());
+        if former.is_edited {
+            let is_free = |leaf: &String| open_path(&parent, leaf).is_err();
+            leaf = (1..).map(|number| edited_name(name.file_name(), number)).find(is_free).unwrap_or(leaf);
+            link(&parent, &leaf)?;
+            tracing::warn!(
+                event = "edited_file_renamed",
+                file = name.as_str(),
+                kept_as = leaf,
+                "file was changed since it was loaded; it is renamed, and the object is loaded in its place"
+            );
+        } else {
             self.state.remove_data(&leaf)?;
-            link(self.state.incoming(), &leaf).map_err(Error::io("make a backup link of", &path))?;
-            return Ok(Box::new(move || restore(directories.state.incoming(), &leaf)));
+            link(self.state.incoming(), &leaf)?;
         }
-        for number in 1.. {
-            let leaf = edited_name(name.file_name(), number);
-            match link(parent, &leaf) {
-                Ok(()) => {
-                    tracing::warn!(
-                        event = "edited_file_renamed",
-                        file = name.as_str(),
-                        kept_as = leaf,
-                        "file was changed since it was loaded; it is renamed, and the object is loaded in its place"
-                    );
-                    let parent = Arc::clone(parent);
-                    return Ok(Box::new(move || restore(&parent, &leaf)));
-                }
-                Err(Errno::EEXIST) => {}
-                Err(error) => return Err(Error::io("make a backup link of", &path)(error)),
-            }
-        }
-        Err(Error::PathOccupied { path, what: "an edited file without a free backup name" })
+        self.add_undo(rollback, name, move |it, name| it.show_backup(name, &leaf, false));
+        Ok(())
     }
 
-    /// The folder and the name under which [`Self::keep_backup`] has kept this file.
-    pub(super) fn find_backup(&self, name: &ObjectPath, identity: Identity) -> Option<(Arc<File>, String)> {
-        let is_it = |entry: Option<Entry>| entry.is_some_and(|entry| entry.identity() == identity);
-        if is_it(self.state.find_earlier(name).ok()?) {
-            return Some((Arc::new(self.state.incoming().try_clone().ok()?), earlier_name(&name.hash())));
+    /// The name under which [`Self::keep_backup`] has kept this file.
+    pub(super) fn find_backup(&self, name: &ObjectPath, identity: Identity) -> Option<String> {
+        if self.state.find_earlier(name).ok()?.is_some_and(|entry| entry.identity() == identity) {
+            return Some(earlier_name(&name.hash()));
         }
-        let parent = self.model.parent_of(name).ok()?;
         let is_backup = |leaf: &String| {
             let path = Path::new(name.parent()).join(leaf);
             let beside = ObjectPath::new(&path.to_string_lossy(), self.model.path_len());
-            leaf.contains(EDITED) && beside.is_ok_and(|beside| self.model.find(&beside).is_ok_and(is_it))
+            leaf.contains(EDITED)
+                && beside.is_ok_and(|beside| self.model.identity_of(&beside) == Some(identity))
         };
-        let leaf = file_names(&parent).ok()?.into_iter().find(is_backup)?;
-        Some((parent, leaf))
+        file_names(&*self.model.parent_of(name).ok()?).ok()?.into_iter().find(is_backup)
     }
 
-    /// Gives a backup its name again. A file that has that name becomes the hidden one.
-    pub(super) fn show_backup(&self, name: &ObjectPath, identity: Identity) -> Result<(), Error> {
-        let path = self.model.path_of(name);
-        let failed = || Error::io::<Errno>("move back", &path);
-        let (folder, leaf) = self.find_backup(name, identity).ok_or(Errno::ENOENT).map_err(failed())?;
+    /// Gives the backup `leaf` its name again. With `may_replace`, a file that has that name becomes the hidden one.
+    pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<(), Error> {
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);
         self.model.make_directories(name, false, &mut created)?;
         created.disarm();
-        let parent = self.model.parent_of(name)?;
-        placeholder::remove(&parent, name.file_name());
-        let rename = |to: &File, to_leaf: &str, flags| {
-            renameat2(&*folder, leaf.as_str(), to, to_leaf, flags).map_err(failed())
+        let (parent, incoming) = (self.model.parent_of(name)?, self.state.incoming());
+        let folder = if is_earlier(leaf) { incoming } else { &parent };
+        let shown = match self.move_to((folder, leaf), (&parent, name.file_name())) {
+            Err(Errno::EEXIST) if may_replace => {
+                renameat2(folder, leaf, &*parent, name.file_name(), RenameFlags::RENAME_EXCHANGE)
+                    .and_then(|()| self.move_to((folder, leaf), (incoming, &self.state.data_name(name))))
+            }
+            moved => moved,
         };
-        if self.model.find(name)?.is_none() {
-            return rename(&parent, name.file_name(), RenameFlags::empty());
-        }
-        rename(&parent, name.file_name(), RenameFlags::RENAME_EXCHANGE)?;
-        rename(self.state.incoming(), &self.state.data_name(name), RenameFlags::RENAME_NOREPLACE)
+        shown.map_err(Error::io("move back", &self.model.path_of(name)))
     }
 
     /// Hides the file with inode `ino`, which the caller has open, or whose owner mark it has just seen. Does nothing
     /// if another file has the visible name.
     pub(super) fn hide(&self, name: &ObjectPath, ino: u64) -> Result<(), Error> {
-        let is_same =
-            |entry: Option<Entry>| entry.is_some_and(|entry| entry.is_ours && entry.stat.ino == ino);
-        if !is_same(self.model.find(name)?) {
-            return Ok(());
+        let is_it = |entry: Entry| entry.is_ours && entry.stat.ino == ino;
+        if self.model.find(name)?.is_some_and(is_it)
+            && self.move_aside(name, &self.state.data_name(name), is_it)?
+        {
+            placeholder::create(&self.model, &*self.model.parent_of(name)?, name);
         }
-        let _closed = self.state.close()?;
-        let parent = self.model.parent_of(name)?;
-        let (incoming, hidden, path) =
-            (self.state.incoming(), self.state.data_name(name), self.model.path_of(name));
-        let flags = RenameFlags::RENAME_NOREPLACE;
-        renameat2(&*parent, name.file_name(), incoming, hidden.as_str(), flags)
-            .map_err(Error::io("hide", &path))?;
-        if is_same(self.state.find_data(name)?) {
-            placeholder::create(&self.model, &parent, name);
-            return Ok(());
+        Ok(())
+    }
+
+    /// Moves a visible file to the free name `leaf` among the hidden ones, and back unless it is the expected one. Returns whether it is.
+    fn move_aside(
+        &self,
+        name: &ObjectPath,
+        leaf: &str,
+        is_it: impl Fn(Entry) -> bool,
+    ) -> Result<bool, Error> {
+        let (_closed, parent) = (self.state.close()?, self.model.parent_of(name)?);
+        let (incoming, path, is_local) =
+            (self.state.incoming(), self.model.path_of(name), self.model.is_local());
+        // Elsewhere a rename may take no flags, and may change the inode number.
+        let flags = if is_local { RenameFlags::RENAME_NOREPLACE } else { RenameFlags::empty() };
+        renameat2(&*parent, name.file_name(), incoming, leaf, flags).map_err(Error::io("hide", &path))?;
+        if !is_local || self.state.find_hidden(name, leaf)?.is_some_and(is_it) {
+            return Ok(true);
         }
-        renameat2(incoming, hidden.as_str(), &*parent, name.file_name(), flags)
-            .map_err(Error::io("move back", &path))
+        let moved = self.move_to((incoming, leaf), (&parent, name.file_name()));
+        moved.map(|()| false).map_err(Error::io("move back", &path))
     }
 }
 

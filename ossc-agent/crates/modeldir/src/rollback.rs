@@ -1,4 +1,4 @@
-//! Undoes the steps of a failed `ModelFiles::open`, newest first.
+//! Undoes the steps of a failed start or switch, newest first.
 
 use std::io;
 
@@ -6,36 +6,23 @@ pub(super) type UndoStep = Box<dyn FnOnce() -> io::Result<()> + Send>;
 
 /// Undo steps, which run on drop unless `disarm` was called.
 #[derive(Default)]
-pub(super) struct Rollback {
-    steps: Vec<UndoStep>,
-}
-
-impl From<Vec<UndoStep>> for Rollback {
-    fn from(steps: Vec<UndoStep>) -> Self {
-        Self { steps }
-    }
-}
+pub(super) struct Rollback(pub(super) Vec<UndoStep>);
 
 impl Rollback {
     /// Adds the undo step for an operation that has just succeeded.
     pub(super) fn push(&mut self, step: impl FnOnce() -> io::Result<()> + Send + 'static) {
-        self.steps.push(Box::new(step));
+        self.0.push(Box::new(step));
     }
 
     /// Returns the steps without running them, for a rollback that may follow later.
-    pub(super) fn into_steps(mut self) -> Vec<UndoStep> {
-        std::mem::take(&mut self.steps)
-    }
-
-    /// Drops the steps without running them.
-    pub(super) fn disarm(mut self) {
-        self.steps.clear();
+    pub(super) fn disarm(mut self) -> Vec<UndoStep> {
+        std::mem::take(&mut self.0)
     }
 }
 
 impl Drop for Rollback {
     fn drop(&mut self) {
-        for step in self.steps.drain(..).rev() {
+        for step in self.0.drain(..).rev() {
             if let Err(error) = step() {
                 tracing::warn!(
                     event = "rollback_step_failed",

@@ -167,7 +167,9 @@ pub(super) fn plan_start(
         let is_listed = object.is_some();
         let plan = match outcome {
             CompareOutcome::ListedObject(record) => {
-                FilePlan::Keep { record: *record, location: FileLocation::Visible, former: None }
+                // The mark has it written as the current ready file.
+                let record = ReadyRecord { is_unlisted: true, ..*record };
+                FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
             CompareOutcome::Edited if !is_listed && !entry.is_ours => {
                 start_plan.stale_records.push(name.hash());

@@ -142,8 +142,17 @@ impl StateDir {
             .map_err(Error::io("change the owner of", &self.path))
     }
 
-    pub(super) fn read_records(&self, model_path_len: usize) -> Result<Records, Error> {
-        read_records(&self.ready, &self.path.join(READY_DIR), model_path_len, &self.own_files)
+    /// Reads the ready files. A visible file of an earlier version gets its own back, if a power loss has damaged that of the update.
+    pub(super) fn read_records(&self, model: &ModelDir) -> Result<Records, Error> {
+        let mut records = read_records(&self.ready, &self.path.join(READY_DIR), model)?;
+        for (hash, record) in &records.earlier {
+            if !records.by_hash.contains_key(hash) && model.identity_of(&record.name) == Some(record.identity)
+            {
+                self.write_record(record, true)?;
+                records.by_hash.insert(hash.clone(), record.clone());
+            }
+        }
+        Ok(records)
     }
 
     /// Replaces the ready file of one object. With `sync`, it survives a power loss from then on.
@@ -196,7 +205,8 @@ impl StateDir {
         self.write_record_as(&format!("{}{COMPARED_SUFFIX}", record.name.hash()), record, false, true)
     }
 
-    fn write_record_as(
+    /// Writes a ready file under any name. See [`Self::write_record`] for the last write.
+    pub(super) fn write_record_as(
         &self,
         hash: &str,
         record: &ReadyRecord,
@@ -289,7 +299,7 @@ impl StateDir {
         self.find_hidden(name, &self.data_name(name))
     }
 
-    fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>, Error> {
+    pub(super) fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>, Error> {
         Entry::find(&self.incoming, Path::new(hash), name, &self.own_files)
             .map_err(Error::io("examine", &self.data_path(hash)))
     }
@@ -301,10 +311,7 @@ impl StateDir {
 
     /// Renames a hidden data file. The new name must be free.
     pub(super) fn rename_data(&self, from: &str, to: &str) -> Result<(), Error> {
-        let rename = |flags| renameat2(&*self.incoming, from, &*self.incoming, to, flags);
-        // NFS and others only rename without flags.
-        rename(RenameFlags::RENAME_NOREPLACE)
-            .or_else(|error| if error == Errno::EINVAL { rename(RenameFlags::empty()) } else { Err(error) })
+        renameat(&*self.incoming, from, &*self.incoming, to)
             .map_err(Error::io("rename", &self.data_path(from)))
     }
 
@@ -388,7 +395,7 @@ impl StateDir {
 pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records, Error> {
     let path = model.path().join(STATE_DIR).join(READY_DIR);
     match open_ready(model) {
-        Ok(ready) => read_records(&ready, &path, model.path_len(), model.own_files()),
+        Ok(ready) => read_records(&ready, &path, model),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Records::default()),
         Err(error) => Err(Error::io("open", &path)(error)),
     }
@@ -410,13 +417,8 @@ pub(super) fn read_compared(model: &ModelDir, name: &ObjectPath) -> Option<Ready
     read_record(&ready, &format!("{}{COMPARED_SUFFIX}", name.hash()), model.path_len()).ok()
 }
 
-fn read_records(
-    ready: &File,
-    path: &Path,
-    model_path_len: usize,
-    own_files: &OwnFiles,
-) -> Result<Records, Error> {
-    let mut records = Records::default();
+fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records, Error> {
+    let (mut records, model_path_len) = (Records::default(), model.path_len());
     let names = file_names(ready).map_err(Error::io("list", path))?;
     let (marks, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
     for hash in names {
@@ -448,7 +450,7 @@ fn read_records(
                 read_whole(ready, &mark).is_ok_and(|bytes| bytes == record.identity.to_text().as_bytes());
         }
     }
-    own_files.add_recorded(records.by_hash.values().chain(records.earlier.values()));
+    model.own_files().add_recorded(records.by_hash.values().chain(records.earlier.values()));
     Ok(records)
 }
 

@@ -1,5 +1,6 @@
 //! Tests that bytes which the machine has are not fetched again.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
@@ -9,6 +10,7 @@ use e2e::agent::{AgentCommand, exit};
 use e2e::origin::from_store;
 use e2e::scratch::{FileSystem, run};
 use e2e::test_node::TestNode;
+use e2e::user;
 use nix::sys::statvfs::statvfs;
 use oss_server::{Algorithm, Config, Dialect, Object};
 
@@ -67,6 +69,21 @@ fn equal_files_of_the_last_version_are_copied_under_any_name() -> anyhow::Result
         site.node.agent().subcommand("verify").arg("--deep").run()?.expect_status(exit::OK)?;
         wait_keeper_exit(&site.node)?;
     }
+    Ok(())
+}
+
+#[test]
+fn equal_files_are_copied_on_a_thread_each() -> anyhow::Result<()> {
+    let mut site = Site::with_download(&model("1", &[("a.dat", "a"), ("b.dat", "b")]))?;
+    let calls = site.node.scratch_dir().join("calls");
+    let strace = ["strace", "-f", "-qq", "-e", "trace=copy_file_range", "-o", &calls.to_string_lossy()]
+        .map(str::to_owned);
+    let start = site.download().wrapped_by([&strace[..], &user::SETPRIV.map(str::to_owned)].concat());
+    site.expect_fetch(&model("1", &[("c.dat", "a"), ("d.dat", "b")]), &start, &[])?;
+    let calls = fs::read_to_string(calls)?;
+    let copies = calls.lines().filter(|line| line.ends_with("= 300000"));
+    let threads: HashSet<_> = copies.map(|line| line.split(' ').next()).collect();
+    ensure!(threads.len() == 2, "{calls}");
     Ok(())
 }
 

@@ -10,14 +10,15 @@ use std::io::Write as _;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Mutex, OnceLock, RwLock};
 
 use super::{DiskState, File};
 use crate::error::Error;
 use crate::journal::JournalKey;
 use crate::model_dir::Entry;
 use crate::ready_file::{Completion, Identity, ReadyRecord};
-use crate::rollback::UndoStep;
+use crate::rename::VisibleFile;
+use crate::rollback::Rollback;
 use ossc_base::{BlockIndex, ByteRange, Object, SourceId, ignore_poison, lock};
 use ossc_sys::{file, lease};
 
@@ -88,10 +89,9 @@ impl File {
             && now.bucket == record.bucket
             && now.completion == record.completion
             && !record.is_unlisted;
-        // A file that was identified by its checksum has no valid ready file yet. Its record is never durable.
-        let is_new = record.completion.is_some_and(|completion| !completion.durable);
-        self.record.set_dirty(!is_known || is_new);
-        self.try_write_record(&disk);
+        // As a last write, which a power loss does not tear on ext4. The next checkpoint reports a failure.
+        let save = || self.directories.state.write_record_as(&self.name.hash(), &now, false, true);
+        self.record.set_dirty(!is_known && save().is_err());
         Ok(())
     }
 
@@ -106,12 +106,12 @@ impl File {
         marked.map_err(Error::io("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &self.path))
     }
 
-    /// Gives the file its visible name, unless it has it. The returned step hides it again and restores the file that
+    /// Gives the file its visible name, unless it has it. The rollback hides it again and restores the file that
     /// had the name before.
-    pub(crate) fn publish(&self) -> Result<Option<UndoStep>, Error> {
+    pub(crate) fn publish(&self, rollback: &mut Rollback) -> Result<(), Error> {
         let mut disk = self.lock();
         if self.visible.load(Ordering::Acquire) {
-            return Ok(None);
+            return Ok(());
         }
         // Its hidden name would be that of the other process's file, which may have holes.
         let is_displaced =
@@ -122,34 +122,26 @@ impl File {
         if disk.completion.is_none() {
             self.set_modified()?;
         }
-        let restore_former = self.directories.publish(&self.name, disk.former)?;
+        self.directories.publish(&self.name, disk.former, rollback)?;
         self.visible.store(true, Ordering::Release);
         disk.former = None;
-        let (directories, name, ino) = (Arc::clone(&self.directories), self.name.clone(), self.stat.ino);
-        Ok(Some(Box::new(move || {
-            directories.hide(&name, ino).map_err(std::io::Error::other)?;
-            restore_former.map_or(Ok(()), |restore| restore())
-        })))
+        let ino = self.stat.ino;
+        self.directories.add_undo(rollback, &self.name, move |it, name| it.hide(name, ino));
+        Ok(())
     }
 
-    /// Whether another file has its visible name until it is published.
-    pub(crate) fn has_former(&self) -> bool {
-        self.lock().former.is_some()
+    /// The file that has its visible name until it is published.
+    pub(crate) fn former(&self) -> Option<VisibleFile> {
+        self.lock().former
     }
 
     /// See [`ModelFiles::is_overtaken`](crate::ModelFiles::is_overtaken).
     pub(crate) fn is_overtaken(&self) -> bool {
-        let (former, directories) = (self.lock().former.map(|former| former.identity), &self.directories);
+        let (former, directories) = (self.former().map(|former| former.identity), &self.directories);
         let is_other = |found: Entry| found.stat.is_file && Some(found.identity()) != former;
         !self.is_visible()
             && (matches!(directories.state.find_data(&self.name), Ok(None))
                 || directories.model.find(&self.name).ok().flatten().is_some_and(is_other))
-    }
-
-    /// Hides the file that has its visible name. The returned step shows that file again.
-    pub(crate) fn withdraw_former(&self) -> Result<Option<UndoStep>, Error> {
-        let former = self.lock().former;
-        former.map_or(Ok(None), |former| self.directories.withdraw(&self.name, former))
     }
 
     /// Hides the file, unless it is complete.

@@ -16,10 +16,12 @@ use nix::sys::socket::{MsgFlags, recv};
 
 use super::{File, READ_SIZE};
 use crate::error::Error;
+use crate::ready_file::ReadyRecord;
+use crate::recover::{Validity, validate};
 use crate::verifier;
 use ossc_base::{BlockIndex, ByteRange, Layout};
 use ossc_sys::crc64::Crc64;
-use ossc_sys::file::{ALIGNMENT, AlignedBuffer};
+use ossc_sys::file::{ALIGNMENT, AlignedBuffer, FileStat, has_hole};
 use ossc_sys::pages::PIECE_SIZE;
 
 /// Setting the time back locks the inode once more, for about 10 µs while other threads write. At this mean distance of the writes,
@@ -272,28 +274,51 @@ impl File {
         is_complete
     }
 
-    /// Fills this new, hidden file from one that no ready file describes, if the copy has the digest of the object. Returns whether it did.
-    pub fn fill_from(&self, mut source: fs::File) -> io::Result<bool> {
-        let (object, layout) = (self.object(), self.layout());
-        let is_new = self.lacks_bytes() && !self.is_visible() && self.ready().bytes() == 0;
-        let Some(expected) = object.digest.as_ref().filter(|_| is_new && object.size > 0) else {
-            return Ok(false);
+    /// Whether the file is hidden, and has none of its bytes.
+    pub(crate) fn is_new(&self) -> bool {
+        self.lacks_bytes() && !self.is_visible() && self.ready().bytes() == 0
+    }
+
+    /// Fills this file, if it is new, from one that no ready file describes. Returns whether it did.
+    pub fn fill_from(&self, source: fs::File) -> io::Result<bool> {
+        if self.is_new() { self.fill(&source, None).map(|()| true) } else { Ok(false) }
+    }
+
+    /// Fills this new file from a local one, which `record` may describe. The copy must have the checksum of that record, or else the
+    /// digest of the object. It is read unless the record still proves the bytes.
+    pub(crate) fn fill(&self, mut source: &fs::File, record: Option<&ReadyRecord>) -> io::Result<()> {
+        let (object, layout, opened) = (&self.object, self.layout, self.open()?);
+        let expected = record.map(|record| object.digest_of(record.file_crc64())).or(object.digest.clone());
+        let expected = expected.ok_or(io::ErrorKind::Unsupported)?;
+        let (mut target, blocks) = (&*opened, (0..layout.block_count()).map(BlockIndex));
+        let mut copy = || {
+            let is_whole = !has_hole(source)?;
+            source.rewind().and(target.rewind())?;
+            // This is copy_file_range(2), which makes a reflink on XFS and Btrfs.
+            io::copy(&mut source.take(object.size), &mut target)?;
+            let stat = FileStat::of(source)?;
+            if let Some(record) = record.filter(|record| is_whole && record.layout == layout)
+                && validate(record, &stat, &self.cache_epoch) == Validity::Complete
+            {
+                return Ok(record.crcs.clone());
+            }
+            let pieces: Vec<_> =
+                blocks.clone().map(|it| (target, layout.range_of(it), object.polynomial)).collect();
+            match verifier::compute(&pieces, Some(&expected), |_, _| ()) {
+                (crcs, Some(digest)) if digest == expected => crcs.into_iter().collect(),
+                _ => Err(io::Error::other("it has other bytes")),
+            }
         };
-        let (opened, blocks) = (self.open()?, || (0..layout.block_count()).map(BlockIndex));
-        let mut target: &fs::File = &opened;
-        let copied =
-            target.rewind().and_then(|()| io::copy(&mut source.by_ref().take(object.size), &mut target));
-        let pieces: Vec<_> =
-            blocks().map(|block| (target, layout.range_of(block), object.polynomial)).collect();
-        let (crcs, digest) = verifier::compute(&pieces, Some(expected), |_, _| ());
-        if copied.is_err() || digest.as_ref() != Some(expected) {
-            // The bytes may be those of a file that is closed to the readers.
-            return target.set_len(0).and(target.set_len(object.size)).and(copied).map(|_| false);
+        // The bytes may be those of a file that is closed to the readers.
+        let crcs =
+            copy().or_else(|error| opened.set_len(0).and(opened.set_len(object.size)).and(Err(error)))?;
+        blocks.zip(crcs).for_each(|(block, crc)| self.commit(block, crc));
+        if let Some(record) = record {
+            self.restore_digests(record);
+            // After a failure, the fetcher finalizes the file.
+            self.finalize().and_then(|_| self.persist()).unwrap_or_default();
         }
-        blocks()
-            .zip(crcs.into_iter().collect::<io::Result<Vec<_>>>()?)
-            .for_each(|(block, crc)| self.commit(block, crc));
-        Ok(true)
+        Ok(())
     }
 }
 
