@@ -36,7 +36,13 @@ impl Checkpointer {
         }
         let model = Arc::clone(&self.model);
         self.running = Some(spawn_blocking(move || {
-            if let Err(error) = if with_sync { model.persist() } else { model.flush_records() } {
+            // The last file may become complete meanwhile, and the source has to be listed before the old version goes.
+            let saved = match (is_complete, with_sync) {
+                (true, _) => model.persist(),
+                (false, true) => model.sync(),
+                (false, false) => model.flush_records(),
+            };
+            if let Err(error) = saved {
                 tracing::warn!(
                     event = "progress_save_failed",
                     %error,

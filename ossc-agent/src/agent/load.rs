@@ -6,7 +6,6 @@ mod end;
 mod events;
 mod placement;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -99,9 +98,13 @@ struct Load<'a> {
     /// When the last file became complete.
     complete_at: Option<Instant>,
     /// The readers that the destination knows of.
-    known_readers: BTreeSet<u32>,
+    known_readers: Vec<u32>,
     /// Why the complete files are not a whole model.
     missing_shards: Option<Error>,
+    /// Why the complete files must not replace the previous version.
+    refusal: Option<ossc_load::Error>,
+    /// The version is final.
+    is_confirmed: bool,
     /// When files that the cache of a hub has lose their names in the model directory.
     unstage_at: Option<Instant>,
     /// When to restart the agent, because an object changed in the object store.
@@ -118,6 +121,7 @@ struct Load<'a> {
 pub(super) async fn run(config: &Config, launcher: Option<u32>, parts: LoadParts) -> Result<LoadEnd, Error> {
     let (mut load, _server) = Load::start(config, launcher, parts);
     let exit = loop {
+        load.check_completion().await;
         if let Some(exit) = load.advance() {
             break exit;
         }
@@ -209,8 +213,10 @@ impl<'a> Load<'a> {
             tick: every(TICK),
             persist: every(PERSIST_EVERY),
             complete_at: None,
-            known_readers: BTreeSet::new(),
+            known_readers: Vec::new(),
             missing_shards: None,
+            refusal: None,
+            is_confirmed: false,
             unstage_at: None,
             restart_at: None,
             next_keeper_at: None,
@@ -228,12 +234,15 @@ impl<'a> Load<'a> {
         if load.is_complete() {
             load.schedule_unstage();
         }
-        load.check_completion();
         (load, server)
     }
 
     /// Does what is due before the next event. Returns why the load ends, if it does.
     fn advance(&mut self) -> Option<Exit> {
+        if self.refusal.is_some() {
+            let restarts = self.config.on_change == OnChange::Restart && self.may_restart();
+            return Some(if restarts { Exit::Restart } else { Exit::Ended(Outcome::Stopped) });
+        }
         let watch = |parent: u32| {
             self.parts.learner.add_pid(parent);
             self.parts.probes.add_pid(parent);
@@ -290,11 +299,14 @@ impl<'a> Load<'a> {
         }
     }
 
+    /// A restarted agent does not start the command, and does not know the status of one that has ended.
+    fn may_restart(&self) -> bool {
+        self.command.pid().is_some() || self.config.command.is_empty()
+    }
+
     /// Waits for the next event, and handles it. Returns why the load ends, if it does.
     async fn handle_next_event(&mut self) -> Option<Exit> {
-        // A restarted agent does not start the command, and does not know the status of one that has ended.
-        let may_restart = self.command.pid().is_some() || self.config.command.is_empty();
-        let restart_at = self.restart_at.filter(|_| may_restart);
+        let restart_at = self.restart_at.filter(|_| self.may_restart());
         tokio::select! {
             biased;
             caught = self.parts.signals.next() => return self.on_signal(caught),

@@ -27,6 +27,8 @@ pub(super) struct LoadParts {
     /// Files that the fetcher will report as complete or failed.
     pub(super) pending: PendingFiles,
     pub(super) shards: ShardCheck,
+    /// The source of new files, until it is listed for the second time.
+    pub(super) source: Option<ossc_origin::Client>,
     pub(super) fetcher: Fetcher,
     pub(super) peers: Option<Peers>,
     pub(super) learner: Arc<AccessLearner>,

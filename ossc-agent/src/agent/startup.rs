@@ -88,6 +88,8 @@ pub(super) async fn prepare(
     // From here on, a signal must not end the process before it has dealt with its readers.
     let signals =
         early_signals.map_or_else(Signals::listen, Ok).map_err(ossc_sys::Error::context("receive signals"));
+    let report = layout.model.report();
+    let source = (!is_recorded && report.new.files + report.resumed.files > 0).then(|| client.clone());
     layout.start(config, client, fetch, move |mut load| {
         let signals = signals?;
         let initial_bytes_ready = load.fetcher.progress().bytes_ready;
@@ -111,6 +113,7 @@ pub(super) async fn prepare(
             placement,
             pending,
             shards,
+            source,
             fetcher,
             peers,
             learner,

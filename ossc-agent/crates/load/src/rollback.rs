@@ -8,16 +8,11 @@ use std::collections::HashSet;
 
 use ossc_base::error_chain;
 use ossc_config::Config;
-use ossc_modeldir::{ModelFiles, NewFiles, series_of};
+use ossc_modeldir::{ModelFiles, NewFiles, roll_back_update, series_of};
 
 use super::{Destination, Error};
 
 impl Destination {
-    /// Whether a load has a version to return to.
-    pub fn has_previous_version(&self, model: &ModelFiles) -> bool {
-        self.cache().is_none() && model.has_previous_version()
-    }
-
     /// A living process among these, or among those that have read an earlier attempt at the update.
     pub fn living_reader(&self, readers: &[u32]) -> Option<u32> {
         // A reader in another pid namespace has the number 0.
@@ -27,9 +22,7 @@ impl Destination {
 
     /// Records programs that have read an update, for the loads that follow a kill or a failure of this one.
     pub fn add_readers(&self, model: &ModelFiles, readers: &[u32]) {
-        if self.has_previous_version(model)
-            && let Err(error) = model.add_update_readers(readers)
-        {
+        if let Err(error) = model.add_update_readers(readers) {
             tracing::warn!(
                 event = "update_readers_not_saved",
                 error = error_chain(&error),
@@ -41,14 +34,14 @@ impl Destination {
     /// Rolls back a load that ends incomplete, unless a program that has read the update is alive. `readers`
     /// have read this load. The next load continues the update.
     pub(super) fn roll_back(&self, model: &ModelFiles, readers: &[u32]) {
-        if !self.has_previous_version(model) {
+        if !model.has_previous_version() {
             return;
         }
         if let Some(pid) = self.living_reader(readers) {
             self.add_readers(model, readers);
             return log_reader(pid);
         }
-        log_failure(model.roll_back_update().map_err(Error::from));
+        log_failure(model.roll_back_update());
     }
 
     /// Rolls back the update of an earlier load, for a start that uses what is there. Only `--offline` does that while a program that has
@@ -57,48 +50,35 @@ impl Destination {
         if let Some(pid) = self.living_reader(&[]).filter(|_| !config.offline) {
             return log_reader(pid);
         }
-        log_failure(self.roll_back_unlocked(config, NewFiles::Discard).map(drop));
-    }
-
-    /// Returns whether a directory shows its previous version.
-    fn roll_back_unlocked(&self, config: &Config, new_files: NewFiles) -> Result<bool, Error> {
-        match self {
-            Self::Directory(path) => {
-                Ok(ossc_modeldir::roll_back_update(path, config.key_prefix(), new_files)?)
-            }
-            Self::HubCache { .. } | Self::CompleteCache { .. } => Ok(false),
-        }
+        log_failure(roll_back_update(self.model_dir(), config.key_prefix(), NewFiles::Discard).map(drop));
     }
 
     /// Prepares the files for a program that starts offline, without an agent. Fails if they have only some shards of a series.
     pub fn check_offline(&self, config: &Config) -> Result<(), Error> {
+        let Self::Directory(model_dir) = self else { return Ok(()) };
         // The state may be another user's, or that of a running update.
-        let (Ok(false), Self::Directory(model_dir)) = (self.roll_back_unlocked(config, NewFiles::Keep), self)
-        else {
+        let Ok(false) = roll_back_update(model_dir, config.key_prefix(), NewFiles::Keep) else {
             return Ok(());
         };
         let mut objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
         objects.retain(|object| object.key.starts_with(config.key_prefix()));
-        let files = objects.len();
         // A copy of the directory has other inodes, and a user may have edited a file.
         let (there, missing): (Vec<_>, Vec<_>) =
             objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
         let begun: HashSet<_> = there.iter().filter_map(|name| series_of(name)).collect();
-        let error = |name: &String| Error::MissingOffline {
+        let is_begun = |name: &str| series_of(name).is_some_and(|series| begun.contains(&series));
+        let Some(&name) = missing.iter().min_by_key(|name| !is_begun(name)) else { return Ok(()) };
+        let error = Error::MissingOffline {
             name: name.clone(),
             missing: missing.len(),
-            files,
+            files: objects.len(),
             model_dir: model_dir.clone(),
         };
-        if let Some(shard) =
-            missing.iter().find(|name| series_of(name).is_some_and(|series| begun.contains(&series)))
-        {
-            return Err(error(shard));
+        if is_begun(name) {
+            return Err(error);
         }
         // The program may need only the others, and notices a file that is missing.
-        if let Some(name) = missing.first() {
-            tracing::warn!(event = "offline_files_missing", "{}", error(name));
-        }
+        tracing::warn!(event = "offline_files_missing", "{error}");
         Ok(())
     }
 }
@@ -112,9 +92,9 @@ fn log_reader(pid: u32) {
     );
 }
 
-fn log_failure(result: Result<(), Error>) {
+fn log_failure(result: Result<(), ossc_modeldir::Error>) {
     match result {
-        Ok(()) | Err(Error::ModelDir(ossc_modeldir::Error::Busy { .. })) => {}
+        Ok(()) | Err(ossc_modeldir::Error::Busy { .. }) => {}
         Err(error) => tracing::warn!(
             event = "earlier_version_not_restored",
             error = error_chain(&error),

@@ -92,10 +92,9 @@ impl ShardCheck {
         };
         for (index, bytes) in self.indexes.iter().filter_map(|index| Some((index, read(index)?))) {
             let mut names = self.names.clone();
-            let shards = shards_of(index, &bytes).into_iter().filter(|shard| !self.names.contains(shard));
-            names.extend(
-                shards.filter(|shard| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0)),
-            );
+            let is_there =
+                |shard: &String| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0);
+            names.extend(shards_of(index, &bytes).into_iter().filter(is_there));
             let single = index.strip_suffix(".index.json").filter(|single| !self.names.contains(*single));
             if let Some(single) = single.filter(|single| self.model_dir.join(single).exists()) {
                 tracing::warn!(

@@ -5,13 +5,13 @@
 
 mod rules;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use self::rules::Update;
-use super::shards::{self, Names};
-use super::{Destination, Listing, listing};
+use super::{Destination, Listing, listing, shards};
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
@@ -22,6 +22,9 @@ use ossc_sys::file::FreeSpace;
 
 /// Sizes of the text that git has in place of a large file (the specification of Git LFS): 124 bytes, and the digits of the size.
 const POINTER_BYTES: std::ops::Range<u64> = 125..145;
+
+/// How long an agent waits for its second listing. It handles no signal meanwhile, and container runtimes kill it after 10 s.
+const SECOND_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kind of load, which decides what it may cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +45,8 @@ struct Comparison {
     intact: HashMap<String, PathBuf>,
     /// Files that patterns leave out, and that stay at an earlier version.
     outdated: Vec<String>,
+    /// Such shards of which the load replaces others in their series. They have to go with those.
+    mixed: Vec<String>,
 }
 
 /// Fails with [`Error::IncompleteUpdate`] if the load would cost loaded weights, and nothing shows that the source has a whole model.
@@ -57,7 +62,7 @@ pub async fn check(
     }
     let directories = [Some(destination.model_dir()), listing::copy_dir(config, destination)];
     let mut found = directories.into_iter().flatten().map(|dir| compare(config, dir, listing, loader));
-    let Some(Comparison { mut update, directory, intact, outdated }) =
+    let Some(Comparison { mut update, directory, intact, outdated, .. }) =
         found.find(|it| it.update.has_weights())
     else {
         return Ok(());
@@ -84,7 +89,7 @@ pub async fn check(
     // A listing does not prove the permission to read, and the old version may have to make room.
     let fetched = listing.objects.iter().filter(|object| update.fetched.contains(&object.name));
     if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
-        && !FreeSpace::has_room(&directory, fetched.map(|object| object.size).fold(0, u64::saturating_add))
+        && !FreeSpace::has_room(&directory, ossc_base::total_size(fetched))
     {
         client.check_readable(largest).await?;
     }
@@ -98,25 +103,40 @@ pub async fn check(
     Ok(())
 }
 
-/// Lists the source again, before a download switches to its files. Fails if an upload has changed weights, an index or a configuration
+/// Lists the source again, before the old version goes. Fails if an upload has changed weights, an index or a configuration
 /// meanwhile, because those that it had not reached at the first listing are of the version before.
 pub(super) async fn check_unchanged(
     config: &Config,
     client: &Client,
     model: &ModelFiles,
 ) -> Result<(), Error> {
-    if config.force_update {
+    // A hub lists one commit.
+    if config.force_update || config.sources.iter().all(|source| source.is_hub()) {
         return Ok(());
     }
     let listing = client.list_with_archived().await?;
-    let current: HashSet<_> = listing.objects.iter().map(|it| (&it.key, it.etag.as_str())).collect();
+    let current: HashMap<_, _> = listing.objects.iter().map(|it| (&it.key, &it.etag)).collect();
     let is_changed = |it: &&Object| {
         (is_weights(&it.name, it.size) || FileRole::of(&it.name) != FileRole::Data)
-            && !current.contains(&(&it.key, it.etag.as_str()))
+            && current.get(&it.key) != Some(&&it.etag)
     };
     model.files().iter().map(|file| file.object()).find(is_changed).map_or(Ok(()), |object| {
         Err(refusal(config, &format!("{} has changed during the update", object.name), model.model_dir()))
     })
+}
+
+/// Lists the source again, if an agent has completed an update that it already shows. After a refusal the update is unfinished. A source
+/// that does not answer ends no program.
+pub async fn check_shown(config: &Config, client: &Client, model: &ModelFiles) -> Result<(), Error> {
+    if model.is_complete()
+        && model.has_previous_version()
+        && let Ok(Err(refusal @ Error::IncompleteUpdate { .. })) =
+            tokio::time::timeout(SECOND_LISTING_TIMEOUT, check_unchanged(config, client, model)).await
+    {
+        model.revoke_update()?;
+        return Err(refusal);
+    }
+    Ok(())
 }
 
 fn refusal(config: &Config, cause: &str, directory: &Path) -> Error {
@@ -160,18 +180,23 @@ fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader)
             hub.downloaded.iter().map(|it| (name(it), ossc_hub_cache::path(&hub.cache, &hub.commit, it))),
         );
         update.fetched.retain(|name| !intact.contains_key(name));
-        return Comparison { update, directory: hub.cache.folder.clone(), intact, outdated };
+        return Comparison {
+            update,
+            directory: hub.cache.folder.clone(),
+            intact,
+            outdated,
+            mixed: Vec::new(),
+        };
     }
     let listed: HashMap<_, _> =
         listing.excluded.iter().chain(&listing.objects).map(|object| (&object.name, object)).collect();
-    let mut loaded = loaded_files(config, model_dir, listing);
+    let mut loaded = ossc_modeldir::loaded_files(model_dir, &listing::locations(config), &listing.objects)
+        .unwrap_or_default();
     loaded.retain(|file| loader != Loader::Takeover || file.is_previous);
-    let mixed = mixed_shards(config, model_dir, listing);
     for LoadedFile { object, is_intact, is_in_scope, .. } in loaded {
         let successor = listed.get(&object.name);
-        let is_excluded = update.excluded.contains(&object.name)
-            && successor.is_some_and(|it| it.key == object.key)
-            && !mixed.contains(&object.name);
+        let is_excluded =
+            update.excluded.contains(&object.name) && successor.is_some_and(|it| it.key == object.key);
         let is_of_other_url = loader == Loader::Download && !is_in_scope;
         if is_excluded || is_of_other_url && !update.fetched.contains(&object.name) {
             update.kept.insert(name(&object));
@@ -184,28 +209,21 @@ fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader)
         }
         update.loaded.insert(object.name, object.size);
     }
-    Comparison { update, directory: model_dir.to_owned(), intact, outdated }
-}
-
-fn loaded_files(config: &Config, model_dir: &Path, listing: &Listing) -> Vec<LoadedFile> {
-    ossc_modeldir::loaded_files(model_dir, &listing::locations(config), &listing.objects).unwrap_or_default()
-}
-
-/// The outdated shards that patterns leave out of a load which replaces others of their series. They have to go with those.
-pub(super) fn mixed_shards(config: &Config, model_dir: &Path, listing: &Listing) -> Names {
-    if listing.hub.is_some() || !listing.excluded.iter().any(|object| series_of(&object.name).is_some()) {
-        return Names::new();
-    }
-    let loaded = loaded_files(config, model_dir, listing);
-    let etags: HashMap<_, _> = loaded.iter().map(|file| (&file.object.name, &file.object.etag)).collect();
-    let is_current = |object: &Object| etags.get(&object.name).map(|etag| **etag == object.etag);
-    let fetched =
-        listing.objects.iter().filter(|it| is_current(it) != Some(true) && is_weights(&it.name, it.size));
+    let fetched = listing
+        .objects
+        .iter()
+        .filter(|it| update.fetched.contains(&it.name) && is_weights(&it.name, it.size));
     let series: BTreeSet<_> = fetched.filter_map(|object| series_of(&object.name)).collect();
-    let is_mixed = |object: &&Object| {
-        is_current(object) == Some(false) && series_of(&object.name).is_some_and(|own| series.contains(&own))
-    };
-    listing.excluded.iter().filter(is_mixed).map(|object| object.name.clone()).collect()
+    let (mixed, outdated): (Vec<_>, _) =
+        outdated.into_iter().partition(|name| series_of(name).is_some_and(|own| series.contains(&own)));
+    update.kept.retain(|name| !mixed.contains(name));
+    Comparison { update, directory: model_dir.to_owned(), intact, outdated, mixed }
+}
+
+/// See [`Comparison::mixed`].
+pub(super) fn mixed_shards(config: &Config, model_dir: &Path, listing: &Listing) -> Vec<String> {
+    let has_shards = listing.excluded.iter().any(|object| series_of(&object.name).is_some());
+    if has_shards { compare(config, model_dir, listing, Loader::Download).mixed } else { Vec::new() }
 }
 
 /// The complete model of an earlier load, for a program that starts although [`check`] has failed with `refusal`.

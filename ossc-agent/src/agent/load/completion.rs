@@ -9,7 +9,7 @@ use crate::agent::Outcome;
 use crate::agent::copy::DiskCopy;
 use crate::agent::load_parts::LoadParts;
 use ossc_base::{ByteSize, millis};
-use ossc_load::{count_unverified, unverified_note};
+use ossc_load::{count_unverified, unverified_note, update};
 
 impl Load<'_> {
     /// Whether every file was complete once. Some may be evicted since.
@@ -34,7 +34,7 @@ impl Load<'_> {
     /// Whether readers need the agent for files that are evicted, or that are incomplete and can be loaded.
     pub(super) fn is_awaited(&self) -> bool {
         let LoadParts { model, pending, .. } = &self.parts;
-        model.files().iter().any(|file| !file.is_complete()) && pending.completion_error().is_none()
+        !model.is_complete() && pending.completion_error().is_none()
     }
 
     pub(super) fn is_copied(&self) -> bool {
@@ -53,19 +53,37 @@ impl Load<'_> {
         self.config.peers.as_ref().map_or(Duration::ZERO, |peers| peers.linger)
     }
 
-    pub(super) fn check_completion(&mut self) {
-        if !self.is_complete() {
+    /// Lists the source for the second time, if this load is a complete update.
+    pub(super) async fn check_source(&mut self) {
+        if let Some(client) = self.parts.source.take() {
+            self.refusal = update::check_shown(self.config, &client, &self.parts.model).await.err();
+        }
+    }
+
+    /// Makes the version of a complete load final, unless the disk has yet to store an update.
+    pub(super) fn confirm_if_stored(&mut self) {
+        if self.is_complete() && !self.is_confirmed && !self.parts.model.awaits_sync() {
+            self.is_confirmed = true;
+            self.parts.placement.confirm();
+        }
+    }
+
+    /// Does what follows the last file, once.
+    pub(super) async fn check_completion(&mut self) {
+        if !self.is_complete() || self.complete_at.is_some() {
+            return;
+        }
+        self.check_source().await;
+        if self.refusal.is_some() {
             return;
         }
         // `verify` reads the ready files. The next checkpoint repeats a write that fails, and reports it.
         self.parts.model.files().iter().for_each(|file| file.flush_completion().unwrap_or_default());
-        if self.complete_at.is_none() {
-            self.complete_at = Some(Instant::now());
-            self.parts.placement.confirm();
-            self.missing_shards = self.parts.shards.run(Some(&self.parts.model)).err().map(Into::into);
-            if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.exits_when_complete()) {
-                tracing::warn!(event = "shards_missing", "{error}");
-            }
+        self.complete_at = Some(Instant::now());
+        self.confirm_if_stored();
+        self.missing_shards = self.parts.shards.run(Some(&self.parts.model)).err().map(Into::into);
+        if let Some(error) = self.missing_shards.as_ref().filter(|_| !self.exits_when_complete()) {
+            tracing::warn!(event = "shards_missing", "{error}");
         }
         let progress = self.progress();
         self.reporter.update(&progress);

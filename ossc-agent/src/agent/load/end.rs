@@ -62,7 +62,7 @@ impl<'a> Load<'a> {
                 "load stopped before all files were complete; start the agent again to continue it"
             );
         }
-        (result, self.command, self.parts.signals)
+        (self.refusal.map_or(result, |refusal| Err(refusal.into())), self.command, self.parts.signals)
     }
 
     /// Stops all parts, and returns how the load ends unless the next agent continues it. With [`ShutdownMode::FailReaders`], incomplete files are hidden and waiting readers get an
@@ -105,12 +105,17 @@ impl<'a> Load<'a> {
         if is_handed_over && self.hand_over_readers().await {
             return Ok(None);
         }
+        // A program may end before the event of the last file is handled.
+        self.check_source().await;
         let protection = self.parts.protection.take();
         self.release_readers(protection)?;
         self.finish_peers().await;
-        Ok(Some(if self.parts.model.files().iter().all(|file| file.is_complete()) {
+        Ok(Some(if self.parts.model.is_complete() {
             End::Complete
-        } else if self.command.has_succeeded() && self.parts.pending.refused().is_empty() {
+        } else if self.command.has_succeeded()
+            && self.parts.pending.refused().is_empty()
+            && self.refusal.is_none()
+        {
             End::Unneeded
         } else if shutdown != Shutdown::Process {
             End::Shutdown
@@ -144,17 +149,16 @@ impl<'a> Load<'a> {
         let readers = learner.positions().readers();
         if self.complete_at.is_none() && readers.iter().any(|pid| !self.known_readers.contains(pid)) {
             placement.destination.add_readers(model, &readers);
-            self.known_readers = readers.into_iter().collect();
+            self.known_readers = readers;
         }
     }
 
     /// Whether an update has no reader to hand over. A keeper cannot roll it back, because it does not see the readers of complete files.
     fn is_unread_update(&self) -> bool {
         let LoadParts { model, placement, learner, protection, .. } = &self.parts;
-        let destination = &placement.destination;
-        destination.has_previous_version(model)
+        model.has_previous_version()
             && protection.iter().all(|protection| protection.gate().snapshot().held == 0)
-            && destination.living_reader(&learner.positions().readers()).is_none()
+            && placement.destination.living_reader(&learner.positions().readers()).is_none()
     }
 
     /// Hands the readers over to the keeper. Returns false if the agent has become the last holder while it drained.
@@ -220,7 +224,7 @@ impl<'a> Load<'a> {
             protection.shut_down(model);
         }
         completed.iter().try_for_each(|file| model.publish(file.id()))?;
-        if model.files().iter().all(|file| file.is_complete()) {
+        if model.is_complete() {
             model.create_link();
         }
         Ok(())

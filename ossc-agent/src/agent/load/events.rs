@@ -11,7 +11,6 @@ use crate::agent::Outcome;
 use crate::agent::load_parts::LoadParts;
 use crate::agent::protection::ReaderProtection;
 use crate::agent::reexec;
-use ossc_base::FileId;
 use ossc_config::OnChange;
 use ossc_fetch::Event;
 use ossc_keeper::Shutdown;
@@ -53,6 +52,7 @@ impl Load<'_> {
     }
 
     pub(super) fn on_persist(&mut self) {
+        self.confirm_if_stored();
         self.checkpointer.start_save(self.is_complete());
         self.evictor.start_scan();
         self.warmup.tick();
@@ -78,7 +78,12 @@ impl Load<'_> {
                 protection.gate().fail(&**file, failure.errno());
             }
             if failure.is_changed() && self.config.on_change == OnChange::Restart {
-                return self.schedule_restart(*id);
+                tracing::warn!(
+                    event = "object_changed",
+                    file = self.parts.model.file(*id).map(|file| &file.object().name),
+                    "file changed in the source; the agent restarts and loads the new version"
+                );
+                return self.restart_soon();
             }
         }
         let pending = self.parts.pending.count();
@@ -99,7 +104,6 @@ impl Load<'_> {
             // Not earlier, because a disk that a load keeps busy may take seconds for a link.
             self.place_files(Arc::clone(&self.parts.model).files());
         }
-        self.check_completion();
     }
 
     /// Fails the readers of files that are not the listed objects, and schedules the restart that they need.
@@ -167,17 +171,6 @@ impl Load<'_> {
     pub(super) fn save_access_order(&self) -> JoinHandle<()> {
         let learner = Arc::clone(&self.parts.learner);
         tokio::task::spawn_blocking(move || learner.save())
-    }
-
-    /// Schedules a restart of the agent, because the object of this file changed in the object store.
-    fn schedule_restart(&mut self, id: FileId) {
-        let file = self.parts.model.file(id).map(|file| file.object().name.clone()).unwrap_or_default();
-        tracing::warn!(
-            event = "object_changed",
-            file,
-            "object changed in the object store; the agent restarts and loads the new version"
-        );
-        self.restart_soon();
     }
 
     fn restart_soon(&mut self) {

@@ -1,16 +1,18 @@
 //! Tests that an update never costs the model, and that a directory has one version.
 
 use std::fs::File;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{AgentCommand, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, AgentCommand, Build, TIMEOUT, exit};
+use e2e::process::kill_together;
 use e2e::scratch::run;
 use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
 use super::{Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
 use crate::download::MISSING;
-use crate::recovery::keeper::{wait_keeper_exit, wait_keeper_exit_of};
+use crate::recovery::keeper::{keepers, wait_keeper_exit, wait_keeper_exit_of};
 
 /// Files with these names. The word `large` in a name stands for weights of a real size.
 fn named(version: &str, names: &str) -> Files {
@@ -21,7 +23,7 @@ fn named(version: &str, names: &str) -> Files {
 
 impl Site {
     /// Uploads a version to a prefix of its own, and returns its URL.
-    fn upload_to(&self, folder: &str, files: &Files) -> String {
+    pub(super) fn upload_to(&self, folder: &str, files: &Files) -> String {
         let origin = self.node.origin();
         for (name, text) in files {
             origin.server().put(&format!("models/{folder}/{name}"), Object::bytes(text.clone()));
@@ -40,7 +42,7 @@ impl Site {
     }
 
     /// Loses what the disk has not stored. The journal has all changes of names, as some seconds after them.
-    fn lose_power(&self) -> anyhow::Result<()> {
+    pub(super) fn lose_power(&self) -> anyhow::Result<()> {
         let (disk, _device) = (self.node.disk(), self.node.disk().device()?);
         File::create(disk.path().join("commit"))?.sync_all()?;
         run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(disk.path()))?;
@@ -101,7 +103,7 @@ fn the_cache_of_a_hub_keeps_its_weights_for_a_commit_without_any() -> anyhow::Re
 }
 
 /// The folder in which programs find the model of a hub.
-fn snapshot(site: &Site, store: Dialect) -> anyhow::Result<std::path::PathBuf> {
+pub(super) fn snapshot(site: &Site, store: Dialect) -> anyhow::Result<std::path::PathBuf> {
     let cache = site.node.model_dir();
     if store == Dialect::ModelScope {
         return Ok(cache.join("models/org--name/snapshots/master"));
@@ -179,20 +181,77 @@ fn an_update_survives_a_power_loss() -> anyhow::Result<()> {
 #[test]
 fn shards_that_are_overwritten_during_an_update_replace_nothing() -> anyhow::Result<()> {
     let (old, new, first) = (checkpoint("v1", 3), checkpoint("v2", 3), shard(1, 3));
+    for way in [0, 2, 3] {
+        let mut site = Site::with_download(&old)?;
+        site.upload(&with(&old, &first, &new[&first]));
+        let (server, start) = (site.node.origin().server(), &site.ways(&site.url())[way]);
+        let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+        let held = server.faults().add(stall.key(&format!("*{first}")));
+        let running = start.spawn()?;
+        ensure!(held.wait_held(1, TIMEOUT), "no request");
+        site.upload_to("test", &without(&new, &[&first]));
+        held.remove();
+        let ended = running.wait()?;
+        ended.expect_status(MISSING)?;
+        wait_keeper_exit(&site.node)?;
+        // The program of `run` has not ended in time for a rollback.
+        if way == 3 && ended.log_text().contains("earlier_version_hidden") {
+            site.expect(&without(&old, &[&first]))?;
+            site.agent().arg("--offline").arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+        }
+        site.expect(&old)?;
+        start.run()?.expect_status(exit::OK)?;
+        site.expect(&new)?;
+        wait_keeper_exit(&site.node)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_agent_that_restarts_on_a_change_loads_the_shards_that_were_overwritten() -> anyhow::Result<()> {
+    let (old, new, first) = (checkpoint("v1", 2), checkpoint("v2", 2), shard(1, 2));
     let mut site = Site::with_download(&old)?;
     site.upload(&with(&old, &first, &new[&first]));
-    let server = site.node.origin().server();
     let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
-    let held = server.faults().add(stall.key(&format!("*{first}")));
-    let running = site.download().spawn()?;
+    let held = site.node.origin().server().faults().add(stall.key(&format!("*{first}")));
+    let running = site.agent().option("--on-change", "restart").arg("--exit-when-complete").spawn()?;
     ensure!(held.wait_held(1, TIMEOUT), "no request");
     site.upload_to("test", &without(&new, &[&first]));
     held.remove();
-    let ended = running.wait()?;
-    site.expect(&old)?;
-    ended.expect_status(MISSING)?;
-    site.download().run()?.expect_status(exit::OK)?;
-    site.expect(&new)
+    running.wait()?.expect_status(exit::OK)?;
+    site.expect(&new)?;
+    wait_keeper_exit(&site.node)
+}
+
+/// Lets the power fail when an agent has completed an update, and hides incomplete files as a boot does. Returns both versions.
+fn lose_power_before_sync(
+    site: &mut Site,
+    start: &AgentCommand,
+    model_dir: &Path,
+) -> anyhow::Result<[Files; 2]> {
+    let [old, new] = ["v1", "v2"].map(|name| with(&checkpoint(name, 0), SINGLE, &name.repeat(500_000)));
+    site.upload(&old);
+    start.clone().arg("--exit-when-complete").arg("--fsync").run()?.expect_status(exit::OK)?;
+    wait_keeper_exit_of(model_dir)?;
+    site.upload(&new);
+    let mut agent = start.spawn()?;
+    agent.wait_for(ALL_COMPLETE)?;
+    kill_together(&[keepers(model_dir)?, vec![agent.process().pid()?]].concat())?;
+    agent.wait()?;
+    wait_keeper_exit_of(model_dir)?;
+    site.lose_power()?;
+    run(Command::new(Build::UnderTest.binary()?).args(["hide", "--state-dir"]).arg(site.node.state_dir()))?;
+    Ok([old, new])
+}
+
+#[test]
+fn a_directory_has_a_whole_version_after_a_power_loss_before_the_sync() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
+    let (start, dir) = (site.agent(), site.node.model_dir());
+    let [old, new] = lose_power_before_sync(&mut site, &start, &dir)?;
+    start.arg("--offline").arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    // The agent syncs within seconds.
+    site.expect(&old).or_else(|_| site.expect(&new))
 }
 
 #[test]
