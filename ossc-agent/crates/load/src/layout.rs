@@ -1,5 +1,7 @@
 //! Lays out the files of a listing, and starts the threads that fetch them.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
@@ -176,6 +178,10 @@ impl Layout {
             }
             started => started.transpose()?.flatten(),
         };
+        for file in model.files().iter().filter(|file| client.is_executable(file.object())) {
+            // Some file systems dictate the mode.
+            file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
+        }
         let (pending, (sender, events)) = (PendingFiles::of(&model), unbounded_channel());
         let fetcher =
             Fetcher::start(&options.settings, Arc::clone(&model), client, peers.clone(), sender.clone())?;
@@ -220,7 +226,7 @@ pub fn unverified_note(files: usize) -> String {
 
 /// Descriptors that a load needs: one for each file, and one for the journal of each file with several blocks.
 fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u64 {
-    let total = objects.iter().fold(0u64, |sum, object| sum.saturating_add(object.size));
+    let total = ossc_base::total_size(objects);
     let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
     let journals = objects.iter().filter(|object| object.size > block).count();
     (objects.len() as u64).saturating_add(journals as u64).saturating_add(DESCRIPTORS_BESIDES_FILES)

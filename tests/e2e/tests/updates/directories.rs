@@ -12,7 +12,7 @@ use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::{Dialect, Fault, Operation, Rule};
 
-use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, without};
+use super::{CONFIG, Files, INDEX, SINGLE, Site, checkpoint, expect_in, shard, with, without};
 use crate::download::MISSING;
 
 /// The group of a team.
@@ -100,6 +100,45 @@ fn a_share_that_sets_the_owner_takes_a_download_of_root() -> anyhow::Result<()> 
 fn a_share_that_sets_the_mode_takes_a_download() -> anyhow::Result<()> {
     let script = r#"mkdir share; bindfs --force-user=root --perms=a+rwx --chmod-deny share "$1""#;
     expect_usable(script, &user::SETPRIV)
+}
+
+#[test]
+fn a_switch_that_fails_on_a_share_is_undone() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
+    // As NFS, bindfs renames only without flags.
+    let _mount = site.mount(r#"mkdir -m 777 share; bindfs share "$1""#)?;
+    let (old, folder) = (checkpoint("v1", 2), site.node.model_dir().join("tokenizer"));
+    site.update(&old, &site.download())?;
+    let new = checkpoint("v2", 3);
+    site.upload(&with(&new, "tokenizer/vocab.txt", "gets its name after the shards"));
+    let held = site.node.origin().server().faults().add(stall());
+    let running = site.download().spawn()?;
+    ensure!(held.wait_held(1, TIMEOUT), "no request");
+    fs::set_permissions(&folder, Permissions::from_mode(0o555))?;
+    held.remove();
+    running.wait()?.expect_status(exit::LOCAL)?;
+    site.expect(&old)?;
+    fs::set_permissions(&folder, Permissions::from_mode(0o755))?;
+    site.idle_log().clear();
+    site.download().run()?.expect_status(exit::OK)?;
+    ensure!(site.fetched().iter().all(|name| name == INDEX), "fetched again: {:?}", site.fetched());
+    site.expect(&new)
+}
+
+#[test]
+fn a_program_of_a_share_stays_executable() -> anyhow::Result<()> {
+    let (mut site, stub) = (Site::with_share()?, "triton_python_backend_stub");
+    let (share, dir) = (PathBuf::from(site.url()), site.node.model_dir());
+    let agent = site.agent().arg("--exit-when-complete");
+    for (version, start) in [("v1", site.download()), ("v2", agent.clone()), ("v2", agent.arg("--offline"))] {
+        site.publish(&with(&checkpoint("v1", 0), stub, &format!("#!/bin/sh\n# {version}")))?;
+        fs::set_permissions(share.join(stub), Permissions::from_mode(0o755))?;
+        start.run()?.expect_status(exit::OK)?;
+        let modes =
+            [fs::metadata(dir.join(stub))?.mode() & 0o777, fs::metadata(dir.join(CONFIG))?.mode() & 0o777];
+        ensure!(modes == [0o555, 0o444], "{version}: {modes:?}");
+    }
+    Ok(())
 }
 
 /// Mounts exFAT. A device that is in use is detached when it is closed (losetup(8)).
