@@ -84,7 +84,11 @@ struct Site {
 
 impl Site {
     fn new(store: Dialect) -> anyhow::Result<Self> {
-        let disk = Scratch::mounted(FileSystem::Ext4, 64 * MIB)?;
+        Self::on(FileSystem::Ext4, store)
+    }
+
+    fn on(file_system: FileSystem, store: Dialect) -> anyhow::Result<Self> {
+        let disk = Scratch::mounted(file_system, 64 * MIB)?;
         let node = from_store(store, || TestNode::on_disk(disk, Config::default(), Vec::new()))?;
         chown(node.model_dir(), Some(user::ID), Some(user::ID))?;
         Ok(Self {

@@ -1,38 +1,43 @@
-//! A model-based test: random sequences of uploads, loads and kills, while an engine reads.
+//! A model-based test: random sequences of uploads, loads, kills and power losses, while an engine reads.
 //!
-//! `OSSC_TEST_CASES` is the number of sequences, and `OSSC_TEST_SEED` the seed of the first.
+//! The oracle knows which versions were uploaded, and no rule of the agent. `OSSC_TEST_CASES` is the number of sequences, and
+//! `OSSC_TEST_SEED` the seed of the first.
 
-use std::collections::BTreeMap;
+mod engine;
+
 use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use e2e::agent::{AgentCommand, exit};
-use e2e::scratch::{run, unmount};
+use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
+use e2e::origin::PREFIX;
+use e2e::scratch::{FileSystem, run, unmount};
 use e2e::user;
 use nix::sys::signal::Signal;
-use oss_server::Dialect;
+use oss_server::{Dialect, Fault, Operation, Rule};
 
+use self::engine::{Engine, Layout, MAX_PARTS, TEMPLATE, describe};
 use super::directories::{give_to_team, member};
 use super::failures::denial;
-use super::{CONFIG, Files, INDEX, SINGLE, Site, files_in, shard, without};
+use super::{Files, Site, without};
 use crate::download::MISSING;
 use crate::recovery::keeper::wait_keeper_exit_of;
 
 const STEPS: usize = 6;
+const PREFIXES: [&str; STEPS] = ["v/0/", "v/1/", "v/2/", "v/3/", "v/4/", "v/5/"];
 /// Each place, and the first three once more from a share.
 const CASES: u64 = 8;
 /// Large enough for a renamed shard to be copied.
 const SHARD_BYTES: usize = 270_000;
 /// A stop comes up to this long after the listing. Any moment is right.
 const MAX_DELAY_MS: usize = 60;
+const README: &str = "README.md";
+const LISTED: &str = "objects_listed";
 
 /// Where the model goes, and who loads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +63,15 @@ impl Place {
     }
 }
 
+/// Where the source has its versions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Naming {
+    OnePrefix,
+    OwnPrefixes,
+    /// Each has its own folder of a share, and loads name a link to the newest.
+    Link,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     Download,
@@ -79,124 +93,115 @@ enum Event {
     Stop(Signal),
     SecondLoad,
     FullDisk,
+    /// The source lacks the last shard.
     HalfUpload,
-    /// The source was emptied, and has got some files of the next version, in any order.
+    /// The source was empty, and has got some files of the next version, in any order.
     BegunUpload,
+    /// The files of the source are overwritten in any order: some before the load, and the others during it.
+    Overwrite,
+    /// The link changes between the last two versions until the source is listed.
+    MovingLink,
     /// The source refuses the bytes of the last file with weights.
     Denial,
+    PowerLossDuring,
+    PowerLossAfter,
 }
 
-struct Sequence<'a> {
-    site: Site,
-    place: Place,
-    random: u64,
-    /// Numbers that stand for the bytes of each shard.
-    weights: Vec<usize>,
-    /// Every version so far, whole.
-    versions: &'a Mutex<Vec<Files>>,
-}
+/// A linear congruential generator, with the constants of Knuth's MMIX.
+struct Random(u64);
 
-/// The folder in which an engine looks for the model.
-fn folder(dir: &Path, place: Place) -> io::Result<PathBuf> {
-    let Some((_, model)) = place.cache() else { return Ok(dir.to_owned()) };
-    let model = dir.join(model);
-    let snapshot = match place {
-        Place::ModelScope => "master".to_owned(),
-        _ => fs::read_to_string(model.join("refs/main"))?,
-    };
-    Ok(model.join("snapshots").join(snapshot))
-}
-
-/// Reads a model as transformers does, which prefers the single file to the index. Fails if a name changes meanwhile, because no
-/// directory lets a program open several files in one step.
-fn read_as_engine(dir: &Path, place: Place) -> anyhow::Result<Files> {
-    let folder = folder(dir, place)?;
-    let (mut files, mut opened) = (Files::new(), Vec::new());
-    let mut read = |name: &str| {
-        let (mut file, mut text) = (File::open(folder.join(name))?, String::new());
-        file.read_to_string(&mut text)?;
-        opened.push((folder.join(name), file));
-        files.insert(name.to_owned(), text.clone());
-        io::Result::Ok(text)
-    };
-    read(CONFIG)?;
-    if read(SINGLE).is_err() {
-        let index: serde_json::Value = serde_json::from_str(&read(INDEX)?).unwrap_or_default();
-        for name in index["weight_map"].as_object().into_iter().flat_map(|map| map.keys()) {
-            read(name)?;
-        }
-    }
-    for (path, file) in opened {
-        ensure!(fs::metadata(path)?.ino() == file.metadata()?.ino(), "a switch");
-    }
-    Ok(files)
-}
-
-/// Reads the model again and again. Each time it gets an error or a whole version.
-fn observe(
-    dir: &Path,
-    place: Place,
-    versions: &Mutex<Vec<Files>>,
-    is_over: &AtomicBool,
-) -> anyhow::Result<()> {
-    while !is_over.load(Ordering::Relaxed) {
-        if let Ok(found) = read_as_engine(dir, place) {
-            ensure!(
-                versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&found),
-                "an engine has read {}",
-                describe(&found)
-            );
-        }
-        thread::sleep(Duration::from_millis(2));
-    }
-    Ok(())
-}
-
-fn describe(files: &Files) -> String {
-    files.iter().map(|(name, text)| format!("{name} = {text:.12}")).collect::<Vec<_>>().join(", ")
-}
-
-impl Sequence<'_> {
-    /// A number below `end`, from the linear congruential generator of Knuth's MMIX.
+impl Random {
     fn below(&mut self, end: usize) -> usize {
-        self.random =
-            self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.random >> 33) as usize % end
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as usize % end
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
+}
 
+struct Sequence<'a> {
+    site: Site,
+    place: Place,
+    naming: Naming,
+    /// The model is on an image of ext4, which can lose power, and not on a tmpfs, which can be filled.
+    is_on_disk: bool,
+    random: Random,
+    /// Numbers that stand for the bytes of each shard.
+    weights: Vec<usize>,
+    engine: &'a Engine,
+    /// The source of the last version that was loaded completely.
+    loaded_url: String,
+    /// A load has added files of the current prefix, which had no part of a model yet.
+    has_additions: bool,
+    history: Vec<String>,
+}
+
+/// Lets a link lead to this folder, in one step.
+fn move_link(folder: &Path) -> std::io::Result<()> {
+    let new = folder.with_file_name("new");
+    symlink(folder, &new)?;
+    fs::rename(new, folder.with_file_name("latest"))
+}
+
+impl Sequence<'_> {
     /// A version with equal, changed, reordered, more or fewer shards.
-    fn next_version(&mut self, step: usize) -> Files {
-        let (at, new) = (self.below(self.weights.len()), 10 * (step + 1));
-        match self.below(6) {
-            0 => self.weights = (new..).take(1 + self.below(3)).collect(),
+    fn next_version(&mut self, step: usize, event: Event) -> Files {
+        let (layout, count) = (self.engine.layout, self.weights.len());
+        let (at, new) = (self.random.below(count), 10 * (step + 1));
+        match self.random.below(6) {
+            _ if matches!(event, Event::Overwrite | Event::MovingLink) => {
+                self.weights = (new..).take(count).collect();
+            }
+            0 if layout.counts_parts() => self.weights = (new..).take(1 + self.random.below(3)).collect(),
             1 => self.weights[at] = new,
             2 => self.weights.rotate_left(1),
-            3 if self.weights.len() > 1 => drop(self.weights.remove(at)),
-            4 if self.weights.len() < 4 => self.weights.insert(at, new),
+            3 if layout.counts_parts() && count > 1 => drop(self.weights.remove(at)),
+            4 if layout.counts_parts() && count < MAX_PARTS => self.weights.insert(at, new),
             _ => {}
         }
-        let count = self.weights.len();
-        let name = |number| if count == 1 { SINGLE.to_owned() } else { shard(number, count) };
-        let bytes = |weights: &usize| format!("{weights:03} ").repeat(SHARD_BYTES / 4);
-        let mut files: Files = (1..).map(name).zip(self.weights.iter().map(bytes)).collect();
-        if count > 1 {
-            let map: BTreeMap<_, _> = files.keys().map(|name| (name, name)).collect();
-            files.insert(INDEX.to_owned(), serde_json::json!({"weight_map": map}).to_string());
+        if self.naming == Naming::OwnPrefixes {
+            // So the files tell from which prefix they are.
+            self.weights[0] = new + 9;
         }
-        files.insert(CONFIG.to_owned(), format!("config {}", self.below(2)));
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner).push(files.clone());
+        let repeats = if self.is_on_disk { 100 } else { SHARD_BYTES / 4 };
+        let weights = self.weights.iter().map(|weights| format!("{weights:03} ").repeat(repeats)).collect();
+        let mut files = layout.files(weights, format!("config {}", self.random.below(2)));
+        files
+            .extend(self.random.pick(&[None, Some(TEMPLATE)]).map(|name| (name.into(), format!("t {step}"))));
+        self.engine.versions().push(files.clone());
         files
     }
 
-    fn command(&mut self, way: Way) -> AgentCommand {
-        let (dir, url) = (self.site.node.model_dir(), self.site.node.origin().path());
+    /// Leaves the source with exactly these files.
+    fn publish(&mut self, step: usize, files: &Files) -> anyhow::Result<()> {
+        if self.naming != Naming::OnePrefix && !self.has_additions {
+            self.site.prefix = PREFIXES[step];
+            self.site.uploaded.clear();
+            self.site.share.iter_mut().for_each(|share| share.set_file_name(format!("v{step}")));
+        }
+        for (share, name) in self.site.share.iter().flat_map(|it| files.keys().map(move |name| (it, name))) {
+            fs::create_dir_all(share.join(name).parent().context("a folder")?)?;
+        }
+        self.site.publish(files)?;
+        Ok(self.site.share.as_deref().filter(|_| self.naming == Naming::Link).map_or(Ok(()), move_link)?)
+    }
+
+    fn url(&self) -> String {
+        match &self.site.share {
+            Some(share) if self.naming == Naming::Link => {
+                share.with_file_name("latest").display().to_string()
+            }
+            _ => self.site.url().replace(PREFIX, self.site.prefix),
+        }
+    }
+
+    fn command(&mut self, way: Way, url: &str) -> AgentCommand {
+        let (dir, agent) = (self.site.node.model_dir(), self.site.node.agent());
         let agent = match self.place.cache() {
-            Some((variable, _)) => self.site.node.agent().env_remove("MODEL_DIR").env(variable, &dir),
-            None => self.site.agent(),
+            Some((variable, _)) => agent.env_remove("MODEL_DIR").env(variable, &dir),
+            None => agent,
         };
         // It has no client that could fetch a file, and reads all that it finds.
         let read_all = r#"find "$0" -name '*ossc*' -prune -o -name '*.*' ! -type d -exec cat {} + >/dev/null 2>&1; true"#;
@@ -204,78 +209,139 @@ impl Sequence<'_> {
             ["env", "HF_HUB_OFFLINE=1", "sh", "-c", read_all, &dir.to_string_lossy()].map(str::to_owned);
         let start = match way {
             Way::Download if self.place.cache().is_some() => agent.subcommand("download").arg(url),
-            Way::Download => self.site.download(),
-            Way::Run | Way::RunAsRoot => agent.subcommand("run").command(program),
-            Way::Agent => agent.arg("--exit-when-complete"),
+            Way::Download => self.site.download_from(url),
+            Way::Run | Way::RunAsRoot => {
+                agent.subcommand("run").option("--from", url).arg("--no-warm").command(program)
+            }
+            Way::Agent => agent.option("--from", url).arg("--exit-when-complete"),
         };
         match self.place {
             _ if way.has_gate() => start.option("--restart-deadline", "0").option("--takeover-deadline", "1"),
-            Place::OfTeam => start.wrapped_by(member(self.pick(&[1, 2]))),
+            Place::OfTeam => start.wrapped_by(member(self.random.pick(&[1, 2]))),
             Place::OfRoot => start.wrapped_by([""; 0]),
             _ => start.wrapped_by(user::SETPRIV),
         }
     }
 
-    /// The files that the folder of the model has.
-    fn files(&self) -> Files {
-        let folder = folder(&self.site.node.model_dir(), self.place).ok();
-        folder.and_then(|folder| files_in(&folder).ok()).unwrap_or_default()
+    /// `is_current`: the source has the files that programs find.
+    fn next_event(&mut self, way: Way, was_whole: bool, is_current: bool) -> Event {
+        let (is_share, is_cache) = (self.site.share.is_some(), self.place.cache().is_some());
+        let has_shards = self.engine.layout == Layout::Transformers && self.weights.len() > 2;
+        let is_overwritable = !is_share && !is_cache && self.naming == Naming::OnePrefix;
+        // A first load has nothing to lose: it takes what is there, and does not wait for the disk.
+        let may_lose_power = self.is_on_disk && was_whole;
+        let events = [
+            (Event::Nothing, true),
+            (Event::Stop(Signal::SIGTERM), true),
+            (Event::Stop(Signal::SIGKILL), true),
+            (Event::Stop(Signal::SIGKILL), !may_lose_power),
+            // An agent does not wait for another load.
+            (Event::SecondLoad, !way.has_gate()),
+            (Event::FullDisk, !self.is_on_disk),
+            (Event::HalfUpload, has_shards),
+            (Event::BegunUpload, was_whole),
+            (Event::BegunUpload, was_whole),
+            (Event::Overwrite, is_current && is_overwritable && self.weights.len() > 1),
+            (Event::MovingLink, is_current && self.naming == Naming::Link),
+            (Event::Denial, !is_share),
+            // Behind a gate, the files of a cache may be damaged until the next load.
+            (Event::PowerLossDuring, may_lose_power && !(is_cache && way.has_gate())),
+            (Event::PowerLossAfter, may_lose_power),
+        ];
+        let possible: Vec<_> = events.into_iter().filter_map(|(event, is)| is.then_some(event)).collect();
+        self.random.pick(&possible)
     }
 
-    fn step(&mut self, step: usize, history: &mut Vec<String>) -> anyhow::Result<()> {
-        let (before, mut version) = (self.files(), self.next_version(step));
-        let was_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&before);
-        let way = match self.place {
-            Place::OfUser | Place::OfTeam => self.pick(&[Way::Download, Way::Download, Way::Run]),
-            Place::OfRoot => self.pick(&[Way::Download, Way::RunAsRoot, Way::Agent]),
-            _ => self.pick(&[Way::Download, Way::Run, Way::RunAsRoot, Way::Agent]),
-        };
-        let stops = [Signal::SIGTERM, Signal::SIGKILL].map(Event::Stop);
-        let event = match self.pick(&[
-            stops[0],
-            stops[1],
-            stops[1],
-            Event::SecondLoad,
-            Event::FullDisk,
-            Event::HalfUpload,
-            Event::BegunUpload,
-            Event::Denial,
-            Event::Nothing,
-        ]) {
-            _ if step + 1 == STEPS => Event::Nothing,
-            Event::HalfUpload if self.weights.len() == 1 => Event::Nothing,
-            // A first load has nothing to lose, and takes what is there.
-            Event::BegunUpload if !was_whole => Event::Nothing,
-            Event::Denial if self.site.share.is_some() => Event::Nothing,
-            // An agent does not wait for another load.
-            Event::SecondLoad if way.has_gate() => Event::Nothing,
+    /// The files that the source has when the load of a version begins.
+    fn first_files(&mut self, version: &Files, event: Event) -> Files {
+        let (parts, random) = (self.engine.layout.parts(self.weights.len()), &mut self.random);
+        let mut files = version.clone();
+        match event {
+            Event::HalfUpload if parts.len() > 1 => files = without(version, &[&parts[parts.len() - 1]]),
+            Event::BegunUpload => {
+                let needed: Vec<_> = version.keys().filter(|name| *name != TEMPLATE).collect();
+                let absent = random.pick(&needed);
+                files.retain(|name, _| name != absent && random.below(4) > 0);
+                files.insert(README.to_owned(), "comes first".to_owned());
+            }
+            Event::Overwrite => {
+                let old = &self.site.uploaded;
+                let is_later = |name: &&String| {
+                    **name != parts[0] && *name != TEMPLATE && old.get(*name) != version.get(*name)
+                };
+                let later: Vec<_> = version.keys().filter(is_later).collect();
+                let last = random.pick(&later);
+                for name in later.into_iter().filter(|name| *name == last || random.below(2) == 0) {
+                    files.insert(name.clone(), old[name].clone());
+                }
+            }
+            _ => {}
+        }
+        files
+    }
+
+    fn step(&mut self, step: usize) -> anyhow::Result<()> {
+        let (engine, is_cache) = (self.engine, self.place.cache().is_some());
+        let before = engine.files();
+        let was_whole = engine.versions().contains(&before);
+        let way = self.random.pick(match self.place {
+            Place::OfUser | Place::OfTeam => &[Way::Download, Way::Download, Way::Run][..],
+            Place::OfRoot => &[Way::Download, Way::RunAsRoot, Way::Agent],
+            _ => &[Way::Download, Way::Run, Way::RunAsRoot, Way::Agent],
+        });
+        let event = match self.next_event(way, was_whole, was_whole && before == self.site.uploaded) {
+            _ if step + 1 == STEPS || step == 0 && self.random.below(2) == 0 => Event::Nothing,
             event => event,
         };
-        history.push(format!("{way:?} of {:?}: {event:?}", self.weights));
-        if event == Event::HalfUpload {
-            version = without(&version, &[&shard(self.weights.len(), self.weights.len())]);
+        let version = self.next_version(step, event);
+        let (first, last_share) = (self.first_files(&version, event), self.site.share.clone());
+        let event = if event == Event::HalfUpload && first == version { Event::Nothing } else { event };
+        self.history.push(format!("{way:?}, {event:?}: {}", describe(&first)));
+        self.publish(step, &first)?;
+        let loses_power = matches!(event, Event::PowerLossDuring | Event::PowerLossAfter);
+        // A gate lets programs read before the source is listed again.
+        let paused = (loses_power || event == Event::Overwrite && way.has_gate()).then(|| engine.pause());
+        if loses_power {
+            nix::unistd::syncfs(File::open(self.site.node.disk().path())?)?;
         }
-        if event == Event::BegunUpload {
-            let weights: Vec<_> = version.keys().filter(|name| *name != CONFIG).cloned().collect();
-            let absent = &weights[self.below(weights.len())];
-            version.retain(|name, _| name != absent && self.below(3) > 0);
-            version.insert("README.md".to_owned(), "comes first".to_owned());
-            history.push(format!("the source has {:?}", version.keys()));
+        let statuses = self.load(way, event, &version, last_share)?;
+        let has_failed = matches!(event, Event::Denial | Event::Overwrite);
+        if loses_power {
+            self.site.lose_power()?;
         }
-        self.site.publish(&version)?;
-        let statuses = self.load(way, event)?;
+        if event == Event::PowerLossDuring && way.has_gate() && engine.files() != version
+            || statuses.iter().any(|(_, log)| log.contains("earlier_version_hidden"))
+                && self.random.pick(&[true, has_failed])
+        {
+            // The way back that the log and the reference name.
+            self.history.push("Agent with --offline".to_owned());
+            let ended = self.command(Way::Agent, &self.loaded_url.clone()).arg("--offline").run()?;
+            if loses_power && ended.log_text().contains("is damaged, so the model cannot be started offline")
+            {
+                ended.expect_status(exit::LOCAL)?;
+                self.history.push("Agent".to_owned());
+                self.command(Way::Agent, &self.url()).run()?.expect_status(exit::OK)?;
+            } else {
+                ended.expect_status(exit::OK).with_context(|| format!("after {statuses:?}"))?;
+            }
+        }
+        drop(paused);
+        let mut after = engine.files();
+        if loses_power && !before.contains_key(TEMPLATE) && after.contains_key(TEMPLATE) {
+            // This was its first load.
+            after.extend(version.get_key_value(TEMPLATE).map(|(name, text)| (name.clone(), text.clone())));
+        }
+        let is_whole = engine.versions().contains(&after);
+        let (is_run, is_kept) = (matches!(way, Way::Run | Way::RunAsRoot), !was_whole || after == before);
         // A gate shows an update of ModelScope at once, and has no rollback.
         let is_switched = self.place == Place::ModelScope && way.has_gate();
-        if statuses.iter().any(|(_, log)| log.contains("earlier_version_hidden"))
-            && self.pick(&[true, event == Event::Denial])
-        {
-            // The engine of this test has read a part of the new version, so the way back is the one that the log names.
-            history.push("Agent with --offline".to_owned());
-            self.command(Way::Agent).arg("--offline").run()?.expect_status(exit::OK)?;
-        }
-        let after = self.files();
-        let is_whole = self.versions.lock().unwrap_or_else(PoisonError::into_inner).contains(&after);
-        let is_run = matches!(way, Way::Run | Way::RunAsRoot);
+        // Such a prefix could be that of an adapter, and its upload goes on in the next step.
+        let is_addition = event == Event::BegunUpload
+            && self.naming == Naming::OwnPrefixes
+            && !way.has_gate()
+            && first.keys().all(|name| name == README || name == TEMPLATE)
+            && after == before.clone().into_iter().chain(first).collect();
+        self.has_additions = is_addition || self.has_additions && after != version;
         for (status, log) in statuses {
             let is_right = match (event, status) {
                 // Root was killed before it had a keeper that could return the cache to its user.
@@ -285,115 +351,195 @@ impl Sequence<'_> {
                     let is_kill = |line: &String| {
                         line.contains("SIGKILL") && (line.contains("Agent") || line.contains("Root"))
                     };
-                    history.iter().any(is_kill) && (!was_whole || after == before)
+                    self.history.iter().any(is_kill) && is_kept
                 }
+                (_, Some(exit::OK)) if is_addition => true,
                 (Event::BegunUpload, Some(status)) => {
-                    (status == MISSING || status == exit::OK && is_run) && after == before
+                    (status == MISSING || status == exit::OK && is_run) && is_kept
                 }
-                // The offline program of `run` keeps the whole version that a hub's cache has.
+                (Event::Overwrite, Some(status)) => {
+                    status == if way == Way::Run { exit::OK } else { MISSING } && is_kept
+                }
+                (Event::MovingLink, Some(exit::OK)) => after == version || after == before,
+                // The offline program of `run` reads what a hub's cache has, as it does without ossc.
                 (_, Some(exit::OK)) if log.contains("cached_version_kept") => {
-                    is_run && self.place.cache().is_some() && after == before && was_whole
+                    is_run && is_cache && after == before && !before.is_empty()
                 }
                 (Event::HalfUpload, Some(status)) => {
-                    (status == MISSING
-                        || status == exit::OK && (is_run || !was_whole && self.place.cache().is_some()))
-                        && (!was_whole || after == before)
+                    (status == MISSING || status == exit::OK && (is_run || !was_whole && is_cache)) && is_kept
                 }
                 // The client of a hub may succeed where a load cannot.
                 (_, Some(exit::OK)) if log.contains("starting the program without ossc") => {
-                    let has_cause = event != Event::Nothing;
-                    has_cause && self.place.cache().is_some() && (!was_whole || after == before)
+                    event != Event::Nothing && is_cache && is_kept
                 }
                 // The program ignores the error of its read.
                 (Event::Denial, Some(exit::OK)) if way == Way::RunAsRoot && after != version => {
-                    !was_whole || is_switched || after == before
+                    is_switched || is_kept
                 }
                 (_, Some(exit::OK)) => after == version,
-                (Event::Denial, Some(MISSING)) => !was_whole || is_switched || after == before,
-                (Event::FullDisk, Some(exit::LOCAL)) => !was_whole || after == before,
+                (Event::Denial, Some(MISSING)) => is_switched || is_kept,
+                (Event::FullDisk, Some(exit::LOCAL)) => is_kept,
                 (Event::Stop(Signal::SIGTERM), None | Some(143)) => {
                     !was_whole || is_whole || is_switched || log.contains("earlier_version_hidden")
+                }
+                (Event::PowerLossDuring, None) => {
+                    let is_part_of =
+                        |whole: &Files| after.iter().all(|(name, it)| whole.get(name) == Some(it));
+                    is_whole || !way.has_gate() && (is_part_of(&before) || is_part_of(&version))
                 }
                 (Event::Stop(Signal::SIGKILL), None) => true,
                 _ => false,
             };
             ensure!(
                 is_right,
-                "status {status:?}\nbefore: {}\nafter: {}\n{log}",
+                "{way:?}, {event:?}: status {status:?}\nbefore: {}\nafter: {}\n{log}",
                 describe(&before),
                 describe(&after)
             );
         }
-        Ok(())
+        if after == version {
+            self.loaded_url = self.url();
+        }
+        engine.check()
     }
 
     /// Returns the status and the log of each process.
-    fn load(&mut self, way: Way, event: Event) -> anyhow::Result<Vec<(Option<i32>, String)>> {
+    fn load(
+        &mut self,
+        way: Way,
+        event: Event,
+        version: &Files,
+        last_share: Option<PathBuf>,
+    ) -> anyhow::Result<Vec<(Option<i32>, String)>> {
         let ballast = self.site.node.model_dir().join("ballast");
         if event == Event::FullDisk {
-            fs::create_dir(&ballast)?;
+            let file = File::create(&ballast)?;
             let space = nix::sys::statvfs::statvfs(&ballast)?;
-            let left = self.pick(&[200_000, 1_100_000, 1_400_000]);
-            let bytes =
-                usize::try_from(space.blocks_available() * space.fragment_size())?.saturating_sub(left);
-            fs::write(ballast.join("zeros"), vec![0; bytes])?;
+            let left = self.random.pick(&[200_000, 1_100_000, 1_400_000]);
+            let bytes = (space.blocks_available() * space.fragment_size()).saturating_sub(left);
+            nix::fcntl::posix_fallocate(&file, 0, bytes.try_into()?)?;
         }
-        let (starts, delay) = ([self.command(way), self.command(way)], self.below(MAX_DELAY_MS) as u64);
-        let last = self.site.uploaded.keys().rfind(|name| name.ends_with(".safetensors"));
+        let (url, delay) = (self.url(), self.random.below(MAX_DELAY_MS) as u64);
+        let starts = [self.command(way, &url), self.command(way, &url)];
+        let parts = self.engine.layout.parts(self.weights.len());
+        let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let faults = self.site.node.origin().server().faults();
-        let denied = last.filter(|_| event == Event::Denial).map(|name| faults.add(denial(name)));
+        let fault = match event {
+            Event::Denial => Some(faults.add(denial(&parts[parts.len() - 1]))),
+            Event::Overwrite => Some(faults.add(stall.key(&format!("*{}", parts[0])))),
+            _ => None,
+        };
         let starts = starts.iter().take(if event == Event::SecondLoad { 2 } else { 1 });
         let mut running = starts.map(AgentCommand::spawn).collect::<Result<Vec<_>, _>>()?;
-        // A `run` that leaves the load to its program lists nothing.
-        if let Event::Stop(signal) = event
-            && running[0].wait_for("objects_listed").is_ok()
-        {
-            thread::sleep(Duration::from_millis(delay));
-            running[0].process().signal(signal)?;
+        match event {
+            // A `run` that leaves the load to its program lists nothing.
+            Event::Stop(_) | Event::PowerLossDuring if running[0].wait_for(LISTED).is_ok() => {
+                thread::sleep(Duration::from_millis(delay));
+                running[0].process().signal(if let Event::Stop(it) = event {
+                    it
+                } else {
+                    Signal::SIGKILL
+                })?;
+            }
+            Event::Overwrite => {
+                ensure!(fault.iter().all(|held| held.wait_held(1, TIMEOUT)), "no request");
+                self.site.upload_to("test", &without(version, &[&parts[0], TEMPLATE]));
+                faults.clear();
+            }
+            Event::MovingLink => {
+                let folders = [last_share, self.site.share.clone()];
+                thread::scope(|scope| {
+                    let log = running[0].log();
+                    let listed = scope.spawn(|| log.wait_for(LISTED, TIMEOUT, |line| line.name() == LISTED));
+                    while !listed.is_finished() {
+                        folders.iter().flatten().try_for_each(|folder| move_link(folder))?;
+                    }
+                    anyhow::Ok(())
+                })?;
+            }
+            _ => {}
         }
-        let ended: Vec<_> = running.into_iter().map(e2e::agent::Agent::wait).collect::<Result<_, _>>()?;
-        if let Some(denied) = denied {
-            denied.remove();
-        }
+        let ended: Vec<_> = running.into_iter().map(Agent::wait).collect::<Result<_, _>>()?;
+        faults.clear();
+        drop(fault);
         if way.has_gate() {
             let (dir, cache) = (self.site.node.model_dir(), self.place.cache());
             wait_keeper_exit_of(&cache.map_or(dir.clone(), |(_, model)| dir.join(model).join("ossc")))?;
         }
-        if event == Event::FullDisk {
-            fs::remove_dir_all(ballast)?;
+        match event {
+            Event::FullDisk => fs::remove_file(ballast)?,
+            Event::Overwrite => self.site.upload(version),
+            _ => {}
         }
         Ok(ended.iter().map(|ended| (ended.status.code(), ended.log_text())).collect())
     }
 }
 
-fn run_sequence(seed: u64) -> anyhow::Result<()> {
-    let place = PLACES[usize::try_from(seed)? % PLACES.len()];
-    let site = match place {
-        Place::HuggingFace => Site::new(Dialect::HuggingFace),
-        Place::ModelScope => Site::new(Dialect::ModelScope),
-        _ if seed / PLACES.len() as u64 % 2 == 1 => Site::with_share(),
-        _ => Site::new(Dialect::Oss),
-    }?;
+/// Returns its steps.
+fn run_sequence(seed: u64) -> anyhow::Result<Vec<String>> {
+    let (place, mut random) = (PLACES[usize::try_from(seed)? % PLACES.len()], Random(seed));
+    let is_share = place.cache().is_none() && seed / PLACES.len() as u64 % 2 == 1;
+    let layouts =
+        [Layout::Transformers, Layout::Transformers, Layout::Gguf, Layout::Diffusers, Layout::Distcp];
+    let (layout, is_on_disk) = (random.pick(&layouts), random.pick(&[false, true]));
+    let (store, naming) = match place {
+        Place::HuggingFace => (Dialect::HuggingFace, Naming::OnePrefix),
+        Place::ModelScope => (Dialect::ModelScope, Naming::OnePrefix),
+        _ if is_share => (Dialect::Oss, random.pick(&[Naming::OnePrefix, Naming::OwnPrefixes, Naming::Link])),
+        _ => (Dialect::Oss, random.pick(&[Naming::OnePrefix, Naming::OwnPrefixes])),
+    };
+    let mut site = Site::on(if is_on_disk { FileSystem::Ext4 } else { FileSystem::Tmpfs }, store)?;
+    site.share = is_share.then(|| site.node.disk().path().join("share/qwen"));
     let (dir, options) = (site.node.model_dir(), format!("size=12m,mode=755,uid={}", user::ID));
-    run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&dir))?;
+    if !is_on_disk {
+        run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&dir))?;
+    }
     if place == Place::OfTeam {
         give_to_team(&dir)?;
     }
-    let (versions, is_over, mut history) = (Mutex::default(), AtomicBool::new(false), Vec::new());
-    let mut sequence = Sequence { site, place, random: seed, weights: vec![1, 2], versions: &versions };
+    let engine = &Engine::new(layout, place.cache().map_or(dir.clone(), |(_, model)| dir.join(model)));
+    let (weights, loaded_url, history) = (vec![1, 2], String::new(), Vec::new());
+    let mut sequence = Sequence {
+        site,
+        place,
+        naming,
+        is_on_disk,
+        random,
+        weights,
+        engine,
+        loaded_url,
+        has_additions: false,
+        history,
+    };
+    let is_over = AtomicBool::new(false);
     let result = thread::scope(|scope| {
-        let engine = scope.spawn(|| observe(&dir, place, &versions, &is_over));
-        let loaded = (0..STEPS).try_for_each(|step| sequence.step(step, &mut history));
+        let observer = scope.spawn(|| engine.observe(&is_over));
+        let loaded = (0..STEPS).try_for_each(|step| sequence.step(step));
         is_over.store(true, Ordering::Relaxed);
-        let Ok(observed) = engine.join() else { bail!("the engine has panicked") };
+        let Ok(observed) = observer.join() else { bail!("the engine has panicked") };
         loaded.and(observed)
     });
-    result.and(unmount(&dir)).with_context(|| format!("OSSC_TEST_SEED={seed}, {place:?}: {history:#?}"))
+    let kind = format!("{place:?}, {layout:?}, {naming:?}, share: {is_share}, disk: {is_on_disk}");
+    let result = result.and(if is_on_disk { Ok(()) } else { unmount(&dir) });
+    result.with_context(|| format!("OSSC_TEST_SEED={seed}, {kind}: {:#?}", sequence.history))?;
+    Ok(sequence.history)
 }
 
 #[test]
 fn an_engine_finds_a_whole_version_or_an_error_slow() -> anyhow::Result<()> {
     let number = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
     let (first, cases) = (number("OSSC_TEST_SEED", 0)?, number("OSSC_TEST_CASES", CASES)?);
-    (first..).take(usize::try_from(cases)?).try_for_each(run_sequence)
+    let (mut failures, mut loads) = (0, 0);
+    for seed in first..first + cases {
+        match run_sequence(seed) {
+            Ok(steps) => loads += steps.len(),
+            Err(error) => {
+                eprintln!("{error:?}");
+                failures += 1;
+            }
+        }
+    }
+    println!("{failures} of {cases} sequences failed; the others had {loads} loads");
+    ensure!(failures == 0, "{failures} sequences failed");
+    Ok(())
 }
