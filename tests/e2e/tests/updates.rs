@@ -3,6 +3,7 @@
 mod directories;
 mod failures;
 mod nfs;
+mod releases;
 mod reuse;
 mod rollback;
 mod sequences;

@@ -1,0 +1,87 @@
+//! Tests that what earlier releases have loaded opens without a fetch.
+//!
+//! `OSSC_EARLIER_AGENTS` has the paths of their agents, separated by colons. Any user must be able to run them.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::exit;
+use e2e::scratch::run;
+use e2e::user;
+use oss_server::Dialect;
+
+use super::versions::snapshot;
+use super::{Site, checkpoint, expect_in, shard, with};
+use crate::recovery::keeper::wait_keeper_exit_of;
+
+/// Loads a model with the `earlier` agent, and then in each way with this one. `None` stands for a share.
+fn expect_no_fetch(earlier: &Path, store: Option<Dialect>, is_download: bool) -> anyhow::Result<()> {
+    let mut site = store.map_or_else(Site::with_share, Site::new)?;
+    let files = with(&checkpoint("v1", 2), &shard(1, 2), &"several blocks".repeat(200_000));
+    site.publish(&files)?;
+    let (dir, url, hub) = (site.node.model_dir(), site.url(), store.filter(|store| store.is_hub()));
+    let (variable, staging) = match hub {
+        Some(Dialect::HuggingFace) => ("HF_HUB_CACHE", "models--org--name/ossc"),
+        Some(_) => ("MODELSCOPE_CACHE", "models/org--name/ossc"),
+        None => ("MODEL_DIR", "."),
+    };
+    let arguments = [url.clone()].into_iter().chain(hub.is_none().then(|| dir.display().to_string()));
+
+    let mut load = Command::new("env");
+    load.args(user::SETPRIV.iter().filter(|_| is_download)).arg(earlier);
+    load.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH"));
+    load.envs(site.node.origin().environment()).envs(site.share.iter().map(|share| ("OSSC_FROM", share)));
+    load.envs(["HOME", "OSSC_STATE_DIR"].map(|name| (name, site.node.state_dir()))).env(variable, &dir);
+    match is_download {
+        true => load.arg("download").args(arguments.clone()),
+        false => load.arg("--exit-when-complete"),
+    };
+    run(&mut load)?;
+    wait_keeper_exit_of(&dir.join(staging).components().collect::<std::path::PathBuf>())?;
+
+    let folder = hub.map_or(Ok(dir.clone()), |hub| snapshot(&site, hub))?;
+    let inodes = || files.keys().map(|name| Ok(fs::metadata(folder.join(name))?.ino())).collect();
+    let before: anyhow::Result<Vec<_>> = inodes();
+    let agent = site.agent().env_remove("MODEL_DIR").env(variable, &dir);
+    let download = arguments.fold(agent.clone().subcommand("download"), |start, word| start.arg(word));
+    let agent = agent.arg("--exit-when-complete");
+    site.idle_log().clear();
+    for start in [download.clone().wrapped_by(user::SETPRIV), agent.clone().arg("--offline"), agent, download]
+    {
+        start.run()?.expect_status(exit::OK)?;
+        ensure!(site.fetched().is_empty(), "fetched: {:?}", site.fetched());
+        expect_in(&folder, &files)?;
+    }
+    ensure!(inodes()? == before?, "files were copied");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the agents of earlier releases"]
+fn what_earlier_releases_have_loaded_opens_without_a_fetch() -> anyhow::Result<()> {
+    let agents = std::env::var_os("OSSC_EARLIER_AGENTS").context("set OSSC_EARLIER_AGENTS")?;
+    for earlier in std::env::split_paths(&agents) {
+        let help = String::from_utf8(Command::new(&earlier).arg("--help").output()?.stdout)?;
+        let has_download = help.contains("\n  download ");
+        // Each source with the words by which a release names it.
+        for (store, words) in [
+            (Some(Dialect::Oss), ""),
+            (Some(Dialect::S3), "s3://"),
+            (Some(Dialect::HuggingFace), "hf://"),
+            (Some(Dialect::ModelScope), "ms://"),
+            (None, "path of a directory"),
+        ] {
+            for is_download in
+                [false, true].into_iter().filter(|it| help.contains(words) && (has_download || !it))
+            {
+                let case = format!("{}, {store:?}, download: {is_download}", earlier.display());
+                expect_no_fetch(&earlier, store, is_download).context(case.clone())?;
+                println!("opened: {case}");
+            }
+        }
+    }
+    Ok(())
+}
