@@ -6,7 +6,7 @@
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
 //! (`loads`), with several NICs (`nics`) or nodes (`nodes`) and over TCP with a queue and loss (`tcp`), how long a
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`), and how long
-//! engines take on a cold machine (`starts`).
+//! engines take on a cold machine (`starts`) and during a download (`overlap`).
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -18,12 +18,14 @@ mod columns;
 mod comparison;
 mod contenders;
 mod engines;
+mod first_token;
 mod loads;
 mod machine;
 mod memory;
 mod mount;
 mod nics;
 mod nodes;
+mod overlap;
 mod page;
 mod quotes;
 mod reader;
@@ -95,17 +97,22 @@ pub(crate) struct Args {
     /// transformers-recorded or first-command; writes docs/bench/starts.md
     #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "share", "quick", "tool"])]
     starts: bool,
+    /// Instead, start engines during the download and after it; a COLUMN is then a table: llama, transformers, order or vllm; writes
+    /// docs/bench/overlap.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
+    overlap: bool,
     /// Instead, download on several nodes that are peers, and on one; a COLUMN is then a case, such as shared or own-8; with all
     /// cases, writes docs/bench/nodes.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
-    /// With --tcp or --nodes, measure this build of the agent, and build no release; --tcp takes several
+    /// With --tcp, --nodes or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
+    /// --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp, --nodes, --share and --starts, 21 with a near store, else 3]
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp, --nodes, --share, --starts and --overlap, 21 with a near store, else 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -147,12 +154,14 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         tcp::cases(&args.columns)?;
     } else if args.nodes {
         nodes::cases(&args.columns)?;
-    } else if !args.starts {
+    } else if !args.starts && !args.overlap {
         comparison::columns(&args.columns)?;
     }
     cmd::require_root("bench")?;
     setup::tests()?;
-    if args.agent.is_empty() {
+    let named = std::env::var_os("OSSC_AGENT").filter(|_| args.overlap).map(PathBuf::from);
+    let agent = args.agent.first().or(named.as_ref()).map(PathBuf::as_path);
+    if agent.is_none() {
         build::build()?;
         Server::build()?;
     } else {
@@ -184,8 +193,11 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         )
     } else if args.starts {
         setup::slow_disk()?;
-        let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &machine, &load);
+        let report = starts::report(&args.columns, args.rounds.unwrap_or(5) as usize, &machine);
         (None, report)
+    } else if args.overlap {
+        let rounds = args.rounds.unwrap_or(5) as usize;
+        (None, overlap::report(&args.columns, rounds, agent, &machine, &load))
     } else if args.tcp {
         (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))
     } else if args.nodes {
@@ -214,6 +226,16 @@ fn select<'a, T>(items: &'a [T], name: fn(&T) -> &'static str, prefixes: &[Strin
     }
     let is_selected = |item: &&T| prefixes.is_empty() || prefixes.iter().any(|prefix| matches(item, prefix));
     Ok(items.iter().filter(is_selected).collect())
+}
+
+/// Writes a page with this table and its earlier other ones, in the order of their headings.
+fn replace_table(page: &str, head: &str, headings: &[&str], table: &str) -> Result<()> {
+    let earlier = fs::read_to_string(cmd::root().join(page)).unwrap_or_default();
+    let find = |heading| {
+        [table].into_iter().chain(earlier.split("\n\n")).find(|it| it.starts_with(&format!("| {heading} |")))
+    };
+    let tables: Vec<_> = headings.iter().filter_map(find).map(str::trim_end).collect();
+    Ok(fs::write(cmd::root().join(page), format!("{head}\n{}\n", tables.join("\n\n")))?)
 }
 
 /// The order of `count` contenders in a round. Each round starts with another one, so that none always runs first.

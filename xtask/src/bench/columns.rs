@@ -48,7 +48,7 @@ pub(super) const fn distant(latency_ms: u32, connection: u64, link: u64) -> Netw
 }
 
 const DOWNLOADS: &[Tool] = &[AgentInMemory, AgentDownload, S5cmd, Crt, HfTransfer];
-const WITH_ENGINES: &[Tool] = &[Agent, AgentInMemory, S5cmd, Rclone, Cached];
+const WITH_ENGINES: &[Tool] = &[Agent, AgentInMemory, AgentDownload, S5cmd, Rclone, Cached];
 
 /// All columns. AWS names 100 to 200 ms for a first byte ("Optimizing Amazon S3 performance"), and most edges of Hugging
 /// Face's CDN gave a connection 8.7 MB/s (github.com/huggingface/xet-core/issues/821).

@@ -1,9 +1,10 @@
 //! Inference servers of the bench, llama.cpp and vLLM, with a model for each.
 //!
-//! `xtask/bench/answer.py` starts llama.cpp, and `starts` vLLM. The files of a model are in a directory that the test server can serve.
+//! `xtask/bench/answer.py` starts llama.cpp, and `starts` and `overlap` vLLM. The files of a model are in a directory that the test server can serve.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -19,6 +20,8 @@ const SIZE: &str = "2G";
 /// processors of the test machine.
 const TYPE: &str = "q8_0";
 
+/// The package of conda-forge with `llama-server`, as in tests/e2e/tests/run/llama.rs.
+const LLAMA_PACKAGE: &str = "llama.cpp=9222=cpu*";
 /// Packages of vLLM, besides PyTorch.
 const VLLM_PACKAGES: &str = "xtask/bench/vllm.txt";
 /// PyTorch for processors. PyPI has only the one for GPUs, which needs gigabytes of their libraries.
@@ -85,6 +88,26 @@ impl Engine {
     }
 }
 
+/// Installs the programs of llama.cpp, unless the end-to-end tests have. Returns the environment.
+pub(super) fn install_llama() -> Result<PathBuf> {
+    let folder = toolchain::tools_dir().join("llama-cpp");
+    if !fs::read_to_string(folder.join("installed")).is_ok_and(|installed| installed == LLAMA_PACKAGE) {
+        create_environment(&folder, &[LLAMA_PACKAGE])?;
+        fs::write(folder.join("installed"), LLAMA_PACKAGE)?;
+    }
+    Ok(folder)
+}
+
+fn create_environment(folder: &Path, packages: &[&str]) -> Result<()> {
+    ensure!(
+        cmd::find("micromamba").is_some(),
+        "micromamba is missing, which installs the engines (https://mamba.readthedocs.io)"
+    );
+    let mut command = Command::new("micromamba");
+    command.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);
+    cmd::run_quietly(command.arg(folder).args(packages))
+}
+
 /// Installs vLLM and GPT-2 into the project's cache folder. Returns the environment, and a bucket with the model.
 pub(super) fn install_vllm() -> Result<(PathBuf, PathBuf)> {
     let folder = toolchain::cache_dir().join("vllm");
@@ -94,18 +117,16 @@ pub(super) fn install_vllm() -> Result<(PathBuf, PathBuf)> {
     let wanted = fs::read(&packages).with_context(|| format!("cannot read {VLLM_PACKAGES}"))?;
     if !fs::read(&installed).is_ok_and(|installed| installed == wanted) {
         println!("bench: installing vLLM into {} (4 GB, some minutes)", folder.display());
-        ensure!(
-            cmd::find("micromamba").is_some(),
-            "micromamba is missing, which installs PyTorch for vLLM (https://mamba.readthedocs.io)"
-        );
-        let mut environment = Command::new("micromamba");
-        environment.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);
-        cmd::run_quietly(environment.arg(&folder).args(VLLM_PYTORCH))?;
+        create_environment(&folder, &VLLM_PYTORCH)?;
         let mut pip = Command::new(&python);
         pip.args(["-m", "pip", "install", "--quiet", "--root-user-action", "ignore", "--no-deps", "-r"]);
         cmd::run_quietly(pip.arg(&packages))?;
         fs::write(&installed, wanted)?;
     }
+    // The package for processors has another name than that whose version the command asks for.
+    let alias = folder.join("lib/python3.12/site-packages/vllm-0.dist-info");
+    fs::create_dir_all(&alias)?;
+    fs::write(alias.join("METADATA"), format!("Name: vllm\nVersion: {}+cpu\n", vllm_version()?))?;
     let directory = bucket.join(PREFIX);
     if !directory.join("model.safetensors").is_file() {
         println!("bench: downloading GPT-2 from Hugging Face (550 MB) to {}", directory.display());
@@ -116,8 +137,23 @@ pub(super) fn install_vllm() -> Result<(PathBuf, PathBuf)> {
     Ok((folder, bucket))
 }
 
+/// Writes a command `vllm` for an installed environment that is at another path.
+pub(super) fn copy_vllm_command(installed: &Path, environment: &Path, command: &Path) -> Result<()> {
+    let script = fs::read_to_string(installed.join("bin/vllm"))?;
+    fs::write(command, script.replace(&*installed.to_string_lossy(), &environment.to_string_lossy()))?;
+    Ok(fs::set_permissions(command, Permissions::from_mode(0o755))?)
+}
+
+/// The folder in /proc of a process whose environment has all these texts.
+pub(super) fn process_with(marks: &[String]) -> Option<PathBuf> {
+    fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(|process| {
+        fs::read_to_string(process.join("environ"))
+            .is_ok_and(|variables| marks.iter().all(|mark| variables.contains(mark)))
+    })
+}
+
 /// The version that this installs.
-pub(super) fn vllm_version() -> Result<String> {
+fn vllm_version() -> Result<String> {
     let packages = fs::read_to_string(cmd::root().join(VLLM_PACKAGES))?;
     Ok(packages
         .lines()

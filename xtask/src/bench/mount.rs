@@ -22,6 +22,23 @@ impl Mount {
         Ok(Self(at))
     }
 
+    /// Shows a folder at another path, read-only.
+    pub(super) fn read_only(at: PathBuf, folder: &Path) -> Result<Self> {
+        fs::create_dir_all(&at)?;
+        cmd::run_quietly(Command::new("mount").args(["-o", "bind,ro"]).arg(folder).arg(&at))?;
+        Ok(Self(at))
+    }
+
+    /// Mounts an empty overlayfs whose layers are in a folder.
+    pub(super) fn overlay(at: PathBuf, layers: &Path) -> Result<Self> {
+        for folder in [&at, &layers.join("lower"), &layers.join("upper"), &layers.join("work")] {
+            fs::create_dir_all(folder)?;
+        }
+        let options = format!("lowerdir={0}/lower,upperdir={0}/upper,workdir={0}/work", layers.display());
+        cmd::run_quietly(Command::new("mount").args(["-t", "overlay", "-o", &options, "bench"]).arg(&at))?;
+        Ok(Self(at))
+    }
+
     /// Mounts the file system in an image, through a loop device with direct I/O. Otherwise the image would take a second copy
     /// of each byte in the page cache, which costs memory and a processor that no disk needs.
     pub(super) fn image(at: PathBuf, image: &Path) -> Result<Self> {

@@ -25,15 +25,17 @@ const READMES: Translated = ["README.md", "README.zh-CN.md"];
 const PICTURES: Translated = ["docs/bench/seconds.svg", "docs/bench/seconds.zh-CN.svg"];
 const SECONDS: Translated = ["s", "秒"];
 const CAPTION: Translated = [
-    "Medians of at least 5 rounds, each tool with its defaults, on one machine with two processors and the test server. vLLM has started \
-     there once before; its files are on a slow disk, and the link needs 20 s for its model. [The method](docs/bench/README.md) has all settings.",
-    "至少 5 轮的中位数，各工具均使用默认设置，与测试服务器共用一台双核机器。vLLM 此前启动过一次，其文件位于慢速磁盘上，链路传输模型需要 20 秒。全部设置见[测量方法](docs/bench/README.md)。",
+    "Medians of at least 5 rounds on one machine with two processors and the test server; each download tool has its defaults. \
+     [vLLM](docs/bench/overlap.md) runs as an ordinary user, behind a link that needs as long for the model as vLLM needs before it reads the weights. \
+     [The method](docs/bench/README.md) has all other settings.",
+    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM](docs/bench/overlap.md) 以普通用户运行，链路传输模型的时间等于 vLLM 读取权重之前的启动时间。其余设置见[测量方法](docs/bench/README.md)。",
 ];
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];
+const S5CMD_FIRST: Translated = ["download first (s5cmd)", "先下载再启动（s5cmd）"];
 const USES: &[(Tool, Translated)] = &[
     (Tool::Agent, AGENT),
-    (Tool::S5cmd, ["download first (s5cmd)", "先下载再启动（s5cmd）"]),
+    (Tool::S5cmd, S5CMD_FIRST),
     (Tool::Crt, ["download first (AWS CRT)", "先下载再启动（AWS CRT）"]),
 ];
 const LOADS: &[(Tool, Translated)] = &[
@@ -42,22 +44,23 @@ const LOADS: &[(Tool, Translated)] = &[
     (Tool::Crt, ["AWS CRT"; 2]),
     (Tool::HfTransfer, ["hf_transfer"; 2]),
 ];
-const STARTS: &[(Tool, Translated)] =
-    &[(Tool::Agent, ["ossc-agent run vllm serve"; 2]), (Tool::HfDownload, ["vllm serve"; 2])];
+const STARTS: &[(Tool, Translated)] = &[
+    (Tool::Agent, AGENT),
+    (Tool::S5cmd, S5CMD_FIRST),
+    (Tool::Streamer, ["vLLM's own streamer", "vLLM 自带的流式加载"]),
+    (Tool::Cached, ["model already on the disk", "模型已在本地"]),
+];
 
-/// The column that `starts` measures.
-pub(super) const FIRST_COMMAND: &str = "first-command";
+/// The column that `overlap` measures.
+pub(super) const OVERLAP: &str = "overlap";
 
 /// A column that the READMEs quote, its title there, and the tools to quote if they take part.
 struct Quote(&'static str, Translated, &'static [(Tool, Translated)]);
 
 const QUOTES: [Quote; 5] = [
     Quote(
-        FIRST_COMMAND,
-        [
-            "From a cold machine to the first token, model on a distant hub",
-            "从冷启动到首个 token，模型位于远端模型库",
-        ],
+        OVERLAP,
+        ["Until vLLM's first token, model in a distant bucket", "vLLM 输出首个 token，模型位于远端存储桶"],
         STARTS,
     ),
     Quote(

@@ -1,27 +1,23 @@
 //! Bench: cold and warm starts of real engines from a slow disk.
 //!
-//! The report is docs/bench/starts.md. The first command of the README also goes into its picture.
+//! The report is docs/bench/starts.md.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::fs::{self, Permissions};
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use super::columns::{NetworkPath, distant};
-use super::contenders::Tool;
 use super::mount::Mount;
-use super::results::{Cell, Measured, Results};
 use super::slow_disk::SlowDisk;
 use super::table::{median, sorted};
-use super::{PREFIX, agent, engines, machine, page, quotes, select, turns};
+use super::{PREFIX, agent, engines, first_token, page, select, turns};
 use crate::cmd;
 use crate::server::{Dialect, Server, Settings};
 
@@ -29,8 +25,8 @@ use crate::server::{Dialect, Server, Settings};
 const HUB: NetworkPath = distant(100, 60, 27);
 const REPOSITORY: &str = "openai-community/gpt2";
 const NOBODY: u32 = 65534;
-const TRANSFORMERS: &str = "import sys, transformers
-print(transformers.pipeline('text-generation', sys.argv[1])('The capital of France is', max_new_tokens=1), flush=True)";
+/// The table whose model is on the hub.
+const FIRST_COMMAND: &str = "first-command";
 
 /// The record that a start finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +64,7 @@ const TABLES: [(&str, &str, &[Case]); 5] = [
     ("transformers-unrecorded", "transformers without a useful record", UNRECORDED),
     ("vllm-recorded", "`vllm serve` with a record", RECORDED),
     ("vllm-unrecorded", "`vllm serve` without a useful record", UNRECORDED),
-    (quotes::FIRST_COMMAND, "`vllm serve` with the model on a distant hub", FROM_HUB),
+    (FIRST_COMMAND, "`vllm serve` with the model on a distant hub", FROM_HUB),
 ];
 
 /// The files of all starts.
@@ -84,7 +80,7 @@ struct Machine {
 type Sample = [f64; 3];
 
 /// Measures the tables whose names begin with one of `names`, or all, and replaces them in the page. Returns the page.
-pub(super) fn report(names: &[String], rounds: usize, description: &str, load: &str) -> Result<String> {
+pub(super) fn report(names: &[String], rounds: usize, description: &str) -> Result<String> {
     let (tables, (installed, bucket)) = (select(&TABLES, |table| table.0, names)?, engines::install_vllm()?);
     // An ordinary user may not reach the target folder.
     let scratch =
@@ -97,16 +93,8 @@ pub(super) fn report(names: &[String], rounds: usize, description: &str, load: &
     cmd::run(Command::new("cp").arg("-a").arg(&installed).arg(&environment))?;
     cmd::run(Command::new("cp").arg("-rT").arg(bucket.join(PREFIX)).arg(memory.path()))?;
     fs::copy(agent::release_build(), environment.join("bin/ossc-agent"))?;
-    let vllm = fs::read_to_string(environment.join("bin/vllm"))?;
-    fs::write(
-        environment.join("bin/vllm"),
-        vllm.replace(&*installed.to_string_lossy(), &environment.to_string_lossy()),
-    )?;
-    // The package for processors has another name than that whose version the command asks for.
-    let alias = environment.join("lib/python3.12/site-packages/vllm-0.dist-info");
-    fs::create_dir(&alias)?;
-    fs::write(alias.join("METADATA"), format!("Name: vllm\nVersion: {}+cpu\n", engines::vllm_version()?))?;
-    fs::write(environment.join("answer.py"), TRANSFORMERS)?;
+    engines::copy_vllm_command(&installed, &environment, &environment.join("bin/vllm"))?;
+    fs::write(environment.join("answer.py"), first_token::TRANSFORMERS)?;
     let (directory, repository) = (Some(memory.path().to_owned()), Some(REPOSITORY.to_owned()));
     let hub =
         Server::start(&Settings { directory, repository, dialect: Dialect::HuggingFace, ..HUB.settings() })?;
@@ -140,22 +128,10 @@ pub(super) fn report(names: &[String], rounds: usize, description: &str, load: &
         }
         let columns =
             format!("{rounds} rounds, seconds | ratio | processor, s | read, MiB |\n|---|---|---|---|---|");
-        write_page(&head, &format!("| {heading} | {columns}\n{}", rows(cases, &samples)))?;
-        if *name == quotes::FIRST_COMMAND && rounds >= quotes::MIN_ROUNDS {
-            publish(&samples, &disk.path(), load)?;
-        }
+        let table = format!("| {heading} | {columns}\n{}", rows(cases, &samples));
+        super::replace_table(PAGE, &head, &TABLES.map(|table| table.1), &table)?;
     }
     Ok(fs::read_to_string(cmd::root().join(PAGE))?)
-}
-
-/// Writes the page with this table and its earlier other ones.
-fn write_page(head: &str, table: &str) -> Result<()> {
-    let earlier = fs::read_to_string(cmd::root().join(PAGE)).unwrap_or_default();
-    let find = |heading| {
-        [table].into_iter().chain(earlier.split("\n\n")).find(|it| it.starts_with(&format!("| {heading} |")))
-    };
-    let tables: Vec<_> = TABLES.iter().filter_map(|table| find(table.1)).map(str::trim_end).collect();
-    Ok(fs::write(cmd::root().join(PAGE), format!("{head}\n{}\n", tables.join("\n\n")))?)
 }
 
 fn rows(cases: &[Case], samples: &[Vec<Sample>]) -> String {
@@ -171,26 +147,6 @@ fn rows(cases: &[Case], samples: &[Vec<Sample>]) -> String {
         }
     }
     rows
-}
-
-/// Adds the samples of [`FROM_HUB`] to the results that the READMEs quote.
-fn publish(samples: &[Vec<Sample>], disk: &Path, load: &str) -> Result<()> {
-    let cell = |(tool, samples): (Tool, &Vec<Sample>)| Cell {
-        tool,
-        seconds: samples.iter().map(|sample| (sample[0] * 1e3).round() / 1e3).collect(),
-        memory_mib: None,
-    };
-    let mut results = Results::read(&cmd::root())?;
-    results.insert(Measured {
-        name: quotes::FIRST_COMMAND.to_owned(),
-        setting: HUB.describe(),
-        link_seconds: None,
-        machine: machine::hardware(disk)?,
-        date: machine::today(),
-        load: load.to_owned(),
-        cells: [Tool::HfDownload, Tool::Agent].into_iter().zip(samples).map(cell).collect(),
-    });
-    quotes::publish(&cmd::root(), &results)
 }
 
 impl Machine {
@@ -230,10 +186,8 @@ impl Machine {
         (is_cold, start, _): Case,
         record: Option<&(PathBuf, Value)>,
     ) -> Result<Sample> {
-        let (user, port) =
-            (self.prepare_home(start, record)?, TcpListener::bind("127.0.0.1:0")?.local_addr()?.port());
-        let model =
-            if table == quotes::FIRST_COMMAND { REPOSITORY.into() } else { self.model.to_string_lossy() };
+        let (user, port) = (self.prepare_home(start, record)?, first_token::free_port()?);
+        let model = if table == FIRST_COMMAND { REPOSITORY.into() } else { self.model.to_string_lossy() };
         let is_script = table.starts_with("transformers");
         let program = if is_script {
             format!("python3 {}/answer.py {model}", self.environment.display())
@@ -263,7 +217,7 @@ impl Machine {
             fs::write("/proc/sys/vm/drop_caches", "3")?;
         }
         let (began, mut engine) = (Instant::now(), command.spawn()?);
-        let answered = wait_for_answer(&mut engine, port, &model).map(|()| began.elapsed().as_secs_f64());
+        let answered = first_token::wait(&mut engine, port, &model).map(|_| began.elapsed().as_secs_f64());
         let [processor, read] =
             self.readahead_process().and_then(|process| usage(&process)).unwrap_or_default();
         cmd::run_quietly(Command::new("kill").args(["-KILL", "--", &format!("-{}", engine.id())])).ok();
@@ -276,11 +230,10 @@ impl Machine {
 
     /// Its folder in /proc.
     fn readahead_process(&self) -> Option<PathBuf> {
-        let marks = ["OSSC_RUN_ROLE=readahead".to_owned(), format!("HOME={}", self.home.display())];
-        fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(|process| {
-            fs::read_to_string(process.join("environ"))
-                .is_ok_and(|variables| marks.iter().all(|mark| variables.contains(mark)))
-        })
+        engines::process_with(&[
+            "OSSC_RUN_ROLE=readahead".to_owned(),
+            format!("HOME={}", self.home.display()),
+        ])
     }
 }
 
@@ -292,33 +245,4 @@ fn usage(process: &Path) -> Option<[f64; 2]> {
         stat.rsplit(')').next()?.split_whitespace().skip(11).take(2).flat_map(str::parse::<f64>).sum();
     let bytes: f64 = io.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()?;
     Some([ticks / 100.0, bytes / f64::from(1 << 20)])
-}
-
-/// Waits for a line of the output if that is a pipe, and for a completion otherwise.
-fn wait_for_answer(engine: &mut Child, port: u16, model: &str) -> Result<()> {
-    if let Some(output) = &mut engine.stdout {
-        ensure!(
-            BufReader::new(output).lines().map_while(Result::ok).any(|line| line.contains("generated_text")),
-            "no answer"
-        );
-        return Ok(());
-    }
-    let body = json!({"model": model, "prompt": "The capital of France is", "max_tokens": 1}).to_string();
-    while engine.try_wait()?.is_none() {
-        let Ok(mut server) = TcpStream::connect(("127.0.0.1", port)) else {
-            std::thread::sleep(Duration::from_millis(50));
-            continue;
-        };
-        let (head, mut response) =
-            ("Host: localhost\r\nConnection: close\r\nContent-Type: application/json", String::new());
-        write!(
-            server,
-            "POST /v1/completions HTTP/1.1\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        )?;
-        server.read_to_string(&mut response)?;
-        ensure!(response.contains("\"choices\""), "vLLM has answered: {response}");
-        return Ok(());
-    }
-    bail!("vLLM has ended without an answer")
 }
