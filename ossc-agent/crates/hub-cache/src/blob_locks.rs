@@ -85,7 +85,7 @@ impl BlobLocks {
         if self.held.contains_key(&name) {
             return Ok(true);
         }
-        let blob = self.cache.folder.join("blobs").join(name.trim_end_matches(".lock"));
+        let blob = self.cache.folder.join(paths::destination(&self.cache, object)?);
         let folder = self.folder.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
         let Some(file) = folder.try_take(&name)? else { return Ok(false) };
         // The client may have completed it since the listing.

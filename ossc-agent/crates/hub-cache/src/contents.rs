@@ -52,23 +52,23 @@ impl<'a> Contents<'a> {
         self.records.values().flatten()
     }
 
+    /// The ready files of the version of an object.
+    fn records_of(&self, object: &Object) -> impl Iterator<Item = &FileRecord> {
+        self.records.get(object.etag.as_str()).into_iter().flatten()
+    }
+
     /// The ready file that describes the file of an object, and what it says.
     pub fn record_of(&self, object: &Object) -> Option<(&FileRecord, Condition)> {
         let file = locate(self.cache, self.commit, object)?;
-        let records = self.records.get(object.etag.as_str())?.iter();
-        records.map(|record| (record, record.condition_of(&file))).find(|(_, it)| *it != Condition::Unknown)
+        self.records_of(object)
+            .map(|record| (record, record.condition_of(&file)))
+            .find(|(_, it)| *it != Condition::Unknown)
     }
 
     /// Whether a load has begun the file of an object, or the snapshot has a link for it.
     pub fn is_expected(&self, object: &Object) -> bool {
-        let mut records = self.records.get(object.etag.as_str()).into_iter().flatten();
-        records.any(|record| record.object().name == object.name)
-            || self
-                .cache
-                .folder
-                .join(paths::snapshot(self.cache, self.commit))
-                .join(&object.name)
-                .is_symlink()
+        self.records_of(object).any(|record| record.object().name == object.name)
+            || paths::snapshot_dir(self.cache, self.commit).join(&object.name).is_symlink()
     }
 
     /// Whether the file of an object needs no load. `last_commit` has changed the object last.
@@ -79,8 +79,8 @@ impl<'a> Contents<'a> {
             return false;
         }
         let was_loaded = |name: &Path| {
-            let mut records = self.records.get(object.etag.as_str()).into_iter().flatten();
-            records.any(|record| record.is_complete() && Path::new(&record.object().name) == name)
+            self.records_of(object)
+                .any(|record| record.is_complete() && Path::new(&record.object().name) == name)
         };
         let real = fs::read_link(fd_path(&file)).unwrap_or_default();
         if let Some(name) = self.model_dir.as_ref().and_then(|model_dir| real.strip_prefix(model_dir).ok()) {

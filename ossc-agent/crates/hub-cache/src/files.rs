@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::fs::File;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use std::time::SystemTime;
 
 use super::blob_locks::BlobLocks;
 use super::contents::{self, Contents};
-use super::folder::Folder;
 use super::index::{self, Index};
 use super::placement::{self, Listed};
 use super::reference::{self, Reference};
@@ -22,7 +21,7 @@ use super::{choice, links, model_dir, partial_files, paths};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, HubClient};
-use ossc_modeldir::{Condition, FileRole, ModelFiles, series_of};
+use ossc_modeldir::{Condition, File, FileRole, ModelFiles, series_of};
 
 /// What the cache of a hub's clients shows of a load.
 #[derive(Debug)]
@@ -235,7 +234,7 @@ impl HubFiles {
     }
 
     /// Opens the files that the cache has. Returns them with their names and sizes.
-    pub fn open_downloaded(&self) -> Vec<(String, u64, File)> {
+    pub fn open_downloaded(&self) -> Vec<(String, u64, fs::File)> {
         let open = |object: &Object| {
             let file = ossc_sys::user_path::open(&paths::path(&self.cache, &self.commit, object)).ok()?;
             Some((object.name.clone(), file.metadata().ok()?.len(), file))
@@ -249,7 +248,7 @@ impl HubFiles {
             return Ok(());
         }
         placement::remove_replaced(&self.cache, model, &self.linked)?;
-        links::withdraw(&self.cache, &self.commit, &objects_of(model))
+        links::withdraw(&self.cache, &self.commit, model.files().iter().map(|file| file.object()))
     }
 
     /// Whether the snapshot still has files that the hub has dropped.
@@ -287,8 +286,8 @@ impl HubFiles {
     /// Names of the files in the snapshot that belong to an earlier version. ModelScope has one snapshot for all commits of a branch.
     pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a str> {
         let snapshot = self.snapshot_dir();
-        let is_replaced = |file: &&Arc<ossc_modeldir::File>| {
-            let is_other = |found: std::fs::Metadata| {
+        let is_replaced = |file: &&Arc<File>| {
+            let is_other = |found: fs::Metadata| {
                 !found.is_dir() && (!file.is_visible() || found.ino() != file.inode().ino)
             };
             self.cache.hub == Hub::ModelScope
@@ -303,14 +302,24 @@ impl HubFiles {
         self.remove_from_snapshot(&self.outdated(model))
     }
 
+    /// Removes files from the snapshot, in this order.
     fn remove_from_snapshot(&self, names: &[&str]) -> Result<(), Error> {
-        if names.is_empty() { Ok(()) } else { links::remove_from_snapshot(&self.cache, &self.commit, names) }
+        if names.is_empty() {
+            return Ok(());
+        }
+        let snapshot = paths::snapshot(&self.cache, &self.commit);
+        paths::change(&self.cache, |folder| {
+            stale_files::end_update(folder)?;
+            names.iter().try_for_each(|name| {
+                folder.remove(&snapshot.join(name)).map(|()| folder.remove_empty_parents(&snapshot, name))
+            })
+        })
     }
 
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate, or behind the
     /// locks that this returns if the load `holds_locks`.
     pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>, Error> {
-        let is_complete = model.files().iter().all(|file| file.is_complete());
+        let is_complete = is_complete(model.files());
         self.remove_outdated(model)?;
         if !is_complete {
             if self.reference() == Reference::Move {
@@ -344,7 +353,7 @@ impl HubFiles {
     }
 
     /// Shows one complete file of a download in the cache, under all of its names.
-    pub fn show_file(&self, file: &ossc_modeldir::File) -> Result<(), Error> {
+    pub fn show_file(&self, file: &File) -> Result<(), Error> {
         let object = file.object();
         if placement::place_file(&self.cache, file)? {
             placement::unstage(&self.cache, file)?;
@@ -366,12 +375,12 @@ impl HubFiles {
 
     /// Links all blobs for huggingface_hub, whose tools skip a blob without a name. Only a whole model is linked: SGLang takes the
     /// weights that it finds in a snapshot for all, and so does a program that is given the commit and finds its snapshot.
-    fn link_whole_model(&self, loaded: &[Arc<ossc_modeldir::File>]) {
+    fn link_whole_model(&self, loaded: &[Arc<File>]) {
         let Self { cache, commit, downloaded, duplicates, of_client, .. } = self;
         let all =
             || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(of_client);
         if self.client == HubClient::Locking
-            && loaded.iter().all(|file| file.is_complete())
+            && is_complete(loaded)
             && all().all(|object| paths::path(cache, commit, object).exists())
             && (cache.revision != *commit || self.snapshot_dir().exists())
         {
@@ -381,13 +390,13 @@ impl HubFiles {
     }
 
     /// Keeps the version of a load whose files are all complete.
-    pub fn confirm(&self, loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
+    pub fn confirm(&self, loaded: &[Arc<File>]) -> Result<(), Error> {
         self.link_whole_model(loaded);
         reference::confirm_update(&self.cache)
     }
 
     /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
-    pub fn show(&self, loaded: &[Arc<ossc_modeldir::File>]) -> Result<(), Error> {
+    pub fn show(&self, loaded: &[Arc<File>]) -> Result<(), Error> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
         let all = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
         if all().next().is_none() {
@@ -417,17 +426,15 @@ impl HubFiles {
         }
         let entry =
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
-        let update = || {
-            Folder::enter(cache)
-                .and_then(|folder| index::add(&folder, all().filter_map(entry)))
-                .map_err(paths::failed(cache))?;
-            reference::set_commit(cache, commit, self.reference())?;
-            if cache.hub == Hub::ModelScope && loaded.iter().all(|file| file.is_complete()) {
-                reference::confirm_update(cache)?;
+        let updated = paths::change(cache, |folder| {
+            index::add(folder, all().filter_map(entry))?;
+            reference::set_commit(folder, cache, commit, self.reference())?;
+            if cache.hub == Hub::ModelScope && is_complete(loaded) {
+                stale_files::end_update(folder)?;
             }
-            links::tidy(cache)
-        };
-        match update() {
+            links::remove_broken_links(folder)
+        });
+        match updated {
             // The client also continues if it cannot write the reference.
             Err(error) if loaded.is_empty() => {
                 tracing::debug!(
@@ -454,7 +461,6 @@ fn in_order_of_removal<'a>(names: impl Iterator<Item = &'a String>) -> Vec<&'a s
     names
 }
 
-/// The objects of a load.
-fn objects_of(model: &ModelFiles) -> Vec<Object> {
-    model.files().iter().map(|file| file.object().clone()).collect()
+fn is_complete(files: &[Arc<File>]) -> bool {
+    files.iter().all(|file| file.is_complete())
 }

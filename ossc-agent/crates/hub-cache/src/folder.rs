@@ -84,6 +84,11 @@ impl Folder {
         fd_path(&self.file)
     }
 
+    /// The path of its entry with the last component of `name`.
+    pub(super) fn path_of(&self, name: &Path) -> PathBuf {
+        self.path().join(name.file_name().unwrap_or_default())
+    }
+
     pub(super) fn is_on_overlay(&self) -> bool {
         fstatfs(&self.file).is_ok_and(|found| found.filesystem_type() == OVERLAYFS_SUPER_MAGIC)
     }
@@ -126,25 +131,20 @@ impl Folder {
     /// Creates a folder in this one. Root gives it to its user before it has its name, so that no kill locks the user out.
     fn create_folder(&self, name: &Path) -> io::Result<()> {
         if !is_privileged() || self.entry(name).is_ok() {
-            return fs::create_dir(self.path().join(name));
+            return fs::create_dir(self.path_of(name));
         }
         let temporary = PathBuf::from(temporary_name() + ".folder");
-        let (from, to) = (self.path().join(&temporary), self.path().join(name));
+        let (from, to) = (self.path_of(&temporary), self.path_of(name));
         fs::create_dir(&from)?;
         let given =
             self.find(&temporary).and_then(|new| self.give(&new.file, self.added_bits(FOLDER_MODE, 0o070)?));
-        let rename = |()| match renameat2(AT_FDCWD, &from, AT_FDCWD, &to, RenameFlags::RENAME_NOREPLACE) {
-            // NFS and others only rename without flags.
-            Err(Errno::EINVAL) => fs::rename(&from, &to),
-            renamed => Ok(renamed?),
-        };
-        given.and_then(rename).inspect_err(|_| _ = fs::remove_dir(&from))
+        given.and_then(|()| rename_to_new(&from, &to)).inspect_err(|_| _ = fs::remove_dir(&from))
     }
 
     /// The folder that has the entry `name`, and the path of this entry as long as that folder is open.
     pub(super) fn parent_of(&self, name: &Path) -> io::Result<(Self, PathBuf)> {
         let folder = self.child(name.parent().unwrap_or(Path::new("")))?;
-        let at = folder.path().join(name.file_name().unwrap_or_default());
+        let at = folder.path_of(name);
         Ok((folder, at))
     }
 
@@ -283,7 +283,7 @@ impl Folder {
 
     /// Removes an entry below this folder that is not a folder, if it exists.
     pub(super) fn remove(&self, name: &Path) -> io::Result<()> {
-        let remove = |parent: Self| fs::remove_file(parent.path().join(name.file_name().unwrap_or_default()));
+        let remove = |parent: Self| fs::remove_file(parent.path_of(name));
         self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove).or_else(ignore_missing)
     }
 
@@ -322,6 +322,15 @@ impl Folder {
             visit(self, &name, kind).or_else(ignore_missing)?;
         }
         Ok(())
+    }
+}
+
+/// Renames an entry, unless the new name is taken.
+pub(super) fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
+    match renameat2(AT_FDCWD, from, AT_FDCWD, to, RenameFlags::RENAME_NOREPLACE) {
+        // NFS and others only rename without flags.
+        Err(Errno::EINVAL) => fs::rename(from, to),
+        renamed => Ok(renamed?),
     }
 }
 

@@ -16,12 +16,8 @@ pub(super) fn read(folder: &Folder) -> Index {
     folder.read_bytes(INDEX.as_ref(), MAX_BYTES).and_then(|bytes| decode(&bytes)).unwrap_or_default()
 }
 
-/// Replaces the index of a model. Writes nothing if it has these entries.
-pub(super) fn replace(folder: &Folder, index: &Index) -> io::Result<()> {
-    if *index == read(folder) { Ok(()) } else { folder.write(INDEX.as_ref(), &encode(index)) }
-}
-
 /// Adds entries to the index of a model. Writes nothing if it has them.
 pub(super) fn add(folder: &Folder, entries: impl Iterator<Item = (String, String)>) -> io::Result<()> {
-    replace(folder, &read(folder).into_iter().chain(entries).collect())
+    let index = read(folder).into_iter().chain(entries).collect();
+    if read(folder) == index { Ok(()) } else { folder.write(INDEX.as_ref(), &encode(&index)) }
 }

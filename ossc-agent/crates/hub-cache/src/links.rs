@@ -6,13 +6,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::folder::Folder;
-use super::paths::{self, BLOBS, LOADED, SNAPSHOTS, cached_commit, failed};
-use super::stale_files;
+use super::paths::{self, BLOBS, LOADED, SNAPSHOTS, cached_commit, change};
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
 
-/// Removes the links to blobs and to files of the model directory that are gone.
+/// Removes the links to blobs and to files of the model directory that are gone, because clients take them for a damaged cache.
 pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
     remove_links(folder, |_, target, is_broken| {
         is_broken && (target.starts_with(HubCache::MODEL_DIR) || target.starts_with(BLOBS))
@@ -22,7 +21,7 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
 /// Removes the symbolic links that `is_unwanted` selects by their name, their target, and whether they lead nowhere.
 fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
     folder.walk(Path::new(""), &mut |parent, name, kind| {
-        let at = parent.path().join(name.file_name().unwrap_or_default());
+        let at = parent.path_of(name);
         match kind.is_symlink().then(|| paths::target_of(&at)).flatten() {
             Some(target) if is_unwanted(name, &target, !at.exists()) => std::fs::remove_file(at),
             _ => Ok(()),
@@ -40,7 +39,7 @@ pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) ->
 fn linked_blobs(folder: &Folder) -> io::Result<HashSet<PathBuf>> {
     let mut linked = HashSet::new();
     folder.find(SNAPSHOTS.as_ref())?.walk(Path::new(""), &mut |parent, name, _| {
-        linked.extend(paths::target_of(&parent.path().join(name.file_name().unwrap_or_default())));
+        linked.extend(paths::target_of(&parent.path_of(name)));
         Ok(())
     })?;
     Ok(linked)
@@ -70,11 +69,14 @@ pub fn remove_moved_blobs(cache: &HubCache) {
 }
 
 /// Removes the links into the model directory that lead nowhere, or to versions that these objects are about to replace.
-pub(crate) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
+pub(crate) fn withdraw<'a>(
+    cache: &HubCache,
+    commit: &str,
+    objects: impl IntoIterator<Item = &'a Object>,
+) -> Result<(), Error> {
     let entries = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
-    let new: HashMap<PathBuf, PathBuf> = objects.iter().filter_map(entries).collect();
-    let withdraw = || {
-        let folder = Folder::enter(cache)?;
+    let new: HashMap<PathBuf, PathBuf> = objects.into_iter().filter_map(entries).collect();
+    change(cache, |folder| {
         // The ready files describe this commit from here on. A branch that names another one has all that it had.
         if cached_commit(cache).is_some_and(|named| named != commit) {
             folder.write(LOADED.as_ref(), commit.as_bytes())?;
@@ -86,45 +88,31 @@ pub(crate) fn withdraw(cache: &HubCache, commit: &str, objects: &[Object]) -> Re
         if !is_commit(&cache.revision) {
             folder.child(&paths::snapshot(cache, commit))?;
         }
-        remove_links(&folder, |name, target, is_broken| {
+        remove_links(folder, |name, target, is_broken| {
             target.starts_with(HubCache::MODEL_DIR)
                 && (is_broken || new.get(target).is_some_and(|it| it != name))
         })
-    };
-    withdraw().map_err(failed(cache))
-}
-
-/// Removes files from the snapshot of a commit, in this order.
-pub(crate) fn remove_from_snapshot(cache: &HubCache, commit: &str, names: &[&str]) -> Result<(), Error> {
-    let snapshot = paths::snapshot(cache, commit);
-    let remove = |folder: Folder| {
-        stale_files::end_update(&folder)?;
-        names.iter().try_for_each(|name| {
-            folder.remove(&snapshot.join(name)).map(|()| folder.remove_empty_parents(&snapshot, name))
-        })
-    };
-    Folder::enter(cache).and_then(remove).map_err(failed(cache))
+    })
 }
 
 /// Removes all links into the model directory, so that the clients fetch these files themselves.
 pub fn unlink_staged(cache: &HubCache) -> Result<(), Error> {
-    let unlink =
-        |folder: Folder| remove_links(&folder, |_, target, _| target.starts_with(HubCache::MODEL_DIR));
-    Folder::enter(cache).and_then(unlink).map_err(failed(cache))?;
-    tidy(cache)
+    change(cache, |folder| {
+        remove_links(folder, |_, target, _| target.starts_with(HubCache::MODEL_DIR))?;
+        remove_broken_links(folder)
+    })
 }
 
 /// Lets the clients find a visible file of the model directory through a symbolic link, unless it is handed over.
 pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<(), Error> {
-    let link = || {
-        let (folder, destination) = (Folder::enter(cache)?, paths::destination(cache, object)?);
+    change(cache, |folder| {
+        let destination = paths::destination(cache, object)?;
         // A blob is the same file, whoever has made it. A snapshot of ModelScope may have an earlier version.
         if cache.hub == Hub::ModelScope || !folder.path().join(&destination).exists() {
             folder.link(&destination, &paths::staged(object), true)?;
         }
         Ok(())
-    };
-    link().map_err(failed(cache))
+    })
 }
 
 /// Links the names of these objects in the snapshot to their blobs, if these exist. An entry that a client or an editor has
@@ -137,8 +125,7 @@ pub(crate) fn link_snapshot<'a>(
     commit: &str,
     objects: impl IntoIterator<Item = &'a Object>,
 ) -> Result<(), Error> {
-    let link = || {
-        let folder = Folder::enter(cache)?;
+    change(cache, |folder| {
         for object in objects {
             let (name, blob) =
                 (paths::snapshot(cache, commit).join(&object.name), paths::destination(cache, object)?);
@@ -146,18 +133,12 @@ pub(crate) fn link_snapshot<'a>(
             let is_outdated = cache.hub == Hub::ModelScope && paths::target_of(&at).is_some();
             if name != blob && (is_outdated || !at.exists()) && folder.path().join(&blob).exists() {
                 if cache.has_no_symlinks && !folder.path().join(&blob).is_symlink() {
-                    link_without_symlink(&folder, &name, &blob)?;
+                    link_without_symlink(folder, &name, &blob)?;
                 } else {
                     folder.link(&name, &blob, at.is_symlink())?;
                 }
             }
         }
         Ok(())
-    };
-    link().map_err(failed(cache))
-}
-
-/// Removes the links to files that are gone, because clients take them for a damaged cache.
-pub(crate) fn tidy(cache: &HubCache) -> Result<(), Error> {
-    Folder::enter(cache).and_then(|folder| remove_broken_links(&folder)).map_err(failed(cache))
+    })
 }

@@ -4,7 +4,7 @@
 //! `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes its blocks out of order, so it cannot use such a file itself. It
 //! copies the file at its start, removes it when the blob is complete, and extends it if it ends early.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -19,7 +19,7 @@ use super::paths;
 use crate::error::Error;
 use ossc_base::{BlockIndex, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
-use ossc_modeldir::{FileRecord, ModelFiles, Staging};
+use ossc_modeldir::{File, FileRecord, ModelFiles, Staging};
 use ossc_sys::file::{AlignedBuffer, FreeSpace};
 use ossc_sys::procfs::fd_path;
 
@@ -36,19 +36,19 @@ fn name_of(cache: &HubCache, object: &Object, suffix: &str) -> Option<PathBuf> {
 }
 
 /// Opens a partial file. The user may have put a link to a file of root in its place.
-fn open(folder: &Folder, name: &Path) -> Option<File> {
+fn open(folder: &Folder, name: &Path) -> Option<fs::File> {
     let entry = folder.entry(name).ok()?;
     entry.metadata().ok().filter(|about| about.is_file() && about.nlink() == 1)?;
-    File::open(fd_path(&entry)).ok()
+    fs::File::open(fd_path(&entry)).ok()
 }
 
 /// Whether no client writes a partial file. `has_lock`: this process has the client's lock of the blob.
-fn is_idle(partial: &File, has_lock: bool) -> bool {
+fn is_idle(partial: &fs::File, has_lock: bool) -> bool {
     has_lock || ossc_sys::lease::is_open_elsewhere(partial.as_fd()).is_ok_and(|is_open| !is_open)
 }
 
 /// The length of the partial file of an object of this size. 0 if it was not written in order, as by hf_transfer and hf_xet.
-fn valid_length(partial: &File, size: u64) -> io::Result<u64> {
+fn valid_length(partial: &fs::File, size: u64) -> io::Result<u64> {
     let length = partial.metadata()?.len();
     Ok(if length >= size || ossc_sys::file::has_hole(partial)? { 0 } else { length })
 }
@@ -56,9 +56,8 @@ fn valid_length(partial: &File, size: u64) -> io::Result<u64> {
 /// Copies the whole blocks of the clients' partial files into the hidden files of a load. The digest of the object checks them.
 pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
     let Ok(folder) = Folder::enter(cache) else { return };
-    let may_resume = |file: &&ossc_modeldir::File| {
-        file.lacks_bytes() && !file.is_visible() && file.object().digest.is_some()
-    };
+    let may_resume =
+        |file: &&File| file.lacks_bytes() && !file.is_visible() && file.object().digest.is_some();
     for file in model.files().iter().map(AsRef::as_ref).filter(may_resume) {
         let names = [OF_HUGGINGFACE_HUB, OF_LLAMA_CPP].map(|suffix| name_of(cache, file.object(), suffix));
         for partial in names.iter().flatten().filter_map(|name| open(&folder, name)) {
@@ -83,7 +82,7 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
 }
 
 /// Returns the number of bytes that the file lacked.
-fn copy_blocks(partial: &File, file: &ossc_modeldir::File) -> io::Result<u64> {
+fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
     // A client that is killed before its rename leaves the whole file.
     let (layout, before, mut buffer) = (file.layout(), file.ready().bytes(), AlignedBuffer::default());
     let length = valid_length(partial, layout.size().saturating_add(1))?;
@@ -125,9 +124,8 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     for file in incomplete.iter().filter(|file| file.generation() > 0) {
         remove_partial_files(cache, file.object(), false);
     }
-    let sum = |bytes: fn(&ossc_modeldir::File) -> u64| {
-        incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add)
-    };
+    let sum =
+        |bytes: fn(&File) -> u64| incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add);
     // A client that does not continue a partial file needs the whole size beside it.
     let free = FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX);
     let spare = free.checked_sub(sum(|file| file.object().size));
@@ -188,7 +186,7 @@ pub fn free_missing_blocks(model: &ModelFiles) {
 }
 
 /// Extends the partial file of a file to the ready blocks at its beginning, unless it is in use. Returns its length.
-fn write_partial(cache: &HubCache, file: &ossc_modeldir::File, deadline: Option<Instant>) -> io::Result<u64> {
+fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io::Result<u64> {
     let suffix = if cache.has_own_client { OF_LLAMA_CPP } else { OF_HUGGINGFACE_HUB };
     let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY));
     let layout = file.layout();
@@ -203,7 +201,7 @@ fn write_partial(cache: &HubCache, file: &ossc_modeldir::File, deadline: Option<
     let before = earlier.as_ref().map_or(Ok(0), |partial| valid_length(partial, layout.size()))?;
     let ((blobs, hidden), (_blobs, visible)) = (folder.parent_of(&temporary)?, folder.parent_of(&name)?);
     // That of another user may be read-only.
-    let reopen = |partial: File| File::options().append(true).open(fd_path(&partial)).ok();
+    let reopen = |partial: fs::File| fs::File::options().append(true).open(fd_path(&partial)).ok();
     let (mut copy, path, mut length) = match earlier.filter(|_| before > 0).and_then(reopen) {
         Some(partial) => (partial, visible.clone(), before),
         None => blobs.new_file().map(|(new, path)| (new, path, 0))?,
@@ -220,7 +218,7 @@ fn write_partial(cache: &HubCache, file: &ossc_modeldir::File, deadline: Option<
     });
     drop(copy);
     let is_better =
-        |other: &File| !is_idle(other, false) || valid_length(other, layout.size()).unwrap_or(0) > length;
+        |other: &fs::File| !is_idle(other, false) || valid_length(other, layout.size()).unwrap_or(0) > length;
     if !open(&folder, &name).as_ref().is_some_and(is_better) {
         fs::rename(&hidden, &visible)?;
     }

@@ -81,6 +81,11 @@ pub(super) fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
     |source| Error::Folder { path: cache.folder.clone(), source }
 }
 
+/// Enters the folder of the model for `work`, and names it in an error.
+pub(super) fn change<T>(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<T>) -> Result<T, Error> {
+    Folder::enter(cache).and_then(|folder| work(&folder)).map_err(failed(cache))
+}
+
 /// Whether a revision cannot lead out of the folder of the snapshots.
 pub(crate) fn is_plain(revision: &str) -> bool {
     ossc_base::validate_object_name(revision).is_ok()
@@ -91,25 +96,29 @@ pub fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
     cache.folder.join(snapshot(cache, commit)).components().collect()
 }
 
+/// Whether the revision is a branch or a tag, whose commit the clients keep in [`REFS`].
+pub(super) fn has_reference(cache: &HubCache) -> bool {
+    cache.hub == Hub::HuggingFace && !is_commit(&cache.revision)
+}
+
 /// The commit that the clients take for the revision when they cannot ask the hub, if they have a snapshot of it.
 pub fn cached_commit(cache: &HubCache) -> Option<String> {
-    let commit = match cache.hub {
-        Hub::HuggingFace if !is_commit(&cache.revision) => {
-            let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));
-            // Any other text could lead out of the folder of the snapshots.
-            named.filter(|commit| is_commit(commit))?
-        }
-        _ if cache.is_flat && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) => {
-            return None;
-        }
-        _ => cache.revision.clone(),
+    if cache.is_flat && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) {
+        return None;
+    }
+    let commit = if has_reference(cache) {
+        let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));
+        // Any other text could lead out of the folder of the snapshots.
+        named.filter(|commit| is_commit(commit))?
+    } else {
+        cache.revision.clone()
     };
     snapshot_dir(cache, &commit).is_dir().then_some(commit)
 }
 
 /// The path by which the client finds the file of an object.
 pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
-    let in_snapshot = cache.folder.join(snapshot(cache, commit)).join(&object.name);
+    let in_snapshot = snapshot_dir(cache, commit).join(&object.name);
     match destination(cache, object) {
         Ok(blob) if cache.hub == Hub::HuggingFace && !in_snapshot.exists() => cache.folder.join(blob),
         _ => in_snapshot,

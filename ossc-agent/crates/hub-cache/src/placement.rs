@@ -18,7 +18,7 @@ use super::folder::{Folder, is_privileged};
 use super::links::{link_staged, link_without_symlink, remove_broken_links};
 use super::model_dir::of_folder;
 use super::partial_files::remove_partial_files;
-use super::paths::{self, failed, is_mounted};
+use super::paths::{self, change, failed, is_mounted};
 use super::reference;
 use super::stale_files::is_unedited;
 use crate::error::Error;
@@ -37,10 +37,9 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, 
     }
     // After a kill, a blob whose ready file is incomplete counts as damaged.
     file.flush_record()?;
-    let place = || {
-        let opened = file.open()?;
-        let (folder, object) = (Folder::enter(cache)?, file.object());
-        place(&folder, cache, object, &opened)?;
+    let placed = change(cache, |folder| {
+        let object = file.object();
+        place(folder, cache, object, &*file.open()?)?;
         remove_partial_files(cache, object, false);
         // Behind a gate, the snapshot needed a symbolic link until now.
         let commit = cache.has_no_symlinks.then(|| paths::loaded_commit(cache)).flatten();
@@ -49,11 +48,11 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, 
             paths::destination(cache, object)?,
         );
         match name.filter(|name| paths::target_of(&folder.path().join(name)).as_ref() == Some(&blob)) {
-            Some(name) => link_without_symlink(&folder, &name, &blob),
+            Some(name) => link_without_symlink(folder, &name, &blob),
             None => Ok(()),
         }
-    };
-    place().map(|()| true).map_err(failed(cache))
+    });
+    placed.map(|()| true)
 }
 
 /// Removes the name in the model directory of a file that was handed over. It stays while a symbolic link leads to it, and
@@ -62,16 +61,14 @@ pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error
     if !file.keeps_descriptor() {
         return Ok(());
     }
-    let unstage = || {
-        let (folder, object) = (Folder::enter(cache)?, file.object());
-        let (destination, staged) = (paths::destination(cache, object)?, paths::staged(object));
+    change(cache, |folder| {
+        let (destination, staged) = (paths::destination(cache, file.object())?, paths::staged(file.object()));
         if is_mounted(cache) || paths::target_of(&folder.path().join(destination)).as_ref() == Some(&staged) {
             return Ok(());
         }
         file.set_moved(true);
         folder.remove(&staged)
-    };
-    unstage().map_err(failed(cache))
+    })
 }
 
 /// Makes `file` the destination of an object. A blob that a client has made stays.
@@ -97,8 +94,12 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
 
 /// Whether `file` has this name below the folder.
 fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
-    let inode = |file: &File| file.metadata().map(|about| (about.dev(), about.ino())).ok();
-    folder.entry(name).is_ok_and(|found| inode(&found).is_some_and(|found| Some(found) == inode(file)))
+    is_same(folder.entry(name).and_then(|found| found.metadata()), file.metadata())
+}
+
+/// Whether two entries exist, and are one inode.
+fn is_same(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bool {
+    matches!((one, other), (Ok(one), Ok(other)) if one.dev() == other.dev() && one.ino() == other.ino())
 }
 
 /// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with holes
@@ -106,13 +107,13 @@ fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
 pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error> {
     let take_back = || {
         let (folder, object) = (Folder::enter(cache)?, file.object());
-        let (destination, opened) =
-            (paths::destination(cache, object)?, File::from(file.fd().try_clone_to_owned()?));
+        let (destination, staged, opened) =
+            (paths::destination(cache, object)?, paths::staged(object), file.open()?);
         let (about, is_placed) = (opened.metadata()?, is_at(&folder, &destination, &opened));
         if !is_unedited(&opened, object) {
             return Err(io::Error::other("the file was edited since it was loaded"));
         }
-        let is_staged = is_at(&folder, &paths::staged(object), &opened);
+        let is_staged = is_at(&folder, &staged, &opened);
         if is_staged && !is_placed {
             return Ok(());
         }
@@ -120,11 +121,11 @@ pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Err
             return Err(io::Error::other("another program has changed the hard links of the file"));
         }
         if !is_staged {
-            folder.hard_link(&paths::staged(object), &opened, true)?;
-            folder.parent_of(&paths::staged(object))?.0.sync()?;
+            folder.hard_link(&staged, &opened, true)?;
+            folder.parent_of(&staged)?.0.sync()?;
         }
         file.set_moved(false);
-        folder.link(&destination, &paths::staged(object), true)?;
+        folder.link(&destination, &staged, true)?;
         folder.parent_of(&destination)?.0.sync()
     };
     take_back().map_err(|error| ossc_sys::Error::context("take a file back from the cache")(error).into())
@@ -134,9 +135,9 @@ pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Err
 pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<(), Error> {
     let replaced = linked.iter().filter_map(|object| model.find(&object.name));
     let mut replaced = replaced.filter(|file| file.lacks_bytes());
-    replaced
-        .try_for_each(|file| Folder::enter(cache)?.remove(&paths::destination(cache, file.object())?))
-        .map_err(failed(cache))
+    change(cache, |folder| {
+        replaced.try_for_each(|file| folder.remove(&paths::destination(cache, file.object())?))
+    })
 }
 
 /// The files of a commit that a start knows of.
@@ -327,7 +328,7 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
     let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);
     model_dir.walk(Path::new(""), &mut |parent, name, kind| {
         let (leaf, is_state) = (Path::new(name.file_name().unwrap_or_default()), name.starts_with(STATE_DIR));
-        if kind.is_dir() && !is_state && fs::remove_dir(parent.path().join(leaf)).is_ok() {
+        if kind.is_dir() && !is_state && fs::remove_dir(parent.path_of(name)).is_ok() {
             return Ok(());
         }
         let entry = parent.entry(leaf)?;
@@ -353,9 +354,8 @@ pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Res
 pub fn release_abandoned_cache(path: &Path, name: &Path) {
     let Ok(folder) = Folder::open(&path.join("..")) else { return };
     let Some(cache) = of_folder(&folder.path(), name) else { return };
-    let inode = |path: &Path| path.metadata().map(|about| (about.dev(), about.ino())).ok();
     // The kernel may release the lock of a killed agent after it has closed the connection to the keeper.
-    if inode(path) == inode(&cache.model_dir())
+    if is_same(path.metadata(), cache.model_dir().metadata())
         && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
     {
         release_cache(&cache, None);

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use super::folder::Folder;
-use super::paths::{self, LOADED, REFS, SNAPSHOTS, cached_commit, failed, is_plain};
+use super::paths::{self, LOADED, REFS, SNAPSHOTS, cached_commit, change, has_reference, is_plain};
 use crate::error::Error;
 use ossc_config::{Hub, HubCache, is_commit};
 
@@ -25,42 +25,37 @@ fn read(folder: &Folder) -> Option<[String; 3]> {
 pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<(), Error> {
     let is_other = |earlier: &String| cache.hub == Hub::HuggingFace && earlier != commit;
     let Some(named) = cached_commit(cache).filter(is_other) else { return Ok(()) };
-    let remember = |folder: Folder| {
+    change(cache, |folder| {
         // An agent takes over from one whose commit is still incomplete.
-        let unfinished = read(&folder).filter(|[branch, _, new]| *branch == cache.revision && *new == named);
+        let unfinished = read(folder).filter(|[branch, _, new]| *branch == cache.revision && *new == named);
         let earlier = unfinished.map_or(named, |[_, earlier, _]| earlier);
         folder.write(UPDATE.as_ref(), format!("{}\n{earlier}\n{commit}\n", cache.revision).as_bytes())
-    };
-    Folder::enter(cache).and_then(remember).map_err(failed(cache))
+    })
 }
 
 /// Records that the branch does not exist, if it is about to be created for `commit`.
 pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<(), Error> {
-    if cache.hub != Hub::HuggingFace || cached_commit(cache).is_some() || is_commit(&cache.revision) {
+    if !has_reference(cache) || cached_commit(cache).is_some() {
         return Ok(());
     }
-    let text = format!("{}\n\n{commit}\n", cache.revision);
-    Folder::enter(cache)
-        .and_then(|folder| folder.write(UPDATE.as_ref(), text.as_bytes()))
-        .map_err(failed(cache))
+    change(cache, |folder| {
+        folder.write(UPDATE.as_ref(), format!("{}\n\n{commit}\n", cache.revision).as_bytes())
+    })
 }
 
 /// Keeps the version of a load that has become complete.
 pub(crate) fn confirm_update(cache: &HubCache) -> Result<(), Error> {
-    Folder::enter(cache)
-        .and_then(|folder| conclude(&folder, true).and(super::stale_files::end_update(&folder)))
-        .map_err(failed(cache))
+    change(cache, |folder| conclude(folder, true).and(super::stale_files::end_update(folder)))
 }
 
 /// Lets the branch name `earlier` again, or nothing, if its snapshot has lost files with the memory that they were in. A client that
 /// is offline would take the rest for the model.
 pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<(), Error> {
-    let has_branch = cache.hub == Hub::HuggingFace && !is_commit(&cache.revision);
-    let Some(named) = cached_commit(cache).filter(|_| has_branch) else { return Ok(()) };
-    let restore = |folder: Folder| {
+    let Some(named) = cached_commit(cache).filter(|_| has_reference(cache)) else { return Ok(()) };
+    change(cache, |folder| {
         let (reference, mut has_lost) = (Path::new(REFS).join(&cache.revision), false);
         folder.find(&Path::new(SNAPSHOTS).join(&named))?.walk(Path::new(""), &mut |parent, name, _| {
-            has_lost |= !parent.path().join(name.file_name().unwrap_or_default()).exists();
+            has_lost |= !parent.path_of(name).exists();
             Ok(())
         })?;
         match earlier {
@@ -68,8 +63,7 @@ pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<(), 
             Some(earlier) => folder.write(&reference, earlier.as_bytes()),
             None => folder.remove(&reference),
         }
-    };
-    Folder::enter(cache).and_then(restore).map_err(failed(cache))
+    })
 }
 
 /// Ends a recorded update. Unless it is complete, or a client has moved the branch since, the branch names its earlier commit again.
@@ -100,17 +94,18 @@ pub(crate) enum Reference {
 }
 
 /// Records the commit of a load.
-pub(crate) fn set_commit(cache: &HubCache, commit: &str, reference: Reference) -> Result<(), Error> {
-    let set = || {
-        let folder = Folder::create(cache)?;
-        if reference != Reference::Unchanged {
-            folder.child(&paths::snapshot(cache, commit))?;
-            let is_kept = reference == Reference::Create && cached_commit(cache).is_some();
-            if cache.hub == Hub::HuggingFace && !is_commit(&cache.revision) && !is_kept {
-                folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())?;
-            }
+pub(crate) fn set_commit(
+    folder: &Folder,
+    cache: &HubCache,
+    commit: &str,
+    reference: Reference,
+) -> io::Result<()> {
+    if reference != Reference::Unchanged {
+        folder.child(&paths::snapshot(cache, commit))?;
+        let is_kept = reference == Reference::Create && cached_commit(cache).is_some();
+        if has_reference(cache) && !is_kept {
+            folder.write(&Path::new(REFS).join(&cache.revision), commit.as_bytes())?;
         }
-        if cache.model_dir().is_dir() { folder.write(LOADED.as_ref(), commit.as_bytes()) } else { Ok(()) }
-    };
-    set().map_err(failed(cache))
+    }
+    if cache.model_dir().is_dir() { folder.write(LOADED.as_ref(), commit.as_bytes()) } else { Ok(()) }
 }

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use nix::sys::stat::Mode;
 
-use super::links::{link_snapshot, link_staged, tidy, withdraw};
-use super::paths::{BLOBS, LOADED, REFS, SNAPSHOTS, loaded_commit};
+use super::links::{link_snapshot, link_staged, remove_broken_links, withdraw};
+use super::paths::{BLOBS, LOADED, REFS, SNAPSHOTS, change, loaded_commit};
 use super::reference::{Reference, set_commit};
 use super::*;
 use ossc_base::Object;
@@ -48,7 +48,9 @@ fn loaded(names: &[&str]) -> (tempfile::TempDir, HubCache) {
 fn show(cache: &HubCache, commit: &str, objects: &[Object]) -> Result<(), Error> {
     objects.iter().try_for_each(|object| link_staged(cache, object))?;
     link_snapshot(cache, commit, objects)?;
-    set_commit(cache, commit, Reference::Move).and_then(|()| tidy(cache))
+    change(cache, |folder| {
+        set_commit(folder, cache, commit, Reference::Move).and_then(|()| remove_broken_links(folder))
+    })
 }
 
 fn is_downloaded(cache: &HubCache, commit: &str, object: &Object) -> bool {
