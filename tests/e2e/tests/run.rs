@@ -117,8 +117,7 @@ fn a_download_that_receives_nothing_leaves_file_and_space_to_the_client() -> any
     let go = machine.site.scratch_dir().join("go");
     let running = machine.run().option("--reader-timeout", "1").env("WAIT_FOR", &go).command(VLLM).spawn()?;
     running.log().wait_for("the end of the download", TIMEOUT, |line| line.str_field("way") == "alone")?;
-    let hidden = machine.cache().join("models--org--name/ossc/.ossc/incoming");
-    ensure!(fs::read_dir(hidden)?.count() == 0, "an incomplete file takes space");
+    ensure!(cache_contents::count_hidden_files(&machine)? == 0, "an incomplete file takes space");
     stall.remove();
     fs::write(go, "")?;
     expect_model(&machine, &running.wait()?)

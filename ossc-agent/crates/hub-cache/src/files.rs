@@ -17,7 +17,7 @@ use super::index::{self, Index};
 use super::placement::{self, Listed};
 use super::reference::{self, Reference};
 use super::stale_files::{self, LoadedFiles};
-use super::{choice, links, model_dir, partial_files, paths};
+use super::{choice, leftovers, links, model_dir, partial_files, paths};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, HubClient};
@@ -373,20 +373,23 @@ impl HubFiles {
         }
     }
 
-    /// Links all blobs for huggingface_hub, whose tools skip a blob without a name. Only a whole model is linked: SGLang takes the
+    /// Links the blobs that huggingface_hub has not asked for. Only a whole model gets its names: SGLang takes the
     /// weights that it finds in a snapshot for all, and so does a program that is given the commit and finds its snapshot.
     fn link_whole_model(&self, loaded: &[Arc<File>]) {
         let Self { cache, commit, downloaded, duplicates, of_client, .. } = self;
         let all =
             || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(of_client);
+        if !is_complete(loaded) {
+            return;
+        }
         if self.client == HubClient::Locking
-            && is_complete(loaded)
             && all().all(|object| paths::path(cache, commit, object).exists())
             && (cache.revision != *commit || self.snapshot_dir().exists())
         {
             // The cache may be read-only.
             links::link_snapshot(cache, commit, all()).ok();
         }
+        leftovers::link_unnamed_blobs(cache, false);
     }
 
     /// Keeps the version of a load whose files are all complete.

@@ -3,6 +3,7 @@
 //! The model directory is `ossc` in the model's folder of the cache, and has the files that are being loaded. For a program
 //! that does not wait at the client's locks (`blob_locks`), their entries in the cache are symbolic links into it. A complete file replaces its link (`placement`), so after a load the
 //! cache is that of a client, and the model directory has only the ready files. A model in memory keeps its links.
+//! `leftovers` shows the hub's tools what an incomplete load leaves.
 //!
 //! A load calls this through its destination, and through the [`HubFiles`] of its listing.
 
@@ -13,6 +14,7 @@ mod error;
 mod files;
 mod folder;
 mod index;
+mod leftovers;
 mod links;
 mod model_dir;
 mod partial_files;
@@ -26,7 +28,8 @@ pub use self::contents::{Contents, copy_cached_files, link_from_other_repository
 pub use self::error::Error;
 pub use self::files::HubFiles;
 pub use self::folder::may_write;
-pub use self::links::{remove_moved_blobs, unlink_staged};
+pub use self::leftovers::remove_moved_blobs;
+pub use self::links::unlink_staged;
 pub use self::model_dir::{check_loadable, id_of, of_model_dir, open_model_dir};
 pub use self::partial_files::{
     discard_hidden_files, free_missing_blocks, resume_partial_files, write_partial_files,

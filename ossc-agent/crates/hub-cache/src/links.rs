@@ -1,12 +1,11 @@
 //! Creates, removes and replaces links in the folder of a model.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::folder::Folder;
-use super::paths::{self, BLOBS, LOADED, SNAPSHOTS, cached_commit, change};
+use super::paths::{self, BLOBS, LOADED, cached_commit, change};
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
@@ -33,39 +32,6 @@ fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> boo
 pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
     let ((_snapshot, to), (_blobs, from)) = (folder.parent_of(name)?, folder.parent_of(blob)?);
     folder.hard_link(name, &folder.entry(blob)?, to.is_symlink()).or_else(|_| std::fs::rename(from, to))
-}
-
-/// The entries to which the symbolic links of the snapshots lead.
-fn linked_blobs(folder: &Folder) -> io::Result<HashSet<PathBuf>> {
-    let mut linked = HashSet::new();
-    folder.find(SNAPSHOTS.as_ref())?.walk(Path::new(""), &mut |parent, name, _| {
-        linked.extend(paths::target_of(&parent.path_of(name)));
-        Ok(())
-    })?;
-    Ok(linked)
-}
-
-/// Removes the blobs that [`link_without_symlink`] has left, as a client would have moved them. With such a name, a file that the user
-/// has removed would keep its space, and return with its edits. To be called when the program's client has ended, which may copy a blob
-/// that it has seen.
-pub fn remove_moved_blobs(cache: &HubCache) {
-    let remove = || -> io::Result<()> {
-        let (folder, mut inodes) = (Folder::enter(cache)?, HashSet::new());
-        let linked = linked_blobs(&folder)?;
-        let inode_of = |name: &Path| folder.entry(name)?.metadata().map(|about| about.ino());
-        folder.find(SNAPSHOTS.as_ref())?.walk(SNAPSHOTS.as_ref(), &mut |_, name, _| {
-            inode_of(name).map(|inode| _ = inodes.insert(inode))
-        })?;
-        folder.find(BLOBS.as_ref())?.walk(BLOBS.as_ref(), &mut |_, name, kind| {
-            let is_moved = kind.is_file() && !linked.contains(name) && inodes.contains(&inode_of(name)?);
-            if is_moved { folder.remove(name) } else { Ok(()) }
-        })
-    };
-    if cache.has_no_symlinks
-        && let Err(error) = remove()
-    {
-        tracing::debug!(event = "moved_blobs_not_removed", %error, "cannot remove the second names of files");
-    }
 }
 
 /// Removes the links into the model directory that lead nowhere, or to versions that these objects are about to replace.

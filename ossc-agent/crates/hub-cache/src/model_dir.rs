@@ -7,6 +7,7 @@ use std::time::Duration;
 use nix::unistd::{AccessFlags, eaccess};
 
 use super::folder::{self, Folder};
+use super::leftovers::restore_hidden_files;
 use super::paths::{LOADED, SNAPSHOTS, failed, is_mounted, is_plain};
 use crate::error::Error;
 use ossc_config::{Hub, HubCache};
@@ -14,7 +15,7 @@ use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
-/// writers use the descriptor.
+/// writers use the descriptor. The hidden files of the last load return to it.
 pub fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
     let open = || {
         let folder = Folder::create(cache)?;
@@ -25,6 +26,7 @@ pub fn open_model_dir(cache: &HubCache) -> Result<File, Error> {
         if !is_mounted(cache) {
             folder.child(HubCache::MODEL_DIR.as_ref())?;
         }
+        restore_hidden_files(cache);
         folder.open_mount(HubCache::MODEL_DIR)
     };
     open().map_err(failed(cache))

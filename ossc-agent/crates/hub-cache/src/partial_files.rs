@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FallocateFlags, fallocate};
 
 use super::folder::Folder;
+use super::leftovers::{park_hidden_files, restore_hidden_files};
 use super::model_dir::open_model_dir;
 use super::paths;
 use crate::error::Error;
@@ -118,6 +119,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     if paths::is_mounted(cache) {
         return Ok(());
     }
+    restore_hidden_files(cache);
     free_missing_blocks(model);
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     // The partial file of a file with invalidated blocks may have the wrong bytes, and clients check none.
@@ -144,7 +146,10 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
             ),
         }
     }
-    discard(cache, &model.staging(), |object| is_next || spare.is_none() || given.contains(&&object.name))
+    let is_needless = |object: &Object| is_next || spare.is_none() || given.contains(&&object.name);
+    let discarded = discard(cache, &model.staging(), is_needless);
+    park_hidden_files(cache, Some(model));
+    discarded
 }
 
 /// Removes the incomplete files of an earlier load, which may take the space that the client needs.

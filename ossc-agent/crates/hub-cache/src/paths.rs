@@ -23,10 +23,15 @@ pub(super) const REFS: &str = "refs";
 /// File with the commit that was loaded last.
 pub(super) const LOADED: &str = ".ossc-commit";
 
-/// Name of the version of a file in `blobs`: the id that the hub lists, which has the length of a SHA-1 or a SHA-256.
+/// Whether a text has the digits of a SHA-1 or a SHA-256.
+pub(super) fn is_id(text: &str) -> bool {
+    [40, 64].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Name of the version of a file in `blobs`: the id that the hub lists.
 pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
     let id = object.etag.as_str().trim_matches('"');
-    if ![40, 64].contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    if !is_id(id) {
         return Err(io::Error::other(format!(
             "the hub lists {} with the version {}",
             object.name, object.etag

@@ -15,8 +15,9 @@ use nix::unistd::geteuid;
 
 use super::contents::Contents;
 use super::folder::{Folder, is_privileged};
+use super::leftovers::{link_unnamed_blobs, park_hidden_files};
 use super::links::{link_staged, link_without_symlink, remove_broken_links};
-use super::model_dir::of_folder;
+use super::model_dir::{of_folder, open_model_dir};
 use super::partial_files::remove_partial_files;
 use super::paths::{self, change, failed, is_mounted};
 use super::reference;
@@ -198,8 +199,7 @@ pub(crate) fn prepare(
     if !Contents::read(cache, listed.commit).records().any(is_due) {
         return Ok(None);
     }
-    let root = folder.open_mount(HubCache::MODEL_DIR).map_err(failed(cache))?;
-    let staging = Staging::lock(&cache.model_dir(), root, ossc_modeldir::LOCK_TIMEOUT)?;
+    let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, ossc_modeldir::LOCK_TIMEOUT)?;
     let (records, mut linked) = (staging.records()?, HashSet::new());
     settle(&folder, cache, &records).map_err(failed(cache))?;
     for record in records.iter().filter(|record| cache.hub == Hub::ModelScope && is_needless(record)) {
@@ -245,26 +245,29 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
         let is_file =
             |file: &File| record.is_complete() && file.metadata().is_ok_and(|about| about.is_file());
         let Some(file) = folder.entry(&staged).ok().filter(is_file) else { continue };
-        if record.condition_of(&file) == Condition::Damaged {
+        let condition = record.condition_of(&file);
+        if condition == Condition::Damaged {
             folder.remove(&staged)?;
             continue;
         }
-        if paths::target_of(&folder.path().join(&destination)).as_ref() == Some(&staged) {
+        let (is_complete, was_placed) =
+            (matches!(condition, Condition::Complete { .. }), file.metadata()?.mode() & OWNER_WRITE != 0);
+        // At the client's locks, a file that arrives while the load ends has no link.
+        if cache.hub == Hub::HuggingFace && is_complete && !was_placed
+            || paths::target_of(&folder.path().join(&destination)).as_ref() == Some(&staged)
+        {
             place(folder, cache, object, &file)?;
         }
-        complete.push((record, staged, destination));
+        complete.push((staged, destination, is_complete || condition == Condition::Unsynced, was_placed));
     }
     // Identical files share a blob, which has its file by now.
-    for (record, staged, destination) in complete {
+    for (staged, destination, is_intact, was_placed) in complete {
         let Ok(file) = folder.entry(&staged) else { continue };
-        let is_intact =
-            matches!(record.condition_of(&file), Condition::Complete { .. } | Condition::Unsynced);
-        // A client has removed or replaced the destination of a file that was handed over.
-        let was_placed = file.metadata()?.mode() & OWNER_WRITE != 0;
         let has_blob = || {
             destination.starts_with(paths::BLOBS)
                 && folder.entry(&destination).and_then(|blob| blob.metadata()).is_ok_and(|it| it.is_file())
         };
+        // A client may have removed or replaced the destination of a file that was handed over.
         if is_at(folder, &destination, &file) || is_intact && (was_placed || has_blob()) {
             folder.remove(&staged)?;
         }
@@ -273,7 +276,7 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
 }
 
 /// Returns the cache to its user when a load ends: complete files are handed over, links to hidden ones are removed, and the
-/// user can remove the rest. Without the `model` of a load, does nothing while an agent has the model directory.
+/// user can remove the rest with the hub's tools. Without the `model` of a load, does nothing while an agent has the model directory.
 pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
     let release = || -> Result<(), Error> {
         let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
@@ -306,9 +309,10 @@ pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
         staging.share()?;
         // It would lead to a directory without files.
         ossc_modeldir::model_link::remove(&cache.model_dir());
-        settled
-            .and(folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir)))
-            .map_err(failed(cache))
+        let given = folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir));
+        park_hidden_files(cache, model);
+        link_unnamed_blobs(cache, false);
+        settled.and(given).map_err(failed(cache))
     };
     if let Err(error) = release() {
         tracing::warn!(

@@ -74,10 +74,7 @@ fn a_load_that_fails_leaves_the_rest_and_the_status_to_the_program_slow() -> any
             .command(VLLM)
             .spawn()?;
         running.log().wait_for("the end of the load", TIMEOUT, |line| line.str_field("way") == "alone")?;
-        ensure!(
-            fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count() == 0,
-            "an incomplete file takes space"
-        );
+        ensure!(super::cache_contents::count_hidden_files(&machine)? == 0, "an incomplete file takes space");
         fault.remove();
         fs::write(go, "")?;
         let ended = running.wait()?;

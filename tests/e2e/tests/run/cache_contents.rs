@@ -3,13 +3,15 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, AgentOutput, exit};
-use e2e::user;
-use oss_server::Object;
+use e2e::eventually::eventually;
+use e2e::{python, user};
+use oss_server::{Entry, Object};
 
 use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WITH_AGENT, wait_for_end_of_load};
 use super::partial_files::idle_log;
+use super::sudo::run_as_sudoer;
 use crate::MIB;
 
 /// Runs a script when the load has ended.
@@ -25,6 +27,107 @@ fn run_after_load(machine: &Machine, start: AgentCommand, script: &str) -> anyho
     waited.and(ended.expect_status(exit::OK)).map(|()| ended)
 }
 
+/// Prints the files with bytes of the model that the scan of the hub's tools misses. A `.downloadInProgress` is that of llama.cpp.
+const FIND_UNSEEN: &str = r#"
+import sys
+from pathlib import Path
+from huggingface_hub import scan_cache_dir
+
+model = Path(sys.argv[1])
+if model.exists():
+    found = scan_cache_dir(model.parent)
+    assert not found.warnings, found.warnings
+    seen = [file.file_path for repo in found.repos for revision in repo.revisions for file in revision.files]
+    inodes = {path.stat().st_ino for path in seen + [file.file_path for file in found.incomplete_files]}
+    state = model / "ossc/.ossc"
+    files = [*model.glob("blobs/*"), *state.glob("incoming/*")]
+    files += [path for path in model.glob("ossc/**/*") if state not in path.parents and path.is_file()]
+    for path in files:
+        if path.stat().st_ino not in inodes and path.suffix != ".downloadInProgress":
+            print(path)
+"#;
+
+/// Checks that the newest huggingface_hub finds every file that a load has left.
+pub(super) fn expect_seen_by_tools(machine: &Machine) -> anyhow::Result<()> {
+    let (python, model) = (python::interpreter()?, machine.model());
+    let words = ["PYTHONPATH=", &python.to_string_lossy(), "-c", FIND_UNSEEN, &model.to_string_lossy()];
+    let unseen = machine.alone(&words)?;
+    ensure!(unseen.status.success() && unseen.stdout.is_empty(), "the tools miss files: {unseen:?}");
+    Ok(())
+}
+
+/// The number of the files that only a load continues.
+pub(super) fn count_hidden_files(machine: &Machine) -> anyhow::Result<usize> {
+    let blobs = fs::read_dir(machine.model().join("blobs")).into_iter().flatten().flatten();
+    let parked = blobs.filter(|blob| blob.file_name().to_string_lossy().ends_with(".hidden.incomplete"));
+    Ok(fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count() + parked.count())
+}
+
+/// Has a script fail while the load has the first shard, and blocks of the second one that no client can continue.
+fn end_before_load(machine: &Machine, start: AgentCommand, script: &str) -> anyhow::Result<()> {
+    let (go, server) = (machine.site.scratch_dir().join("go"), machine.site.origin().server());
+    let stall = server.faults().add(Machine::stall(SHARDS[1]).at(0));
+    let script = format!("{WAIT_IN_SHELL}; {script}; exit 7");
+    let start = start.option("--reader-timeout", "3600").env("WAIT_FOR", &go);
+    let running = start.command(["sh", "-c", &script]).spawn()?;
+    let is_sent = |entry: &Entry| entry.key == SHARDS[1] && entry.sent >= MIB;
+    let waited = machine
+        .wait_for_blobs(3)
+        .and_then(|()| eventually(|| server.log().select(is_sent).pop().context("no block was sent")));
+    fs::write(&go, "")?;
+    let ended = running.wait()?;
+    machine.wait_until_idle()?;
+    stall.remove();
+    fs::remove_file(go)?;
+    waited.and(ended.expect_status(7))
+}
+
+#[test]
+fn the_tools_of_the_hub_see_and_prune_what_an_incomplete_load_leaves_slow() -> anyhow::Result<()> {
+    for (is_pinned, has_agent) in [(false, false), (true, true)] {
+        let machine = Machine::with_hub(&[])?;
+        for (seed, name) in (1..).zip(SHARDS) {
+            machine.put_object(name, Object::synthetic(seed, 8 * MIB));
+        }
+        let shell = |script| {
+            let ended = machine.alone(&["sh", "-ec", script])?;
+            ensure!(ended.status.success(), "{ended:?}");
+            Ok(String::from_utf8(ended.stdout)?)
+        };
+        let (from, script) = if is_pinned {
+            let commit =
+                shell("hf download org/name config.json >&2; cat .cache/*/hub/*/refs/main; rm -r .cache")?;
+            (format!("hf://org/name@{commit}"), "true")
+        } else {
+            ("hf://org/name".to_owned(), "hf download org/name config.json")
+        };
+        let start = if has_agent { run_as_sudoer(&machine)?.arg(WITH_AGENT) } else { machine.run() };
+        let start = start.option("--from", from).option("--block-size", "1M");
+        end_before_load(&machine, start.clone(), script)?;
+        expect_seen_by_tools(&machine)?;
+        let named = shell("find .cache/*/hub/*/snapshots -path '*/snapshots/[!.]*' -printf '%f\\n'")?;
+        ensure!(if is_pinned { named.is_empty() } else { !named.contains(".safetensors\n") }, "{named}");
+
+        if is_pinned {
+            shell("hf cache prune --yes")?;
+            ensure!(!machine.model().exists(), "the model is left");
+            continue;
+        }
+        // The next load continues the hidden file, and the one after `prune` does without it.
+        idle_log(&machine)?.clear();
+        shell("cp -a .cache pruned; HF_HOME=pruned/huggingface hf cache prune --yes")?;
+        let left = shell("find pruned -type f -size +512k; cat pruned/*/hub/*/snapshots/*/config.json")?;
+        ensure!(left == r#"{"model_type": "llama"}"#, "after prune: {left}");
+        let log = run_after_load(&machine, start.clone(), "true")?.log_text();
+        ensure!(log.contains(r#""resumed":1"#) && machine.sent_weights(&[true]) == SHARDS[1..], "{log}");
+        let snapshots = fs::read_dir(machine.model().join("snapshots"))?.count();
+        ensure!((snapshots, count_hidden_files(&machine)?) == (1, 0), "{snapshots} snapshots");
+        shell("rm -r .cache; mv pruned .cache")?;
+        super::expect_model(&machine, &run_after_load(&machine, start, "vllm serve org/name")?)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn weights_that_a_program_has_not_used_stay_where_the_tools_of_the_hub_see_them_slow() -> anyhow::Result<()> {
     for (file, has_agent) in [(SHARDS[0], false), ("config.json", false), ("config.json", true)] {
@@ -32,8 +135,7 @@ fn weights_that_a_program_has_not_used_stay_where_the_tools_of_the_hub_see_them_
         for (seed, name) in (1..).zip(SHARDS) {
             machine.put_object(name, Object::synthetic(seed, 20 * MIB));
         }
-        let start =
-            if has_agent { super::sudo::run_as_sudoer(&machine)?.arg(WITH_AGENT) } else { machine.run() };
+        let start = if has_agent { run_as_sudoer(&machine)?.arg(WITH_AGENT) } else { machine.run() };
         let start = start.option("--from", machine.site.origin().path());
         run_after_load(&machine, start.clone(), &format!("hf download org/name {file}"))?;
         let listed = String::from_utf8(machine.alone(&["hf", "cache", "ls"])?.stdout)?;

@@ -21,6 +21,7 @@ use nix::sys::signal::{Signal, kill};
 use oss_server::{Fault, Operation, Rule, RuleHandle};
 
 use self::case::{Case, Course, Program, cases, restore_cache};
+use super::cache_contents::expect_seen_by_tools;
 use super::engines::{self, Engine};
 use super::lifetime::BLOCK_BYTES;
 use super::llama;
@@ -77,17 +78,11 @@ fn attributes(machine: &Machine, names: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?.replace(" 444 f", " 644 f"))
 }
 
-/// Checks that the cache has each of these weights, and that the tools of the hub count each of its blobs.
-fn expect_kept(machine: &Machine, commit: &str, weights: &[String]) -> anyhow::Result<()> {
+/// Checks that the snapshot has each of these weights.
+fn expect_named(machine: &Machine, commit: &str, weights: &[String]) -> anyhow::Result<()> {
     let snapshot = machine.model().join("snapshots").join(commit);
     let lost: Vec<_> = weights.iter().filter(|name| !snapshot.join(name).exists()).collect();
-    let script = "find snapshots -type l -printf '%l\\n' | sed 's,.*/,,' | sort -u >../linked; ls blobs | sed '/\\./d' | sort | comm -23 - ../linked";
-    let unseen = Command::new("sh").args(["-ec", script]).current_dir(machine.model()).output()?;
-    fs::remove_file(machine.cache().join("linked"))?;
-    ensure!(
-        lost.is_empty() && unseen.status.success() && unseen.stdout.is_empty(),
-        "not in the snapshot: {lost:?} {unseen:?}"
-    );
+    ensure!(lost.is_empty(), "not in the snapshot: {lost:?}");
     Ok(())
 }
 
@@ -175,6 +170,9 @@ fn compare(case: Case) -> anyhow::Result<u64> {
     machine.wait_until_idle()?;
     let (log, mut excess) = (ended.log_text(), 0);
     ensure!(ended.status.success() != is_stopped, "{}\n{log}", ended.status);
+    if !matches!(case.course, Course::DownloadKilled(_)) {
+        expect_seen_by_tools(&machine).with_context(|| log.clone())?;
+    }
     if !is_stopped {
         let (with, found) = (Start::of(&machine, Some(&ended.output), since)?, attributes(&machine, &names)?);
         ensure!(with.output == alone.output, "{with:?}\nis not\n{alone:?}\n{log}");
@@ -190,9 +188,9 @@ fn compare(case: Case) -> anyhow::Result<u64> {
             );
             excess = with.bytes.saturating_sub(alone.bytes + allowed * WEIGHT_BYTES);
         }
-        // A load that its program's end has cut short links no file that the program has not asked for.
+        // Only a whole model gets all of its names.
         if ended.log.iter().any(|line| line.name() == ALL_COMPLETE) {
-            expect_kept(&machine, &commit, &with.weights).with_context(|| log.clone())?;
+            expect_named(&machine, &commit, &with.weights).with_context(|| log.clone())?;
         }
     }
     let (later, messages) = Start::alone(&machine, case.program, case.is_later_offline)?;

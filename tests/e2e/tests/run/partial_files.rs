@@ -12,6 +12,7 @@ use e2e::process::Process;
 use nix::sys::signal::Signal;
 use oss_server::{Fault, Log, Object, Operation, Rule, synthetic};
 
+use super::cache_contents::count_hidden_files;
 use super::lifetime::{
     BLOCK_BYTES, fill_disk, incomplete_bytes, stall_last_byte, start_partial_load, wait_for_partial_load,
 };
@@ -204,9 +205,9 @@ fn a_file_that_arrives_while_run_ends_does_not_stay_hidden_slow() -> anyhow::Res
     running.process().signal(Signal::SIGINT)?;
     stall.into_iter().rev().for_each(oss_server::RuleHandle::remove);
     let ended = running.wait()?;
-    let count = |folder| fs::read_dir(machine.model().join(folder)).map(Iterator::count);
+    let blobs = fs::read_dir(machine.model().join("blobs"))?.count();
     // On a busy machine, the last block may be too late, and the blob is a partial file.
-    ensure!((count("ossc/.ossc/incoming")?, count("blobs")?) == (0, 1), "{}", ended.log_text());
+    ensure!((count_hidden_files(&machine)?, blobs) == (0, 1), "{}", ended.log_text());
     Ok(())
 }
 
@@ -275,7 +276,7 @@ fn a_run_without_space_frees_the_hidden_files_of_a_killed_one_slow() -> anyhow::
     wait_for_end_of_load(&running)?;
     fs::write(go, "")?;
     let ended = running.wait()?;
-    ensure!(fs::read_dir(machine.model().join("ossc/.ossc/incoming"))?.count() == 0, "{}", ended.log_text());
+    ensure!(count_hidden_files(&machine)? == 0, "{}", ended.log_text());
     fs::remove_file(machine.home().join("filler"))?;
     expect_model(&machine, &start.run()?)
 }

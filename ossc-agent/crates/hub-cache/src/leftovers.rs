@@ -1,0 +1,100 @@
+//! Lets the tools of Hugging Face see the files that no snapshot names.
+//!
+//! `hf cache ls`, `prune` and `rm` know two kinds of files: the targets of the links in any folder of `snapshots`, and `blobs/*.incomplete`
+//! (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub). So a blob without a name gets a link in a snapshot of its own,
+//! and a hidden file is in `blobs` between two loads. A link to it would fail the scan of other users, who cannot enter its folder.
+//!
+//! An error here changes nothing for programs, and the cache may be read-only, so none is reported.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::folder::{Folder, rename_to_new};
+use super::paths::{self, BLOBS, SNAPSHOTS, change};
+use ossc_config::{Hub, HubCache};
+use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
+
+/// Follows the name of a hidden file in `blobs`. No client continues such a file, because the name is not that of a blob.
+const PARKED: &str = ".hidden.incomplete";
+
+/// Removes the blobs that a snapshot has as hard links, as a client without symbolic links would have moved them. With such a name, a
+/// file that the user has removed would keep its space, and return with its edits. To be called when the program's client has ended,
+/// which may copy a blob that it has seen.
+pub fn remove_moved_blobs(cache: &HubCache) {
+    link_unnamed_blobs(cache, cache.has_no_symlinks);
+}
+
+/// Links exactly those blobs in a detached snapshot that no other one has. The links have the names of the blobs, so no program takes
+/// them for a model. See [`remove_moved_blobs`] for `removes_moved`.
+pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
+    let link = |folder: &Folder| {
+        // Shell patterns skip a name with a dot. `hf cache rm` finds a revision by its name alone, so each model needs its own.
+        let own =
+            format!(".ossc-{}", fs::read_link(folder.path())?.file_name().unwrap_or_default().display());
+        let (own, mut linked, mut inodes) = (Path::new(SNAPSHOTS).join(own), HashSet::new(), HashSet::new());
+        folder.find(SNAPSHOTS.as_ref())?.walk(SNAPSHOTS.as_ref(), &mut |parent, name, _| {
+            linked.extend(paths::target_of(&parent.path_of(name)).filter(|_| !name.starts_with(&own)));
+            inode_of(parent, name).map(|inode| _ = inodes.insert(inode))
+        })?;
+        folder.find(BLOBS.as_ref())?.walk(Path::new(""), &mut |blobs, id, kind| {
+            let (name, blob) = (own.join(id), Path::new(BLOBS).join(id));
+            if !kind.is_file() || linked.contains(&blob) {
+                folder.remove(&name)
+            } else if inodes.contains(&inode_of(blobs, id)?) {
+                folder.remove(&name).and_then(|()| if removes_moved { folder.remove(&blob) } else { Ok(()) })
+            } else if paths::is_id(&id.to_string_lossy()) {
+                folder.link(&name, &blob, false)
+            } else {
+                Ok(())
+            }
+        })?;
+        // Fails if it has links.
+        fs::remove_dir(folder.find(SNAPSHOTS.as_ref())?.path_of(&own))
+    };
+    if cache.hub == Hub::HuggingFace {
+        change(cache, link).ok();
+    }
+}
+
+fn inode_of(parent: &Folder, name: &Path) -> io::Result<u64> {
+    parent.path_of(name).symlink_metadata().map(|about| about.ino())
+}
+
+fn incoming() -> PathBuf {
+    [HubCache::MODEL_DIR, STATE_DIR, INCOMING_DIR].iter().collect()
+}
+
+/// Moves the hidden files of a locked model directory to `blobs`. They keep their inodes, so their ready files stay valid.
+pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
+    let park = |folder: &Folder| {
+        let own: HashSet<_> = model.iter().flat_map(|it| it.files()).map(|file| file.inode().ino).collect();
+        folder.find(&incoming())?.walk(Path::new(""), &mut |parent, name, _| {
+            // On a file system that nodes may share, the extension names a node, which may be loading.
+            if name.extension().is_some() && !own.contains(&inode_of(parent, name)?) {
+                return Ok(());
+            }
+            let parked = format!("{}{PARKED}", name.display());
+            fs::rename(parent.path_of(name), folder.child(BLOBS.as_ref())?.path().join(parked))
+        })
+    };
+    if cache.hub == Hub::HuggingFace {
+        change(cache, park).ok();
+    }
+}
+
+/// Undoes [`park_hidden_files`]. Replaces no file, because a load may be running.
+pub(crate) fn restore_hidden_files(cache: &HubCache) {
+    let restore = |folder: &Folder| {
+        let incoming = folder.find(&incoming())?;
+        folder.find(BLOBS.as_ref())?.walk(Path::new(""), &mut |blobs, name, _| {
+            if let Some(hidden) = name.to_string_lossy().strip_suffix(PARKED) {
+                rename_to_new(&blobs.path_of(name), &incoming.path_of(hidden.as_ref())).ok();
+            }
+            Ok(())
+        })
+    };
+    change(cache, restore).ok();
+}
