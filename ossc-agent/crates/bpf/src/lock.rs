@@ -28,6 +28,7 @@ use shared::Variant;
 
 pub use error::LockError;
 pub use leftovers::Leftovers;
+use leftovers::remove;
 use ossc_sys::kernel_lock::{self, PinnedLock};
 use programs::Hooks;
 
@@ -167,10 +168,6 @@ impl KernelLock {
     fn request(&self, file: BorrowedFd<'_>, request: u32) -> Result<(), LockError> {
         self.pinned.request(file, request).map_err(LockError::Request)
     }
-}
-
-fn remove(lock: &PinnedLock) -> Result<(), LockError> {
-    lock.remove().map_err(|source| LockError::Remove { path: lock.path().to_owned(), source })
 }
 
 /// An unguessable number.

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use super::*;
-use ossc_base::{AccessKind, ByteRange, lock};
+use ossc_base::{Access, AccessKind, ByteRange, FileId, lock};
 use ossc_sys::pages::page_size;
 
 /// Time limit for an access to arrive, far more than the slowest machine needs.

@@ -15,8 +15,8 @@ use prost::Message;
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 
+use super::accept::next_connection;
 use super::grpc::{self, Code, Status};
-use super::next_connection;
 
 /// Pause after a refused registration, each of which costs the API server some requests of the kubelet.
 const REGISTRATION_PAUSE: Duration = Duration::from_secs(10);

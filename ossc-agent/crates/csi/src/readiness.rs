@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::next_connection;
+use super::accept::next_connection;
 
 /// Listens while `is_ready` is true. Returns only if the port cannot be had, or when the sender is gone.
 pub async fn serve(address: SocketAddr, mut is_ready: watch::Receiver<bool>) -> io::Result<()> {

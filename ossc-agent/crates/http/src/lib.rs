@@ -12,6 +12,7 @@ pub mod chunked;
 mod collector;
 pub mod dial;
 pub mod exchange;
+mod future;
 pub mod piece_buffer;
 pub mod proxy;
 pub mod proxy_variables;
@@ -22,29 +23,12 @@ pub mod tls;
 mod tls_stream;
 pub mod uri;
 
-use std::future::Future;
-use std::io;
-use std::pin::Pin;
-use std::time::Duration;
-
 pub use self::api_client::{ApiClient, origin_of};
 pub use self::audit::{AuditLog, PeerRequest};
 pub use self::collector::export_spans;
 pub use self::dial::{Sink, Stream};
+pub use self::future::{BoxFuture, with_timeout};
 pub use self::piece_buffer::PieceBuffer;
+pub use self::proxy::AGENT;
 pub use self::stream::MaybeTlsStream;
 pub use self::tls_stream::TlsStream;
-
-/// A future on the heap.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// `User-Agent` of every request; identifies the agent in the bucket's access log.
-pub const AGENT: &str = concat!("ossc-agent/", env!("CARGO_PKG_VERSION"));
-
-/// The future's result, or `TimedOut` after `limit`.
-pub async fn with_timeout<T>(limit: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(limit, future).await.unwrap_or_else(|_| {
-        let text = format!("timed out after {} s", limit.as_secs_f32());
-        Err(io::Error::new(io::ErrorKind::TimedOut, text))
-    })
-}

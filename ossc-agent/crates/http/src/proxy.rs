@@ -18,8 +18,11 @@ use percent_encoding::percent_decode_str;
 use tokio::net::TcpStream;
 use zeroize::Zeroizing;
 
+use super::address;
 use super::secret::Secret;
-use super::{AGENT, address};
+
+/// `User-Agent` of every request; identifies the agent in the bucket's access log.
+pub const AGENT: &str = concat!("ossc-agent/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP proxy. Displayed without user and password.
 #[derive(Clone, PartialEq, Eq)]

@@ -7,7 +7,6 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::ARGUMENT;
 use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
 use ossc_sys::{privileges, unix_socket};
 
@@ -15,6 +14,8 @@ use ossc_sys::{privileges, unix_socket};
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// First word of the keeper's command line.
 const PROGRAM_NAME: &str = "ossc-agent";
+/// First argument of the program when it runs as a keeper.
+const ARGUMENT: &str = "keeper";
 
 /// The socket to a keeper.
 #[derive(Debug)]

@@ -46,6 +46,3 @@ pub use service::{SERVICE_SOCKET, is_running as is_service_running, run_service}
 pub use shutdown::{KEEPER_NAME as PROCESS_NAME, Shutdown};
 pub use supervisor::{is_supervised, supervise};
 pub use takeover::{Inherited, RestoredFds, Takeover, take_over};
-
-/// First argument of the program when it runs as a keeper.
-const ARGUMENT: &str = "keeper";

@@ -24,15 +24,10 @@ mod start_record;
 
 pub use command::command_name;
 pub use default_plan::{default_plan, initial_plan, rest_of_header, weights_before_copies, whole_files};
-pub use merge::merge;
+pub use merge::{Plan, merge};
 pub use model::{Model, ModelId};
 pub use plan_file::{ORDER_OBJECT, PlanFileError, RecordedRuns, Run};
 pub use plan_store::{Error, PlanStore};
 pub use readahead::Readahead;
 pub use recorder::{AccessRecorder, AccessStep};
 pub use start_record::{StartRecord, StartStep};
-
-use ossc_base::{ByteRange, FileId};
-
-/// Ranges in the order in which readers are likely to need them.
-pub type Plan = Vec<(FileId, ByteRange)>;

@@ -7,9 +7,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::Plan;
 use super::recorder::AccessStep;
 use ossc_base::{BlockIndex, ByteRange, FileId, Layout};
+
+/// Ranges in the order in which readers are likely to need them.
+pub type Plan = Vec<(FileId, ByteRange)>;
 
 /// Weights of the runs, newest first: the newest outweighs one other, two that agree outweigh a newer one, and the two
 /// newest outweigh all others.

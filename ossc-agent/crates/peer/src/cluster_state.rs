@@ -7,34 +7,13 @@ mod ownership;
 mod peer_table;
 mod shared_files;
 
-use std::time::Duration;
-
 pub(super) use self::in_flight::{BlockSource, InFlight};
 pub(super) use self::ownership::Ownership;
+pub use self::peer_table::PeerAnnouncement;
 pub(super) use self::peer_table::{Node, PeerTable};
 pub(super) use self::shared_files::SharedFiles;
-use super::id::{Name, ObjectId};
-use super::origin_limit::OriginReport;
-use ossc_base::{BlockIndex, FileId};
-
-/// How long a node that joins others owns no blocks, until all nodes know it.
-const JOIN_DELAY: Duration = Duration::from_millis(1500);
-
-/// Index of a node in the table; 0 is this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodeIndex(pub(super) u16);
-
-impl NodeIndex {
-    /// This node.
-    pub const ME: Self = Self(0);
-
-    pub(super) fn get(self) -> usize {
-        self.0.into()
-    }
-}
-
-/// A block of a file.
-pub type BlockId = (FileId, BlockIndex);
+use super::id::Name;
+pub use super::id::{BlockId, NodeIndex};
 
 /// Limits of this node, and its zone. Other limits are constants beside the code that they limit. All of them come from
 /// simulations.
@@ -67,27 +46,4 @@ impl Default for Settings {
             any_holder: true,
         }
     }
-}
-
-/// Announcement of a node: its properties and its blocks.
-#[derive(Debug, Clone)]
-pub struct PeerAnnouncement {
-    /// Name of the node.
-    pub name: Name,
-    /// Network speed, as a weight.
-    pub weight: f64,
-    /// Time since the start of its load.
-    pub age: Duration,
-    /// The node stops soon, or is a slow sender: it still serves blocks, but must not own any.
-    pub draining: bool,
-    /// It avoids the node that gets the announcement, as a slow sender.
-    pub avoids_receiver: bool,
-    /// Length of its upload queue, in blocks.
-    pub queue: u32,
-    /// Blocks that it has: a bitmap of each object, whose lowest bit is the first block.
-    pub haves: Vec<(ObjectId, Vec<u64>)>,
-    /// Zone of the node, if it has one.
-    pub zone: Option<Name>,
-    /// What it reads from the origin. Nodes of earlier versions do not report it.
-    pub origin: Option<OriginReport>,
 }

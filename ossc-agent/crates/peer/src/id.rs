@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
 
-use ossc_base::{Layout, Object};
+use ossc_base::{BlockIndex, FileId, Layout, Object};
 
 /// Longest node or cluster name: a DNS label (RFC 1035 2.3.4), because certificates carry both as one.
 const MAX_NAME: usize = 63;
@@ -104,6 +104,22 @@ impl FromStr for ObjectId {
         if id.to_string() == text { Ok(id) } else { Err(()) }
     }
 }
+
+/// Index of a node in the table; 0 is this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeIndex(pub(super) u16);
+
+impl NodeIndex {
+    /// This node.
+    pub const ME: Self = Self(0);
+
+    pub(super) fn get(self) -> usize {
+        self.0.into()
+    }
+}
+
+/// A block of a file.
+pub type BlockId = (FileId, BlockIndex);
 
 #[cfg(test)]
 mod tests {

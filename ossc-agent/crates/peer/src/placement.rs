@@ -13,8 +13,7 @@ use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::cluster_state::NodeIndex;
-use super::id::{Name, ObjectId};
+use super::id::{Name, NodeIndex, ObjectId};
 use ossc_base::BlockIndex;
 
 /// Number of ranks for each block: the owner and two backups.

@@ -23,8 +23,10 @@ use super::{old_names, prometheus};
 use ossc_base::text::escape_control;
 use ossc_base::{FileId, with_palette};
 use ossc_fetch::FileState;
-use ossc_modeldir::{EvictOutcome, File};
+use ossc_modeldir::{ControlSocket, EvictOutcome, File};
 
+/// Socket by which root queries and controls the agent.
+pub(super) const CONTROL_SOCKET: ControlSocket = ControlSocket::stream("status");
 /// Longest body of a request, in bytes: more than any path has (PATH_MAX, limits.h).
 const MAX_BODY: usize = 8 << 10;
 /// The status page, which needs no other files.

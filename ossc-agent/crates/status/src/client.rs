@@ -13,9 +13,9 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::answer::{EvictResult, PrefetchResult};
+use super::answer::{CONTROL_SOCKET, EvictResult, PrefetchResult};
+use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
-use super::{CONTROL_SOCKET, old_names};
 use ossc_modeldir::ConnectOutcome;
 
 /// An agent answers within milliseconds, even on a machine that is busy.

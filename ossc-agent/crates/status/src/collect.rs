@@ -8,12 +8,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 
-use super::as_f64;
 use super::reader_positions::PositionTracker;
 use super::snapshot::{
     AgentInfo, BlockProgress, ByteProgress, Connections, DiskBottleneck, DisplacedFile, EvictionStats,
     FileStatus, KernelLock, LoadState, PeerSharing, PrefetchStats, PriorityCounts, ReaderPosition, Readers,
     RefusedFile, RequestStats, Snapshot, SourceStats, ThroughputHistory, VERSION, WaitingReader, WarmupStats,
+    as_f64,
 };
 use ossc_base::text::printable;
 use ossc_base::{BlockIndex, FileId, Layout, lock, per_second};

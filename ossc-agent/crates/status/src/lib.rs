@@ -23,22 +23,3 @@ pub use server::Server;
 pub use snapshot::{DiskBottleneck, RefusedFile};
 pub use terminal::Terminal;
 pub use text::{WindowSize, text, text_for_window};
-
-use ossc_modeldir::ControlSocket;
-
-/// Socket by which root queries and controls the agent.
-const CONTROL_SOCKET: ControlSocket = ControlSocket::stream("status");
-
-#[expect(clippy::cast_precision_loss, reason = "an approximate speed is enough")]
-fn as_f64(bytes: u64) -> f64 {
-    bytes as f64
-}
-
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "an approximate speed is enough, and it is never negative"
-)]
-fn as_u64(speed: f64) -> u64 {
-    speed as u64
-}

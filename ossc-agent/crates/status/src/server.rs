@@ -25,8 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::CONTROL_SOCKET;
-use super::answer::{self, Listener, ServerState};
+use super::answer::{self, CONTROL_SOCKET, Listener, ServerState};
 use super::collect::SAMPLE_INTERVAL;
 use ossc_sys::privileges;
 

@@ -361,3 +361,17 @@ pub struct FileStatus {
     /// waits for it, `f` being fetched, `c` ready at the start, `o` from the store, `p` from a peer, `d` from the copy on a disk.
     pub blocks: String,
 }
+
+#[expect(clippy::cast_precision_loss, reason = "an approximate speed is enough")]
+pub(super) fn as_f64(bytes: u64) -> f64 {
+    bytes as f64
+}
+
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "an approximate speed is enough, and it is never negative"
+)]
+pub(super) fn as_u64(speed: f64) -> u64 {
+    speed as u64
+}

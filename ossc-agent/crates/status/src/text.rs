@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use super::snapshot::{
     EvictionStats, FileStatus, LoadState, PeerSharing, PrefetchStats, PriorityCounts, Snapshot, SourceStats,
-    WarmupStats,
+    WarmupStats, as_f64, as_u64,
 };
-use super::{as_f64, as_u64};
 use ossc_base::text::printable;
 
 /// Most files shown, unless all are requested.

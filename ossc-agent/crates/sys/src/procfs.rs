@@ -7,6 +7,7 @@ mod fanotify_group;
 mod maps;
 mod mountinfo;
 mod syscall;
+mod text;
 
 use std::fmt::Display;
 use std::os::fd::{AsFd, AsRawFd as _};
@@ -19,21 +20,14 @@ pub(crate) use maps::own_file_mappings;
 pub use maps::{FileMapping, file_mappings, touched_code};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
 pub use syscall::{ThreadState, WaitingCall, thread_state};
+use text::OWN;
+pub use text::fd_info;
+pub(crate) use text::read;
 
 /// Target of /proc/self/ns/pid in the initial pid namespace (`PROC_PID_INIT_INO`, include/linux/proc_ns.h).
 const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// Value of [`ptrace_scope`] with which no process may inspect another one, whatever its capabilities.
 pub const NO_PTRACE: u32 = 3;
-
-/// Stands for this process where a process id is expected, also if /proc belongs to another pid namespace.
-const OWN: &str = "self";
-
-/// The content of a file about a process or thread. A name of a process may be any bytes, because the kernel cuts it after
-/// the 15th.
-pub(crate) fn read(process: impl Display, file: &str) -> io::Result<String> {
-    let bytes = fs::read(format!("/proc/{process}/{file}"))?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
-}
 
 /// All processes. Some that start or end during the call may be missing.
 pub fn process_ids() -> io::Result<Vec<u32>> {
@@ -194,11 +188,6 @@ fn parse_field<T>(
 /// open file description.
 pub fn fd_path(fd: impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd()).into()
-}
-
-/// The kernel's description of a descriptor of this process (proc_pid_fdinfo(5)).
-pub fn fd_info(fd: impl AsFd) -> io::Result<String> {
-    read(OWN, &format!("fdinfo/{}", fd.as_fd().as_raw_fd()))
 }
 
 /// The host name of this machine (proc_sys_kernel(5)); empty if it cannot be read.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use ossc_sys::kernel_lock::{self, DirectoryId, PinnedLock};
 
-use super::{LockError, remove, shared};
+use super::{LockError, shared};
 
 /// How long a command searches the machine.
 const SEARCH_LIMIT: Duration = Duration::from_secs(300);
@@ -124,4 +124,8 @@ fn disable_unpinned() -> Result<(), LockError> {
         }
     }
     Ok(())
+}
+
+pub(super) fn remove(lock: &PinnedLock) -> Result<(), LockError> {
+    lock.remove().map_err(|source| LockError::Remove { path: lock.path().to_owned(), source })
 }

@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::{BlockId, JOIN_DELAY, Node, NodeIndex, PeerTable, SharedFiles};
+use super::peer_table::{JOIN_DELAY, Node, PeerTable};
+use super::{BlockId, NodeIndex, SharedFiles};
 use crate::placement::{self, Candidate, Ranks};
 use ossc_base::FileId;
 

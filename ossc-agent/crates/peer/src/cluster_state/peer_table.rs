@@ -8,18 +8,42 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use super::shared_files::{LoadProgress, SharedFiles};
-use super::{JOIN_DELAY, NodeIndex, PeerAnnouncement};
 use crate::circuit_breaker::CLOSED_BREAKER;
-use crate::id::Name;
+use crate::id::{Name, NodeIndex, ObjectId};
 use crate::origin_limit::OriginReport;
 use crate::request::RequestOutcome;
 use crate::stats::{PeerState, PeerSummary};
 use ossc_flow::CircuitBreaker;
 
+/// How long a node that joins others owns no blocks, until all nodes know it.
+pub(super) const JOIN_DELAY: Duration = Duration::from_millis(1500);
 /// Most nodes in the table, far more than gossip carries.
 const MAX_NODES: u16 = 1 << 15;
 /// Corrupt blocks after which a peer is quarantined. A single one may come from a broken network.
 const MAX_CORRUPT_BLOCKS: u32 = 3;
+
+/// Announcement of a node: its properties and its blocks.
+#[derive(Debug, Clone)]
+pub struct PeerAnnouncement {
+    /// Name of the node.
+    pub name: Name,
+    /// Network speed, as a weight.
+    pub weight: f64,
+    /// Time since the start of its load.
+    pub age: Duration,
+    /// The node stops soon, or is a slow sender: it still serves blocks, but must not own any.
+    pub draining: bool,
+    /// It avoids the node that gets the announcement, as a slow sender.
+    pub avoids_receiver: bool,
+    /// Length of its upload queue, in blocks.
+    pub queue: u32,
+    /// Blocks that it has: a bitmap of each object, whose lowest bit is the first block.
+    pub haves: Vec<(ObjectId, Vec<u64>)>,
+    /// Zone of the node, if it has one.
+    pub zone: Option<Name>,
+    /// What it reads from the origin. Nodes of earlier versions do not report it.
+    pub origin: Option<OriginReport>,
+}
 
 /// Table of the nodes. It never removes one.
 pub(crate) struct PeerTable {

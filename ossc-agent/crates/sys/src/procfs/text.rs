@@ -1,0 +1,20 @@
+//! Reads the text of a file of /proc.
+
+use std::fmt::Display;
+use std::os::fd::{AsFd, AsRawFd as _};
+use std::{fs, io};
+
+/// Stands for this process where a process id is expected, also if /proc belongs to another pid namespace.
+pub(super) const OWN: &str = "self";
+
+/// The content of a file about a process or thread. A name of a process may be any bytes, because the kernel cuts it after
+/// the 15th.
+pub(crate) fn read(process: impl Display, file: &str) -> io::Result<String> {
+    let bytes = fs::read(format!("/proc/{process}/{file}"))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The kernel's description of a descriptor of this process (proc_pid_fdinfo(5)).
+pub fn fd_info(fd: impl AsFd) -> io::Result<String> {
+    read(OWN, &format!("fdinfo/{}", fd.as_fd().as_raw_fd()))
+}
