@@ -30,8 +30,8 @@ use super::{AGENT, BoxFuture, with_timeout};
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::Remote;
 
-/// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS and Google Cloud Storage.
-pub const REQUEST_ID_HEADERS: [&str; 7] = [
+/// Headers with the id of a request, of OSS, S3, moto, COS, TOS, OBS, Google Cloud Storage and Azure.
+pub const REQUEST_ID_HEADERS: [&str; 8] = [
     "x-oss-request-id",
     "x-amz-request-id",
     "x-amzn-requestid",
@@ -39,6 +39,7 @@ pub const REQUEST_ID_HEADERS: [&str; 7] = [
     "x-tos-request-id",
     "x-obs-request-id",
     "x-guploader-uploadid",
+    "x-ms-request-id",
 ];
 /// Wait for a response before the first hedge. It doubles for each further one.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
