@@ -20,6 +20,7 @@ use hyper::header::{
 use hyper::http::response::Parts;
 use hyper::{Method, Request as HttpRequest, Version};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use zeroize::Zeroizing;
 
 use super::authority::Authority;
@@ -204,8 +205,11 @@ impl Exchange<'_> {
     async fn send(&self, stream: Stream, observed: &mut ObservedRequest) -> io::Result<Received> {
         observed.on_connected(stream.local_address(), self.source);
         let (request, address) = (build_request(self.request)?, stream.remote.as_ref().map(Remote::address));
-        let (head, body, kept) = round_trip(stream, request, self.max_body_bytes, &self.has_head).await?;
-        if let Some(stream) = kept {
+        let Stream { io, remote, .. } = stream;
+        let (head, body, kept) =
+            round_trip(io, remote.as_ref(), request, self.max_body_bytes, &self.has_head).await?;
+        if let Some(mut stream) = kept.map(Stream::new) {
+            stream.remote = remote;
             self.dialer.keep(self.request.authority, self.source, stream);
         }
         Ok(Received { head, body, address })
@@ -242,19 +246,20 @@ fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> 
 }
 
 /// Returns the response, and the connection if it can take another request. `ConnectionAborted` means that the connection
-/// ended without a response.
-async fn round_trip(
-    Stream { io, remote, .. }: Stream,
+/// ended without a response. `remote` learns whether the server answers, and `has_head` is set when it does.
+pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
+    io: Io,
+    remote: Option<&Remote>,
     request: HttpRequest<Full<Bytes>>,
     body_limit: usize,
     has_head: &AtomicBool,
-) -> io::Result<(Parts, Zeroizing<Vec<u8>>, Option<Stream>)> {
+) -> io::Result<(Parts, Zeroizing<Vec<u8>>, Option<Io>)> {
     let (mut sender, mut connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
     let (head, body) = {
         let mut exchange = pin!(async {
             let response = sender.send_request(request);
-            let response = match &remote {
+            let response = match remote {
                 Some(remote) => remote.watch(response, Result::is_ok).await,
                 None => response.await,
             };
@@ -282,9 +287,7 @@ async fn round_trip(
     // The retry after an error should be free to reach another server.
     let is_error = head.status.is_client_error() || head.status.is_server_error();
     let is_reusable = head.version == Version::HTTP_11 && !closes && !is_error && rest.read_buf.is_empty();
-    let mut stream = Stream::new(rest.io.into_inner());
-    stream.remote = remote;
-    Ok((head, body, is_reusable.then_some(stream)))
+    Ok((head, body, is_reusable.then_some(rest.io.into_inner())))
 }
 
 fn missing_response(error: hyper::Error) -> io::Error {

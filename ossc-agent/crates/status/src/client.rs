@@ -6,16 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::HOST;
 use hyper::{Method, Request};
-use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tokio::time::timeout;
 
 use super::answer::{CONTROL_SOCKET, EvictResult, PrefetchResult};
 use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
+use ossc_http::exchange::round_trip;
+use ossc_http::with_timeout;
 use ossc_modeldir::ConnectOutcome;
 
 /// An agent answers within milliseconds, even on a machine that is busy.
@@ -139,23 +138,12 @@ impl Client {
         socket.set_nonblocking(true).map_err(connect)?;
         let socket = tokio::net::UnixStream::from_std(socket).map_err(connect)?;
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
-        let exchange = async {
-            let request = request.body(Full::new(Bytes::copy_from_slice(body.as_bytes())))?;
-            let (mut sender, connection) =
-                hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
-            drop(tokio::spawn(connection));
-            let reply = sender.send_request(request).await?;
-            Ok::<_, AnyError>((
-                reply.status(),
-                Limited::new(reply.into_body(), MAX_REPLY).collect().await?.to_bytes(),
-            ))
-        };
-        let exchange = timeout(REQUEST_TIMEOUT, exchange)
-            .await
-            .map_err(|late| self.no_response(io::Error::from(late)))?;
-        let (status, body) = exchange.map_err(|error| self.no_response(error))?;
-        if status.is_success() {
-            return Ok(body);
+        let request = request.body(body.to_owned().into()).map_err(|error| self.no_response(error))?;
+        let exchanged =
+            with_timeout(REQUEST_TIMEOUT, round_trip(socket, None, request, MAX_REPLY, &false.into())).await;
+        let (head, body, _) = exchanged.map_err(|error| self.no_response(error))?;
+        if head.status.is_success() {
+            return Ok(Bytes::copy_from_slice(&body));
         }
         Err(Error::Rejected(String::from_utf8_lossy(&body).into_owned()))
     }
