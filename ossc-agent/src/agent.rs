@@ -42,7 +42,6 @@ mod warmup;
 
 pub use crate::error::{Error, ManifestError};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
-pub use ossc_hub_cache::release_abandoned_cache;
 pub use outcome::Outcome;
 pub use service::ListenFds;
 pub use start_mode::{COMMAND_VARIABLE, READY_LINE, RUN_TARGET, StartMode};

@@ -99,7 +99,7 @@ macro_rules! from_parts_of_load {
         }
     )*};
 }
-from_parts_of_load!(ossc_hub_cache, ossc_modeldir, ossc_origin, ossc_peer, ossc_sys);
+from_parts_of_load!(ossc_modeldir, ossc_origin, ossc_peer, ossc_sys);
 
 /// Why a file cannot be in a manifest.
 #[derive(Debug, thiserror::Error)]

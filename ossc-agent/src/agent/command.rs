@@ -18,6 +18,7 @@ use super::reexec::{self, StartKind};
 use super::start_mode::{COMMAND_VARIABLE, READY_LINE, StartMode};
 use super::{Error, Outcome};
 use ossc_config::{Config, Waiter};
+use ossc_load::Destination;
 use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
 use ossc_sys::signals::{CaughtSignal, Signals};
 use ossc_sys::systemd;
@@ -170,7 +171,8 @@ impl<'a> LoadCommand<'a> {
     /// Whether the program has exited by itself, and a hub's client may have returned paths that must stay readable. Any client takes
     /// the link to an incomplete file for the file, whatever the program's status.
     fn has_promised_model(&self) -> bool {
-        let has_links = self.config.hub_cache.is_some() && !self.waits_at_locks && !self.config.in_memory;
+        let has_links =
+            Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
         let has_exited =
             !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.code().is_some());
         has_links && has_exited || self.config.waiter.policy().client.is_online() && self.has_succeeded()

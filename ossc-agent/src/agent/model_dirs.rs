@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::Error;
 use ossc_keeper::Takeover;
+use ossc_load::Destination;
 use ossc_load::listing::missing_files;
 use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::crc64::Crc64;
@@ -47,9 +48,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         Err(ossc_modeldir::Error::Busy { .. }) => return Ok(HideOutcome::Guarded),
         Err(error) => return Err(error.into()),
     }
-    if let Some(cache) = ossc_hub_cache::of_model_dir(model_dir) {
-        ossc_hub_cache::release_cache(&cache, None);
-    }
+    Destination::at(model_dir.to_owned()).release(None);
     // Programs that still have a hidden file open get errors as long as the lock is there.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
         .map_err(ossc_sys::Error::context("remove a kernel lock that was left"))?;

@@ -27,6 +27,7 @@ use ossc_config::{Config, LogFormat, LogLevel};
 use ossc_fetch::Fetcher;
 use ossc_gate::{Capacity, Gate, Mode};
 use ossc_keeper::{Inherited, Keeper, PendingEvents, Shutdown};
+use ossc_load::Destination;
 use ossc_modeldir::{File, Inode, ModelFiles};
 use ossc_status::StatusCollector;
 use ossc_sys::fanotify::Silencer;
@@ -72,7 +73,7 @@ impl ReaderProtection {
         // The readers of an agent in a container have mounted the directory, and a restarted one keeps that mount. The client of
         // a hub fetches the files that its cache lacks.
         if ossc_keeper::is_supervised()
-            && config.hub_cache.is_none()
+            && !Destination::of(config).moves_files()
             && let Err(error) = ossc_modeldir::enable_placeholders(model.model_dir())
         {
             tracing::warn!(event = "placeholder_failed", %error, "cannot record that links take the place of hidden files");

@@ -142,7 +142,7 @@ fn of_load_error(error: &ossc_load::Error) -> u8 {
         | Error::NothingRecorded { .. }
         | Error::MissingOffline { .. }
         | Error::TooManyFiles { .. }
-        | Error::HubCache(_) => 4,
+        | Error::Destination(_) => 4,
         Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,
         Error::Fetch(_) | Error::System(_) => 1,
     }

@@ -57,7 +57,7 @@ impl Keeper {
             ossc_keeper::run(&ossc_keeper::Config {
                 model_dir: self.model_dir,
                 awaits_service: self.await_service,
-                clean_up: crate::agent::release_abandoned_cache,
+                clean_up: ossc_load::release_abandoned,
             })
         } else {
             let own = std::env::args_os().skip(2);

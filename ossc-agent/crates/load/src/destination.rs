@@ -17,6 +17,7 @@ use crate::error::Error;
 
 use ossc_base::error_chain;
 use ossc_config::{Config, HubCache};
+pub use ossc_hub_cache::release_abandoned_cache as release_abandoned;
 use ossc_modeldir::{ModelFiles, Owner};
 use ossc_sys::file::open_beneath;
 
@@ -40,6 +41,14 @@ impl Destination {
     pub fn of(config: &Config) -> Self {
         let model_dir = config.files.model_dir.clone();
         match config.hub_cache.clone() {
+            Some(cache) => Self::HubCache { cache, model_dir },
+            None => Self::Directory(model_dir),
+        }
+    }
+
+    /// The destination of the last load into a model directory. Changes nothing.
+    pub fn at(model_dir: PathBuf) -> Self {
+        match ossc_hub_cache::of_model_dir(&model_dir) {
             Some(cache) => Self::HubCache { cache, model_dir },
             None => Self::Directory(model_dir),
         }

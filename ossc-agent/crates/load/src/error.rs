@@ -65,7 +65,7 @@ pub enum Error {
     TooManyFiles { files: usize, limit: u64 },
     /// Engines would not find the model of a hub by its name.
     #[error(transparent)]
-    HubCache(ossc_hub_cache::Error),
+    Destination(ossc_hub_cache::Error),
     /// The fetch threads cannot be started.
     #[error(transparent)]
     Fetch(#[from] ossc_fetch::StartError),
@@ -84,7 +84,7 @@ impl From<ossc_hub_cache::Error> for Error {
             ossc_hub_cache::Error::Origin(error) => error.into(),
             ossc_hub_cache::Error::ModelDir(error) => error.into(),
             ossc_hub_cache::Error::System(error) => error.into(),
-            ossc_hub_cache::Error::Folder { .. } => Self::HubCache(error),
+            ossc_hub_cache::Error::Folder { .. } => Self::Destination(error),
         }
     }
 }

@@ -20,7 +20,7 @@ pub mod shards;
 mod target;
 pub mod update;
 
-pub use self::destination::Destination;
+pub use self::destination::{Destination, release_abandoned};
 pub use self::end::End;
 pub use self::error::Error;
 pub use self::layout::{
