@@ -34,7 +34,8 @@ pub struct BlobLocks {
     held: HashMap<String, Lock>,
     /// Dropped after them, so that the next download finds them free.
     folder: io::Result<LockFolder>,
-    demands: Option<LockWatch>,
+    /// A watch of the lock files. A waiting client opens its lock file 20 times a second.
+    demands: Option<Inotify>,
     /// When a client has last tried a lock that is held.
     last_wait: Option<Instant>,
 }
@@ -117,7 +118,8 @@ impl BlobLocks {
 
     /// Names of the files at whose locks a client has begun to wait.
     pub fn new_demands(&mut self) -> Vec<String> {
-        let names = self.demands.iter().flat_map(LockWatch::opened);
+        let events = std::iter::from_fn(|| self.demands.as_ref()?.read_events().ok()).flatten();
+        let names = events.filter_map(|event| event.name?.into_string().ok());
         let demand = |name| {
             let lock = self.held.get_mut(&name)?;
             self.last_wait = Some(Instant::now());
@@ -172,9 +174,9 @@ impl LockFolder {
     }
 
     /// Begins to watch for the clients that try a lock.
-    fn watch(&self) -> Option<LockWatch> {
+    fn watch(&self) -> Option<Inotify> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
-        inotify.add_watch(&self.folder.path(), AddWatchFlags::IN_OPEN).ok().map(|_| LockWatch(inotify))
+        inotify.add_watch(&self.folder.path(), AddWatchFlags::IN_OPEN).ok().map(|_| inotify)
     }
 
     /// Takes the lock file with this name. `None`: a client has it.
@@ -193,17 +195,6 @@ impl LockFolder {
             Err(error) => return Err(error),
         };
         Ok(try_lock(&file)?.then_some(file))
-    }
-}
-
-/// A watch of the lock files. A waiting client opens its lock file 20 times a second.
-struct LockWatch(Inotify);
-
-impl LockWatch {
-    /// Names of the lock files that were opened since the last call.
-    fn opened(&self) -> impl Iterator<Item = String> {
-        let events = std::iter::from_fn(|| self.0.read_events().ok()).flatten();
-        events.filter_map(|event| event.name?.into_string().ok())
     }
 }
 

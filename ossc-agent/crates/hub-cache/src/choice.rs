@@ -37,7 +37,7 @@ pub(super) async fn exclude_unread(
         keep_one_quantization(listing, SourceId::default());
     }
     let chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
-    if let Some((files, bytes)) = exclude(listing, |object| !chosen.contains(&object.name)) {
+    if let Some((files, bytes)) = skip(listing, |object| !chosen.contains(&object.name)) {
         tracing::info!(
             event = "unread_files_skipped",
             files,
@@ -60,8 +60,7 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
         gguf::is_weights(name) && !parts.contains(name)
             || gguf::is_projector(name) && projector.as_ref().is_some_and(|projector| projector != name)
     };
-    if let Some((files, bytes)) = exclude(listing, |object| object.source == source && is_other(&object.name))
-    {
+    if let Some((files, bytes)) = skip(listing, |object| object.source == source && is_other(&object.name)) {
         tracing::info!(
             event = "quantizations_skipped",
             chosen = gguf::without_part(&chosen),
@@ -73,9 +72,19 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
 }
 
 /// Moves objects to the excluded ones. Returns their number and size, if there are any.
-fn exclude(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(usize, ByteSize)> {
-    let unread: Vec<_> = listing.objects.extract_if(.., |object| is_unread(object)).collect();
+fn skip(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(usize, ByteSize)> {
+    let unread = exclude(&mut listing.objects, &mut listing.excluded, is_unread);
     let (files, bytes) = (unread.len(), unread.iter().map(|object| object.size).fold(0, u64::saturating_add));
-    listing.excluded.extend(unread);
     (files > 0).then_some((files, ByteSize(bytes)))
+}
+
+/// Moves the selected objects to the excluded ones, and returns them.
+pub(super) fn exclude(
+    objects: &mut Vec<Object>,
+    excluded: &mut Vec<Object>,
+    mut selects: impl FnMut(&Object) -> bool,
+) -> Vec<Object> {
+    let selected: Vec<_> = objects.extract_if(.., |object| selects(object)).collect();
+    excluded.extend_from_slice(&selected);
+    selected
 }

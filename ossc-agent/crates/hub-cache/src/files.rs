@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::blob_locks::BlobLocks;
+use super::choice::{self, exclude};
 use super::contents::{self, Contents};
 use super::index::{self, Index};
-use super::placement::{self, Listed};
 use super::reference::{self, Reference};
 use super::stale_files::{self, LoadedFiles};
-use super::{choice, leftovers, links, model_dir, partial_files, paths};
+use super::{leftovers, links, model_dir, partial_files, paths, placement};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Hub, HubCache, HubClient};
@@ -78,9 +78,8 @@ impl HubFiles {
         if config.weights.is_some() && of_program != HubClient::Offline && !listing.objects.is_empty() {
             let shared = contents::shared_blobs(cache);
             let is_shared =
-                |object: &mut Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
-            hub.of_client = listing.objects.extract_if(.., is_shared).collect();
-            listing.excluded.extend(hub.of_client.iter().cloned());
+                |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
+            hub.of_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
         }
         hub.exclude_duplicates(config, &mut listing.objects, &mut listing.excluded);
         Ok(Some(hub))
@@ -139,10 +138,8 @@ impl HubFiles {
     /// Moves the objects whose files the cache has to the excluded ones.
     pub fn exclude_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
-        let is_there = |object: &mut Object| contents.has(object, self.last_commits.get(&object.name));
-        let downloaded: Vec<_> = objects.extract_if(.., is_there).collect();
-        excluded.extend(downloaded.iter().cloned());
-        self.downloaded.extend(downloaded);
+        let is_there = |object: &Object| contents.has(object, self.last_commits.get(&object.name));
+        self.downloaded.extend(exclude(objects, excluded, is_there));
     }
 
     fn exclude_duplicates(&mut self, config: &Config, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
@@ -150,12 +147,9 @@ impl HubFiles {
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && config.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
-            let is_duplicate = |object: &mut Object| {
-                paths::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob))
-            };
-            let duplicates: Vec<_> = objects.extract_if(.., is_duplicate).collect();
-            excluded.extend(duplicates.iter().cloned());
-            self.duplicates.extend(duplicates);
+            let is_duplicate =
+                |object: &Object| paths::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob));
+            self.duplicates.extend(exclude(objects, excluded, is_duplicate));
         }
     }
 
@@ -211,9 +205,14 @@ impl HubFiles {
             self.prepare_snapshot(objects, excluded)?;
         }
         let others = is_listed.then_some([&objects[..], &excluded[..]]);
-        let listed =
-            Listed { commit: &self.commit, cached: &self.downloaded, duplicates: &self.duplicates, others };
-        let linked = placement::prepare(&self.cache, listed, wanted)?;
+        let linked = placement::prepare(
+            &self.cache,
+            &self.commit,
+            &self.downloaded,
+            &self.duplicates,
+            others,
+            wanted,
+        )?;
         if let Some(names) = &linked {
             self.linked = self.downloaded.extract_if(.., |object| names.contains(&object.name)).collect();
             excluded.retain(|object| !names.contains(&object.name));

@@ -89,6 +89,12 @@ impl Folder {
         self.path().join(name.file_name().unwrap_or_default())
     }
 
+    /// The entry that a symbolic link below this folder names, if the link goes up to this folder and down from there.
+    pub(super) fn target_of(&self, name: &Path) -> Option<PathBuf> {
+        let target = fs::read_link(self.path().join(name)).ok()?;
+        Some(target.components().skip_while(|part| *part == Component::ParentDir).collect())
+    }
+
     pub(super) fn is_on_overlay(&self) -> bool {
         fstatfs(&self.file).is_ok_and(|found| found.filesystem_type() == OVERLAYFS_SUPER_MAGIC)
     }

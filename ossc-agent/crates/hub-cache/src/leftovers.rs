@@ -3,8 +3,6 @@
 //! `hf cache ls`, `prune` and `rm` know two kinds of files: the targets of the links in any folder of `snapshots`, and `blobs/*.incomplete`
 //! (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub). So a blob without a name gets a link in a snapshot of its own,
 //! and a hidden file is in `blobs` between two loads. A link to it would fail the scan of other users, who cannot enter its folder.
-//!
-//! An error here changes nothing for programs, and the cache may be read-only, so none is reported.
 
 use std::collections::HashSet;
 use std::fs;
@@ -13,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::folder::{Folder, rename_to_new};
-use super::paths::{self, BLOBS, SNAPSHOTS, change};
+use super::paths::{self, BLOBS, SNAPSHOTS};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
 
@@ -30,13 +28,13 @@ pub fn remove_moved_blobs(cache: &HubCache) {
 /// Links exactly those blobs in a detached snapshot that no other one has. The links have the names of the blobs, so no program takes
 /// them for a model. See [`remove_moved_blobs`] for `removes_moved`.
 pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
-    let link = |folder: &Folder| {
+    try_change(cache, |folder| {
         // Shell patterns skip a name with a dot. `hf cache rm` finds a revision by its name alone, so each model needs its own.
         let own =
             format!(".ossc-{}", fs::read_link(folder.path())?.file_name().unwrap_or_default().display());
         let (own, mut linked, mut inodes) = (Path::new(SNAPSHOTS).join(own), HashSet::new(), HashSet::new());
         folder.find(SNAPSHOTS.as_ref())?.walk(SNAPSHOTS.as_ref(), &mut |parent, name, _| {
-            linked.extend(paths::target_of(&parent.path_of(name)).filter(|_| !name.starts_with(&own)));
+            linked.extend(folder.target_of(name).filter(|_| !name.starts_with(&own)));
             inode_of(parent, name).map(|inode| _ = inodes.insert(inode))
         })?;
         folder.find(BLOBS.as_ref())?.walk(Path::new(""), &mut |blobs, id, kind| {
@@ -53,9 +51,13 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
         })?;
         // Fails if it has links.
         fs::remove_dir(folder.find(SNAPSHOTS.as_ref())?.path_of(&own))
-    };
+    });
+}
+
+/// Changes a cache of Hugging Face. An error means nothing to programs, and the cache may be read-only.
+fn try_change(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<()>) {
     if cache.hub == Hub::HuggingFace {
-        change(cache, link).ok();
+        paths::change(cache, work).ok();
     }
 }
 
@@ -69,7 +71,7 @@ fn incoming() -> PathBuf {
 
 /// Moves the hidden files of a locked model directory to `blobs`. They keep their inodes, so their ready files stay valid.
 pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
-    let park = |folder: &Folder| {
+    try_change(cache, |folder| {
         let own: HashSet<_> = model.iter().flat_map(|it| it.files()).map(|file| file.inode().ino).collect();
         folder.find(&incoming())?.walk(Path::new(""), &mut |parent, name, _| {
             // On a file system that nodes may share, the extension names a node, which may be loading.
@@ -79,15 +81,12 @@ pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
             let parked = format!("{}{PARKED}", name.display());
             fs::rename(parent.path_of(name), folder.child(BLOBS.as_ref())?.path().join(parked))
         })
-    };
-    if cache.hub == Hub::HuggingFace {
-        change(cache, park).ok();
-    }
+    });
 }
 
 /// Undoes [`park_hidden_files`]. Replaces no file, because a load may be running.
 pub(crate) fn restore_hidden_files(cache: &HubCache) {
-    let restore = |folder: &Folder| {
+    try_change(cache, |folder| {
         let incoming = folder.find(&incoming())?;
         folder.find(BLOBS.as_ref())?.walk(Path::new(""), &mut |blobs, name, _| {
             if let Some(hidden) = name.to_string_lossy().strip_suffix(PARKED) {
@@ -95,6 +94,5 @@ pub(crate) fn restore_hidden_files(cache: &HubCache) {
             }
             Ok(())
         })
-    };
-    change(cache, restore).ok();
+    });
 }

@@ -21,7 +21,7 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
 fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
     folder.walk(Path::new(""), &mut |parent, name, kind| {
         let at = parent.path_of(name);
-        match kind.is_symlink().then(|| paths::target_of(&at)).flatten() {
+        match kind.is_symlink().then(|| folder.target_of(name)).flatten() {
             Some(target) if is_unwanted(name, &target, !at.exists()) => std::fs::remove_file(at),
             _ => Ok(()),
         }
@@ -96,7 +96,7 @@ pub(crate) fn link_snapshot<'a>(
             let (name, blob) =
                 (paths::snapshot(cache, commit).join(&object.name), paths::destination(cache, object)?);
             let at = folder.path().join(&name);
-            let is_outdated = cache.hub == Hub::ModelScope && paths::target_of(&at).is_some();
+            let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
             if name != blob && (is_outdated || !at.exists()) && folder.path().join(&blob).exists() {
                 if cache.has_no_symlinks && !folder.path().join(&blob).is_symlink() {
                     link_without_symlink(folder, &name, &blob)?;

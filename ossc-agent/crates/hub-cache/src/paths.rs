@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
 
@@ -63,12 +63,6 @@ pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathB
 /// The file of an object in the model directory.
 pub(super) fn staged(object: &Object) -> PathBuf {
     Path::new(HubCache::MODEL_DIR).join(&object.name)
-}
-
-/// The entry that the symbolic link at `path` names, if the link goes up to the folder of the model and down from there.
-pub(super) fn target_of(path: &Path) -> Option<PathBuf> {
-    let target = fs::read_link(path).ok()?;
-    Some(target.components().skip_while(|part| *part == Component::ParentDir).collect())
 }
 
 /// The commit whose files were loaded last; None also after a start that was interrupted.

@@ -48,7 +48,7 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool, 
             commit.map(|it| paths::snapshot(cache, &it).join(&object.name)),
             paths::destination(cache, object)?,
         );
-        match name.filter(|name| paths::target_of(&folder.path().join(name)).as_ref() == Some(&blob)) {
+        match name.filter(|name| folder.target_of(name).as_ref() == Some(&blob)) {
             Some(name) => link_without_symlink(folder, &name, &blob),
             None => Ok(()),
         }
@@ -64,7 +64,7 @@ pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error
     }
     change(cache, |folder| {
         let (destination, staged) = (paths::destination(cache, file.object())?, paths::staged(file.object()));
-        if is_mounted(cache) || paths::target_of(&folder.path().join(destination)).as_ref() == Some(&staged) {
+        if is_mounted(cache) || folder.target_of(&destination).as_ref() == Some(&staged) {
             return Ok(());
         }
         file.set_moved(true);
@@ -76,7 +76,8 @@ pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<(), Error
 fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io::Result<()> {
     let destination = paths::destination(cache, object)?;
     let (parent, at) = folder.parent_of(&destination)?;
-    let is_link = paths::target_of(&at).is_some_and(|target| target.starts_with(HubCache::MODEL_DIR));
+    let is_link =
+        folder.target_of(&destination).is_some_and(|target| target.starts_with(HubCache::MODEL_DIR));
     let is_taken = !is_link && at.exists();
     if is_taken && (cache.hub == Hub::HuggingFace || is_at(folder, &destination, file)) {
         return Ok(());
@@ -141,24 +142,18 @@ pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Ob
     })
 }
 
-/// The files of a commit that a start knows of.
-#[derive(Clone, Copy)]
-pub(crate) struct Listed<'a> {
-    pub(crate) commit: &'a str,
-    /// Files that the cache has.
-    pub(crate) cached: &'a [Object],
-    /// Files that need no load of their own, because they are identical to others.
-    pub(crate) duplicates: &'a [Object],
-    /// All others; `None` if the hub was not asked.
-    pub(crate) others: Option<[&'a [Object]; 2]>,
-}
-
 /// Prepares the model directory for a start. Hands over what earlier loads have left in it, and discards what no load needs. Links
 /// those cached files into it again whose condition is `wanted`, and returns their names. `None`: none of this was due,
 /// and nothing was written.
+///
+/// `cached` are the files of the commit that the cache has, `duplicates` those that are identical to others, and `others` the rest, if
+/// the hub was asked.
 pub(crate) fn prepare(
     cache: &HubCache,
-    listed: Listed<'_>,
+    commit: &str,
+    cached: &[Object],
+    duplicates: &[Object],
+    others: Option<[&[Object]; 2]>,
     wanted: impl Fn(Condition) -> bool,
 ) -> Result<Option<HashSet<String>>, Error> {
     let Some(folder) = Folder::enter(cache).ok().filter(|_| !is_mounted(cache)) else {
@@ -167,8 +162,11 @@ pub(crate) fn prepare(
     fn versions<'a>(lists: impl IntoIterator<Item = &'a [Object]>) -> HashMap<&'a str, &'a Object> {
         lists.into_iter().flatten().map(|object| (object.name.as_str(), object)).collect()
     }
-    let (cached, duplicates) = (versions([listed.cached]), versions([listed.duplicates]));
-    let others = listed.others.map(versions);
+    // overlayfs copies a file of a lower layer when it gets a hard link.
+    let is_on_overlay = folder.is_on_overlay();
+    let may_link = !is_on_overlay || others.is_some_and(|[missing, _]| !missing.is_empty());
+    let (cached, duplicates) = (versions([cached]), versions([duplicates]));
+    let others = others.map(versions);
     let is_in = |objects: &HashMap<&str, &Object>, record: &FileRecord| {
         objects.get(record.object().name.as_str()).is_some_and(|listed| listed.etag == record.object().etag)
     };
@@ -177,9 +175,6 @@ pub(crate) fn prepare(
         _ if is_in(&duplicates, record) => true,
         others => others.as_ref().is_some_and(|others| !is_in(others, record)),
     };
-    // overlayfs copies a file of a lower layer when it gets a hard link.
-    let is_on_overlay = folder.is_on_overlay();
-    let may_link = !is_on_overlay || listed.others.is_some_and(|[missing, _]| !missing.is_empty());
     let to_link = |record: &FileRecord| {
         let file = destination_of(&folder, cache, record).filter(|_| is_in(&cached, record))?;
         // `ModelFiles` opens it for writing, and an eviction would empty it under all of its names.
@@ -196,7 +191,7 @@ pub(crate) fn prepare(
             || may_link && record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok()
             || to_link(record).is_some()
     };
-    if !Contents::read(cache, listed.commit).records().any(is_due) {
+    if !Contents::read(cache, commit).records().any(is_due) {
         return Ok(None);
     }
     let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, ossc_modeldir::LOCK_TIMEOUT)?;
@@ -254,7 +249,7 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
             (matches!(condition, Condition::Complete { .. }), file.metadata()?.mode() & OWNER_WRITE != 0);
         // At the client's locks, a file that arrives while the load ends has no link.
         if cache.hub == Hub::HuggingFace && is_complete && !was_placed
-            || paths::target_of(&folder.path().join(&destination)).as_ref() == Some(&staged)
+            || folder.target_of(&destination).as_ref() == Some(&staged)
         {
             place(folder, cache, object, &file)?;
         }
