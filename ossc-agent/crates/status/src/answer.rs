@@ -3,11 +3,10 @@
 
 use std::fs;
 use std::net::IpAddr;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Body;
 use hyper::header::{
     ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderMap, HeaderValue,
@@ -91,7 +90,7 @@ pub(super) async fn handle<B>(
     state: &ServerState,
     listener: Listener,
     request: Request<B>,
-) -> Response<Full<Bytes>>
+) -> Response<String>
 where
     B: Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -127,10 +126,19 @@ where
             if head.uri.path() == "/cancel" {
                 return cancel(state);
             }
-            match select_files(state, &body) {
-                Ok(selected) if head.uri.path() == "/evict" => evict(state, selected).await,
-                Ok(selected) => prefetch(state, selected),
-                Err((status, text)) => text_response(status, &text),
+            let Ok(path) = std::str::from_utf8(&body) else {
+                return text_response(
+                    StatusCode::BAD_REQUEST,
+                    "The path is not UTF-8, but the names of all objects are.",
+                );
+            };
+            match &select_files(state, path)[..] {
+                [] => {
+                    let text = format!("The model has no file or directory '{}'.", escape_control(path));
+                    text_response(StatusCode::NOT_FOUND, &text)
+                }
+                files if head.uri.path() == "/evict" => evict(state, path, files).await,
+                files => prefetch(state, path, files),
             }
         }
         ("/cancel" | "/evict" | "/prefetch", false) if listener == Listener::QuerySocket => text_response(
@@ -149,7 +157,7 @@ where
     }
 }
 
-fn cancel(state: &ServerState) -> Response<Full<Bytes>> {
+fn cancel(state: &ServerState) -> Response<String> {
     match &state.cancel {
         Some(cancel) if cancel.send(()).is_ok() => text_response(StatusCode::ACCEPTED, "The load is ending."),
         Some(_) => text_response(StatusCode::CONFLICT, "The load is already ending."),
@@ -160,7 +168,7 @@ fn cancel(state: &ServerState) -> Response<Full<Bytes>> {
     }
 }
 
-fn prefetch(state: &ServerState, SelectedFiles { path, files }: SelectedFiles<'_>) -> Response<Full<Bytes>> {
+fn prefetch(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
     let mut done = PrefetchResult::default();
     // Each call puts its file in front of all others, so the first file comes last.
     for file in files.iter().rev() {
@@ -176,10 +184,7 @@ fn prefetch(state: &ServerState, SelectedFiles { path, files }: SelectedFiles<'_
     json_response(&done)
 }
 
-async fn evict(
-    state: &ServerState,
-    SelectedFiles { path, files }: SelectedFiles<'_>,
-) -> Response<Full<Bytes>> {
+async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
     tracing::info!(event = "eviction_requested", path, "evicting files, as requested by an operator");
     let states = state.view.components().fetcher.file_states();
     let is_evicted = |file: &Arc<File>| matches!(states.get(file.id().index()), Some(FileState::Evicted));
@@ -208,36 +213,16 @@ async fn evict(
     text_response(StatusCode::CONFLICT, &text)
 }
 
-/// Files that a request selects.
-struct SelectedFiles<'a> {
-    path: &'a str,
-    files: Vec<&'a Arc<File>>,
-}
-
-/// The files at or below a path, or the response if there are none.
-fn select_files<'a>(
-    state: &'a ServerState,
-    path: &'a [u8],
-) -> Result<SelectedFiles<'a>, (StatusCode, String)> {
-    let Ok(path) = std::str::from_utf8(path) else {
-        let text = "The path is not UTF-8, but the names of all objects are.".to_owned();
-        return Err((StatusCode::BAD_REQUEST, text));
-    };
+/// The files at or below a path.
+fn select_files<'a>(state: &'a ServerState, path: &str) -> Vec<&'a Arc<File>> {
     let files = state.view.components().model.files().iter();
-    let files: Vec<_> = files.filter(|file| is_at_or_below(&file.object().name, path)).collect();
-    if files.is_empty() {
-        let text = format!("The model has no file or directory '{}'.", escape_control(path));
-        return Err((StatusCode::NOT_FOUND, text));
-    }
-    Ok(SelectedFiles { path, files })
+    files.filter(|file| is_at_or_below(&file.object().name, path)).collect()
 }
 
 /// Whether a file of this name is at or below `path`. The empty path selects all files.
 fn is_at_or_below(name: &str, path: &str) -> bool {
-    let plain = |part: &Component<'_>| !matches!(part, Component::CurDir);
-    let path: Vec<_> = Path::new(path).components().filter(plain).collect();
-    let name: Vec<_> = Path::new(name).components().collect();
-    name.starts_with(&path)
+    let path: PathBuf = Path::new(path).components().filter(|part| *part != Component::CurDir).collect();
+    Path::new(name).starts_with(path)
 }
 
 /// Whether the request names this machine by an address or a name that no foreign DNS server controls.
@@ -255,25 +240,25 @@ fn is_own_host(headers: &HeaderMap, own: &[String]) -> bool {
         || own.iter().any(|own| name.eq_ignore_ascii_case(own))
 }
 
-fn page_response() -> Response<Full<Bytes>> {
+fn page_response() -> Response<String> {
     let mut page = response(StatusCode::OK, "text/html; charset=utf-8", with_palette(PAGE));
     page.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_CSP));
     page
 }
 
-fn json_response(value: &impl Serialize) -> Response<Full<Bytes>> {
-    match serde_json::to_vec(value) {
+fn json_response(value: &impl Serialize) -> Response<String> {
+    match serde_json::to_string(value) {
         Ok(text) => response(StatusCode::OK, "application/json", text),
         Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }
 }
 
-fn text_response(status: StatusCode, text: &str) -> Response<Full<Bytes>> {
+fn text_response(status: StatusCode, text: &str) -> Response<String> {
     response(status, "text/plain; charset=utf-8", format!("{text}\n"))
 }
 
-fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
-    let mut reply = Response::new(Full::new(body.into()));
+fn response(status: StatusCode, kind: &'static str, body: String) -> Response<String> {
+    let mut reply = Response::new(body);
     *reply.status_mut() = status;
     for (name, value) in [
         (CONTENT_TYPE, kind),
@@ -314,11 +299,9 @@ fn names_of(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
             names.extend(aliases.into_iter().map(str::to_owned));
         }
     }
-    let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-    for line in resolver.lines().map(words) {
-        if let Some(("search" | "domain", domains)) = line.split_first().map(|(first, rest)| (&**first, rest))
-        {
-            names.extend(domains.iter().map(|domain| format!("{short}.{}", domain.trim_end_matches('.'))));
+    for mut words in resolver.lines().map(str::split_whitespace) {
+        if let Some("search" | "domain") = words.next() {
+            names.extend(words.map(|domain| format!("{short}.{}", domain.trim_end_matches('.'))));
         }
     }
     names

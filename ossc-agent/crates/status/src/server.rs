@@ -7,7 +7,6 @@
 //! few KiB.
 
 use std::convert::Infallible;
-use std::fmt;
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -17,7 +16,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -178,7 +176,7 @@ fn serve_connection(
 ) {
     let Ok(slot) = Arc::clone(slots).try_acquire_owned() else { return };
     let state = Arc::clone(state);
-    let answer = service_fn(move |request: hyper::Request<Incoming>| {
+    let answer = service_fn(move |request| {
         let state = Arc::clone(&state);
         async move { Ok::<_, Infallible>(answer::handle(&state, listener, request).await) }
     });
@@ -190,10 +188,10 @@ fn serve_connection(
     let connection = http.serve_connection(TokioIo::new(stream), answer);
     drop(tokio::spawn(async move {
         let _slot = slot;
-        let problem: &dyn fmt::Display = match timeout(CONNECTION_TIMEOUT, connection).await {
+        let problem = match timeout(CONNECTION_TIMEOUT, connection).await {
             Ok(Ok(())) => return,
-            Ok(Err(error)) => &error.to_string(),
-            Err(elapsed) => &elapsed.to_string(),
+            Ok(Err(error)) => error.to_string(),
+            Err(elapsed) => elapsed.to_string(),
         };
         tracing::debug!(event = "status_connection_failed", %problem, "a connection to the status server broke off");
     }));

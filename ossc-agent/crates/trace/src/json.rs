@@ -17,32 +17,41 @@ const VERSION: u32 = 1;
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 enum Record<'a> {
-    Trace { format: &'static str, version: u32, agent: &'static str, started: &'a str, monotonic_ns: u64 },
-    File { file: usize, path: &'a str, size: u64 },
-    Thread { pid: u32, tid: u32, process: &'a str, name: &'a str },
-    Access(AccessRecord),
-    FileSummary(FileSummaryRecord<'a>),
+    Trace {
+        format: &'static str,
+        version: u32,
+        agent: &'static str,
+        started: &'a str,
+        monotonic_ns: u64,
+    },
+    File {
+        file: usize,
+        path: &'a str,
+        size: u64,
+    },
+    Thread {
+        pid: u32,
+        tid: u32,
+        process: &'a str,
+        name: &'a str,
+    },
+    Access {
+        file: u32,
+        kind: &'static str,
+        pid: u32,
+        tid: u32,
+        first_ns: u64,
+        last_ns: u64,
+        start: u64,
+        end: u64,
+        count: u64,
+    },
+    FileSummary {
+        file: usize,
+        #[serde(flatten)]
+        summary: &'a FileSummary,
+    },
     Summary(&'a Summary),
-}
-
-#[derive(Serialize)]
-struct AccessRecord {
-    file: u32,
-    kind: &'static str,
-    pid: u32,
-    tid: u32,
-    first_ns: u64,
-    last_ns: u64,
-    start: u64,
-    end: u64,
-    count: u64,
-}
-
-#[derive(Serialize)]
-struct FileSummaryRecord<'a> {
-    file: usize,
-    #[serde(flatten)]
-    summary: &'a FileSummary,
 }
 
 /// Writes a trace as JSON lines.
@@ -71,7 +80,7 @@ impl FormatWriter for Json {
     }
 
     fn access(&mut self, _info: &TraceInfo, line: &CoalescedAccess, out: &mut dyn Write) -> io::Result<()> {
-        let access = AccessRecord {
+        let access = Record::Access {
             file: line.file.0,
             kind: kind_name(line.kind),
             pid: line.pid,
@@ -82,12 +91,12 @@ impl FormatWriter for Json {
             end: line.range.end(),
             count: line.count,
         };
-        write(&Record::Access(access), out)
+        write(&access, out)
     }
 
     fn end(&mut self, _info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
         for (file, of_file) in summary.files.iter().enumerate() {
-            write(&Record::FileSummary(FileSummaryRecord { file, summary: of_file }), out)?;
+            write(&Record::FileSummary { file, summary: of_file }, out)?;
         }
         write(&Record::Summary(summary), out)
     }

@@ -43,12 +43,11 @@ async fn trace<'a>(
     stderr: &'a mut dyn Write,
 ) -> Result<Option<u8>, Error> {
     let files = files::collect_files(&config.paths)?;
-    let mut file = match &config.output {
-        Some(path) => Some(BufWriter::new(
-            File::create(path).map_err(|source| Error::Output { path: path.clone(), source })?,
-        )),
-        None => None,
+    let failed = |source| {
+        let path = config.output.clone().unwrap_or_else(|| "-".into());
+        Error::Output { path, source }
     };
+    let mut file = config.output.as_ref().map(File::create).transpose().map_err(failed)?.map(BufWriter::new);
     let recorder = Arc::new(Mutex::new(Recorder::new(&files, recorder::resolve_thread)));
     let probes = start_probes(config, &files, &recorder)?;
     // Until here, a signal ends the process at once, even if the kernel takes long to attach the probes.
@@ -64,10 +63,6 @@ async fn trace<'a>(
             Some(file) => file,
             None => &mut *stdout,
         },
-    };
-    let failed = |source| {
-        let path = config.output.clone().unwrap_or_else(|| "-".into());
-        Error::Output { path, source }
     };
     writer.begin().map_err(failed)?;
     let mut command =
@@ -110,7 +105,7 @@ async fn trace<'a>(
     };
     let summary_output = match (&config.output, config.format) {
         (Some(_), _) => Some(stdout),
-        (None, super::Format::Text) => None,
+        (None, Format::Text) => None,
         (None, _) => Some(stderr),
     };
     if let Some(out) = summary_output
