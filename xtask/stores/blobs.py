@@ -11,7 +11,7 @@ that of the others. The account is in AZURE_STORAGE_CONNECTION_STRING.
 import hashlib
 import os
 import sys
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from azure.storage.blob import ContainerClient, ContentSettings, generate_container_sas
@@ -26,7 +26,7 @@ def main():
     connection = os.environ["AZURE_STORAGE_CONNECTION_STRING"]
     container = ContainerClient.from_connection_string(connection, "models", max_single_put_size=BLOCK)
     if task == "sas":
-        expiry = datetime.now(timezone.utc) + timedelta(minutes=int(second))
+        expiry = datetime.now(UTC) + timedelta(minutes=int(second))
         keys = container.credential
         print(generate_container_sas(keys.account_name, "models", keys.account_key, permission=first, expiry=expiry))
         return
