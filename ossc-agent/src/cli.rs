@@ -59,8 +59,8 @@ struct Cli {
 enum CliCommand {
     /// Start a program while its model downloads, as any user
     ///
-    /// The program runs as you, with your environment. For a model of Hugging Face it starts at once. For a bucket it
-    /// starts at once if you are root or give --sudo, and otherwise after the download.
+    /// The program runs as you, with your environment. Known engines and clients of Hugging Face start at once. Other
+    /// programs do with `--ld-preload on`, as root or with --sudo, and otherwise after the download.
     Run(Box<run::Run>),
     /// Only download a model or one object, as any user
     ///

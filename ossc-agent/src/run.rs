@@ -7,6 +7,7 @@ mod abandoned_load;
 mod downloader;
 pub(crate) mod launch;
 mod other_load;
+pub(crate) mod preload;
 pub(crate) mod readahead;
 pub(crate) mod role;
 pub(crate) mod strategy;

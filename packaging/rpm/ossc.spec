@@ -13,7 +13,7 @@ AutoReq: no
 %description
 ossc-agent brings a model from a bucket or a hub into local files and the page
 cache while an unmodified program already reads them. A reader waits for the
-bytes it asks for and never gets zeros instead. No LD_PRELOAD, no FUSE mount.
+bytes it asks for and never gets zeros instead. There is no FUSE mount.
 
 %install
 cp -a %{tree}/. %{buildroot}/

@@ -1,10 +1,10 @@
 //! Prefetches the metadata header of every model file. The default plan fetches the first bytes of each file. When they
 //! are ready, [`HeaderPrefetch`] parses them and plans the rest of the header, until it is complete. Driven by the loop
-//! of `load`.
+//! of `load`, or by the downloader of `run`.
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::load_parts::LoadParts;
+use super::learn::AccessLearner;
 use super::protection::ReaderProtection;
 use ossc_base::{ByteRange, FileId};
 use ossc_fetch::Fetcher;
@@ -20,13 +20,13 @@ const SHORT_HEADER: u64 = 64 << 10;
 
 /// The first bytes of a file, up to `end`, are ready.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct HeaderReady {
+pub(crate) struct HeaderReady {
     file: FileId,
     end: u64,
 }
 
 /// Plans headers, and receives a message when a planned part is ready.
-pub(super) struct HeaderPrefetch {
+pub(crate) struct HeaderPrefetch {
     sender: UnboundedSender<HeaderReady>,
     receiver: UnboundedReceiver<HeaderReady>,
     /// Parts of headers behind the first bytes of their files.
@@ -35,8 +35,13 @@ pub(super) struct HeaderPrefetch {
 
 impl HeaderPrefetch {
     /// Plans the initial order of the load: header and end of every file, the learned order, and the weights.
-    pub(super) fn start(LoadParts { model, fetcher, learner, protection, .. }: &LoadParts) -> Self {
-        let learned = learner.fetch_order(learner.plan(), opens_wait(protection.as_ref()));
+    pub(crate) fn start(
+        model: &ModelFiles,
+        fetcher: &Fetcher,
+        learner: &AccessLearner,
+        opens_wait: bool,
+    ) -> Self {
+        let learned = learner.fetch_order(learner.plan(), opens_wait);
         let (sender, receiver) = unbounded_channel();
         let prefetch = Self { sender, receiver, rests: Plan::new() };
         let default: Plan =
@@ -65,7 +70,7 @@ impl HeaderPrefetch {
     }
 
     /// Waits until the next part of a header is ready. Cancel safe.
-    pub(super) async fn next(&mut self) -> HeaderReady {
+    pub(crate) async fn next(&mut self) -> HeaderReady {
         match self.receiver.recv().await {
             Some(ready) => ready,
             // `self.sender` lives as long as the receiver.
@@ -74,7 +79,7 @@ impl HeaderPrefetch {
     }
 
     /// Parses the first bytes of the file and plans the rest of its header, before the learned order and the weights.
-    pub(super) fn on_ready(&mut self, model: &ModelFiles, fetcher: &Fetcher, ready: HeaderReady) {
+    pub(crate) fn on_ready(&mut self, model: &ModelFiles, fetcher: &Fetcher, ready: HeaderReady) {
         let Some(file) = model.file(ready.file) else { return };
         let name = &file.object().name;
         let rest_after =

@@ -27,7 +27,7 @@ const ALL_READERS: &str = "everybody";
 const MIN_PERCENT: u64 = 10;
 
 /// Records and predicts the accesses of one load.
-pub(super) struct AccessLearner {
+pub(crate) struct AccessLearner {
     model_files: Arc<ModelFiles>,
     fetcher: Fetcher,
     /// Whether reads are recorded.
@@ -48,7 +48,7 @@ pub(super) struct AccessLearner {
 impl AccessLearner {
     /// Loads the learned order of this model and command. `shared` is the content of the object with learned orders in
     /// the bucket, if there is one.
-    pub(super) fn start(
+    pub(crate) fn start(
         config: &Config,
         model_files: &Arc<ModelFiles>,
         fetcher: &Fetcher,
@@ -107,8 +107,8 @@ impl AccessLearner {
         self.read_ahead(access);
     }
 
-    /// Handles an access that the probes report, by a process that they watch.
-    pub(super) fn on_probe_access(&self, access: Access) {
+    /// Handles an access that the probes report, by a process that they watch, or one that the preloaded library reports.
+    pub(crate) fn on_probe_access(&self, access: Access) {
         if access.kind == AccessKind::Unmap {
             return;
         }
@@ -168,7 +168,7 @@ impl AccessLearner {
     }
 
     /// Saves the recording so far, and replaces the one that this run saved before. Waits for the disk.
-    pub(super) fn save(&self) {
+    pub(crate) fn save(&self) {
         let steps = self.model.to_stored(&self.recorder.steps());
         let run = Run { version: self.model.version.clone(), started_ms: self.started_ms, steps };
         let plan_store = lock(&self.plan_store);

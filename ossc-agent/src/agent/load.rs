@@ -176,7 +176,12 @@ impl<'a> Load<'a> {
         let evictor = Evictor::start(config, &parts.model);
         let commands = OperatorCommands { cancel, evict };
         let (view, server) = super::status_server::serve(config, &mut parts, &evictor, commands);
-        let headers = HeaderPrefetch::start(&parts);
+        let headers = HeaderPrefetch::start(
+            &parts.model,
+            &parts.fetcher,
+            &parts.learner,
+            opens_wait(parts.protection.as_ref()),
+        );
         parts.fetcher.start_background();
         tracing::info!(
             event = "files_visible",

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK: usize = 256 << 10;
 
 /// Reads the object with learned orders, if one is among the objects beside the model.
-pub(super) async fn download(client: &ossc_origin::Client, beside_model: &[Object]) -> Option<Vec<u8>> {
+pub(crate) async fn download(client: &ossc_origin::Client, beside_model: &[Object]) -> Option<Vec<u8>> {
     let object = beside_model.iter().find(|object| object.name == ORDER_OBJECT && object.size > 0)?;
     let problem = if object.size > MAX_BYTES as u64 {
         format!("it has more than {MAX_BYTES} bytes")
@@ -49,7 +49,7 @@ async fn read(client: &ossc_origin::Client, object: &Object) -> Result<Vec<u8>, 
 
 /// Gives the learned orders to peers, and asks peers for theirs if this node has none. `opens_wait`: open(2) waits for
 /// whole files.
-pub(super) fn exchange(peers: &Peers, learner: &Arc<AccessLearner>, opens_wait: bool) {
+pub(crate) fn exchange(peers: &Peers, learner: &Arc<AccessLearner>, opens_wait: bool) {
     peers.exchange_orders(Arc::new(Exchange { learner: Arc::clone(learner), opens_wait }));
 }
 

@@ -19,6 +19,8 @@ pub enum StartMode {
     Gate,
     /// The hub's client waits at its lock files.
     Locks,
+    /// The program waits in its preloaded library.
+    Preload,
     /// The program starts after the download.
     DownloadFirst,
     /// The files are there, or another process loads them.
@@ -44,6 +46,7 @@ impl StartMode {
         let way = match self {
             Self::Gate => "gate",
             Self::Locks => "locks",
+            Self::Preload => "preload",
             Self::DownloadFirst => "download_first",
             Self::Present => "present",
             Self::Alone => "alone",

@@ -73,7 +73,7 @@ const GROUPS: [Group; 8] = [
 const EXAMPLES: &str = "\
 Examples:
   ossc-agent run vllm serve Qwen/Qwen3-8B
-  ossc-agent run --from s3://BUCKET/PREFIX/ --model-dir DIR vllm serve DIR
+  ossc-agent run vllm serve s3://BUCKET/PREFIX
   sudo ossc-agent --from URL --model-dir DIR   # a service for all readers";
 const USAGE: &str = "\
 ossc-agent run [OPTIONS] PROGRAM [ARGS]...

@@ -4,7 +4,6 @@ mod hints;
 
 use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
-use std::process::Stdio;
 
 use clap::Args;
 
@@ -14,6 +13,7 @@ use super::logging;
 use super::message::print_message;
 use crate::agent::{Error, Outcome};
 use crate::run::launch::{self, Launch};
+use crate::run::preload::{downloader::Report, library::LdPreload};
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
 use crate::run::{readahead, sudo};
@@ -32,6 +32,10 @@ pub(super) struct Run {
     /// Run only the agent as root, so that reads wait in the kernel
     #[arg(long)]
     sudo: bool,
+
+    /// Without privileges, let the program wait for files in a preloaded library; auto: only known engines
+    #[arg(long, value_name = "WHEN", default_value = "auto")]
+    ld_preload: LdPreload,
 
     #[command(flatten)]
     access: AccessFlags,
@@ -64,7 +68,7 @@ impl Run {
         match (role, ossc_config::warmup(&flags, &environment)) {
             // Without that process, the program only starts more slowly.
             (None, Some(_)) if readahead::start_records().is_some() => {
-                role::spawn_beside(Role::Readahead(std::process::id()), Stdio::null()).ok();
+                role::spawn_beside(Role::Readahead(std::process::id()), None).ok();
             }
             (Some(Role::Readahead(program)), log) => {
                 privileges::wipe_env_vars(&ossc_config::secret_variables());
@@ -104,11 +108,25 @@ impl Run {
         let log_on_stderr = log.is_none();
         let new_launch = |config, model| {
             let agent_options = agent_options(&flags).filter(|_| model == 0).collect();
-            Launch { config, model, agent_options, log: log.clone(), is_of_source: Exit::is_of_source }
+            Launch {
+                config,
+                model,
+                agent_options,
+                ld_preload: self.ld_preload,
+                log: log.clone(),
+                is_of_source: Exit::is_of_source,
+            }
         };
         let (mut launch, mut has_started) = (new_launch(config, model_index), false);
         let result = match role {
             Some(Role::Downloader(program, _)) => launch.download(program),
+            Some(Role::PreloadDownloader(program)) => {
+                let exit = launch
+                    .download_for_library(program)
+                    .map_or_else(|error| report(&error, log_on_stderr), Exit::from);
+                Report::Failed(exit.code()).send();
+                return exit;
+            }
             Some(Role::Elevated(launcher)) => launch.serve(launcher, &mut has_started),
             _ => {
                 warn_of_ignored_model_dir(&flags, &launch.config);

@@ -17,12 +17,12 @@ use ossc_base::text::parse_bool;
 use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Config, Environment, HubCache, Waiter};
 use ossc_hub_cache::BlobLocks;
-use ossc_load::download::{DownloadObserver, Target};
-use ossc_load::unverified_note;
+use ossc_load::download::{Download, DownloadObserver, Target};
+use ossc_load::{Listing, unverified_note};
 use ossc_sys::procfs;
 
 /// Interval of looks at the client's demands and at its process. The client polls as often (`poll_interval` of filelock).
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The lowest number of the program's end of the pipe. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
 const FIRST_DESCRIPTOR: RawFd = 10;
@@ -33,17 +33,29 @@ const FIRST_DESCRIPTOR: RawFd = 10;
 pub(super) fn start(model: usize) -> Result<(), Error> {
     let start = || -> io::Result<()> {
         let (reader, writer) = io::pipe()?;
-        spawn_beside(Role::Downloader(std::process::id(), model), reader.into())?;
-        if std::process::id() != 1 {
-            fcntl(writer, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
-        }
-        Ok(())
+        spawn_beside(Role::Downloader(std::process::id(), model), Some(reader.into()))?;
+        keep_for_program(writer)
     };
     Ok(start().map_err(ossc_sys::Error::context("start the download"))?)
 }
 
+/// Lets the program inherit the other end of a downloader's standard input. No process outlives process 1.
+pub(super) fn keep_for_program(end: impl AsFd) -> io::Result<()> {
+    if std::process::id() != 1 {
+        fcntl(end, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
+    }
+    Ok(())
+}
+
+pub(super) fn log_completion(download: &Download) {
+    if download.is_complete && download.progress.fetched > 0 {
+        let (size, note) = (ByteSize(download.progress.fetched), unverified_note(download.unverified));
+        tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
+    }
+}
+
 /// Whether the program is alive, or a process that it has left in the background, as a start script does.
-fn has_processes(program: u32) -> bool {
+pub(super) fn has_processes(program: u32) -> bool {
     let input = io::stdin();
     procfs::is_alive(program)
         || poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
@@ -83,11 +95,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
     block_on(async {
         let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
         let mut downloader = Downloader { cache, locks, program, stop, is_announced };
-        let download = with_progress(config, Target::ModelDir, &mut downloader).await?;
-        if download.is_complete && download.progress.fetched > 0 {
-            let (size, note) = (ByteSize(download.progress.fetched), unverified_note(download.unverified));
-            tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
-        }
+        log_completion(&with_progress(config, Target::ModelDir, &mut downloader).await?);
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
             // The caller of a start script may read this output up to its end.
             File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stderr).ok();
@@ -145,8 +153,8 @@ impl DownloadObserver for Downloader<'_> {
         self.locks.release(object);
     }
 
-    fn listed_commit(&mut self, commit: &str) {
-        commit.clone_into(&mut self.locks.commit);
+    async fn listed(&mut self, _: &ossc_origin::Client, listing: &Listing) {
+        listing.hub.iter().for_each(|hub| hub.commit.clone_into(&mut self.locks.commit));
     }
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::abandoned_load::withdraw_abandoned_load;
-use super::other_load::download_or_join;
+use super::other_load::{Provided, download_or_join};
+use super::preload::library::{LdPreload, Variables};
 use super::role::Role;
 use super::strategy::{Facts, Privileges, Strategy};
-use super::{downloader, sudo};
+use super::{downloader, preload, sudo};
 use crate::agent::dependents::join_load;
 use crate::agent::{self, COMMAND_VARIABLE, ListenFds, Outcome, StartMode};
 use crate::error::{Error, LoadError};
@@ -37,6 +38,7 @@ pub(crate) struct Launch {
     pub(crate) model: usize,
     /// Options of the command line that only an agent follows.
     pub(crate) agent_options: Vec<&'static str>,
+    pub(crate) ld_preload: LdPreload,
     pub(crate) log: Option<Arc<LogFile>>,
     /// Whether an agent's exit status says that no load can get the model from its source.
     pub(crate) is_of_source: fn(u8) -> bool,
@@ -47,7 +49,10 @@ impl Launch {
     /// in the kernel, or what would hold them there.
     pub(crate) fn start(&mut self, privileges: Privileges, advice: &str) -> Result<Outcome, Error> {
         let strategy = Facts::of(&self.config, privileges).choose();
-        if let Strategy::Load(waiter) | Strategy::Sudo(waiter) = strategy {
+        // Beside the downloader for the library, this process may still have to download first.
+        if let Strategy::Load(waiter) | Strategy::Sudo(waiter) = strategy
+            && waiter != Waiter::Preload
+        {
             self.config.waiter = waiter;
         }
         let unprivileged = match strategy {
@@ -82,6 +87,16 @@ impl Launch {
         Ok(Outcome::Complete)
     }
 
+    /// The work of the downloader for the preloaded library of the process `program`.
+    pub(crate) fn download_for_library(self, program: u32) -> Result<Outcome, Error> {
+        let of_user = Environment::from_process()
+            .state_home()
+            .filter(|_| self.config.state_dir == *ossc_config::DEFAULT_STATE_DIR);
+        let state_dir = of_user.map_or(self.config.state_dir, |home| home.join("ossc"));
+        let config = Config { waiter: Waiter::Preload, state_dir, ..self.config };
+        preload::downloader::download(&config, program).map(|()| Outcome::Complete)
+    }
+
     /// The work of the agent that sudo has started for the process `launcher`.
     pub(crate) fn serve(&mut self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
         let config = &mut self.config;
@@ -110,34 +125,47 @@ impl Launch {
         }
         // The program inherits the descriptor.
         let join = || std::mem::forget(join_load(&config.files.model_dir));
-        let loaded = match strategy {
+        let library = match strategy {
             Strategy::Offline => {
                 Destination::of(config).check_offline(config)?;
                 StartMode::Present.announce("offline; starting the program on the local files");
-                Ok(Outcome::Complete)
+                join();
+                return Ok(None);
             }
             Strategy::Join => {
                 StartMode::announce_other_load(&config.url());
-                Ok(Outcome::Complete)
+                join();
+                return Ok(None);
             }
             Strategy::Load(Waiter::DownloadLocks) => {
                 // First, because the downloader of this `run` does not count as another load.
                 join();
                 return downloader::start(self.model).or_else(|error| self.fall_back(error)).map(|()| None);
             }
-            Strategy::Load(_) | Strategy::Sudo(_) => {
-                Terminal::set_shared(false);
-                download_or_join(config, advice)
+            Strategy::Load(Waiter::Preload) => {
+                self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"))
             }
+            Strategy::Load(_) | Strategy::Sudo(_) => Err(advice.to_owned()),
         };
-        match loaded {
-            Ok(Outcome::Interrupted(signal)) => {
-                return Ok(Some(Outcome::CommandExited(ExitStatus::from_raw(signal as i32))));
+        Terminal::set_shared(false);
+        match download_or_join(config, library) {
+            Ok(Provided::Files(variables)) if variables.is_empty() => Ok(None),
+            Ok(Provided::Files(variables)) => Err(execute_with(&config.command, variables)),
+            Ok(Provided::Interrupted(signal)) => {
+                Ok(Some(Outcome::CommandExited(ExitStatus::from_raw(signal as i32))))
             }
-            Ok(_) => join(),
-            Err(error) => self.fall_back(error)?,
+            Ok(Provided::Failed(status)) => self.without_source(status).map(Some),
+            Err(error) => self.fall_back(error).map(|()| None),
         }
-        Ok(None)
+    }
+
+    /// Another process of `run` has reported why it cannot get the model, and has ended with this status.
+    fn without_source(&self, status: u8) -> Result<Outcome, Error> {
+        if !self.is_load_optional() {
+            return Ok(Outcome::CommandExited(exit_status(status)));
+        }
+        self.do_without("the agent cannot get the model")?;
+        Err(execute(&self.config.command))
     }
 
     fn with_agent(&mut self) -> Result<Outcome, Error> {
@@ -161,14 +189,7 @@ impl Launch {
     fn with_sudo(&mut self) -> Result<Outcome, Error> {
         match sudo::ElevatedAgent::start() {
             Ok(agent) => agent.run(&self.config).map(Outcome::CommandExited),
-            // The agent has reported the cause.
-            Err(sudo::Failure::Exited(status)) if (self.is_of_source)(status) => {
-                if !self.is_load_optional() {
-                    return Ok(Outcome::CommandExited(exit_status(status)));
-                }
-                self.do_without("the agent cannot get the model")?;
-                Err(execute(&self.config.command))
-            }
+            Err(sudo::Failure::Exited(status)) if (self.is_of_source)(status) => self.without_source(status),
             Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
                 self.start(Privileges::None, "another process is loading this model")
             }
@@ -197,9 +218,14 @@ impl Launch {
 
 /// Replaces this process by the program. Returns only if that fails.
 pub(crate) fn execute(words: &[OsString]) -> Error {
+    execute_with(words, Vec::new())
+}
+
+fn execute_with(words: &[OsString], variables: Variables) -> Error {
     let program = words.first().cloned().unwrap_or_default();
-    let source =
-        start_state::restore(Command::new(&program).args(words.iter().skip(1)).env_remove(COMMAND_VARIABLE))
-            .exec();
+    let source = start_state::restore(
+        Command::new(&program).args(words.iter().skip(1)).env_remove(COMMAND_VARIABLE).envs(variables),
+    )
+    .exec();
     Error::Command { program: program.to_string_lossy().into_owned(), source }
 }

@@ -7,8 +7,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
+
+use super::preload::{self, downloader::Report, library::Variables};
+use crate::agent::StartMode;
+use crate::agent::dependents::join_load;
 use crate::agent::download::{StopSignals, block_on, with_progress};
-use crate::agent::{Outcome, StartMode};
 use crate::error::{Error, LoadError};
 use ossc_base::Object;
 use ossc_config::{Config, HubClient};
@@ -23,27 +27,51 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the question for a newer version may delay a program whose files are there.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns when a program can read the model: it is downloaded, or an agent serves it. `advice` ends the line that announces a
-/// download.
+/// How the wait of a launcher has ended.
+pub(super) enum Provided {
+    /// The program can start, with these variables.
+    Files(Variables),
+    Interrupted(Signal),
+    /// See [`Report::Failed`].
+    Failed(u8),
+}
+
+/// Returns when a program can read the model: it is downloaded, or an agent or a downloader serves it. `library` has the variables of
+/// the preloaded library, or the end of the line that announces a download.
 ///
 /// # Errors
 /// Those of a download.
-pub(super) fn download_or_join(config: &Config, advice: &str) -> Result<Outcome, Error> {
+pub(super) fn download_or_join(
+    config: &Config,
+    library: Result<Variables, String>,
+) -> Result<Provided, Error> {
     block_on(async {
         let listen = || StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"));
-        let (mut stop, mut listed) =
-            (listen()?, Listed { advice: Some(advice), objects: Vec::new(), stop: listen()? });
+        let (mut stop, of_download) = (listen()?, listen()?);
+        let work = async {
+            let advice = match library {
+                Ok(variables) => match preload::start(config).await {
+                    Report::Ready => return Ok(Provided::Files(variables)),
+                    Report::Failed(status) => return Ok(Provided::Failed(status)),
+                    Report::Busy => "another process is loading into the folder".to_owned(),
+                    Report::Declined(reason) => reason,
+                },
+                Err(reason) => reason,
+            };
+            provide(config, &mut Listed { advice: Some(&advice), objects: Vec::new(), stop: of_download })
+                .await?;
+            // The program inherits the descriptor.
+            std::mem::forget(join_load(&config.files.model_dir));
+            Ok(Provided::Files(Vec::new()))
+        };
         // A running download gets the signal first, and ends in order.
         let result = tokio::select! {
             biased;
-            result = provide(config, &mut listed) => result,
-            _ = stop.next_demand() => Ok(()),
+            result = work => result,
+            _ = stop.next_demand() => Ok(Provided::Files(Vec::new())),
         };
         // Also after an error, because the program would start without the load.
-        match stop.finish().await {
-            Some(signal) => Ok(Outcome::Interrupted(signal)),
-            None => result.map(|()| Outcome::Complete),
-        }
+        stop.finish().await.map_or(result, |signal| Ok(Provided::Interrupted(signal)))
     })
 }
 

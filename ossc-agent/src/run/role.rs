@@ -5,6 +5,7 @@
 
 use std::ffi::{CString, OsString};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -24,6 +25,8 @@ const PLACEHOLDER: &str = "PROGRAM";
 pub(crate) enum Role {
     /// Downloads the model with this index among those of the command into the cache of a hub.
     Downloader(u32, usize),
+    /// Downloads into a directory, and answers the preloaded library.
+    PreloadDownloader(u32),
     /// The agent behind sudo. Its standard input and output are pipes to the launcher.
     Elevated(u32),
     /// Reads ahead the own files of the program, and records them.
@@ -37,6 +40,7 @@ impl Role {
         let (role, pid) = (parts.next()?, parts.next()?.parse().ok()?);
         match role {
             "downloader" => Some(Self::Downloader(pid, parts.next()?.parse().ok()?)),
+            "preload" => Some(Self::PreloadDownloader(pid)),
             "elevated" => Some(Self::Elevated(pid)),
             "readahead" => Some(Self::Readahead(pid)),
             _ => None,
@@ -47,6 +51,7 @@ impl Role {
     pub(super) fn variable(self) -> (&'static str, String) {
         let value = match self {
             Self::Downloader(pid, model) => format!("downloader:{pid}:{model}"),
+            Self::PreloadDownloader(pid) => format!("preload:{pid}"),
             Self::Elevated(pid) => format!("elevated:{pid}"),
             Self::Readahead(pid) => format!("readahead:{pid}"),
         };
@@ -79,8 +84,8 @@ pub(crate) fn hide_command(command: &[OsString]) {
     ossc_sys::signals::unblock().ok();
 }
 
-/// Starts this program with the same arguments in another role, detached from this process. Process 1 passes no `input`.
-pub(crate) fn spawn_beside(role: Role, input: Stdio) -> io::Result<()> {
+/// Starts this program with the same arguments in another role, detached from this process.
+pub(crate) fn spawn_beside(role: Role, input: Option<OwnedFd>) -> io::Result<()> {
     let (name, value) = role.variable();
     // By its path, because ps(1) shows the name of the link otherwise.
     let (program, arguments) = (std::env::current_exe()?.into_os_string(), std::env::args_os().skip(1));
@@ -88,10 +93,14 @@ pub(crate) fn spawn_beside(role: Role, input: Stdio) -> io::Result<()> {
         let variables = [(name.into(), value.into())].into_iter().chain(std::env::vars_os());
         let environment = variables.map(|(name, value)| [name, value].join("=".as_ref()));
         let arguments = c_strings([program].into_iter().chain(arguments))?;
-        return ossc_sys::spawn::spawn_detached_from_init(&arguments, &c_strings(environment)?);
+        return ossc_sys::spawn::spawn_detached_from_init(&arguments, &c_strings(environment)?, input);
     }
     ossc_sys::spawn::spawn_detached(
-        Command::new(program).args(arguments).env(name, value).stdin(input).stdout(Stdio::null()),
+        Command::new(program)
+            .args(arguments)
+            .env(name, value)
+            .stdin(input.map_or(Stdio::null(), Stdio::from))
+            .stdout(Stdio::null()),
     )
 }
 

@@ -6,7 +6,7 @@ use ossc_load::other_users::is_loaded_by_other_user;
 /// What the launcher does before it starts the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Strategy {
-    /// It loads the model, or starts a downloader for that.
+    /// It loads the model, or starts a downloader for that. If the preloaded library cannot serve, it downloads first.
     Load(Waiter),
     /// It starts an agent through sudo.
     Sudo(Waiter),
@@ -99,6 +99,9 @@ impl Facts {
             Self { is_offline: true, .. } => Strategy::Offline,
             Self { client, is_loaded_by_other_user: true, .. } if client.is_online() => Strategy::Join,
             Self { client: HubClient::Locking, .. } => Strategy::Load(Waiter::DownloadLocks),
+            Self { client: HubClient::None, is_loaded_by_other_user: false, .. } => {
+                Strategy::Load(Waiter::Preload)
+            }
             Self { client, .. } => Strategy::Load(Waiter::Launcher(client)),
         }
     }
@@ -128,7 +131,8 @@ mod tests {
             (P::None, C::Locking, D::Download, true, true, Offline),
             (P::None, C::Online, D::Download, false, false, Load(Launcher(C::Online))),
             (P::None, C::Online, D::Download, false, true, Join),
-            (P::None, C::None, D::Agent, false, false, Load(Launcher(C::None))),
+            (P::None, C::None, D::Agent, false, false, Load(Preload)),
+            (P::None, C::None, D::Download, false, true, Load(Launcher(C::None))),
             // The other load may be a download, whose files are not there yet.
             (P::None, C::Offline, D::Download, false, true, Load(Launcher(C::Offline))),
             (P::None, C::None, D::Download, true, false, Offline),

@@ -14,6 +14,7 @@ mod machine;
 mod offline;
 mod outages;
 mod partial_files;
+mod preload;
 mod programs;
 mod readahead;
 mod settings;

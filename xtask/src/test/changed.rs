@@ -34,6 +34,8 @@ const RULES: &[(&str, &[&str])] = &[
     ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same", RUN),
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
+    ("OSSC_TEST_CASES=200 xtask test --release run::preload", &[":preload", "ossc-agent/src/run/preload"]),
+    ("xtask vm 5.10 --test run::preload", &[":preload"]),
     ("xtask stores", &[":origin/src/sources/s3", ":origin/src/sources/bucket"]),
     ("xtask stores registry", &[":origin/src/sources/oci"]),
     ("xtask stores azurite", &[":origin/src/sources/azure"]),

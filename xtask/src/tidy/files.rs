@@ -53,10 +53,11 @@ fn lifts_unsafe(line: &str) -> bool {
     }) && line.contains("unsafe_code")
 }
 
-/// Whether the file may contain `unsafe`: the agent's crate `sys`, the eBPF programs and the types that they share with
+/// Whether the file may contain `unsafe`: the agent's crate `sys`, the preloaded library, the eBPF programs and the types that they share with
 /// the agent, and `sys.rs` of a test crate.
 fn may_be_unsafe(path: &str) -> bool {
-    let folders = ["ossc-agent/crates/sys/", "ossc-ebpf/", "ossc-common/"];
+    let folders =
+        ["ossc-agent/crates/sys/", "ossc-agent/crates/preload/src/library/", "ossc-ebpf/", "ossc-common/"];
     folders.iter().any(|folder| path.starts_with(folder))
         || (path.starts_with("tests/") && path.ends_with("/sys.rs"))
 }

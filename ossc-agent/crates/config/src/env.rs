@@ -21,7 +21,8 @@ impl Environment {
     }
 
     /// The same for their caches.
-    pub(super) fn cache_home(&self) -> Option<PathBuf> {
+    #[must_use]
+    pub fn cache_home(&self) -> Option<PathBuf> {
         self.base_directory("XDG_CACHE_HOME", ".cache")
     }
 

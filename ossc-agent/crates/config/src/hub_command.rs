@@ -6,6 +6,7 @@
 mod arguments;
 mod engines;
 mod local_copy;
+mod preload;
 pub(super) mod script;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use self::arguments::Arguments;
 pub use self::engines::Weights;
 use self::engines::{ENGINES, Engine, LLAMA_CPP};
 pub(super) use self::local_copy::LocalCopy;
+pub use self::preload::Preload;
 use super::{Environment, Flags, source_url};
 use ossc_base::command_line::{self, Wrapper, program_name, strip_command};
 use ossc_base::text::{escape_control, parse_bool};
@@ -33,6 +35,7 @@ pub(super) struct Program {
     pub(super) has_own_client: bool,
     /// Set if the model is named by the URL of a store.
     pub(super) local_copy: Option<LocalCopy>,
+    pub(super) preload: Preload,
 }
 
 /// A model that a PROGRAM names.
@@ -72,7 +75,9 @@ struct Start<'a> {
 /// How the PROGRAM reads any model of a hub, and those that it names, the main model first.
 pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<NamedModel>, NoModel>) {
     let words = command_line::words(&flags.command);
-    let Some(start) = Start::find(&words, flags.subcommand.is_run(), env) else {
+    let start = Start::find(&words, flags.subcommand.is_run(), env);
+    let preload = Preload::of(&words, start.as_ref());
+    let Some(start) = start else {
         let (wrappers, rest) = command_line::split_wrappers(&words);
         // A whole command in quotes may have a secret.
         let word = rest.first().map_or("", String::as_str);
@@ -83,7 +88,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         // The other programs of llama.cpp have the same options, and so have scripts that pass them on.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
-        let program = Program { env, has_own_client, ..Program::default() };
+        let program = Program { env, has_own_client, preload, ..Program::default() };
         return (program, Err(NoModel { reason, is_of_hub: false }));
     };
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
@@ -92,7 +97,10 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         Some(_) => with_home(command_line::split_wrappers(&words).1, env.clone()),
         None => start.env.clone(),
     };
-    (Program { env, weights, has_own_client: start.engine.has_own_client, local_copy: None }, start.models())
+    (
+        Program { env, weights, has_own_client: start.engine.has_own_client, local_copy: None, preload },
+        start.models(),
+    )
 }
 
 /// The environment after each env(1) among the wrappers has changed it.
@@ -277,15 +285,19 @@ impl<'a> Start<'a> {
         Ok(NamedModel { url, argument: format!("{program} {argument}"), weights, local_copy: None })
     }
 
+    fn has_ray_workers(&self) -> bool {
+        ["--distributed-executor-backend", "--data-parallel-backend"]
+            .iter()
+            .any(|it| self.arguments.value(it) == Some("ray"))
+    }
+
     /// The model at the URL of a store, or why the engine has to read that URL itself.
     fn copied_model(&self, url: &str) -> Result<NamedModel, String> {
         let Self { program, arguments, .. } = self;
-        let is = |option, value| arguments.value(option) == Some(value);
         let format = arguments.value("--load-format");
         if !self.is_of_run {
             return Err("only `ossc-agent run` takes a URL from the command".to_owned());
-        } else if ["--distributed-executor-backend", "--data-parallel-backend"].iter().any(|it| is(it, "ray"))
-        {
+        } else if self.has_ray_workers() {
             return Err("the workers of Ray may run on machines without the model's folder".to_owned());
         } else if format == Some("remote") || format.is_none() && arguments.has("--model-loader-extra-config")
         {

@@ -28,9 +28,9 @@ pub use env::Environment;
 pub use error::Error;
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
 pub use hub_cache::{HubCache, is_commit};
-pub use hub_command::Weights;
+pub use hub_command::{Preload, Weights};
 pub use ossc_origin::Hub;
-pub use resolve::{model_dir, resolve, resolve_json, state_dir, warmup};
+pub use resolve::{DEFAULT_STATE_DIR, model_dir, resolve, resolve_json, state_dir, warmup};
 pub use settings::{
     Addressing, Config, DEFAULT_CONFIG_PATH, EvictionLimits, Log, LogFormat, LogLevel, OnChange,
     SecretVariables, Targets, Volume,

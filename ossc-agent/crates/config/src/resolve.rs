@@ -23,7 +23,7 @@ use ossc_origin::{CredentialSource, Variables as _};
 use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
-const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
+pub const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
 /// Limits against typing errors, far above any use.
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
@@ -194,6 +194,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         sync_at_exit: settings.fsync,
         command: settings.command.clone(),
         command_with_url: None,
+        preload: program.preload,
         waiter: if is_download { Waiter::User } else { Waiter::Service },
         caller: env.sudo_caller().filter(|_| is_download),
         log: log(settings),

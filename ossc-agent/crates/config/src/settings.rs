@@ -82,6 +82,8 @@ pub struct Config {
     pub command: Vec<OsString>,
     /// The program as it was typed, if [`Self::command`] has the model directory in place of its URL. It needs no load.
     pub command_with_url: Option<Vec<OsString>>,
+    /// What the preloaded library can do for the PROGRAM.
+    pub preload: crate::Preload,
     /// Who waits for the load, and how.
     pub waiter: Waiter,
     /// The user who has called sudo, for `run --sudo` and `sudo ossc-agent download`.

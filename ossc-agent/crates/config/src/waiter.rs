@@ -43,6 +43,8 @@ pub enum Waiter {
     AgentLocks,
     /// The program's huggingface_hub, at lock files that a detached download holds.
     DownloadLocks,
+    /// The program of `run`, in its preloaded library, which a detached download answers.
+    Preload,
     /// `run`, which starts its program after the download.
     Launcher(HubClient),
 }
@@ -60,6 +62,8 @@ pub struct Policy {
     pub listing_timeout: Option<Duration>,
     /// A download waits for the end of another one in its directory. Otherwise that is an error.
     pub awaits_other_download: bool,
+    /// Programs run before the load has ended.
+    pub has_running_program: bool,
 }
 
 impl Waiter {
@@ -67,14 +71,21 @@ impl Waiter {
     #[must_use]
     pub fn policy(self) -> Policy {
         let (client, holds_locks, is_sparse, delays_program) = match self {
-            Self::User | Self::Service => (HubClient::None, false, false, false),
+            Self::User | Self::Service | Self::Preload => (HubClient::None, false, false, false),
             Self::Kernel(client) => (client, false, false, true),
             Self::AgentLocks => (HubClient::Locking, true, true, true),
             Self::DownloadLocks => (HubClient::Locking, true, true, false),
             Self::Launcher(client) => (client, false, client != HubClient::None, true),
         };
         let listing_timeout = (delays_program && client != HubClient::None).then_some(LISTING_TIMEOUT);
-        Policy { client, holds_locks, is_sparse, listing_timeout, awaits_other_download: self == Self::User }
+        Policy {
+            client,
+            holds_locks,
+            is_sparse,
+            listing_timeout,
+            awaits_other_download: self == Self::User,
+            has_running_program: !matches!(self, Self::User | Self::Launcher(_)),
+        }
     }
 }
 
@@ -84,24 +95,31 @@ mod tests {
 
     #[test]
     fn each_waiter_has_its_policy() {
-        // Client, locks, sparse files, limit of the listing in seconds, waits for another download.
+        // Client, locks, sparse files, limit of the listing in seconds, waits for another download, a program runs.
         for (waiter, expected) in [
-            (W::User, (C::None, false, false, None, true)),
-            (W::Service, (C::None, false, false, None, false)),
-            (W::Kernel(C::None), (C::None, false, false, None, false)),
-            (W::Kernel(C::Offline), (C::Offline, false, false, Some(10), false)),
-            (W::Kernel(C::Locking), (C::Locking, false, false, Some(10), false)),
-            (W::AgentLocks, (C::Locking, true, true, Some(10), false)),
-            (W::DownloadLocks, (C::Locking, true, true, None, false)),
-            (W::Launcher(C::None), (C::None, false, false, None, false)),
-            (W::Launcher(C::Offline), (C::Offline, false, true, Some(10), false)),
-            (W::Launcher(C::Online), (C::Online, false, true, Some(10), false)),
+            (W::User, (C::None, false, false, None, true, false)),
+            (W::Service, (C::None, false, false, None, false, true)),
+            (W::Kernel(C::None), (C::None, false, false, None, false, true)),
+            (W::Kernel(C::Offline), (C::Offline, false, false, Some(10), false, true)),
+            (W::Kernel(C::Locking), (C::Locking, false, false, Some(10), false, true)),
+            (W::AgentLocks, (C::Locking, true, true, Some(10), false, true)),
+            (W::DownloadLocks, (C::Locking, true, true, None, false, true)),
+            (W::Preload, (C::None, false, false, None, false, true)),
+            (W::Launcher(C::None), (C::None, false, false, None, false, false)),
+            (W::Launcher(C::Offline), (C::Offline, false, true, Some(10), false, false)),
+            (W::Launcher(C::Online), (C::Online, false, true, Some(10), false, false)),
         ] {
-            let Policy { client, holds_locks, is_sparse, listing_timeout, awaits_other_download } =
-                waiter.policy();
+            let Policy {
+                client,
+                holds_locks,
+                is_sparse,
+                listing_timeout,
+                awaits_other_download,
+                has_running_program,
+            } = waiter.policy();
             let seconds = listing_timeout.map(|timeout| timeout.as_secs());
             assert_eq!(
-                (client, holds_locks, is_sparse, seconds, awaits_other_download),
+                (client, holds_locks, is_sparse, seconds, awaits_other_download, has_running_program),
                 expected,
                 "{waiter:?}"
             );

@@ -58,8 +58,10 @@ pub trait DownloadObserver {
     fn claim(&mut self, _config: &Config, _objects: &mut Vec<Object>) -> Result<(), Error> {
         Ok(())
     }
-    /// Before that, in the cache of a hub's clients: the commit that is loaded.
-    fn listed_commit(&mut self, _commit: &str) {}
+    /// Before that.
+    async fn listed(&mut self, _client: &Client, _listing: &Listing) {}
+    /// The files are laid out. An update shows none of them before all are complete.
+    fn started(&mut self, _load: &Load, _is_update: bool) {}
     /// The file is complete, and clients find it.
     fn completed(&mut self, _object: &Object) {}
     /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
@@ -80,17 +82,15 @@ pub async fn download(
 ) -> Result<Download, Error> {
     let (started, mut demanded) = (Instant::now(), Vec::new());
     let policy = config.waiter.policy();
-    // The locks of a client are taken once.
-    let mut restarts = if policy.holds_locks { MAX_RESTARTS } else { 0 };
+    // A running program waits for the files of the first layout.
+    let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
     loop {
         let Some(listed) = unless_ended(observer, &mut demanded, list(config, target, started)).await else {
             return Ok(Download::default());
         };
         let (client, destination, mut listing) = listed?;
         let offered = listing.objects.clone();
-        if let Some(hub) = &listing.hub {
-            observer.listed_commit(&hub.commit);
-        }
+        observer.listed(&client, &listing).await;
         observer.claim(config, &mut listing.objects)?;
         let claimed: HashSet<&str> = listing.objects.iter().map(|object| object.name.as_str()).collect();
         for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
@@ -338,9 +338,10 @@ impl RunningDownload {
         demanded: &[String],
         config: &Config,
     ) -> Result<Download, Error> {
-        on_progress(Some(&self.progress()));
         self.fetch_next(demanded);
         let mut publisher = Publisher::new(&self.load);
+        observer.started(&self.load, publisher.is_update);
+        on_progress(Some(&self.progress()));
         let result = self.fetch(&mut publisher, observer, on_progress, config).await.map_err(|error| {
             match self.load.model.is_overtaken() {
                 true => {

@@ -16,7 +16,7 @@ pub(super) struct Publisher {
     /// Files that become visible before all others, and are not yet.
     first: Vec<Arc<File>>,
     waiting: Vec<Arc<File>>,
-    is_update: bool,
+    pub(super) is_update: bool,
 }
 
 impl Publisher {

@@ -47,6 +47,8 @@ pub enum ConnectOutcome {
 impl ControlSocket {
     /// That of the keeper.
     pub const KEEPER: Self = Self::seqpacket("keeper");
+    /// That at which the preloaded library waits.
+    pub const READERS: Self = Self::seqpacket(ossc_preload::protocol::SOCKET);
 
     /// A socket that keeps messages whole.
     #[must_use]

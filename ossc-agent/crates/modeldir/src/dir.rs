@@ -57,7 +57,9 @@ pub fn state_dir(model_dir: &Path) -> io::Result<File> {
 
 /// Whether this entry of a directory is a placeholder. With an empty name, `at` is an `O_PATH` descriptor of the entry.
 pub(super) fn is_placeholder(at: &File, name: &str) -> bool {
-    readlinkat(at, name).is_ok_and(|target| target.as_bytes().ends_with(PLACEHOLDER_SUFFIX.as_bytes()))
+    let suffixes = [PLACEHOLDER_SUFFIX, ossc_preload::protocol::PLACEHOLDER_SUFFIX];
+    readlinkat(at, name)
+        .is_ok_and(|target| suffixes.iter().any(|it| target.as_bytes().ends_with(it.as_bytes())))
 }
 
 /// Opens a data file for reading and writing. Its mode refuses that to an owner without privileges, who may change the

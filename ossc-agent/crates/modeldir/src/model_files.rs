@@ -4,7 +4,8 @@
 //! after a kill at any step. Only an index is exchanged in one step, because it makes an engine miss the shards that are absent.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -170,6 +171,19 @@ impl ModelFiles {
     /// Creates the link of the model directory ([`model_link`]). All files must be visible.
     pub fn create_link(&self) {
         model_link::create_for(self.directories.model.root());
+    }
+
+    /// Gives each hidden file of a first load a placeholder for the preloaded library. Returns these files by their hidden names.
+    pub fn show_placeholders(&self) -> io::Result<HashMap<Vec<u8>, Arc<File>>> {
+        let Directories { model, state } = &*self.directories;
+        placeholder::retain(model, |name| self.find(name).is_some());
+        let show = |file: &Arc<File>| {
+            let (parent, hidden) =
+                (model.parent_of(&file.name).map_err(io::Error::other)?, state.data_name(&file.name));
+            placeholder::create_for_library(&parent, &file.name, &hidden)
+                .map(|()| (hidden.into(), Arc::clone(file)))
+        };
+        self.files.iter().filter(|file| !file.is_visible()).map(show).collect()
     }
 
     /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN to recognize the files.

@@ -2,20 +2,22 @@
 //! error for each missing file, as root too, instead of a model that seems to have fewer files.
 //!
 //! The wish for them is stored in the state directory, because a keeper or a later agent may hide the files. `rename` creates and
-//! replaces them, and `model_dir` treats their names as free.
+//! replaces them, and `model_dir` treats their names as free. Those of a download also lead the preloaded library to the hidden files.
 
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use nix::fcntl::OFlag;
+use nix::fcntl::{OFlag, readlinkat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 
+use super::control_socket::ControlSocket;
 use super::dir::{PLACEHOLDER_SUFFIX, all_files, create_in, is_placeholder, open_path, state_dir};
 use super::model_dir::ModelDir;
 use super::object_path::{ObjectPath, STATE_DIR};
+use super::state_dir::INCOMING_DIR;
 
 /// Empty file in the state directory of a model that gets placeholders.
 const SWITCH: &str = "placeholders";
@@ -28,14 +30,13 @@ pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
     switch.set_permissions(Permissions::from_mode(0o644))
 }
 
-fn is_enabled(model: &ModelDir) -> bool {
-    let switch = Path::new(STATE_DIR).join(SWITCH);
-    open_path(model.root(), &switch).is_ok()
+fn state_has(model: &ModelDir, name: &str) -> bool {
+    open_path(model.root(), Path::new(STATE_DIR).join(name)).is_ok()
 }
 
 /// Puts a placeholder at the name of a file that was just hidden, if the model gets them.
 pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
-    if is_enabled(model)
+    if state_has(model, SWITCH)
         && let Err(error) =
             symlinkat(format!("{}{PLACEHOLDER_SUFFIX}", name.file_name()).as_str(), parent, name.file_name())
     {
@@ -48,6 +49,20 @@ pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
     }
 }
 
+/// Puts a placeholder that names the `hidden` file at a free name, or in the place of another one.
+pub(super) fn create_for_library(parent: &File, name: &ObjectPath, hidden: &str) -> io::Result<()> {
+    let (leaf, up) = (name.file_name(), "../".repeat(name.as_str().matches('/').count()));
+    let target = format!(
+        "{leaf}/{up}{STATE_DIR}/{INCOMING_DIR}/{hidden}{}",
+        ossc_preload::protocol::PLACEHOLDER_SUFFIX
+    );
+    if readlinkat(parent, leaf).is_ok_and(|found| found == *target) {
+        return Ok(());
+    }
+    remove(parent, leaf);
+    Ok(symlinkat(target.as_str(), parent, leaf)?)
+}
+
 /// Removes this entry of a directory if it is a placeholder. Returns whether it did.
 pub(super) fn remove(parent: &File, name: &str) -> bool {
     is_placeholder(parent, name) && unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).is_ok()
@@ -55,10 +70,16 @@ pub(super) fn remove(parent: &File, name: &str) -> bool {
 
 /// Removes the placeholders that are left when a model is visible. They stand for files that it no longer has.
 pub(super) fn remove_all(model: &ModelDir) {
-    if !is_enabled(model) {
-        return;
+    // A download leaves its socket for as long as its placeholders.
+    if state_has(model, SWITCH) || state_has(model, ControlSocket::READERS.name()) {
+        retain(model, |_| false);
+        ControlSocket::READERS.unlink(model.path()).ok();
     }
-    let names = all_files(model.path()).filter(|name| is_placeholder(model.root(), name));
+}
+
+/// Removes the placeholders of all other names.
+pub(super) fn retain(model: &ModelDir, is_kept: impl Fn(&str) -> bool) {
+    let names = all_files(model.path()).filter(|name| !is_kept(name) && is_placeholder(model.root(), name));
     for name in names.filter_map(|name| ObjectPath::new(&name, model.path_len()).ok()) {
         if let Ok(parent) = model.parent_of(&name) {
             remove(&parent, name.file_name());

@@ -5,6 +5,7 @@
 use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, Read, Write, pipe};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::ptr;
@@ -94,11 +95,15 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
 
 /// [`spawn_detached`] for process 1 of a pid namespace, which adopts every orphan. The program's parent is a child without an exit
 /// signal, which wait(2) does not see (`__WCLONE`). That child sleeps until the namespace ends, so that it becomes no zombie.
-/// Standard input and output are /dev/null. A failure of execve(2) goes unnoticed.
+/// Standard output is /dev/null, and so is the input by default. A failure of execve(2) goes unnoticed.
 ///
 /// # Errors
 /// Those of clone(2).
-pub fn spawn_detached_from_init(arguments: &[CString], environment: &[CString]) -> io::Result<()> {
+pub fn spawn_detached_from_init(
+    arguments: &[CString],
+    environment: &[CString],
+    input: Option<OwnedFd>,
+) -> io::Result<()> {
     let pointers = |words: &[CString]| words.iter().map(|word| word.as_ptr()).chain([ptr::null()]).collect();
     let program = arguments.first().ok_or(io::ErrorKind::InvalidInput)?;
     let (arguments, environment): (Vec<_>, Vec<_>) = (pointers(arguments), pointers(environment));
@@ -107,7 +112,7 @@ pub fn spawn_detached_from_init(arguments: &[CString], environment: &[CString]) 
         return Ok(());
     }
     setsid().ok();
-    dup2_stdin(&null).and(dup2_stdout(&null)).ok();
+    dup2_stdin(input.as_ref().map_or(null.as_fd(), AsFd::as_fd)).and(dup2_stdout(&null)).ok();
     // SAFETY: this child never returns, so it uses none of the descriptors again. Before Linux 5.9 the call fails.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
     if let Ok(true) = clone_process(libc::SIGCHLD) {
@@ -116,8 +121,10 @@ pub fn spawn_detached_from_init(arguments: &[CString], environment: &[CString]) 
         // SAFETY: the call ends the process without running any code of it.
         unsafe { libc::_exit(1) }
     }
-    // SAFETY: as for the other descriptors.
-    unsafe { libc::close(libc::STDERR_FILENO) };
+    for stream in [libc::STDIN_FILENO, libc::STDERR_FILENO] {
+        // SAFETY: as for the other descriptors.
+        unsafe { libc::close(stream) };
+    }
     loop {
         if wait() == Err(Errno::ECHILD) {
             pause();

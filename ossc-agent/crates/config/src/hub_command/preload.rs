@@ -1,0 +1,82 @@
+//! Tells from a command whether the preloaded library can serve its program.
+
+use super::{Start, environment};
+use crate::Environment;
+use ossc_base::command_line::{self, Wrapper, program_name};
+
+/// Programs that start an engine on this machine, and pass their environment on.
+const LAUNCHERS: [&str; 6] = ["uv", "uvx", "conda", "micromamba", "pixi", "poetry"];
+
+/// What the preloaded library can do for a PROGRAM.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Preload {
+    /// The program, its launcher or its loader is not known.
+    #[default]
+    Unknown,
+    /// It reads and maps its weights by the C library, so it can get their headers early.
+    Headers,
+    /// It reads by other calls, such as io_uring, so its open(2) has to wait.
+    WholeFiles,
+    /// Nothing, for this reason.
+    Impossible(&'static str),
+}
+
+impl Preload {
+    pub(super) fn of(words: &[String], start: Option<&Start<'_>>) -> Self {
+        let (wrappers, rest) = command_line::split_wrappers(words);
+        let inherited: Environment = [("LD_PRELOAD", "ossc")].into_iter().collect();
+        if matches!(command_line::wrapper(rest), Some((Wrapper::OtherUser | Wrapper::Elsewhere, _))) {
+            return Self::Impossible(
+                "the program may run in a container, on another machine or as another user",
+            );
+        } else if environment(wrappers, &inherited).get("LD_PRELOAD") != Some("ossc") {
+            return Self::Impossible(
+                "the command replaces LD_PRELOAD; set that variable in front of ossc-agent",
+            );
+        }
+        let (Some(start), Some(first)) = (start, rest.first().map(|word| program_name(word))) else {
+            return Self::Unknown;
+        };
+        if start.has_ray_workers() || start.arguments.value("--nnodes").is_some_and(|count| count != "1") {
+            return Self::Impossible("the engine has workers on other machines");
+        }
+        match start.arguments.value("--load-format").unwrap_or("auto") {
+            _ if first != start.program && !first.starts_with("python") && !LAUNCHERS.contains(&first) => {
+                Self::Unknown
+            }
+            "auto" | "hf" | "safetensors" | "mistral" | "pt" | "gguf" | "bitsandbytes" => Self::Headers,
+            "runai_streamer" | "fastsafetensors" => Self::WholeFiles,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_engines_on_this_machine_are_served_by_default() {
+        for (line, expected) in [
+            ("vllm serve /m", "Headers"),
+            ("env A=1 numactl -i all /opt/llama-server -m /m/a.gguf", "Headers"),
+            ("python3.12 -m sglang.launch_server --model-path /m --nnodes 1", "Headers"),
+            ("uvx vllm@latest serve /m", "Headers"),
+            ("vllm serve /m --load-format runai_streamer", "WholeFiles"),
+            ("vllm serve /m --load-format tensorizer", "Unknown"),
+            ("python3 serve.py", "Unknown"),
+            ("apptainer exec a.sif vllm serve /m", "Unknown"),
+            ("mpirun -n 2 trtllm-serve /m", "Unknown"),
+            ("docker run image vllm serve /m", "container"),
+            ("nice gosu app python3 serve.py", "another user"),
+            ("env LD_PRELOAD=a.so vllm serve /m", "LD_PRELOAD"),
+            ("env -i vllm serve /m", "LD_PRELOAD"),
+            ("vllm serve /m --distributed-executor-backend ray", "workers"),
+            ("sglang serve /m --nnodes 2", "workers"),
+        ] {
+            let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            let found = Preload::of(&words, Start::find(&words, true, &Environment::default()).as_ref());
+            assert!(format!("{found:?}").contains(expected), "{line}: {found:?}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Compiles the shared library that the agent carries.
+//!
+//! It is not linked with a C library, so it has no symbol versions, and takes its functions from any glibc or musl that a program
+//! has. The flags of the build are not passed on, because they may ask for a static program.
+
+use std::env;
+use std::error::Error;
+use std::process::Command;
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed=src");
+    println!("cargo::rustc-check-cfg=cfg(shared_library)");
+    let mut rustc = Command::new(env::var("RUSTC")?);
+    rustc.args(["src/library/lib.rs", "--crate-name=ossc_wait", "--crate-type=cdylib", "--edition=2024"]);
+    rustc.args([
+        "--cfg=shared_library",
+        "--target",
+        &env::var("TARGET")?,
+        "--out-dir",
+        &env::var("OUT_DIR")?,
+    ]);
+    rustc.args([
+        "-Copt-level=s",
+        "-Clto",
+        "-Cstrip=symbols",
+        "-Ctarget-feature=-crt-static",
+        "-Clink-arg=-nostdlib",
+    ]);
+    // pthread_cancel(3) unwinds through a hook.
+    rustc.args(["-Cpanic=abort", "-Cforce-unwind-tables=yes"]);
+    if env::var("CARGO_CFG_TARGET_ENV")? == "gnu" {
+        // It has dlsym(3) before glibc 2.34. musl takes the name for itself.
+        rustc.arg("-Clink-arg=-Wl,--no-as-needed,-l:libdl.so.2");
+    }
+    rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
+    if rustc.status()?.success() { Ok(()) } else { Err(format!("{rustc:?} has failed").into()) }
+}

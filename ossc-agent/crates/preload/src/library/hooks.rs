@@ -1,0 +1,300 @@
+//! The functions that take the place of those of the C library.
+//!
+//! Each one first makes the call as it came. All arguments are integers or pointers in registers, so one signature serves them all.
+//!
+//! SAFETY, for the whole file: a pointer is an argument of the program for a call that the kernel or the C library has accepted, or
+//! the result of that call. So it has what the manual page of the call says.
+
+#![expect(unsafe_op_in_unsafe_fn, reason = "all operations have the one condition above")]
+#![expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "an argument fills a part of its register"
+)]
+
+use core::ffi::CStr;
+use core::mem::{ManuallyDrop, transmute};
+use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable};
+use crate::placeholder::{WHOLE, hidden_file, wait};
+use crate::sys::{self, AT_FDCWD, CPath, EIO, IS_X86, O_CLOEXEC, errno, syscall};
+
+const EBADF: i32 = 9;
+const EACCES: i32 = 13;
+const EINVAL: i32 = 22;
+const ENOSYS: i32 = 38;
+const ELOOP: i32 = 40;
+/// MAXSYMLINKS (include/linux/namei.h).
+const MAX_LINKS: u32 = 40;
+/// Offset of the mode in `struct stat`.
+const MODE: isize = if IS_X86 { 24 } else { 16 };
+/// Bytes that a lazy stream reads at once.
+const STREAM_BUFFER: usize = 128 << 10;
+
+type Function = unsafe extern "C" fn(isize, isize, isize, isize, isize, isize) -> isize;
+
+unsafe extern "C" {
+    fn dlsym(handle: isize, name: *const u8) -> usize;
+    fn dlerror() -> usize;
+    fn dirfd(directory: isize) -> i32;
+    fn malloc(size: usize) -> *mut i32;
+    fn free(memory: *mut i32);
+    fn fopencookie(cookie: *mut i32, mode: isize, functions: CookieFunctions) -> *mut i32;
+    fn setvbuf(stream: *mut i32, buffer: *mut i32, mode: i32, size: usize) -> i32;
+}
+
+/// The next definition of a function (RTLD_NEXT), or 0. The name ends with a zero.
+unsafe fn find(name: &str) -> usize {
+    let function = dlsym(-1, name.as_ptr());
+    dlerror();
+    function
+}
+
+/// A call of the program.
+#[derive(Clone, Copy)]
+struct Call {
+    next: usize,
+    words: [isize; 6],
+}
+
+/// Exports each function of a row, which the method of [`Call`] serves. The next definitions are found when the library is loaded,
+/// because dlsym(3) takes a lock and may allocate.
+macro_rules! hooks {
+    ($($($name:ident)+ => $method:ident $arguments:tt;)+) => {$($(
+        const _: () = {
+            static NEXT: AtomicUsize = AtomicUsize::new(0);
+            #[used]
+            #[unsafe(link_section = ".init_array")]
+            static CONSTRUCTOR: unsafe extern "C" fn() = resolve;
+
+            unsafe extern "C" fn resolve() {
+                NEXT.store(find(concat!(stringify!($name), "\0")), Relaxed);
+            }
+
+            #[unsafe(no_mangle)]
+            unsafe extern "C" fn $name(a: isize, b: isize, c: isize, d: isize, e: isize, f: isize) -> isize {
+                // The constructors of other libraries run earlier. Those of allocators call these two under their lock.
+                if NEXT.load(Relaxed) == 0 && !matches!(stringify!($method), "map" | "read_link") {
+                    resolve();
+                }
+                Call { next: NEXT.load(Relaxed), words: [a, b, c, d, e, f] }.$method $arguments
+            }
+        };
+    )+)+};
+}
+
+// The numbers are indexes of arguments. `true`: the descriptor of a folder precedes the path.
+hooks! {
+    open open64 __open_2 __open64_2 => open(0, false);
+    openat openat64 __openat_2 __openat64_2 => open(1, true);
+    fopen fopen64 => open_stream(true);
+    __realpath_chk canonicalize_file_name => open_stream(false);
+    realpath => real_path();
+    stat stat64 lstat lstat64 => inspect(0, false, Some((1, MODE)));
+    __xstat __xstat64 __lxstat __lxstat64 => inspect(1, false, Some((2, MODE)));
+    fstatat fstatat64 => inspect(1, true, Some((2, MODE)));
+    __fxstatat __fxstatat64 => inspect(2, true, Some((3, MODE)));
+    statx => inspect(1, true, Some((4, 28)));
+    access eaccess euidaccess getxattr listxattr statfs statfs64 statvfs statvfs64 => inspect(0, false, None);
+    faccessat => inspect(1, true, None);
+    readlink => read_link();
+    readdir readdir64 => read_directory();
+    read __read_chk => read(false);
+    pread pread64 __pread_chk __pread64_chk => read(true);
+    readv preadv preadv64 preadv2 preadv64v2 splice copy_file_range => read_any(0);
+    sendfile sendfile64 => read_any(1);
+    mmap mmap64 => map();
+    lseek lseek64 => seek();
+    fdopen => run_readable(0, 0);
+}
+
+fn fail(cause: i32, result: isize) -> isize {
+    errno().set(cause);
+    result
+}
+
+/// Whether the call with this result has failed for this cause. An `int` leaves the upper half of its register undefined.
+fn has_failed(result: isize, cause: i32) -> bool {
+    result as i32 == -1 && errno().get() == cause
+}
+
+unsafe fn text<'a>(pointer: isize) -> &'a [u8] {
+    if pointer == 0 { b"" } else { CStr::from_ptr(pointer as _).to_bytes() }
+}
+
+impl Call {
+    unsafe fn run(self) -> isize {
+        let [a, b, c, d, e, f] = self.words;
+        transmute::<usize, Option<Function>>(self.next)
+            .map_or_else(|| fail(ENOSYS, -1), |next| next(a, b, c, d, e, f))
+    }
+
+    fn folder(self, path: usize, has_folder: bool) -> i32 {
+        if has_folder { self.words[path - 1] as i32 } else { AT_FDCWD }
+    }
+
+    /// Repeats a call that has met a loop of links when the file is whole, unless `instead` has a result for the hidden file.
+    #[inline(never)]
+    unsafe fn retry(self, at: i32, path: usize, instead: impl FnOnce(&CPath) -> Option<isize>) -> isize {
+        // The file may have got its name since the call.
+        let Some(hidden) = hidden_file(at, text(self.words[path]), MAX_LINKS) else { return self.run() };
+        instead(&hidden).unwrap_or_else(|| {
+            wait(at, &hidden, WHOLE);
+            let result = self.run();
+            if errno().get() == ELOOP { fail(EIO, result) } else { result }
+        })
+    }
+
+    unsafe fn open(self, path: usize, has_folder: bool) -> isize {
+        let (result, at) = (self.run(), self.folder(path, has_folder));
+        if !has_failed(result, ELOOP) {
+            return result;
+        }
+        // Other flags tell of other ways to read, or of a descriptor for another program.
+        let is_plain =
+            self.words[path + 1] as i32 == O_CLOEXEC && text(self.words[path]).ends_with(b".safetensors");
+        self.retry(at, path, |hidden| {
+            Some(ManuallyDrop::new(is_plain.then(|| lazy_file::open(at, hidden))??).0 as isize)
+        })
+    }
+
+    /// A call that takes a path, and returns a pointer.
+    unsafe fn open_stream(self, may_be_lazy: bool) -> isize {
+        let (result, [path, mode, ..]) = (self.run(), self.words);
+        if result != 0 || errno().get() != ELOOP {
+            return result;
+        }
+        let is_plain = may_be_lazy && text(mode) == b"rb" && text(path).ends_with(b".gguf");
+        self.retry(AT_FDCWD, 0, |hidden| is_plain.then(|| lazy_stream(hidden, mode))?)
+    }
+
+    unsafe fn real_path(self) -> isize {
+        // Before glibc 2.36, dlsym(3) finds the oldest version, which allocates no result (its bug 14932).
+        let next = if self.words[1] == 0 { find("canonicalize_file_name\0") } else { 0 };
+        (if next == 0 { self } else { Self { next, ..self } }).open_stream(false)
+    }
+
+    /// Answers from the hidden file. `mode`: the argument and the offset at which the call tells of a link, which `cp -r` would copy.
+    unsafe fn inspect(self, path: usize, has_folder: bool, mode: Option<(usize, isize)>) -> isize {
+        let result = self.run();
+        // S_IFLNK (inode(7)).
+        let is_link =
+            |(index, offset): (usize, isize)| *((self.words[index] + offset) as *const u16) >> 12 == 0o12;
+        let links = match result as i32 {
+            0 if mode.is_some_and(is_link) => 0,
+            -1 if errno().get() == ELOOP => MAX_LINKS,
+            _ => return result,
+        };
+        self.on_hidden_file(self.folder(path, has_folder), path, links).unwrap_or_else(|| self.run())
+    }
+
+    #[inline(never)]
+    unsafe fn on_hidden_file(mut self, at: i32, path: usize, links: u32) -> Option<isize> {
+        const ENOENT: i32 = 2;
+        let hidden = hidden_file(at, text(self.words[path]), links)?;
+        self.words[path] = hidden.bytes().as_ptr() as isize;
+        Some(self.run()).filter(|result| !has_failed(*result, ENOENT))
+    }
+
+    /// A placeholder is no link.
+    unsafe fn read_link(self) -> isize {
+        let [path, to, length, ..] = self.words;
+        let result = sys::readlinkat(AT_FDCWD, path as _, to as _, length as usize);
+        let target = (result > 0).then(|| core::slice::from_raw_parts(to as *const u8, result as usize));
+        let is_placeholder =
+            target.is_some_and(|it| it.ends_with(crate::protocol::PLACEHOLDER_SUFFIX.as_bytes()));
+        if is_placeholder { fail(EINVAL, -1) } else { result }
+    }
+
+    /// A placeholder is a regular file, and so is what has replaced it since the folder was read.
+    unsafe fn read_directory(self) -> isize {
+        const DT_REG: u8 = 8;
+        const DT_LNK: u8 = 10;
+        let (entry, cause) = (self.run(), errno().get());
+        // The offsets of `d_type` and `d_name` (getdents(2)).
+        let (kind, name) = ((entry + 18) as *mut u8, entry + 19);
+        if entry != 0 && *kind == DT_LNK {
+            errno().set(0);
+            if hidden_file(dirfd(self.words[0]), text(name), 0).is_some() || errno().get() == EINVAL {
+                *kind = DT_REG;
+            }
+            errno().set(cause);
+        }
+        entry
+    }
+
+    unsafe fn read(self, has_offset: bool) -> isize {
+        let (result, [fd, to, length, offset, ..]) = (self.run(), self.words);
+        let fd = fd as i32;
+        if !has_failed(result, EBADF) {
+            return result;
+        } else if !is_lazy(fd) {
+            // Another thread may have made it readable.
+            return self.run();
+        }
+        let offset = if has_offset { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
+        let Some(file) = readable(fd, [offset, length]) else { return fail(EIO, -1) };
+        // SYS_pread64.
+        let count = syscall(if IS_X86 { 17 } else { 67 }, file.0, to, length, offset);
+        if count > 0 && !has_offset {
+            sys::lseek(fd, count, SEEK_CUR);
+        }
+        count
+    }
+
+    unsafe fn read_any(self, fd: usize) -> isize {
+        let result = self.run();
+        if has_failed(result, EBADF) { self.run_readable(fd, -1) } else { result }
+    }
+
+    unsafe fn map(self) -> isize {
+        let [a, b, c, d, e, f] = self.words;
+        if self.next == 0 {
+            // SYS_mmap.
+            return syscall(if IS_X86 { 9 } else { 222 }, a, b, c, d, e, f);
+        }
+        let result = self.run();
+        if has_failed(result, EACCES) { self.run_readable(4, -1) } else { result }
+    }
+
+    /// SEEK_DATA and SEEK_HOLE would show the holes.
+    unsafe fn seek(self) -> isize {
+        if self.words[2] as i32 > 2 { self.run_readable(0, -1) } else { self.run() }
+    }
+
+    /// Makes the call when the file of a lazy descriptor is whole. `failure` is its result for an error.
+    unsafe fn run_readable(self, fd: usize, failure: isize) -> isize {
+        let fd = self.words[fd] as i32;
+        if is_lazy(fd) && readable(fd, WHOLE).is_none() { fail(EIO, failure) } else { self.run() }
+    }
+}
+
+/// `cookie_io_functions_t` (fopencookie(3)). The cookie is the descriptor, which the buffer follows.
+#[repr(C)]
+struct CookieFunctions([*const (); 4]);
+
+/// A stream on a lazy descriptor. The reads of an ordinary stream pass no hook.
+unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
+    unsafe extern "C" fn read(fd: &i32, to: isize, length: isize) -> isize {
+        Call { next: find("read\0"), words: [*fd as isize, to, length, 0, 0, 0] }.read(false)
+    }
+    extern "C" fn seek(fd: &i32, offset: &mut isize, whence: i32) -> i32 {
+        *offset = sys::lseek(*fd, *offset, whence);
+        -i32::from(*offset < 0)
+    }
+    unsafe extern "C" fn close(fd: *mut i32) -> i32 {
+        let result = sys::close(*fd);
+        free(fd);
+        result
+    }
+    let file = lazy_file::open(AT_FDCWD, hidden).filter(|_| find("gnu_get_libc_version\0") != 0)?;
+    let cookie = core::ptr::NonNull::new(malloc(64 + STREAM_BUFFER))?.as_ptr();
+    let functions = CookieFunctions([read as _, core::ptr::null(), seek as _, close as _]);
+    let stream = core::ptr::NonNull::new(fopencookie(cookie, mode, functions))?.as_ptr();
+    *cookie = ManuallyDrop::new(file).0;
+    // `_fileno` in glibc's bits/types/struct_FILE.h, for a program that maps the file.
+    *stream.byte_add(112) = *cookie;
+    setvbuf(stream, cookie.byte_add(64), 0, STREAM_BUFFER);
+    Some(stream as isize)
+}

@@ -1,0 +1,52 @@
+//! Opens weights without a wait, so that an engine can read their headers early.
+//!
+//! The descriptor has the access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses each read and mapping.
+//! When the file is whole, a readable descriptor takes its number.
+
+use crate::placeholder::wait;
+use crate::protocol::LAZY_OPEN_VARIABLE;
+use crate::sys::{AT_FDCWD, CPath, Fd, O_CLOEXEC, dup3, fchmod, fcntl, flock, getenv, lseek};
+
+/// The access mode, and O_DSYNC as a mark that sets these descriptors apart from those of devices.
+const FLAGS: i32 = 0o10_003;
+const F_GETFD: i32 = 1;
+const F_GETFL: i32 = 3;
+const LOCK_EX: i32 = 2;
+const LOCK_UN: i32 = 8;
+pub(crate) const SEEK_CUR: i32 = 1;
+
+/// `None` if the program has to wait for the whole file.
+pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
+    if getenv(&CPath::join(&[LAZY_OPEN_VARIABLE.as_bytes()])?) == 0 {
+        return None;
+    }
+    let file = Fd::open(at, hidden, 0)?;
+    // The access mode needs the permission to write, which the files of a model lack.
+    flock(file.0, LOCK_EX);
+    fchmod(file.0, 0o644);
+    let lazy = Fd::open(at, hidden, FLAGS);
+    fchmod(file.0, 0o444);
+    flock(file.0, LOCK_UN);
+    lazy
+}
+
+pub(crate) fn is_lazy(fd: i32) -> bool {
+    fcntl(fd, F_GETFL).max(0) & FLAGS == FLAGS
+}
+
+/// Waits for a range of a lazy descriptor. Returns another one that can read it. If the file is whole, `fd` becomes readable, too.
+#[inline(never)]
+pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
+    let link = CPath::of_fd(fd)?;
+    let is_hidden = |path: &CPath| path.split().0.ends_with(b"/.ossc/incoming/");
+    let before = link.read_link(AT_FDCWD)?;
+    let has_range = is_hidden(&before) && wait(AT_FDCWD, &before, range).is_some();
+    let (after, file) = (link.read_link(AT_FDCWD)?, Fd::open(AT_FDCWD, &link, 0)?);
+    if is_hidden(&after) {
+        // If a later load has replaced the file, its path ends with " (deleted)", and the answer is about the new one.
+        return (has_range && after.bytes() == before.bytes()).then_some(file);
+    }
+    lseek(file.0, lseek(fd, 0, SEEK_CUR), 0);
+    dup3(file.0, fd, fcntl(fd, F_GETFD) * O_CLOEXEC);
+    Some(file)
+}

@@ -1,0 +1,23 @@
+//! The preloaded library: repeats a failed call when its file has arrived.
+//!
+//! `hooks` has the functions that programs call, `placeholder` serves those with a path, and `lazy_file` those with a descriptor.
+//! The library keeps no state about files and takes no lock in memory, so it works after fork(2) and in signal handlers.
+
+#![no_std]
+#![expect(unsafe_code, reason = "it stands in for functions of the C library")]
+
+mod hooks;
+mod lazy_file;
+mod placeholder;
+#[path = "../protocol.rs"]
+pub mod protocol;
+mod sys;
+
+#[cfg(shared_library)]
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
+    unsafe extern "C" {
+        safe fn abort() -> !;
+    }
+    abort()
+}

@@ -1,0 +1,103 @@
+//! The C library's functions and Linux's constants, for x86-64 and 64-bit Arm.
+//!
+//! The numbers are those of include/uapi/asm-generic: errno-base.h, errno.h and fcntl.h.
+
+use core::cell::Cell;
+use core::fmt;
+
+pub(crate) const EIO: i32 = 5;
+pub(crate) const AT_FDCWD: i32 = -100;
+pub(crate) const O_CLOEXEC: i32 = 0o2_000_000;
+pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
+const PATH_MAX: usize = 4096;
+
+// SAFETY: the signatures are those of the manual pages. A function is safe if its references have all that it reads or writes: a
+// `CPath` ends with a zero, and a `sigset_t` has 128 bytes.
+unsafe extern "C" {
+    #[link_name = "__errno_location"]
+    pub(crate) safe fn errno() -> &'static Cell<i32>;
+    pub(crate) safe fn getenv(name: &CPath) -> usize;
+    pub(crate) safe fn fcntl(fd: i32, command: i32, ...) -> i32;
+    pub(crate) safe fn fchmod(fd: i32, mode: u32) -> i32;
+    pub(crate) safe fn flock(fd: i32, operation: i32) -> i32;
+    pub(crate) safe fn dup3(from: i32, to: i32, flags: i32) -> i32;
+    pub(crate) safe fn close(fd: i32) -> i32;
+    pub(crate) safe fn socket(domain: i32, kind: i32, protocol: i32) -> i32;
+    pub(crate) safe fn sigprocmask(how: i32, new: &[u64; 16], old: Option<&mut [u64; 16]>) -> i32;
+    pub(crate) fn connect(fd: i32, address: &CPath, length: usize) -> i32;
+    pub(crate) fn send(fd: i32, bytes: &CPath, length: usize, flags: i32) -> isize;
+    pub(crate) fn poll(fd_and_events: &mut [i32; 2], count: usize, timeout: i32) -> i32;
+    pub(crate) fn recv(fd: i32, to: *mut u8, length: usize, flags: i32) -> isize;
+    /// For the calls whose functions are hooks. Their numbers are in the kernel's syscall_64.tbl and asm-generic/unistd.h.
+    pub(crate) fn syscall(number: isize, ...) -> isize;
+    pub(crate) fn readlinkat(at: i32, path: *const u8, to: *mut u8, length: usize) -> isize;
+}
+
+pub(crate) fn lseek(fd: i32, offset: isize, whence: i32) -> isize {
+    // SAFETY: lseek(2) takes only numbers.
+    unsafe { syscall(if IS_X86 { 8 } else { 62 }, fd, offset, whence) }
+}
+
+/// An owned descriptor.
+pub(crate) struct Fd(pub(crate) i32);
+
+impl Fd {
+    /// Opens a file for reading, with further flags.
+    pub(crate) fn open(at: i32, path: &CPath, flags: i32) -> Option<Self> {
+        // SAFETY: openat(2) reads the path up to its zero.
+        let fd = unsafe { syscall(if IS_X86 { 257 } else { 56 }, at, path, flags | O_CLOEXEC) };
+        i32::try_from(fd).ok().filter(|fd| *fd >= 0).map(Self)
+    }
+}
+
+impl Drop for Fd {
+    fn drop(&mut self) {
+        close(self.0);
+    }
+}
+
+/// Bytes on the stack that a zero follows.
+#[repr(C)]
+pub(crate) struct CPath([u8; PATH_MAX], usize);
+
+impl CPath {
+    /// `None` if the parts are too long together.
+    pub(crate) fn join(parts: &[&[u8]]) -> Option<Self> {
+        let mut path = Self([0; PATH_MAX], 0);
+        parts.iter().try_for_each(|part| path.push(part)).map(|()| path)
+    }
+
+    /// The link of a descriptor.
+    pub(crate) fn of_fd(fd: i32) -> Option<Self> {
+        let mut path = Self::join(&[])?;
+        fmt::write(&mut path, format_args!("/proc/self/fd/{fd}")).ok().map(|()| path)
+    }
+
+    fn push(&mut self, part: &[u8]) -> Option<()> {
+        self.0.get_mut(self.1..PATH_MAX - 1)?.get_mut(..part.len())?.copy_from_slice(part);
+        self.1 += part.len();
+        Some(())
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0[..self.1]
+    }
+
+    /// The folder with its slash, and the name.
+    pub(crate) fn split(&self) -> (&[u8], &[u8]) {
+        self.bytes().split_at(self.bytes().iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1))
+    }
+
+    pub(crate) fn read_link(&self, at: i32) -> Option<Self> {
+        let mut target = [0; PATH_MAX];
+        // SAFETY: the path ends with a zero, and the buffer is longer than the limit.
+        let length = unsafe { readlinkat(at, self.0.as_ptr(), target.as_mut_ptr(), PATH_MAX - 1) };
+        Some(Self(target, length.try_into().ok()?))
+    }
+}
+
+impl fmt::Write for CPath {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.push(text.as_bytes()).ok_or(fmt::Error)
+    }
+}

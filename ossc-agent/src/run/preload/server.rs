@@ -1,0 +1,176 @@
+//! Answers the preloaded library, and records the order in which programs ask.
+//!
+//! It has a thread of its own, because the download's thread may wait for the disk. `ossc_preload::protocol` has the messages.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
+
+use crate::agent::learn::AccessLearner;
+use ossc_base::{Access, AccessKind, ByteRange, FileId, Object, lock};
+use ossc_config::Config;
+use ossc_fetch::Fetcher;
+use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
+use ossc_sys::unix_socket;
+
+/// Bytes at the start and at the end of a file that a program gets before the whole file has been compared with its checksum.
+/// Headers of GGUF files have up to some 15 MB, and llama.cpp seeks to the end, which reads a buffer.
+const HEAD_BYTES: u64 = 32 << 20;
+const TAIL_BYTES: u64 = 1 << 20;
+/// Most files whose first open(2) is watched: an eighth of a user's 8,192 inotify watches on Linux 5.10.
+const MAX_WATCHES: usize = 1024;
+/// How long one side waits for the other's message, which is due at once.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Server {
+    pub(super) model: Arc<ModelFiles>,
+    pub(super) fetcher: Fetcher,
+    pub(super) learner: Arc<AccessLearner>,
+    by_hidden_name: HashMap<Vec<u8>, Arc<File>>,
+    /// The request by which another `run` joins. `None` when the download ends.
+    identity: Mutex<Option<[u8; 32]>>,
+    /// Connections that wait for whole files.
+    waiting: Mutex<Vec<(FileId, Arc<OwnedFd>)>>,
+    /// The library does not tell of files that have arrived before the program asks.
+    inotify: Option<Inotify>,
+    watched: Mutex<HashMap<WatchDescriptor, Arc<File>>>,
+}
+
+/// Equal for loads of the same files.
+fn identity(config: &Config) -> [u8; 32] {
+    let sources: Vec<_> = config
+        .sources
+        .iter()
+        .map(|it| (it.url(), it.endpoint.to_string(), &it.include, &it.exclude))
+        .collect();
+    blake3::hash(format!("{sources:?}").as_bytes()).into()
+}
+
+/// Whether a server answers for the files of these settings.
+pub(super) fn serves(config: &Config) -> bool {
+    let Ok(ConnectOutcome::Connected(socket)) =
+        ControlSocket::READERS.connect_to_query(&config.files.model_dir)
+    else {
+        return false;
+    };
+    let socket = socket.as_fd();
+    unix_socket::set_timeout(socket, TIMEOUT)
+        .and(unix_socket::send(socket, &identity(config), &[], true))
+        .is_ok()
+        && matches!(unix_socket::receive(socket, &mut [0]), Ok((1, _)))
+}
+
+fn confirm(socket: &OwnedFd) {
+    // The program may have ended.
+    unix_socket::send(socket.as_fd(), &[1], &[], false).ok();
+}
+
+impl Server {
+    /// Shows the placeholders, and answers until this process ends.
+    pub(super) fn start(
+        config: &Config,
+        model: &Arc<ModelFiles>,
+        fetcher: &Fetcher,
+        learner: Arc<AccessLearner>,
+    ) -> io::Result<Arc<Self>> {
+        let listener = ControlSocket::READERS.listen(model.model_dir())?;
+        let server = Arc::new(Self {
+            by_hidden_name: model.show_placeholders()?,
+            model: Arc::clone(model),
+            fetcher: fetcher.clone(),
+            learner,
+            identity: Mutex::new(Some(identity(config))),
+            waiting: Mutex::default(),
+            inotify: Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok(),
+            watched: Mutex::default(),
+        });
+        let shared = Arc::clone(&server);
+        std::thread::Builder::new().name("ossc-readers".into()).spawn(move || {
+            loop {
+                match unix_socket::accept(listener.as_fd()) {
+                    Ok(socket) => drop(shared.answer(socket)),
+                    // Descriptors become free when a file is complete.
+                    Err(_) => std::thread::sleep(crate::run::downloader::POLL_INTERVAL),
+                }
+            }
+        })?;
+        Ok(server)
+    }
+
+    fn answer(&self, socket: OwnedFd) -> Option<()> {
+        let mut bytes = [0; 256];
+        unix_socket::set_timeout(socket.as_fd(), TIMEOUT).ok()?;
+        let (length, _) = unix_socket::receive(socket.as_fd(), &mut bytes).ok()?;
+        let request = bytes.get(..length)?;
+        if lock(&self.identity).is_some_and(|identity| identity == request) {
+            confirm(&socket);
+        }
+        let (offset, rest) = request.split_first_chunk()?;
+        let (length, name) = rest.split_first_chunk()?;
+        let (file, offset) = (self.by_hidden_name.get(name)?, u64::from_ne_bytes(*offset));
+        let size = file.layout().size();
+        let range = ByteRange::new(offset, offset.saturating_add(u64::from_ne_bytes(*length))).clip(size);
+        if size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || offset >= size - TAIL_BYTES) {
+            self.fetcher.demand(
+                file.id(),
+                range,
+                Box::new(move |fetched| drop(fetched.map(|()| confirm(&socket)))),
+            );
+            return Some(());
+        }
+        let (socket, mut waiting) = (Arc::new(socket), lock(&self.waiting));
+        if !file.is_visible() {
+            tracing::debug!(event = "reader_held", file = %file.object().name, "reader waits for the whole file");
+            waiting.push((file.id(), Arc::clone(&socket)));
+            let on_error = move |_| unix_socket::shut_down(socket.as_fd());
+            self.fetcher.demand(
+                file.id(),
+                ByteRange::new(0, size),
+                Box::new(|fetched| drop(fetched.map_err(on_error))),
+            );
+            self.record_opens();
+            self.record(file);
+        }
+        Some(())
+    }
+
+    /// Lets the readers of a file continue, which has got its name.
+    pub(super) fn release(&self, object: &Object) {
+        let Some(file) = self.model.find(&object.name) else { return };
+        lock(&self.waiting).retain(|(id, _)| *id != file.id());
+        let mut watched = lock(&self.watched);
+        if let Some(inotify) = self.inotify.as_ref().filter(|_| watched.len() < MAX_WATCHES) {
+            let watch = inotify.add_watch(file.path(), AddWatchFlags::IN_OPEN | AddWatchFlags::IN_ONESHOT);
+            watched.extend(watch.map(|watch| (watch, Arc::clone(file))));
+        }
+    }
+
+    /// Records the complete files that programs have opened since the last call.
+    pub(super) fn record_opens(&self) {
+        let mut watched = lock(&self.watched);
+        for event in self.inotify.iter().flat_map(Inotify::read_events).flatten() {
+            watched.remove(&event.wd).inspect(|file| self.record(file));
+        }
+    }
+
+    fn record(&self, file: &File) {
+        let (range, at_ns) = (ByteRange::new(0, file.layout().size()), ossc_sys::process::monotonic_ns());
+        self.learner.on_probe_access(Access {
+            file: file.id(),
+            range,
+            kind: AccessKind::Map,
+            pid: 0,
+            tid: 0,
+            at_ns,
+        });
+    }
+
+    /// Whether the download continues. No `run` joins between the question and its end.
+    pub(super) fn continues_if(&self, is_needed: impl FnOnce() -> bool) -> bool {
+        lock(&self.identity).take_if(|_| !is_needed()).is_none()
+    }
+}

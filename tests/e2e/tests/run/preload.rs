@@ -1,0 +1,312 @@
+//! Tests of programs that wait for their files in the preloaded library.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{Agent, AgentCommand, READER_HELD, TIMEOUT, exit};
+use e2e::events::named;
+use e2e::eventually::eventually;
+use e2e::origin::{ModelFile, PREFIX, from_store, shards};
+use e2e::process::kill_together;
+use e2e::reader::{KINDS, PROCESS_KINDS};
+use e2e::scratch::{run, unmount};
+use e2e::{python, user};
+use nix::sys::signal::Signal;
+use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
+
+use super::machine::{Machine, WAY_CHOSEN, WEIGHT_BYTES, expect_way, wait_for_line};
+use super::{READ_BUCKET, expect_bucket};
+use crate::{MIB, READER};
+
+/// Large enough for its header to be served alone.
+const LARGE: u64 = 34 * MIB;
+const ENGINE: [&str; 3] = ["vllm", "serve", "/model"];
+
+fn with_library(machine: &Machine) -> AgentCommand {
+    machine
+        .run()
+        .arg("--ld-preload=on")
+        .arg("--no-warm")
+        .arg("--log-level=debug")
+        .env_remove("OSSC_STATE_DIR")
+}
+
+/// The rule by which the store withholds a byte between the header and the end of a large file.
+fn stall_middle(pattern: &str) -> Rule {
+    Rule::new(Fault::Stall { after: Some(20 * MIB), time: None }).key(pattern).at(20 * MIB)
+}
+
+fn wait_for_readers(running: &Agent, count: usize) -> anyhow::Result<()> {
+    eventually(|| {
+        let (log, output) = (running.log().snapshot(), e2e::events::text(&running.output().snapshot()));
+        let held = named(&log, READER_HELD).count();
+        ensure!(held >= count, "{held} readers wait:\n{output}\n{}", e2e::events::text(&log));
+        Ok(())
+    })
+}
+
+/// Runs a script of the shell, and sends the weights when so many of its programs wait. Returns its output.
+fn run_script(
+    machine: &Machine,
+    start: AgentCommand,
+    script: &str,
+    readers: usize,
+) -> anyhow::Result<String> {
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = start.command(["sh", "-ec", script]).spawn()?;
+    expect_way(&running, "preload")?;
+    wait_for_readers(&running, readers)?;
+    stall.remove();
+    let ended = running.wait()?;
+    ended.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
+    Ok(ended.output)
+}
+
+#[test]
+fn readers_of_every_kind_wait_and_see_correct_bytes_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let targets = machine.site.targets().iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+    let (kinds, scratch) = ([&KINDS[..], &PROCESS_KINDS].concat(), machine.site.scratch_dir());
+    let script = format!(
+        "for kind in {}; do {READER} --kind $kind --ops 2 --scratch {} {targets} && echo correct & done; wait",
+        kinds.join(" "),
+        scratch.display()
+    );
+    let start = with_library(&machine).env(python::VARIABLE, python::interpreter()?);
+    let output = run_script(&machine, start, &script, kinds.len())?;
+    ensure!(output.matches("correct").count() == kinds.len(), "{output}");
+    Ok(())
+}
+
+#[test]
+fn tools_see_regular_files_and_other_programs_get_an_error() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let script = r#"cd; ln -s "$MODEL_DIR"/*1-of* link
+        stat -c '%F %s' "$MODEL_DIR"/*.bin; stat -Lc %s link; ls -lL "$MODEL_DIR" >/dev/null; test -r link
+        test "$(readlink -f link)" = "$(readlink link)"
+        env -u LD_PRELOAD cat link 2>/dev/null || echo error
+        mkdir copy; cp -r "$MODEL_DIR"/* copy & wc -c <link; wait; echo "${LD_PRELOAD%%:*}""#;
+    let output = run_script(&machine, with_library(&machine).env("LD_PRELOAD", "libm.so.6"), script, 2)?;
+    let expected = "regular file 300000\nregular file 300000\n300000\nerror\n300000\nlibm.so.6";
+    ensure!(output.trim() == expected, "{output}");
+    for target in machine.site.origin().targets(&machine.home().join("copy")) {
+        target.verify_file(WEIGHT_BYTES)?;
+    }
+    ensure!(!machine.site.model_dir().join(".ossc/readers").exists(), "the socket is left");
+    machine.site.verify_files()
+}
+
+#[test]
+fn an_engine_reads_headers_early_and_then_whole_files_or_errors_slow() -> anyhow::Result<()> {
+    let files = ["a/model.safetensors", "model.gguf"].map(|name| ModelFile::synthetic(name, LARGE));
+    let machine = Machine::new(Config::default(), files.into())?;
+    let interpreter = python::interpreter()?;
+    machine.install("vllm", &format!("#!{}\n{}", interpreter.display(), include_str!("preload.py")))?;
+    for result in ["error", "whole"] {
+        let stall = machine.site.origin().server().faults().add(stall_middle("*"));
+        let running = machine.run().arg("--log-level=debug").command(ENGINE).spawn()?;
+        expect_way(&running, "preload")?;
+        wait_for_readers(&running, 8)?;
+        if result == "error" {
+            kill_together(&machine.processes("preload")?)?;
+        }
+        stall.remove();
+        let ended = running.wait()?;
+        ended.expect_status(exit::OK)?;
+        ensure!(ended.output.matches(result).count() == 8, "{}", ended.output);
+        machine.wait_until_idle()?;
+    }
+    ensure!(
+        fs::metadata(machine.site.model_dir().join("model.gguf"))?.mode() & 0o777 == 0o444,
+        "it is writable"
+    );
+    machine.site.verify_files()
+}
+
+#[test]
+fn an_engine_starts_during_the_load_of_its_url_from_each_store() -> anyhow::Result<()> {
+    for store in [Dialect::S3, Dialect::Google, Dialect::Azure, Dialect::Registry] {
+        let machine = from_store(store, Machine::with_bucket)?;
+        machine.install("vllm", "#!/bin/sh\nfind \"$2\" -type f -name '*.bin' -exec cat {} + | wc -c\n")?;
+        let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+        let (start, url) =
+            (machine.run().arg("--log-level=debug").env_remove("OSSC_FROM"), machine.site.origin().path());
+        let url = if store == Dialect::Google { url.replace("s3:", "gs:") } else { url };
+        let start = if store == Dialect::Google {
+            start.option("--endpoint", machine.site.origin().server().endpoint())
+        } else {
+            start
+        };
+        let running = start.command(["vllm", "serve", &url]).spawn()?;
+        wait_for_readers(&running, 1).context(url)?;
+        stall.remove();
+        ensure!(running.wait()?.output.trim() == (2 * WEIGHT_BYTES).to_string(), "from {store:?}");
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn process_one_without_capabilities_waits_on_overlayfs() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let [lower, upper, work] = ["lower", "upper", "work"].map(|name| machine.site.disk().path().join(name));
+    [&lower, &upper, &work].into_iter().try_for_each(fs::create_dir)?;
+    let options =
+        format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
+    run(Command::new("mount").args(["-t", "overlay", "overlay", "-o", &options]).arg(machine.home()))?;
+    let container = "unshare --pid --kill-child --mount-proc setpriv --bounding-set=-all --inh-caps=-all";
+    let start =
+        with_library(&machine).wrapped_by(container.split(' ')).env("MODEL_DIR", machine.home().join("m"));
+    let output = run_script(&machine, start, r#"echo $$; cat "$MODEL_DIR"/* | wc -c"#, 1);
+    unmount(&machine.home())?;
+    ensure!(output?.trim() == "1\n600000");
+    Ok(())
+}
+
+#[test]
+fn the_download_lasts_as_long_as_any_of_its_programs() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let start = |words: &[&str]| with_library(&machine).command(words).spawn();
+    start(&["true"])?.wait()?.expect_event(WAY_CHOSEN, &["preload"])?;
+    machine.wait_until_idle()?;
+    let mut first = start(&["sleep", "600"])?;
+    expect_way(&first, "preload")?;
+    let second = start(&READ_BUCKET)?;
+    expect_way(&second, "present")?;
+    let of_other_files = with_library(&machine).arg("--include=*1-of*").command(["true"]).spawn()?;
+    expect_way(&of_other_files, "download_first")?;
+    first.process().signal(Signal::SIGKILL)?;
+    first.process().wait(TIMEOUT)?;
+    of_other_files.terminate()?;
+    stall.remove();
+    expect_bucket(&machine, &second.wait()?)?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn a_refusal_and_a_handled_signal_end_a_wait() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let faults = machine.site.origin().server().faults();
+    faults.add(
+        Rule::new(Fault::Error { status: 403, code: "AccessDenied".into() })
+            .operation(Operation::Get)
+            .key("*1-of*"),
+    );
+    faults.add(Machine::stall("*2-of*"));
+    let script =
+        r#"cd "$MODEL_DIR"; cat *1-of* 2>&1; trap 'exit 7' TERM; read line <model-00002-of-00002.bin"#;
+    let running = with_library(&machine).command(["sh", "-c", script]).spawn()?;
+    wait_for_line(&running, "cat: model-00001-of-00002.bin: Input/output error")?;
+    wait_for_readers(&running, 2)?;
+    running.terminate()?.expect_status(7)?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn other_programs_and_an_update_download_first_and_say_why() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    machine.install("vllm", "#!/bin/sh\ntest -z \"$LD_PRELOAD\"\n")?;
+    let expect = |start: AgentCommand, why| {
+        let ended = start.run()?;
+        ended.expect_status(exit::OK)?;
+        ended.expect_event(WAY_CHOSEN, &["download_first", why])
+    };
+    run(Command::new("mount").args(["-t", "tmpfs", "-o", "noexec", "tmpfs"]).arg(machine.home()))?;
+    let without_exec = expect(machine.run().arg("--no-warm").command(ENGINE), "noexec");
+    unmount(&machine.home()).and(without_exec)?;
+    machine
+        .site
+        .origin()
+        .server()
+        .put(&format!("{PREFIX}model-00001-of-00002.bin"), Object::synthetic(7, 1000));
+    expect(machine.run().command(ENGINE), "keeps its model")?;
+    for (start, why) in [
+        (machine.run().arg("--ld-preload=off").command(ENGINE), "is off"),
+        (machine.run().command(["true"]), "--ld-preload on"),
+        (with_library(&machine).command(["/sbin/ldconfig", "--version"]), "static"),
+        (machine.run().command([&ENGINE[..], &["--nnodes=2"]].concat()), "other machines"),
+        (machine.run().env("XDG_CACHE_HOME", machine.home().join("a b")).command(ENGINE), "space"),
+    ] {
+        expect(start.env("MODEL_DIR", machine.home().join(why)), why)?;
+    }
+    let refused =
+        machine.run().env("OSS_ACCESS_KEY_SECRET", "wrong").env("MODEL_DIR", machine.home().join("new"));
+    refused.command(ENGINE).run()?.expect_status(exit::REFUSED)?;
+    machine.wait_until_idle()
+}
+
+#[test]
+fn the_next_load_follows_the_order_in_which_the_program_asked_slow() -> anyhow::Result<()> {
+    let machine = Machine::new(Config::default(), shards(3, LARGE))?;
+    let server = machine.site.origin().server();
+    let start = |name| with_library(&machine).env("MODEL_DIR", machine.home().join(name));
+    // The library does not see the first open(2), whose file has arrived.
+    let script = r#"cd "$MODEL_DIR"; while env -u LD_PRELOAD test -L *3-of*; do sleep 0.05; done; cat *3-of* *2-of* >/dev/null"#;
+    let stall = server.faults().add(stall_middle("*2-of*"));
+    let running = start("first").command(["sh", "-c", script]).spawn()?;
+    wait_for_readers(&running, 1)?;
+    stall.remove();
+    running.wait()?.expect_event("order_learned", &[])?;
+    machine.wait_until_idle()?;
+    fs::remove_dir_all(machine.home().join("first"))?;
+    let one_connection = start("second").arg("--threads=1").arg("--connections=1");
+    let running = one_connection.command(["sleep", "600"]).spawn()?;
+    running.wait_for("download_completed")?;
+    machine.wait_until_idle()?;
+    let log = running.terminate()?.log;
+    let order: String = named(&log, "file_completed").map(|line| &line.str_field("file")[10..11]).collect();
+    ensure!(order == "321", "{order}");
+    Ok(())
+}
+
+/// `OSSC_TEST_CASES` is the number of kills.
+#[test]
+fn seeded_kills_of_any_process_give_no_wrong_byte_slow() -> anyhow::Result<()> {
+    let number = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
+    let (cases, mut random) =
+        (number("OSSC_TEST_CASES", 10)?, fastrand::Rng::with_seed(number("OSSC_TEST_SEED", 1)?));
+    let machine = Machine::new(Config { rate: 30_000_000, ..Config::default() }, shards(3, 3 * MIB + 1))?;
+    let targets: Vec<_> = machine.site.targets().iter().map(ToString::to_string).collect();
+    let (start, mut errors) = (with_library(&machine).arg("--block-size=128K"), 0);
+    for case in 0..=cases {
+        let kind = format!(
+            "--kind={}",
+            random.choice(["read", "mmap-shared", "o-direct", "io-uring"]).context("a kind")?
+        );
+        let mut running = start
+            .clone()
+            .command([&[READER.into(), kind, format!("--seed={case}")], &targets[..]].concat())
+            .spawn()?;
+        if case == cases {
+            running.wait()?.expect_status(exit::OK)?;
+            break;
+        }
+        running.wait_for("objects_listed")?;
+        std::thread::sleep(Duration::from_millis(random.u64(..250)));
+        let (program, downloader) = (vec![running.process().pid()?], machine.processes("preload")?);
+        let both = [&program[..], &downloader].concat();
+        // One of them may have ended.
+        kill_together(random.choice([&program, &downloader, &both]).context("a victim")?).ok();
+        let ended = running.wait()?;
+        // The reader's status for an errno is 2.
+        ensure!(matches!(ended.status.code(), None | Some(0 | 2)), "case {case}: {}", ended.log_text());
+        errors += u32::from(ended.status.code() == Some(2));
+        machine.wait_until_idle()?;
+        let whole: Vec<_> = machine.site.targets().into_iter().filter(|it| it.path().exists()).collect();
+        whole.iter().try_for_each(|target| target.verify_file(3 * MIB + 1))?;
+        if whole.len() > 1 || random.bool() {
+            run(user::command("find")
+                .arg(machine.site.model_dir())
+                .args(["-mindepth", "1", "-delete"])
+                .current_dir("/"))?;
+        }
+    }
+    println!("{cases} kills: {errors} readers got an error, none a wrong byte");
+    machine.wait_until_idle()?;
+    machine.site.verify_files()
+}
