@@ -93,6 +93,11 @@ impl Layout {
         self.blocks
     }
 
+    /// All blocks, in order.
+    pub fn blocks(self) -> impl Iterator<Item = BlockIndex> {
+        (0..self.blocks).map(BlockIndex)
+    }
+
     /// The bytes of one block; empty if there is no such block.
     #[must_use]
     pub fn range_of(self, block: BlockIndex) -> ByteRange {
@@ -168,6 +173,12 @@ impl ByteRange {
     #[must_use]
     pub fn new(start: u64, end: u64) -> Self {
         Self { start, end: end.max(start) }
+    }
+
+    /// `len` bytes from `start` on, or as many as there are offsets.
+    #[must_use]
+    pub fn at(start: u64, len: u64) -> Self {
+        Self::new(start, start.saturating_add(len))
     }
 
     /// The first byte's offset.

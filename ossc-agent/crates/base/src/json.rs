@@ -10,6 +10,7 @@ use serde_json::Number;
 use zeroize::Zeroizing;
 
 use super::text::normalize_key;
+use serde::de::value::SeqAccessDeserializer;
 
 /// A JSON value. Strings are wiped when dropped, because some are secret.
 #[derive(Clone, PartialEq)]
@@ -135,12 +136,8 @@ impl<'de> Visitor<'de> for JsonVisitor {
         Ok(Json::String(Zeroizing::new(value.to_owned())))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Json, A::Error> {
-        let mut list = Vec::new();
-        while let Some(item) = items.next_element()? {
-            list.push(item);
-        }
-        Ok(Json::Array(list))
+    fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Json, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(items)).map(Json::Array)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {

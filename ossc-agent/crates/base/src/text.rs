@@ -148,12 +148,13 @@ pub fn error_chain(error: &dyn Error) -> String {
 pub fn natural_order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
     while let (Some(first), Some(second)) = (left.first(), right.first()) {
-        let (x, y) = if first.is_ascii_digit() && second.is_ascii_digit() {
-            (take_number(&mut left), take_number(&mut right))
+        let order = if first.is_ascii_digit() && second.is_ascii_digit() {
+            let (x, y) = (take_number(&mut left), take_number(&mut right));
+            // Without leading zeros, the longer number is the larger one.
+            (x.len(), x).cmp(&(y.len(), y))
         } else {
-            (take_byte(&mut left), take_byte(&mut right))
+            left.split_off_first().cmp(&right.split_off_first())
         };
-        let order = x.len().cmp(&y.len()).then_with(|| x.cmp(y));
         if order.is_ne() {
             return order;
         }
@@ -168,12 +169,6 @@ fn take_number<'a>(text: &mut &'a [u8]) -> &'a [u8] {
     *text = rest;
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
     digits.split_at(zeros).1
-}
-
-fn take_byte<'a>(text: &mut &'a [u8]) -> &'a [u8] {
-    let (byte, rest) = text.split_at(1);
-    *text = rest;
-    byte
 }
 
 #[cfg(test)]

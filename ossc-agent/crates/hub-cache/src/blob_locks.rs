@@ -57,7 +57,8 @@ impl BlobLocks {
 
     /// Reserves the model for this process. Returns false if another one has it.
     pub fn try_reserve(&self) -> bool {
-        self.folder.as_ref().map_or(true, LockFolder::try_reserve)
+        // Some file systems lock no folders.
+        self.folder.as_ref().map_or(true, |folder| try_lock(&folder.handle).unwrap_or(true))
     }
 
     /// Takes the locks of these objects, and returns those that the client does not fetch itself.
@@ -166,11 +167,6 @@ impl LockFolder {
         fs::remove_file(path)?;
         locked.map_err(|error| io::Error::new(error.kind(), format!("flock(2) fails there: {error}")))?;
         Ok(Self { handle: File::open(folder.path())?, folder })
-    }
-
-    /// Reserves the model for this process, unless another one has it. Some file systems lock no folders.
-    fn try_reserve(&self) -> bool {
-        try_lock(&self.handle).unwrap_or(true)
     }
 
     /// Begins to watch for the clients that try a lock.

@@ -74,8 +74,7 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
 /// Moves objects to the excluded ones. Returns their number and size, if there are any.
 fn skip(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(usize, ByteSize)> {
     let unread = exclude(&mut listing.objects, &mut listing.excluded, is_unread);
-    let (files, bytes) = (unread.len(), unread.iter().map(|object| object.size).fold(0, u64::saturating_add));
-    (files > 0).then_some((files, ByteSize(bytes)))
+    (!unread.is_empty()).then(|| (unread.len(), ByteSize(ossc_base::total_size(&unread))))
 }
 
 /// Moves the selected objects to the excluded ones, and returns them.

@@ -422,7 +422,7 @@ impl HubFiles {
             tracing::info!(
                 event = "downloaded_files_used",
                 files = downloaded.len(),
-                bytes = %ByteSize(downloaded.iter().map(|object| object.size).sum()),
+                bytes = %ByteSize(ossc_base::total_size(downloaded)),
                 "files that the cache has already are used as they are"
             );
         }

@@ -211,7 +211,7 @@ impl Folder {
     /// A free name in this folder, for an entry until it replaces another.
     fn temporary(&self) -> io::Result<PathBuf> {
         let path = self.path().join(temporary_name());
-        fs::remove_file(&path).or_else(ignore_missing)?;
+        file::ignore_missing(fs::remove_file(&path))?;
         Ok(path)
     }
 
@@ -256,19 +256,19 @@ impl Folder {
         if fs::read_link(&at).is_ok_and(|found| found == target) {
             return Ok(());
         }
-        let give = |folder: &Self, name: &Path| match folder.entry(name)? {
+        let give = |name: &Path| match self.entry(name)? {
             link if link.metadata()?.is_symlink() => parent.give(&link, 0),
             _ => Err(io::Error::other("another program replaced a new link")),
         };
         if replaces {
             let temporary = self.temporary()?;
             symlink(target, &temporary)?;
-            give(self, temporary_name().as_ref())?;
+            give(temporary_name().as_ref())?;
             return fs::rename(temporary, at);
         }
         match symlink(target, at) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            linked => linked.and_then(|()| give(self, name)),
+            linked => linked.and_then(|()| give(name)),
         }
     }
 
@@ -290,7 +290,7 @@ impl Folder {
     /// Removes an entry below this folder that is not a folder, if it exists.
     pub(super) fn remove(&self, name: &Path) -> io::Result<()> {
         let remove = |parent: Self| fs::remove_file(parent.path_of(name));
-        self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove).or_else(ignore_missing)
+        file::ignore_missing(self.find(name.parent().unwrap_or(Path::new(""))).and_then(remove))
     }
 
     /// Removes the empty folders above `name` in the folder `root`, because a file of another version may need their names.
@@ -325,7 +325,7 @@ impl Folder {
                 folder.walk(&name, visit)?;
             }
             // A client may remove entries meanwhile.
-            visit(self, &name, kind).or_else(ignore_missing)?;
+            file::ignore_missing(visit(self, &name, kind))?;
         }
         Ok(())
     }
@@ -386,8 +386,4 @@ pub fn may_write(user: u32, folder: &fs::Metadata) -> bool {
         Some(groups.contains(&Gid::from_raw(folder.gid())))
     };
     has(0o002) || folder.uid() == user && has(0o200) || has(GROUP_WRITE) && is_member() == Some(true)
-}
-
-pub(super) fn ignore_missing(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }

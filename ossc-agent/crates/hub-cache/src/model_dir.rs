@@ -11,7 +11,6 @@ use super::leftovers::restore_hidden_files;
 use super::paths::{LOADED, SNAPSHOTS, failed, is_mounted, is_plain};
 use crate::error::Error;
 use ossc_config::{Hub, HubCache};
-use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 
 /// Opens the model directory, and creates it if it does not exist. Its user may replace it by a link at any moment, so
@@ -57,9 +56,7 @@ pub(crate) fn is_free(cache: &HubCache) -> bool {
 
 /// A file name that tells the folder of a model from all others.
 pub fn id_of(cache: &HubCache) -> String {
-    let mut hash = Crc64::default();
-    hash.update(cache.folder.as_os_str().as_encoded_bytes());
-    format!("{:016x}", hash.value())
+    ossc_sys::crc64::hex_id(cache.folder.as_os_str().as_encoded_bytes())
 }
 
 /// The cache that a model directory is in, with the revision of its last load.

@@ -87,9 +87,9 @@ fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
     // A client that is killed before its rename leaves the whole file.
     let (layout, before, mut buffer) = (file.layout(), file.ready().bytes(), AlignedBuffer::default());
     let length = valid_length(partial, layout.size().saturating_add(1))?;
-    let blocks = (0..layout.block_count()).map(BlockIndex);
-    for block in
-        blocks.filter(|block| layout.range_of(*block).end() <= length && !file.ready().is_ready(*block))
+    for block in layout
+        .blocks()
+        .filter(|block| layout.range_of(*block).end() <= length && !file.ready().is_ready(*block))
     {
         file.copy_block(partial, block, None, &mut buffer).map_err(io::Error::other)?;
     }
@@ -178,9 +178,8 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
 pub fn free_missing_blocks(model: &ModelFiles) {
     for file in model.files().iter().filter(|file| !file.is_complete()) {
         let (Ok(opened), layout) = (file.open(), file.layout()) else { continue };
-        let blocks = (0..layout.block_count()).map(BlockIndex);
         let missing: Vec<_> =
-            blocks.filter(|it| !file.ready().is_ready(*it)).map(|it| layout.range_of(it)).collect();
+            layout.blocks().filter(|it| !file.ready().is_ready(*it)).map(|it| layout.range_of(it)).collect();
         for run in missing.chunk_by(|one, next| one.end() == next.start()) {
             let (start, length) = (run[0].start(), run.iter().map(|range| range.len()).sum::<u64>());
             let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;

@@ -12,7 +12,6 @@ use super::index;
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Hub, HubCache, is_commit};
-use ossc_sys::crc64::Crc64;
 
 /// Folder with an entry for each version of a file.
 pub(super) const BLOBS: &str = "blobs";
@@ -39,9 +38,7 @@ pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
     }
     if cache.hub == Hub::ModelScope && is_commit(id) {
         // It lists some files with nothing but their commit, which they share.
-        let mut name = Crc64::default();
-        name.update(object.name.as_bytes());
-        return Ok(format!("{id}-{:016x}", name.value()));
+        return Ok(format!("{id}-{}", ossc_sys::crc64::hex_id(object.name.as_bytes())));
     }
     Ok(id.to_owned())
 }

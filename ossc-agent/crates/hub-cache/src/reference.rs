@@ -16,7 +16,7 @@ const UPDATE: &str = ".ossc-update";
 
 /// The branch, its earlier commit and its new one.
 fn read(folder: &Folder) -> Option<[String; 3]> {
-    let text = String::from_utf8(folder.read_bytes(UPDATE.as_ref(), 4096)?).ok()?;
+    let text = folder.read(UPDATE.as_ref())?;
     let lines: [String; 3] = text.lines().map(str::to_owned).collect::<Vec<_>>().try_into().ok()?;
     Some(lines).filter(|[branch, earlier, _]| is_plain(branch) && (is_commit(earlier) || earlier.is_empty()))
 }

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use super::folder::{Folder, ignore_missing};
+use super::folder::Folder;
 use super::paths::{self, failed};
 use crate::error::Error;
 use ossc_base::Object;
@@ -150,7 +150,7 @@ pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<(), Erro
 
 /// Removes the record of an update.
 pub(crate) fn end_update(folder: &Folder) -> io::Result<()> {
-    fs::remove_dir_all(folder.path().join(UPDATE)).or_else(ignore_missing)
+    ossc_sys::file::ignore_missing(fs::remove_dir_all(folder.path().join(UPDATE)))
 }
 
 /// Names of the files in a snapshot that programs lose if the next version lacks them.

@@ -62,6 +62,11 @@ fn algorithm(polynomial: Polynomial) -> CrcAlgorithm {
     }
 }
 
+/// A short name for these bytes: their CRC-64/XZ in 16 hexadecimal digits.
+pub fn hex_id(bytes: &[u8]) -> String {
+    format!("{:016x}", crc_fast::checksum(CrcAlgorithm::Crc64Xz, bytes))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -196,12 +196,14 @@ impl Group {
     /// must not exceed the number of free descriptors. `mark` is the kind of mark that the group is used with, and
     /// determines the length of a record. A pre-content record without a range is half as long, so there may be up to
     /// twice `most` events.
+    ///
+    /// All events must be taken: the descriptors of the others would stay open.
     pub fn read<'b>(
         &self,
         mark: Mark,
         most: usize,
         buffer: &'b mut EventBuffer,
-    ) -> io::Result<EventBatch<'b>> {
+    ) -> io::Result<impl Iterator<Item = Result<PermissionEvent, MalformedRecord>> + use<'b>> {
         let record = match mark {
             Mark::PreAccess | Mark::OpenAndPreAccess => RANGE_RECORD_LEN,
             Mark::Open | Mark::Access | Mark::OpenAndAccess => record::METADATA_LEN,
@@ -209,7 +211,13 @@ impl Group {
         // An earlier agent may have left marks whose events have ranges, and the kernel returns no event that does not fit.
         let len = (most.min(MAX_BATCH_EVENTS) * record).clamp(RANGE_RECORD_LEN, MAX_BATCH_BYTES);
         let filled = buffer.fill(&self.fd, len)?.min(len);
-        Ok(EventBatch { records: EventRecords::new(&buffer.bytes[..filled]) })
+        Ok(EventRecords::new(&buffer.bytes[..filled]).map(|record| {
+            let EventRecord { fd, pid, range, mask } = record?;
+            // SAFETY: the kernel opened this descriptor for the read above, `record` has checked that it is not
+            // negative, and each record is taken once.
+            let fd = unsafe { OwnedFd::from_raw_fd(fd) };
+            Ok(PermissionEvent { fd, pid, range, is_open: mask & libc::FAN_OPEN_PERM != 0 })
+        }))
     }
 
     /// Lets the reader continue. `NotFound` if no reader waits for this response.
@@ -245,10 +253,8 @@ impl Group {
 
     fn respond(&self, number: RawFd, response: u32) -> io::Result<()> {
         // struct fanotify_response: s32 fd, u32 response. The kernel accepts one per write.
-        let mut bytes = [0; 8];
-        bytes[..4].copy_from_slice(&number.to_ne_bytes());
-        bytes[4..].copy_from_slice(&response.to_ne_bytes());
-        nix::unistd::write(&self.fd, &bytes)?;
+        // `struct fanotify_response`
+        nix::unistd::write(&self.fd, [number.to_ne_bytes(), response.to_ne_bytes()].as_flattened())?;
         Ok(())
     }
 }
@@ -336,32 +342,6 @@ pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
     EventRecords::new(&bytes).map_while(Result::ok).collect()
 }
 
-/// The events of one read. All must be taken: the descriptors of the others would stay open.
-#[derive(Debug)]
-pub struct EventBatch<'b> {
-    records: EventRecords<'b>,
-}
-
-impl Iterator for EventBatch<'_> {
-    type Item = Result<PermissionEvent, MalformedRecord>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let record = match self.records.next()? {
-            Ok(record) => record,
-            Err(malformed) => return Some(Err(malformed)),
-        };
-        // SAFETY: the kernel opened this descriptor for us in the read these bytes come from, `record`
-        // has checked that it is not negative, and each record is taken once.
-        let fd = unsafe { OwnedFd::from_raw_fd(record.fd) };
-        Some(Ok(PermissionEvent {
-            fd,
-            pid: record.pid,
-            range: record.range,
-            is_open: record.mask & libc::FAN_OPEN_PERM != 0,
-        }))
-    }
-}
-
 /// Creates descriptors that send no fanotify events.
 ///
 /// Before Linux 6.14, `FAN_ACCESS_PERM` also asks about reads through descriptors that were opened before the mark. An
@@ -415,7 +395,7 @@ mod tests {
             let mut found = [0; 3];
             file.read_exact_at(&mut found, 0).unwrap();
             assert_eq!(&found, b"abc");
-            let error = group.read(Mark::Open, 1, &mut EventBuffer::new()).unwrap_err();
+            let error = group.read(Mark::Open, 1, &mut EventBuffer::new()).map(drop).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         }
     }

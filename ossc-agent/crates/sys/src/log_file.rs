@@ -65,8 +65,7 @@ impl LogFile {
     pub fn reopen(&self) -> io::Result<()> {
         // Opened before the lock is taken, so that writers do not wait for the disk.
         let file = open_append(&self.path)?;
-        let mut open = lock(&self.open);
-        *open = OpenFile { file, has_partial_line: false };
+        *lock(&self.open) = OpenFile { file, has_partial_line: false };
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::procfs::read_number;
 pub use super::procfs::{MEMINFO, meminfo_field};
 use super::procfs::{own_cgroups, own_mount_table, parse_cgroup, parse_mounts};
 
@@ -53,13 +54,9 @@ pub fn free_memory() -> Option<FreeMemory> {
 /// Documentation/admin-guide/sysctl/vm.rst).
 #[must_use]
 pub fn dirty_limit() -> Option<u64> {
-    let read = |name: &str| {
-        let text = fs::read_to_string(format!("/proc/sys/vm/{name}")).ok()?;
-        text.trim().parse::<u64>().ok()
-    };
-    match read("dirty_bytes") {
+    match read_number("/proc/sys/vm/dirty_bytes") {
         Some(bytes) if bytes > 0 => Some(bytes),
-        _ => Some(available_bytes()? / 100 * read("dirty_ratio").unwrap_or(20)),
+        _ => Some(available_bytes()? / 100 * read_number::<u64>("/proc/sys/vm/dirty_ratio").unwrap_or(20)),
     }
 }
 
@@ -118,7 +115,7 @@ impl MemoryCgroup {
     }
 
     fn number(&self, file: &str) -> Option<u64> {
-        fs::read_to_string(self.dir.join(file)).ok()?.trim().parse().ok()
+        read_number(self.dir.join(file))
     }
 }
 

@@ -7,7 +7,7 @@ use std::io;
 
 use nix::errno::Errno;
 
-use super::procfs::own_file_mappings;
+use super::procfs::file_mappings;
 
 /// Locks each page of the program and its libraries from its first use on, so the call itself reads nothing
 /// (`MLOCK_ONFAULT`, mlock(2)). To be called before other files are mapped. Not mlockall(2): a locked stack cannot grow
@@ -16,7 +16,7 @@ use super::procfs::own_file_mappings;
 /// # Errors
 /// ENOMEM or EPERM if the process has neither CAP_IPC_LOCK nor a sufficient `RLIMIT_MEMLOCK`.
 pub fn lock_code() -> io::Result<()> {
-    for memory in own_file_mappings()?.into_iter().map(|mapping| mapping.memory) {
+    for memory in file_mappings("self")?.into_iter().map(|mapping| mapping.memory) {
         // SAFETY: the call changes neither the content of memory nor its mapping.
         let result =
             unsafe { libc::syscall(libc::SYS_mlock2, memory.start(), memory.len(), libc::MLOCK_ONFAULT) };

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 
 use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
@@ -26,9 +26,9 @@ impl OpenWatch {
 
     /// Watches the file behind a descriptor. `ENOSPC`: fs.inotify.max_user_watches is used up.
     pub fn add(&mut self, file: BorrowedFd<'_>, number: usize) -> io::Result<()> {
-        let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let link = crate::procfs::fd_path(file);
         let events = AddWatchFlags::IN_OPEN | AddWatchFlags::IN_CLOSE;
-        self.files.insert(self.inotify.add_watch(link.as_str(), events)?, number);
+        self.files.insert(self.inotify.add_watch(&link, events)?, number);
         Ok(())
     }
 

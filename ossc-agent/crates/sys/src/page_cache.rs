@@ -40,7 +40,7 @@ pub fn readahead_size(file: &impl AsFd) -> u64 {
     let kib = |name: &str| {
         // A partition has the queue of its disk.
         let queues = [format!("{disk}/queue/{name}"), format!("{disk}/../queue/{name}")];
-        queues.iter().find_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok())
+        queues.iter().find_map(crate::procfs::read_number::<u64>)
     };
     let kib = kib("max_sectors_kb").max(kib("read_ahead_kb")).unwrap_or(0);
     let bytes = kib.saturating_mul(1024).clamp(MIN_READAHEAD, MAX_READAHEAD);

@@ -142,7 +142,7 @@ fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
     loop {
         let status = crate::procfs::read(pid, "status").ok()?;
         let numbers = |name| -> Option<Vec<u32>> {
-            let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+            let line = crate::procfs::field(&status, name)?;
             line.split_whitespace().map(|number| number.parse().ok()).collect()
         };
         if numbers("Uid:")?.first() == Some(&user) {

@@ -4,7 +4,6 @@
 //! gets the error.
 
 use std::io;
-use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -97,8 +96,7 @@ pub fn lower_thread_priority() {
 pub fn ignore_signals(signals: &[Signal]) -> io::Result<()> {
     for which in signals {
         // SAFETY: no handler is installed, the signal is only ignored.
-        let outcome: Result<_, Errno> = unsafe { signal(*which, SigHandler::SigIgn) };
-        outcome?;
+        unsafe { signal(*which, SigHandler::SigIgn) }?;
     }
     Ok(())
 }
@@ -162,15 +160,11 @@ pub fn reexec<'v>(set: impl IntoIterator<Item = (&'v str, &'v str)>, unset: &[&s
 /// by the probes can be put in one order.
 #[must_use]
 pub fn monotonic_ns() -> u64 {
-    let mut now = MaybeUninit::<libc::timespec>::zeroed();
+    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `now` is valid for one timespec, which is all the call writes.
-    let status = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, now.as_mut_ptr()) };
+    let status = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
     debug_assert_eq!(status, 0, "the monotonic clock always exists");
-    // SAFETY: every bit pattern is a timespec, and it was zeroed before the call.
-    let now = unsafe { now.assume_init() };
-    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(now.tv_nsec).unwrap_or(0);
-    seconds.saturating_mul(1_000_000_000).saturating_add(nanos)
+    now.tv_sec.cast_unsigned() * 1_000_000_000 + now.tv_nsec.cast_unsigned()
 }
 
 /// Lets other programs have the processor first. Only for a process with a session of its own, which the scheduler may treat as one

@@ -16,13 +16,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
-pub(crate) use maps::own_file_mappings;
 pub use maps::{FileMapping, file_mappings, touched_code};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
 pub use syscall::{ThreadState, WaitingCall, thread_state};
 use text::OWN;
-pub use text::fd_info;
 pub(crate) use text::read;
+pub use text::{fd_info, field, read_number};
 
 /// Target of /proc/self/ns/pid in the initial pid namespace (`PROC_PID_INIT_INO`, include/linux/proc_ns.h).
 const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
@@ -66,7 +65,7 @@ pub fn is_initial_pid_namespace() -> bool {
 /// `kernel.yama.ptrace_scope` (Documentation/admin-guide/LSM/Yama.rst), if the kernel has it.
 #[must_use]
 pub fn ptrace_scope() -> Option<u32> {
-    fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").ok()?.trim().parse().ok()
+    read_number("/proc/sys/kernel/yama/ptrace_scope")
 }
 
 /// The effective user of a process, who owns its directory (proc_pid(5)).
@@ -114,8 +113,7 @@ pub const MEMINFO: &str = "/proc/meminfo";
 /// A field in bytes; the file counts in KiB. `name` includes the colon.
 #[must_use]
 pub fn meminfo_field(table: &str, name: &str) -> Option<u64> {
-    let rest = table.lines().find_map(|line| line.strip_prefix(name))?;
-    rest.trim().trim_end_matches("kB").trim().parse::<u64>().ok()?.checked_mul(1024)
+    field(table, name)?.trim_end_matches("kB").trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// Signals of a thread. Signal N is bit N - 1.
@@ -179,9 +177,8 @@ fn parse_field<T>(
     name: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> io::Result<T> {
-    let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let missing = || io::Error::other(format!("/proc/{id}/status shows no {name}"));
-    value.and_then(|value| parse(value.trim())).ok_or_else(missing)
+    field(status, &format!("{name}:")).and_then(parse).ok_or_else(missing)
 }
 
 /// A path that leads to the open file of this descriptor, wherever that has moved (proc_pid_fd(5)). Opening it makes a new

@@ -15,9 +15,6 @@ use sd_notify::NotifyState;
 use super::procfs;
 use ossc_base::text::escape_control;
 
-/// Longest time that can be sent: over an hour, since `sd_notify` has 32 bits for the microseconds.
-const MAX_TIMEOUT: Duration = Duration::from_micros(u32::MAX as u64);
-
 /// Process 1 in the last step of a shutdown (systemd-shutdown(8)), as cut by the kernel. It ends all processes that are
 /// left.
 const SHUTDOWN_PROGRAM: &str = "systemd-shutdow";
@@ -110,8 +107,9 @@ pub fn is_system_stopping() -> bool {
     state.is_ok_and(|state| state.stdout.trim_ascii() == b"stopping")
 }
 
+/// At most a little over an hour, since `sd_notify` has 32 bits for the microseconds.
 fn extend_timeout_state(within: Duration) -> NotifyState<'static> {
-    NotifyState::ExtendTimeoutUsec(u32::try_from(within.min(MAX_TIMEOUT).as_micros()).unwrap_or(u32::MAX))
+    NotifyState::ExtendTimeoutUsec(u32::try_from(within.as_micros()).unwrap_or(u32::MAX))
 }
 
 fn notify(state: &[NotifyState<'_>]) {

@@ -32,11 +32,8 @@ pub fn mount(at: &Path, size: u64) -> io::Result<String> {
     }
     optional.push("noswap");
     loop {
-        let options = format!(
-            "mode=0755,size={size}{}{}",
-            if optional.is_empty() { "" } else { "," },
-            optional.join(",")
-        );
+        let options =
+            optional.iter().fold(format!("mode=0755,size={size}"), |all, option| all + "," + option);
         match mount_call(Some(SOURCE), at, Some("tmpfs"), FLAGS, Some(options.as_str())) {
             Ok(()) => return Ok(options),
             Err(Errno::EINVAL) if optional.pop().is_some() => {}

@@ -128,7 +128,7 @@ struct Metadata {
 impl Metadata {
     fn parse(bytes: &[u8]) -> Option<Self> {
         Some(Self {
-            length: usize::try_from(u32::from_ne_bytes(field(bytes, 0)?)).ok()?,
+            length: u32::from_ne_bytes(field(bytes, 0)?) as usize,
             version: u8::from_ne_bytes(field(bytes, 4)?),
             info_offset: usize::from(u16::from_ne_bytes(field(bytes, 6)?)).max(METADATA_LEN),
             mask: u64::from_ne_bytes(field(bytes, 8)?),
@@ -157,7 +157,7 @@ fn find_range(mut infos: &[u8]) -> Option<EventRange> {
 }
 
 fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at.checked_add(N)?)?.try_into().ok()
+    bytes.get(at..)?.first_chunk().copied()
 }
 
 #[cfg(test)]

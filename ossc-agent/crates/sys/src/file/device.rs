@@ -50,10 +50,9 @@ fn mount_number(dev: u64) -> Option<u64> {
 }
 
 /// The sequence number of a disk, or of the disk that contains a partition.
-fn disk_sequence(dev: u64) -> Option<String> {
-    let read = |name| fs::read_to_string(in_sysfs(dev).join(name)).ok();
-    let text = read("diskseq").or_else(|| read("../diskseq"))?;
-    Some(text.trim().to_owned())
+fn disk_sequence(dev: u64) -> Option<u64> {
+    let read = |name| procfs::read_number(in_sysfs(dev).join(name));
+    read("diskseq").or_else(|| read("../diskseq"))
 }
 
 /// The block device that the file's mount names as its source; `None` if the source is not a block device.

@@ -22,13 +22,8 @@ pub struct FileMapping {
 }
 
 /// The files that a process has mapped. Reading them takes `PTRACE_MODE_READ` (ptrace(2)).
-pub fn file_mappings(pid: u32) -> io::Result<Vec<FileMapping>> {
+pub fn file_mappings(pid: impl std::fmt::Display) -> io::Result<Vec<FileMapping>> {
     Ok(super::read(pid, "maps")?.lines().filter_map(parse_line).collect())
-}
-
-/// The files that this process has mapped.
-pub(crate) fn own_file_mappings() -> io::Result<Vec<FileMapping>> {
-    Ok(super::read(super::OWN, "maps")?.lines().filter_map(parse_line).collect())
 }
 
 /// The mapped ranges of the programs and libraries of a process, each with the numbers of the grains that it has touched. A page is

@@ -84,7 +84,7 @@ pub fn mount_id_in_table(file: BorrowedFd<'_>) -> io::Result<Option<u32>> {
 }
 
 fn parse_mount_id(fdinfo: &str) -> Option<u32> {
-    fdinfo.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()
+    super::field(fdinfo, "mnt_id:")?.parse().ok()
 }
 
 #[cfg(test)]

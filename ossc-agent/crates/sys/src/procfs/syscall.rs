@@ -78,7 +78,8 @@ impl WaitingCall {
                 let file = fs::metadata(format!("/proc/{tid}/fd/{descriptor}")).ok()?;
                 // Another thread may have closed the descriptor and opened another file.
                 ((file.dev(), file.ino()) == (dev, ino)).then_some(())?;
-                position(tid, descriptor).ok()?
+                let info = super::read(tid, &format!("fdinfo/{descriptor}")).ok()?;
+                super::field(&info, "pos:")?.parse().ok()?
             }
         };
         Some((offset, length))
@@ -111,13 +112,6 @@ fn parse(text: &str) -> Option<ThreadState> {
         _ => None,
     };
     Some(ThreadState::InSyscall(WaitingCall { number, arguments }))
-}
-
-/// The position of a descriptor (proc_pid_fdinfo(5)).
-fn position(tid: u32, descriptor: u64) -> io::Result<u64> {
-    let text = super::read(tid, &format!("fdinfo/{descriptor}"))?;
-    let position = text.lines().find_map(|line| line.strip_prefix("pos:")?.trim().parse().ok());
-    position.ok_or_else(|| io::Error::other("no position"))
 }
 
 #[cfg(test)]

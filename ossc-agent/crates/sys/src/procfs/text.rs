@@ -18,3 +18,13 @@ pub(crate) fn read(process: impl Display, file: &str) -> io::Result<String> {
 pub fn fd_info(fd: impl AsFd) -> io::Result<String> {
     read(OWN, &format!("fdinfo/{}", fd.as_fd().as_raw_fd()))
 }
+
+/// The number that is all the content of a file of /proc or /sys.
+pub fn read_number<T: std::str::FromStr>(path: impl AsRef<std::path::Path>) -> Option<T> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+/// The trimmed rest of the first line that starts with `label`.
+pub fn field<'t>(text: &'t str, label: &str) -> Option<&'t str> {
+    text.lines().find_map(|line| line.strip_prefix(label)).map(str::trim)
+}
