@@ -18,12 +18,12 @@ const PAGE: u64 = 4096;
 /// Decodes the bytes as one entry, then as a sequence of entries, which one resolver handles.
 fn access(bytes: &[u8]) {
     const LENGTH: usize = size_of::<Record>();
-    let taken = decode::decode_entry(bytes).is_some();
+    let taken = decode::decode_record(bytes).is_some();
     assert!(!taken || bytes.len() == LENGTH, "another length was taken for an entry");
     let mut resolver = AddressResolver::new(PAGE);
     resolver.resolve_by_address(FileId(0));
-    for entry in bytes.chunks_exact(LENGTH).filter_map(decode::decode_entry) {
-        resolver.handle(entry, &mut |seen| {
+    for entry in bytes.chunks_exact(LENGTH).filter_map(decode::decode_record) {
+        resolver.handle(&entry, &mut |seen| {
             if let ProbeEvent::Access(access) = seen {
                 assert!(access.range.start() <= access.range.end());
             }

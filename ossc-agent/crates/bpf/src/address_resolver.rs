@@ -9,9 +9,13 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::ProbeEvent;
-use super::decode::{DecodedEntry, EventOrigin, MemoryChange, PageFault};
+use ossc_common::{
+    KIND_END, KIND_FAULT, KIND_FORK, KIND_HOLES, KIND_MAP, KIND_OPEN, KIND_PAGE_FAULT, KIND_READ, KIND_REMAP,
+    KIND_STALL, KIND_UNMAP, Record,
+};
+
 use super::mapping_table::{Mapping, MappingTable};
+use super::{HoleSearch, ProbeEvent, Stall};
 use ossc_base::{Access, AccessKind, ByteRange, FileId};
 use ossc_sys::pages::huge_page_size;
 
@@ -48,61 +52,65 @@ impl AddressResolver {
         self.mappings.map(process, mapping);
     }
 
-    /// Translates an entry of the ring buffer to events for `sink`.
-    pub(super) fn handle(&mut self, entry: DecodedEntry, sink: &mut impl FnMut(ProbeEvent)) {
-        match entry {
-            DecodedEntry::Access(access) if self.is_duplicate(&access) => {}
-            DecodedEntry::Access(access) => sink(ProbeEvent::Access(access)),
-            DecodedEntry::Stall(stall) => sink(ProbeEvent::Stall(stall)),
-            DecodedEntry::Holes(search) => sink(ProbeEvent::Holes(search)),
-            DecodedEntry::Mapped(access, address) => {
-                let length = access.range.len().checked_next_multiple_of(self.page_size).unwrap_or(u64::MAX);
-                let memory = ByteRange::new(address, address.saturating_add(length));
-                let mapping = Mapping { memory, file: access.file, offset: access.range.start() };
-                self.mappings.map(access.pid, mapping);
-                sink(ProbeEvent::Access(access));
-            }
-            DecodedEntry::PageFault(fault) => {
-                if let Some(access) = self.resolve_fault(&fault) {
-                    sink(ProbeEvent::Access(access));
+    /// Translates an entry of the ring buffer to events for `sink`. `None` if it is not valid.
+    ///
+    /// Ranges of files are as the reader requested them: they may reach beyond the end of the file, and are empty for
+    /// an open.
+    pub(super) fn handle(&mut self, record: &Record, sink: &mut impl FnMut(ProbeEvent)) -> Option<()> {
+        let Record { at_ns, offset, length, address, tgid: pid, tid, .. } = *record;
+        let (file, range) = (FileId(record.file), ByteRange::at(offset, length));
+        let mut report =
+            |file, range, kind| sink(ProbeEvent::Access(Access { file, range, kind, pid, tid, at_ns }));
+        let round_up = |bytes: u64| bytes.checked_next_multiple_of(self.page_size).unwrap_or(u64::MAX);
+        let pages = |start: u64, length| ByteRange::new(start, round_up(start.saturating_add(length)));
+        match record.kind {
+            KIND_OPEN => report(file, range, AccessKind::Open),
+            KIND_READ => report(file, range, AccessKind::Read),
+            KIND_FAULT => {
+                if !self.is_duplicate(tid, file, range) {
+                    report(file, range, AccessKind::Fault);
                 }
             }
-            DecodedEntry::MemoryChange(by, changed) => self.on_memory_change(by, changed, sink),
-        }
-    }
-
-    fn on_memory_change(
-        &mut self,
-        by: EventOrigin,
-        changed: MemoryChange,
-        sink: &mut impl FnMut(ProbeEvent),
-    ) {
-        let whole = |memory: ByteRange| {
-            let end = memory.end().checked_next_multiple_of(self.page_size).unwrap_or(u64::MAX);
-            ByteRange::new(memory.start(), end)
-        };
-        let (kind, mappings) = match changed {
-            MemoryChange::Unmapped(memory) => (AccessKind::Unmap, self.mappings.unmap(by.pid, whole(memory))),
-            MemoryChange::Remapped { from, to } => {
-                (AccessKind::Remap, self.mappings.remap(by.pid, whole(from), whole(to)))
+            KIND_PAGE_FAULT => {
+                if let Some((file, range)) = self.resolve_fault(record) {
+                    report(file, range, AccessKind::Fault);
+                }
             }
-            MemoryChange::Forked { parent } => return self.mappings.fork(parent, by.pid),
-            MemoryChange::Ended => return self.mappings.remove_process(by.pid),
-        };
-        for mapping in mappings {
-            sink(ProbeEvent::Access(access(by, mapping.file, mapping.file_range(), kind)));
+            KIND_MAP => {
+                let memory = ByteRange::at(address, round_up(range.len()));
+                self.mappings.map(pid, Mapping { memory, file, offset });
+                report(file, range, AccessKind::Map);
+            }
+            KIND_UNMAP => {
+                for part in self.mappings.unmap(pid, pages(address, length)) {
+                    report(part.file, part.file_range(), AccessKind::Unmap);
+                }
+            }
+            KIND_REMAP => {
+                for part in self.mappings.remap(pid, pages(offset, record.old_length), pages(address, length))
+                {
+                    report(part.file, part.file_range(), AccessKind::Remap);
+                }
+            }
+            KIND_FORK => self.mappings.fork(u32::try_from(offset).ok()?, pid),
+            KIND_END => self.mappings.remove_process(pid),
+            KIND_STALL => sink(ProbeEvent::Stall(Stall { file, pid, tid, at_ns, duration_ns: length })),
+            KIND_HOLES => sink(ProbeEvent::Holes(HoleSearch { file, pid })),
+            _ => return None,
         }
+        Some(())
     }
 
     /// The access behind a page fault, if faults of its file are resolved by address.
-    fn resolve_fault(&mut self, fault: &PageFault) -> Option<Access> {
-        let mapping = self.mappings.lookup(fault.by.pid, fault.address)?;
-        if !self.by_address.contains(&mapping.file) || is_of_present_page(fault.error) {
+    fn resolve_fault(&mut self, fault: &Record) -> Option<(FileId, ByteRange)> {
+        // The record has the processor's error code in place of a length.
+        let error = fault.length;
+        let mapping = self.mappings.lookup(fault.tgid, fault.address)?;
+        if !self.by_address.contains(&mapping.file) || is_of_present_page(error) {
             return None;
         }
-        let memory = if is_write(fault.error) {
-            let start = fault.address / self.page_size * self.page_size;
-            ByteRange::new(start, start.saturating_add(self.page_size))
+        let memory = if is_write(error) {
+            ByteRange::at(fault.address / self.page_size * self.page_size, self.page_size)
         } else {
             self.fault_around(fault.address, mapping.memory)
         };
@@ -114,8 +122,8 @@ impl AddressResolver {
         if self.last_fault.len() >= THREADS_MAX {
             self.last_fault.clear();
         }
-        self.last_fault.insert(fault.by.tid, (file, range));
-        Some(access(fault.by, file, range, AccessKind::Fault))
+        self.last_fault.insert(fault.tid, (file, range));
+        Some((file, range))
     }
 
     /// The range that the kernel maps when a page is read. It starts with the aligned window around the page, or with the
@@ -130,18 +138,12 @@ impl AddressResolver {
 
     /// Whether this access is the last fault of its thread that was resolved by address, and covers no more of the
     /// file.
-    fn is_duplicate(&mut self, access: &Access) -> bool {
-        let is_resolved = access.kind == AccessKind::Fault && self.by_address.contains(&access.file);
-        let covers_access = |(file, reported): (FileId, ByteRange)| {
-            let (from, to) = (access.range.start(), access.range.end());
-            file == access.file && reported.start() <= from && to <= reported.end()
-        };
-        is_resolved && self.last_fault.remove(&access.tid).is_some_and(covers_access)
+    fn is_duplicate(&mut self, tid: u32, file: FileId, range: ByteRange) -> bool {
+        self.by_address.contains(&file)
+            && self.last_fault.remove(&tid).is_some_and(|(of, reported)| {
+                of == file && reported.start() <= range.start() && range.end() <= reported.end()
+            })
     }
-}
-
-fn access(by: EventOrigin, file: FileId, range: ByteRange, kind: AccessKind) -> Access {
-    Access { file, range, kind, pid: by.pid, tid: by.tid, at_ns: by.at_ns }
 }
 
 /// Whether the page was mapped without the permission for this access (`X86_PF_PROT`, asm/trap_pf.h). Then it is not
@@ -161,30 +163,45 @@ mod tests {
 
     const PAGE: u64 = 4096;
     const AT: u64 = 0x7f00_0000_0000;
-    const BY: EventOrigin = EventOrigin { pid: 1, tid: 2, at_ns: 3 };
     const FILE: FileId = FileId(4);
 
     /// A resolver with one process, which has mapped 1 MiB of a file from page 16 on.
     fn resolver() -> AddressResolver {
         let mut resolver = AddressResolver::new(PAGE);
         resolver.resolve_by_address(FILE);
-        let mapped = access(BY, FILE, ByteRange::new(16 * PAGE, 272 * PAGE), AccessKind::Map);
-        assert_eq!(reported(&mut resolver, DecodedEntry::Mapped(mapped, AT)), [(AccessKind::Map, 16, 272)]);
+        let mapped = record(KIND_MAP, 16 * PAGE, 256 * PAGE, AT);
+        assert_eq!(reported(&mut resolver, mapped), [(AccessKind::Map, 16, 272)]);
         resolver
     }
 
     /// Kind, first page and end page of each reported access.
-    fn reported(resolver: &mut AddressResolver, entry: DecodedEntry) -> Vec<(AccessKind, u64, u64)> {
+    fn reported(resolver: &mut AddressResolver, entry: Record) -> Vec<(AccessKind, u64, u64)> {
         let mut reported = Vec::new();
-        resolver.handle(entry, &mut |seen| {
-            let ProbeEvent::Access(access) = seen else { panic!("{seen:?}") };
-            reported.push((access.kind, access.range.start() / PAGE, access.range.end() / PAGE));
-        });
+        resolver
+            .handle(&entry, &mut |seen| {
+                let ProbeEvent::Access(access) = seen else { panic!("{seen:?}") };
+                reported.push((access.kind, access.range.start() / PAGE, access.range.end() / PAGE));
+            })
+            .unwrap();
         reported
     }
 
-    fn fault(address: u64, error: u64) -> DecodedEntry {
-        DecodedEntry::PageFault(PageFault { by: BY, address, error })
+    fn record(kind: u32, offset: u64, length: u64, address: u64) -> Record {
+        Record { at_ns: 3, offset, length, address, file: FILE.0, kind, tgid: 1, tid: 2, old_length: 0 }
+    }
+
+    fn fault(address: u64, error: u64) -> Record {
+        record(KIND_PAGE_FAULT, 0, error, address)
+    }
+
+    #[test]
+    fn a_child_has_the_mappings_of_its_parent_until_it_ends() {
+        let mut resolver = resolver();
+        let mut of_child = |record| reported(&mut resolver, Record { tgid: 9, ..record });
+        assert_eq!(of_child(record(KIND_FORK, 1, 0, 0)), []);
+        assert_eq!(of_child(fault(AT, 4)), [(AccessKind::Fault, 16, 32)]);
+        assert_eq!(of_child(record(KIND_END, 0, 0, 0)), []);
+        assert_eq!(of_child(fault(AT, 4)), []);
     }
 
     #[test]
@@ -202,16 +219,14 @@ mod tests {
         ] {
             assert_eq!(reported(&mut resolver, fault(address, error)), expected, "{address:x} {error}");
         }
-        let unmapped =
-            DecodedEntry::MemoryChange(BY, MemoryChange::Unmapped(ByteRange::new(AT + PAGE, AT + PAGE + 1)));
+        let unmapped = record(KIND_UNMAP, 0, 1, AT + PAGE);
         assert_eq!(reported(&mut resolver, unmapped), [(AccessKind::Unmap, 17, 18)]);
         assert_eq!(
             reported(&mut resolver, fault(AT + 2 * PAGE, 4)),
             touched(18, 34),
             "the window starts with the mapping"
         );
-        let (from, to) = (ByteRange::new(AT, AT + PAGE), ByteRange::new(2 * AT, 2 * AT + 2 * PAGE));
-        let remapped = DecodedEntry::MemoryChange(BY, MemoryChange::Remapped { from, to });
+        let remapped = Record { old_length: PAGE, ..record(KIND_REMAP, AT, 2 * PAGE, 2 * AT) };
         assert_eq!(reported(&mut resolver, remapped), [(AccessKind::Remap, 16, 18)]);
         assert_eq!(reported(&mut resolver, fault(2 * AT + PAGE, 4)), touched(16, 18));
     }
@@ -219,8 +234,7 @@ mod tests {
     #[test]
     fn a_fault_that_the_page_cache_tells_of_too_is_told_once() {
         let mut resolver = resolver();
-        let seen =
-            DecodedEntry::Access(access(BY, FILE, ByteRange::new(16 * PAGE, 32 * PAGE), AccessKind::Fault));
+        let seen = record(KIND_FAULT, 16 * PAGE, 16 * PAGE, 0);
         assert_eq!(reported(&mut resolver, fault(AT + PAGE, 4)).len(), 1);
         assert_eq!(reported(&mut resolver, seen), []);
         assert_eq!(

@@ -23,7 +23,8 @@ pub(super) struct AttachedProbes {
     /// Whether the offsets in kernel structures are known, which all programs need; else the reason.
     layout: Result<(), String>,
     /// Result of each attempt.
-    summary: ProbeSummary,
+    /// The attached probes, and the features that this machine lacks.
+    pub(super) summary: ProbeSummary,
     tried: HashSet<AttachPoint>,
     has_cache_faults: bool,
 }
@@ -44,7 +45,7 @@ struct Probe {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum AttachPoint {
     /// A formatted tracepoint, `category:name`; found through tracefs.
-    Tracepoint(&'static str, &'static str),
+    Syscall(&'static str),
     /// A raw tracepoint of this name.
     Raw(&'static str),
 }
@@ -108,17 +109,14 @@ const HOLE_PROBES: [Probe; 2] =
     [call("sys_enter_lseek", "lseek_enter", HOLES), call("sys_enter_ioctl", "ioctl_enter", HOLES)];
 
 /// arm64 never had open(2).
-#[cfg(target_arch = "x86_64")]
 const OLD_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", OPENS)];
-#[cfg(not(target_arch = "x86_64"))]
-const OLD_PROBES: [Probe; 0] = [];
 
 const fn raw(name: &'static str, program: &'static str, consequence: &'static str) -> Probe {
     Probe { program, at: AttachPoint::Raw(name), consequence }
 }
 
 const fn call(name: &'static str, program: &'static str, consequence: &'static str) -> Probe {
-    Probe { program, at: AttachPoint::Tracepoint("syscalls", name), consequence }
+    Probe { program, at: AttachPoint::Syscall(name), consequence }
 }
 
 impl AttachedProbes {
@@ -136,7 +134,9 @@ impl AttachedProbes {
             attached.attach(&PROCESS_PROBES);
         }
         attached.attach(&ACCESS_PROBES);
-        attached.attach(&OLD_PROBES);
+        if cfg!(target_arch = "x86_64") {
+            attached.attach(&OLD_PROBES);
+        }
         if !attached.attach(&CACHE_READ_PROBES) || config.reads == ReadProbeMode::Always || config.stalls {
             attached.attach_call_probes();
         } else {
@@ -182,17 +182,12 @@ impl AttachedProbes {
         self.attach(&MEMORY_PROBES);
     }
 
-    /// The attached probes, and the features that this machine lacks.
-    pub(super) fn summary(&self) -> &ProbeSummary {
-        &self.summary
-    }
-
     /// Number of calls of the programs that the kernel has left out. It does so if another task has been interrupted in
     /// the same program on the same processor (`bpf_prog_inc_misses_counter`, kernel/bpf/syscall.c; since Linux 5.12).
     pub(super) fn skipped(&self) -> u64 {
         let skipped = |program: &Program| {
             let info = ossc_sys::procfs::fd_info(program.fd().ok()?).ok()?;
-            info.lines().find_map(|line| line.strip_prefix("recursion_misses:"))?.trim().parse::<u64>().ok()
+            ossc_sys::procfs::field(&info, "recursion_misses:")?.parse::<u64>().ok()
         };
         self.programs.programs().filter_map(|(_, program)| skipped(program)).sum()
     }
@@ -207,7 +202,7 @@ impl AttachedProbes {
             match attached {
                 Ok(link) => {
                     self.links.push(link);
-                    self.summary.add_attached(at.name());
+                    self.summary.attached.push(at.name());
                 }
                 Err(why) => self.summary.add_missing(at.name(), why, consequence),
             }
@@ -232,12 +227,8 @@ impl Drop for AttachedProbes {
 
 fn attach_one(programs: &mut Ebpf, name: &str, at: AttachPoint) -> Result<Link, String> {
     let program = programs.program_mut(name).ok_or("the eBPF object has no such program")?;
-    match at {
-        AttachPoint::Tracepoint(category, name) => attach_tracepoint(program, category, name),
-        AttachPoint::Raw(name) => attach_raw(program, name),
-    }
-    .map_err(|error| match at {
-        AttachPoint::Tracepoint(..) if !has_tracefs() => {
+    load_and_attach(program, at).map_err(|error| match at {
+        AttachPoint::Syscall(_) if !has_tracefs() => {
             "tracefs is not mounted; run `mount -t tracefs tracefs /sys/kernel/tracing`".to_owned()
         }
         _ => describe_load_error(&error),
@@ -259,25 +250,26 @@ pub(super) fn verifier_error(log: &str) -> &str {
     log.lines().rev().map(str::trim).find(is_reason).unwrap_or("the verifier gives no reason")
 }
 
-fn attach_tracepoint(program: &mut Program, category: &str, name: &str) -> Result<Link, ProgramError> {
-    let program: &mut TracePoint = program.try_into()?;
-    ignore_already_loaded(program.load())?;
-    let link = program.attach(category, name)?;
-    Ok(Box::new(program.take_link(link)?))
-}
-
-fn attach_raw(program: &mut Program, name: &str) -> Result<Link, ProgramError> {
-    let program: &mut RawTracePoint = program.try_into()?;
-    ignore_already_loaded(program.load())?;
-    let link = program.attach(name)?;
-    Ok(Box::new(program.take_link(link)?))
-}
-
-/// One program may be attached at several places.
-fn ignore_already_loaded(loaded: Result<(), ProgramError>) -> Result<(), ProgramError> {
-    match loaded {
-        Err(ProgramError::AlreadyLoaded) => Ok(()),
-        other => other,
+fn load_and_attach(program: &mut Program, at: AttachPoint) -> Result<Link, ProgramError> {
+    // A program may serve several tracepoints.
+    let is_loaded = program.fd().is_ok();
+    match at {
+        AttachPoint::Syscall(name) => {
+            let program: &mut TracePoint = program.try_into()?;
+            if !is_loaded {
+                program.load()?;
+            }
+            let link = program.attach("syscalls", name)?;
+            Ok(Box::new(program.take_link(link)?))
+        }
+        AttachPoint::Raw(name) => {
+            let program: &mut RawTracePoint = program.try_into()?;
+            if !is_loaded {
+                program.load()?;
+            }
+            let link = program.attach(name)?;
+            Ok(Box::new(program.take_link(link)?))
+        }
     }
 }
 
@@ -291,7 +283,7 @@ fn has_tracefs() -> bool {
 impl AttachPoint {
     fn name(self) -> String {
         match self {
-            Self::Tracepoint(category, name) => format!("{category}:{name}"),
+            Self::Syscall(name) => format!("syscalls:{name}"),
             Self::Raw(name) => name.to_owned(),
         }
     }

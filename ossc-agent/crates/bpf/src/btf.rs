@@ -89,11 +89,6 @@ static LAYOUT: LazyLock<Result<Layout, String>> = LazyLock::new(|| {
     Ok(Layout { offsets: offsets(&types)?, functions: types.functions() })
 });
 
-/// The offsets for the running kernel.
-pub(super) fn read() -> Result<Offsets, String> {
-    layout().map(|layout| layout.offsets)
-}
-
 /// Offsets and functions of the running kernel.
 pub(super) fn layout() -> Result<&'static Layout, String> {
     LAYOUT.as_ref().map_err(String::clone)
@@ -179,8 +174,7 @@ fn sigbus_handler(types: &KernelTypes) -> Option<u32> {
         Type::Struct(structure) => u32::try_from(structure.size()).ok(),
         _ => None,
     })?;
-    let signal = u32::try_from(Signal::SIGBUS as i32).ok()?;
-    Some(types.offset("sighand_struct", "action").ok()? + (signal - 1) * size)
+    Some(types.offset("sighand_struct", "action").ok()? + (Signal::SIGBUS as u32 - 1) * size)
 }
 
 /// Offsets that lead to the folios of a file. If one is missing, none is used.
@@ -269,7 +263,7 @@ mod tests {
 
     #[test]
     fn the_running_kernel_has_every_member() {
-        let offsets = read().unwrap();
+        let offsets = layout().unwrap().offsets;
         assert_eq!(offsets.task_tgid, offsets.task_pid + 4);
         assert!(offsets.inode_marks > 0 && offsets.request_position > 0 && offsets.buffers_are_source > 0);
         assert!(offsets.cache_head > 0 && offsets.folio_mapped > 0);

@@ -7,17 +7,16 @@
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use aya::maps::{MapData, RingBuf};
 use aya_log::EbpfLogger;
-use nix::errno::Errno;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use ossc_common::WAKE_INTERVAL_MS;
 
 use super::address_resolver::AddressResolver;
-use super::{Error, ProbeEvent, decode};
+use super::{ProbeEvent, decode};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
@@ -44,28 +43,24 @@ impl Consumer {
         mut logger: Option<Logger>,
         resolver: Arc<Mutex<AddressResolver>>,
         mut sink: impl FnMut(ProbeEvent) + Send + 'static,
-    ) -> Result<Self, Error> {
-        let start_failed = |error: Errno| Error::Consumer(io::Error::from(error));
+    ) -> io::Result<Self> {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
-        let stop = Arc::new(EventFd::from_value_and_flags(0, flags).map_err(start_failed)?);
+        let stop = Arc::new(EventFd::from_flags(flags)?);
         let stopped = Arc::clone(&stop);
         let run = move || {
-            privileges::retain_capabilities(privileges::PROBES);
             let (mut running, mut timeout_ms) = (true, IDLE_TIMEOUT_MS);
             while running {
                 running = wait(&records, logger.as_ref(), &stopped, timeout_ms);
                 timeout_ms = IDLE_TIMEOUT_MS;
                 while let Some(entry) = records.next() {
                     timeout_ms = BUSY_TIMEOUT_MS;
-                    match decode::decode_entry(&entry) {
-                        Some(entry) => lock(&resolver).handle(entry, &mut sink),
-                        None => {
-                            tracing::debug!(
-                                event = "probe_record_malformed",
-                                bytes = entry.len(),
-                                "malformed record in the eBPF ring buffer skipped"
-                            )
-                        }
+                    let record = decode::decode_record(&entry);
+                    if record.and_then(|record| lock(&resolver).handle(&record, &mut sink)).is_none() {
+                        tracing::debug!(
+                            event = "probe_record_malformed",
+                            bytes = entry.len(),
+                            "malformed record in the eBPF ring buffer skipped"
+                        );
                     }
                 }
                 if let Some(logger) = &mut logger {
@@ -73,7 +68,7 @@ impl Consumer {
                 }
             }
         };
-        let thread = thread::Builder::new().name("ossc-bpf".into()).spawn(run).map_err(Error::Consumer)?;
+        let thread = privileges::spawn("ossc-bpf", privileges::PROBES, run)?;
         Ok(Self { stop, thread: Some(thread) })
     }
 }

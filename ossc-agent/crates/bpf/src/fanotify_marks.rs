@@ -29,8 +29,8 @@ impl PermissionMarks {
     /// Whether readers of any of these files may be held.
     #[must_use]
     pub fn contains_any(&self, files: &[impl AsFd]) -> bool {
-        let is_held = |file: &dyn AsFd| inode::of(file.as_fd()).is_ok_and(|inode| self.0.contains(&inode));
-        !self.0.is_empty() && files.iter().any(|file| is_held(file))
+        !self.0.is_empty()
+            && files.iter().flat_map(|file| inode::of(file.as_fd())).any(|inode| self.0.contains(&inode))
     }
 }
 

@@ -7,10 +7,11 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use nix::sys::stat::{fstat, major, minor};
+use nix::sys::stat::fstat;
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, TMPFS_MAGIC, XFS_SUPER_MAGIC, fstatfs};
 use ossc_common::Inode;
 
+use nix::libc;
 use ossc_sys::procfs;
 
 /// Bits of the minor number in the kernel's `dev_t` (MINORBITS in include/linux/kdev_t.h).
@@ -19,30 +20,23 @@ const MINOR_BITS: u32 = 20;
 /// The inode behind a descriptor.
 pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
     let about = fstat(file)?;
-    let of_stat =
-        || io::Result::Ok(device_number(to_u32(major(about.st_dev))?, to_u32(minor(about.st_dev))?));
+    let of_stat = device_number(libc::major(about.st_dev), libc::minor(about.st_dev));
     let file_system = fstatfs(file)?.filesystem_type();
     // These show the number of their super block. Reading the mount table would take longer than loading a small file.
     if [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, TMPFS_MAGIC].contains(&file_system)
-        && let Some(device) = of_stat()?
+        && let Some(device) = of_stat
     {
         return Ok(Inode::new(device, about.st_ino));
     }
     let mount = procfs::mount_id_in_table(file)?
         .ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mnt_id"))?;
-    let device = match device_of(&procfs::own_mount_table()?, mount) {
-        Some(device) => Some(device),
-        // An earlier agent opened the file in its own mount namespace: systemd's sandbox creates one for each start.
-        None if file_system != BTRFS_SUPER_MAGIC => of_stat()?,
-        None => None,
-    };
+    // The mount is unknown if an earlier agent opened the file in its own mount namespace: systemd's sandbox creates
+    // one for each start.
+    let device = device_of(&procfs::own_mount_table()?, mount)
+        .or(of_stat.filter(|_| file_system != BTRFS_SUPER_MAGIC));
     let device =
         device.ok_or_else(|| io::Error::other(format!("mount {mount} is not in /proc/self/mountinfo")))?;
     Ok(Inode::new(device, about.st_ino))
-}
-
-fn to_u32(number: u64) -> io::Result<u32> {
-    u32::try_from(number).map_err(io::Error::other)
 }
 
 /// Whether reads of the file go through the generic page-cache functions that the probes trace. tmpfs has its own

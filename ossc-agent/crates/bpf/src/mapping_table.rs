@@ -30,7 +30,7 @@ pub(super) struct MappingTable {
 impl Mapping {
     /// The mapped range of the file.
     pub(super) fn file_range(&self) -> ByteRange {
-        ByteRange::new(self.offset, self.offset.saturating_add(self.memory.len()))
+        ByteRange::at(self.offset, self.memory.len())
     }
 
     /// The part of the mapping within `memory`, which overlaps it.
@@ -38,7 +38,7 @@ impl Mapping {
         let start = self.memory.start().max(memory.start());
         let end = self.memory.end().min(memory.end());
         let offset = self.offset.saturating_add(start - self.memory.start());
-        Self { memory: ByteRange::new(start, end.max(start)), offset, ..*self }
+        Self { memory: ByteRange::new(start, end), offset, ..*self }
     }
 }
 
@@ -75,7 +75,7 @@ impl MappingTable {
     /// a second time (mremap(2)).
     pub(super) fn remap(&mut self, process: u32, from: ByteRange, to: ByteRange) -> Vec<Mapping> {
         let mut parts = if from.is_empty() {
-            let at = ByteRange::new(from.start(), from.start().saturating_add(to.len()));
+            let at = ByteRange::at(from.start(), to.len());
             self.processes.get(&process).map(|mappings| overlapping(mappings, at)).unwrap_or_default()
         } else {
             self.unmap(process, from)
@@ -89,8 +89,7 @@ impl MappingTable {
         parts.retain(|part| part.memory.start() - from.start() < to.len());
         for part in &mut parts {
             let start = to.start() + (part.memory.start() - from.start());
-            let end = start.saturating_add(part.memory.len()).min(to.end());
-            part.memory = ByteRange::new(start, end);
+            part.memory = ByteRange::at(start, part.memory.len()).clip(to.end());
             self.map(process, *part);
         }
         parts

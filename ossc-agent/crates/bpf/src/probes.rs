@@ -41,13 +41,13 @@ impl Probes {
             return Err(Error::LockedDown);
         }
         let mut summary = ProbeSummary::default();
-        let offsets = btf::read();
+        let offsets = btf::layout().map(|layout| layout.offsets);
         let mut programs = load::load(config, offsets.as_ref().ok(), &mut summary)?;
         let logger = load::init_logger(&mut programs, &mut summary);
         let records = load::take_map(&mut programs, "RECORDS")?;
         let losses = load::take_map(&mut programs, "LOST")?;
-        let mut targets = TargetMap::new(load::take_map(&mut programs, "TARGETS")?);
-        let mapped = MappedRangeMap::new(load::take_map(&mut programs, "MAPPED")?);
+        let mut targets = TargetMap(load::take_map(&mut programs, "TARGETS")?);
+        let mapped = MappedRangeMap(load::take_map(&mut programs, "MAPPED")?);
         let watched = load::take_map(&mut programs, "WATCHED")?;
         // From here on the programs follow new child processes. The existing ones are found in /proc below.
         let attached = AttachedProbes::new(programs, config, offsets.map(drop), summary);
@@ -57,7 +57,8 @@ impl Probes {
             }
         }
         let resolver = Arc::new(Mutex::new(AddressResolver::new(page_size() as u64)));
-        let consumer = Consumer::start(records, logger, Arc::clone(&resolver), sink)?;
+        let consumer =
+            Consumer::start(records, logger, Arc::clone(&resolver), sink).map_err(Error::Consumer)?;
         Ok(Self {
             attached: Mutex::new(attached),
             _consumer: consumer,
@@ -104,8 +105,10 @@ impl Probes {
         let processes = match &self.chosen {
             Targets::AllProcesses => procfs::process_ids().unwrap_or_default().into_iter().collect(),
             Targets::Selected { cgroups, .. } => {
-                let mut processes = targets::cgroup_processes(cgroups);
-                processes.extend(lock(&self.targets).pids());
+                let mut processes = lock(&self.targets).pids();
+                for cgroup in cgroups {
+                    targets::collect_cgroup_processes(cgroup, &mut processes);
+                }
                 processes
             }
         };
@@ -143,14 +146,14 @@ impl Probes {
     pub fn dropped(&self) -> u64 {
         (0..LOSSES)
             .filter_map(|slot| self.losses.get(&slot, 0).ok())
-            .flat_map(|counts| counts.iter().copied().collect::<Vec<_>>())
+            .flat_map(|counts| counts.to_vec())
             .fold(lock(&self.attached).skipped(), u64::saturating_add)
     }
 
     /// The attached probes, and the features that this kernel lacks.
     #[must_use]
     pub fn summary(&self) -> ProbeSummary {
-        lock(&self.attached).summary().clone()
+        lock(&self.attached).summary.clone()
     }
 }
 

@@ -28,11 +28,6 @@ impl ProbeSummary {
         tracing::info!(event = "probes_attached", probes, missing, "eBPF probes attached");
     }
 
-    /// Records that a program runs at this tracepoint.
-    pub(super) fn add_attached(&mut self, tracepoint: String) {
-        self.attached.push(tracepoint);
-    }
-
     /// Records a missing feature, and logs it.
     pub(super) fn add_missing(
         &mut self,

@@ -3,7 +3,7 @@
 //! mappings that existed before.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
 use aya::maps::{HashMap, MapData};
@@ -15,15 +15,9 @@ use ossc_sys::procfs;
 
 /// The map `TARGETS` of the programs.
 #[derive(Debug)]
-pub(super) struct TargetMap {
-    map: HashMap<MapData, u32, u32>,
-}
+pub(super) struct TargetMap(pub(super) HashMap<MapData, u32, u32>);
 
 impl TargetMap {
-    pub(super) fn new(map: HashMap<MapData, u32, u32>) -> Self {
-        Self { map }
-    }
-
     /// Adds a process and its descendants, and returns them. `pid` may also be a thread of the process.
     ///
     /// A process is added before its children are listed. So a child either starts later and is added by the fork
@@ -39,7 +33,7 @@ impl TargetMap {
         let mut found = BTreeSet::from([process]);
         while !found.is_empty() {
             for &pid in &found {
-                self.map.insert(pid, 0, 0).map_err(|source| Error::TargetsFull { pid, source })?;
+                self.0.insert(pid, 0, 0).map_err(|source| Error::TargetsFull { pid, source })?;
             }
             added.append(&mut found);
             found = descendants(&parents().map_err(failed)?, &added);
@@ -55,29 +49,23 @@ impl TargetMap {
 
     /// Process ids of all current targets.
     pub(super) fn pids(&self) -> BTreeSet<u32> {
-        self.map.keys().filter_map(Result::ok).collect()
+        self.0.keys().filter_map(Result::ok).collect()
     }
 }
 
 /// The map `MAPPED` of the programs.
 #[derive(Debug)]
-pub(super) struct MappedRangeMap {
-    map: HashMap<MapData, u32, Span>,
-}
+pub(super) struct MappedRangeMap(pub(super) HashMap<MapData, u32, Span>);
 
 impl MappedRangeMap {
-    pub(super) fn new(map: HashMap<MapData, u32, Span>) -> Self {
-        Self { map }
-    }
-
     /// Adds a range of memory in which the process has mapped a watched file. If the map is full, faults there are not
     /// reported.
     pub(super) fn extend(&mut self, process: u32, memory: ByteRange) {
         let (mut begin, mut end) = (memory.start(), memory.end());
-        if let Ok(span) = self.map.get(&process, 0) {
+        if let Ok(span) = self.0.get(&process, 0) {
             (begin, end) = (begin.min(span.begin), end.max(span.end));
         }
-        if let Err(error) = self.map.insert(process, Span { begin, end }, 0) {
+        if let Err(error) = self.0.insert(process, Span { begin, end }, 0) {
             tracing::warn!(
                 event = "mapped_range_add_failed",
                 process,
@@ -110,14 +98,8 @@ fn descendants(parents: &[(u32, u32)], known: &BTreeSet<u32>) -> BTreeSet<u32> {
     }
 }
 
-/// Ids of the processes in these cgroups and below. Cgroups that cannot be read are skipped.
-pub(super) fn cgroup_processes(cgroups: &[PathBuf]) -> BTreeSet<u32> {
-    let mut found = BTreeSet::new();
-    cgroups.iter().for_each(|cgroup| collect_cgroup_processes(cgroup, &mut found));
-    found
-}
-
-fn collect_cgroup_processes(cgroup: &Path, found: &mut BTreeSet<u32>) {
+/// Adds the processes of a cgroup and of those below it.
+pub(super) fn collect_cgroup_processes(cgroup: &Path, found: &mut BTreeSet<u32>) {
     let processes = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
     found.extend(processes.lines().filter_map(|line| line.parse::<u32>().ok()));
     let below = fs::read_dir(cgroup).into_iter().flatten().filter_map(Result::ok);

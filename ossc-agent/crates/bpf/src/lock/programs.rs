@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::ffi::CStr;
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use crate::{btf, load};
 use aya::Ebpf;
@@ -208,17 +208,13 @@ fn refusal(program: &'static str, log: String, source: io::Error) -> LockError {
 /// The object with the addresses of these maps.
 fn relocate(maps: &Ebpf) -> Result<Object, String> {
     let mut object = Object::parse(load::OBJECT).map_err(|error| error.to_string())?;
-    let fds: Vec<(String, RawFd, aya_obj::Map)> = object
-        .maps
-        .iter()
-        .filter_map(|(name, map)| {
-            let fd = data(maps.map(name)?)?.fd().as_fd().as_raw_fd();
-            Some((name.clone(), fd, map.clone()))
-        })
-        .collect();
+    let definitions = object.maps.clone();
+    let fds = definitions.iter().filter_map(|(name, map)| {
+        Some((name.as_str(), data(maps.map(name)?)?.fd().as_fd().as_raw_fd(), map))
+    });
     let code: HashSet<_> = object.functions.keys().map(|(section, _)| *section).collect();
     object
-        .relocate_maps(fds.iter().map(|(name, fd, map)| (name.as_str(), *fd, map)), &code)
+        .relocate_maps(fds, &code)
         .and_then(|()| object.relocate_calls(&code))
         .map_err(|error| error.to_string())?;
     Ok(object)

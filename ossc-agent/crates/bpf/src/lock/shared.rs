@@ -13,7 +13,6 @@ use ossc_common::{
     Claims, LOCK_COUNT, LOCK_FILE_COUNT, LOCK_REFUSES, LOCKED_FILES_MAX, LOCKS_MAX, Lock, LockedFile,
     REFUSE_CLOSED, REFUSE_UNHELD,
 };
-use ossc_sys::crc64::Crc64;
 use ossc_sys::file::FileSystem;
 use ossc_sys::kernel_lock::{self, PinnedLock};
 
@@ -46,9 +45,12 @@ impl Variant {
     }
 
     fn name(self) -> String {
-        let mut object = Crc64::default();
-        object.update(load::OBJECT);
-        format!("{:016x}-{:?}{}", object.value(), self.held, if self.is_btrfs { "-btrfs" } else { "" })
+        format!(
+            "{}-{:?}{}",
+            ossc_sys::crc64::hex_id(load::OBJECT),
+            self.held,
+            if self.is_btrfs { "-btrfs" } else { "" }
+        )
     }
 }
 
