@@ -96,7 +96,7 @@ impl Api {
         let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let client = ApiClient::new(&address, &Path::new(SERVICE_ACCOUNT).join("ca.crt"));
-        client.map(Self).map_err(|error| failed(error_chain(&error).to_string()))
+        client.map(Self).map_err(|error| failed(error_chain(&error)))
     }
 
     /// The metadata of a node, from the server's cache.
@@ -180,7 +180,7 @@ impl Api {
         let headers = [("authorization", &*authorization), ("accept", form), ("content-type", content_type)];
         let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
         let response = self.0.send(method, target, &headers, body).await;
-        let (status, body) = response.map_err(|error| failed(None, error_chain(&error).to_string()))?;
+        let (status, body) = response.map_err(|error| failed(None, error_chain(&error)))?;
         if !matches!(status, 200 | 201) {
             let document = serde_json::from_slice::<Value>(&body).unwrap_or_default();
             let message = document["message"].as_str().unwrap_or_default();

@@ -12,8 +12,6 @@ use tokio::task::JoinSet;
 
 use self::http2::{Connection, Request};
 
-/// Bytes before each message: a flag for compression, and the length.
-const PREFIX_BYTES: usize = 5;
 /// Longest message of an error, in characters. Percent-encoded, it still fits into one frame.
 const MAX_MESSAGE_CHARS: usize = 1200;
 /// Characters that `grpc-message` encodes, besides those outside of ASCII.
@@ -85,11 +83,9 @@ fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Sta
     connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
     let (code, message) = match result {
         Ok(message) => {
-            let mut body = Vec::with_capacity(PREFIX_BYTES + message.len());
-            body.push(0);
-            body.extend(u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes());
-            body.extend(message);
-            connection.send_data(stream, &body);
+            // A message starts with a flag for compression, and its length.
+            let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
+            connection.send_data(stream, &[&[0][..], &length, &message].concat());
             (0, String::new())
         }
         Err(status) => (status.code as u8, status.message.chars().take(MAX_MESSAGE_CHARS).collect()),

@@ -42,7 +42,7 @@ pub async fn serve(
                         let text = merge(&collect().await);
                         return Response::builder()
                             .header(CONTENT_TYPE, OPEN_METRICS)
-                            .body(Full::new(Bytes::from(text)));
+                            .body(Full::<Bytes>::from(text));
                     }
                     Response::builder()
                         .status(StatusCode::NOT_FOUND)

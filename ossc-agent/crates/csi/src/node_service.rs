@@ -126,30 +126,24 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
             refusals.notified().await;
             tokio::time::sleep(REGISTRATION_PAUSE).await;
         };
+        let accept_all = async {
+            loop {
+                let socket = next_connection("kubelet", async || listener.accept().await).await;
+                let (plugin, service, refusals) = (plugin.clone(), Rc::clone(&service), Rc::clone(&refusals));
+                tokio::task::spawn_local(async move {
+                    let call = |method, message| {
+                        call(plugin.clone(), Rc::clone(&service), Rc::clone(&refusals), method, message)
+                    };
+                    if let Err(error) = grpc::serve_connection(socket, call).await {
+                        tracing::debug!(event = "kubelet_connection_failed", %error, "connection of the kubelet failed");
+                    }
+                });
+            }
+        };
         tokio::select! {
             () = retry => {}
-            never = accept_all(&listener, &plugin, &service, &refusals) => match never {},
+            () = accept_all => {}
         }
-    }
-}
-
-async fn accept_all(
-    listener: &UnixListener,
-    plugin: &Plugin,
-    service: &Rc<impl NodeService>,
-    refusals: &Rc<Notify>,
-) -> Infallible {
-    loop {
-        let socket = next_connection("kubelet", async || listener.accept().await).await;
-        let (plugin, service, refusals) = (plugin.clone(), Rc::clone(service), Rc::clone(refusals));
-        tokio::task::spawn_local(async move {
-            let call = |method, message| {
-                call(plugin.clone(), Rc::clone(&service), Rc::clone(&refusals), method, message)
-            };
-            if let Err(error) = grpc::serve_connection(socket, call).await {
-                tracing::debug!(event = "kubelet_connection_failed", %error, "connection of the kubelet failed");
-            }
-        });
     }
 }
 

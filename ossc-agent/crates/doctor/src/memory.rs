@@ -21,19 +21,15 @@ pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
 }
 
 fn available_memory(available: u64, model: Option<u64>) -> Check {
-    match model {
-        Some(model) if available < model => Check::warn(
-            "memory",
-            format!("{} available for a model of {}", ByteSize(available), ByteSize(model)),
-            "use a larger instance: what does not fit into the page cache is read from the disk again, at the speed \
-             of the disk",
-        ),
-        Some(model) => Check::ok(
-            "memory",
-            format!("{} available for a model of {}", ByteSize(available), ByteSize(model)),
-        ),
-        None => Check::ok("memory", format!("{} available", ByteSize(available))),
+    let seen = format!("{} available", ByteSize(available));
+    let Some(model) = model else { return Check::ok("memory", seen) };
+    let seen = format!("{seen} for a model of {}", ByteSize(model));
+    if available >= model {
+        return Check::ok("memory", seen);
     }
+    let advice = "use a larger instance: what does not fit into the page cache is read from the disk again, at the \
+                  speed of the disk";
+    Check::warn("memory", seen, advice)
 }
 
 fn dirty_limit(limit: u64, model: Option<u64>) -> Check {

@@ -43,24 +43,24 @@ pub(super) async fn checks(
     throughput: Duration,
 ) -> OriginReport {
     let mut checks = Vec::new();
-    let none = |checks| OriginReport { checks, ..OriginReport::default() };
-    if source.path().is_none() && !check_server(config, source, client, &mut checks).await {
-        return none(checks);
-    }
-    let objects = match list(config, source, client).await {
-        Ok((Listing { objects, archived, .. }, check)) => {
-            checks.push(check);
-            checks.extend(region(source, client.region()));
-            if let Some(first) = archived.first() {
-                checks.push(check_archived_read(client, first, archived.len()).await);
-            }
-            objects
+    let listed = async {
+        if source.path().is_none() {
+            check_server(config, source, client, &mut checks).await?;
         }
-        Err(check) => {
-            checks.push(check);
-            return none(checks);
+        list(config, source, client).await
+    };
+    let (Listing { objects, archived, .. }, check) = match listed.await {
+        Ok(listed) => listed,
+        Err(failed) => {
+            checks.push(failed);
+            return OriginReport { checks, ..OriginReport::default() };
         }
     };
+    checks.push(check);
+    checks.extend(region(source, client.region()));
+    if let Some(first) = archived.first() {
+        checks.push(check_archived_read(client, first, archived.len()).await);
+    }
     let sample = objects.iter().max_by_key(|object| object.size).filter(|object| object.size > 0).cloned();
     let mut speed = None;
     if let Some(sample) = sample {
@@ -76,13 +76,13 @@ pub(super) async fn checks(
     OriginReport { checks, objects: Some(objects), speed }
 }
 
-/// Adds the checks of the way to a server. Returns whether it answers.
+/// Adds the checks of the way to a server. The error is the check that shows that it does not answer.
 async fn check_server(
     config: &Config,
     source: &ossc_origin::Config,
     client: &Client,
     checks: &mut Vec<Check>,
-) -> bool {
+) -> Result<(), Check> {
     let addresses = match client.resolve_endpoint().await {
         Ok(addresses) => addresses,
         Err(error) => {
@@ -94,23 +94,18 @@ async fn check_server(
                 }
                 None => "check the endpoint and DNS".to_owned(),
             };
-            checks.push(Check::fail("endpoint", error_chain(&error), advice));
-            return false;
+            return Err(Check::fail("endpoint", error_chain(&error), advice));
         }
     };
     checks.extend(config.fetch.nics.iter().map(|nic| route::check(nic, &addresses)));
-    match client.probe_endpoint().await {
-        Ok(reach) => {
-            checks.push(endpoint(&source.endpoint, &addresses, reach.round_trip_time));
-            checks.push(clock(reach.clock_offset_seconds, source.kind));
-        }
-        Err(error) => {
-            let advice = "check the endpoint, the sources, the firewall and the proxy";
-            checks.push(Check::fail("endpoint", error_chain(&error), advice));
-            return false;
-        }
-    }
-    true
+    let advice = "check the endpoint, the sources, the firewall and the proxy";
+    let reach = client
+        .probe_endpoint()
+        .await
+        .map_err(|error| Check::fail("endpoint", error_chain(&error), advice))?;
+    checks.push(endpoint(&source.endpoint, &addresses, reach.round_trip_time));
+    checks.push(clock(reach.clock_offset_seconds, source.kind));
+    Ok(())
 }
 
 /// An empty name is that of AWS.

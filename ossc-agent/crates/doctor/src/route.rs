@@ -88,9 +88,8 @@ fn interface_of(address: IpAddr) -> Option<String> {
 
 /// Speed of a NIC, if its driver reports one; those of virtual NICs do not.
 fn link_speed(interface: &str) -> String {
-    let text = fs::read_to_string(format!("/sys/class/net/{interface}/speed")).unwrap_or_default();
-    match text.trim().parse::<u32>() {
-        Ok(mbits) if mbits < u32::MAX => format!(", {mbits} Mbit/s"),
+    match ossc_sys::procfs::read_number::<u32>(format!("/sys/class/net/{interface}/speed")) {
+        Some(mbits) if mbits < u32::MAX => format!(", {mbits} Mbit/s"),
         _ => String::new(),
     }
 }

@@ -44,8 +44,7 @@ fn is_version_of(name: &str, interpreter: &str) -> bool {
 
 /// The last component of a path. Control characters are replaced, because they would disturb a terminal.
 fn base_name(path: &OsStr) -> String {
-    let name = Path::new(path).file_name().unwrap_or(path).to_string_lossy();
-    name.chars().map(|character| if character.is_control() { '?' } else { character }).collect()
+    ossc_base::text::printable(&Path::new(path).file_name().unwrap_or(path).to_string_lossy())
 }
 
 #[cfg(test)]

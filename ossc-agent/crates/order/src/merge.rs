@@ -79,9 +79,6 @@ fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
             missing_after.entry(neighbour).or_default().push(block);
         }
     }
-    if missing_after.is_empty() {
-        return run;
-    }
     let mut merged = missing_after.remove(&None).unwrap_or_default();
     for block in run {
         merged.push(block);

@@ -51,18 +51,17 @@ pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> 
 
 /// The bytes and the read position. `NeedMore` has the number of bytes that parsing needs to continue.
 struct Cursor<'a> {
+    /// The bytes from `at` on.
     bytes: &'a [u8],
     at: u64,
 }
 
 impl<'a> Cursor<'a> {
     fn take(&mut self, len: u64) -> Result<&'a [u8], HeaderError> {
-        let end = self.at.checked_add(len).ok_or(HeaderError::Unknown)?;
-        let range = usize::try_from(self.at).ok().zip(usize::try_from(end).ok());
-        let bytes =
-            range.and_then(|(start, end)| self.bytes.get(start..end)).ok_or(HeaderError::NeedMore(end))?;
-        self.at = end;
-        Ok(bytes)
+        self.require(1, len)?;
+        self.at += len;
+        let len = usize::try_from(len).map_err(|_| HeaderError::Unknown)?;
+        self.bytes.split_off(..len).ok_or(HeaderError::Unknown)
     }
 
     fn u32(&mut self) -> Result<u32, HeaderError> {
@@ -85,7 +84,7 @@ impl<'a> Cursor<'a> {
     fn require(&self, items: u64, min_len: u64) -> Result<(), HeaderError> {
         let end = items.checked_mul(min_len).and_then(|len| len.checked_add(self.at));
         let end = end.ok_or(HeaderError::Unknown)?;
-        if end > self.bytes.len() as u64 { Err(HeaderError::NeedMore(end)) } else { Ok(()) }
+        if end - self.at > self.bytes.len() as u64 { Err(HeaderError::NeedMore(end)) } else { Ok(()) }
     }
 }
 
@@ -129,9 +128,6 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
             return Err(HeaderError::Unknown);
         }
         cursor.take(u64::from(dimensions) * 8 + 4 + 8)?;
-    }
-    if alignment == 0 {
-        return Err(HeaderError::Unknown);
     }
     cursor.at.checked_next_multiple_of(alignment).ok_or(HeaderError::Unknown)
 }

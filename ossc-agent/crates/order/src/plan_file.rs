@@ -79,11 +79,11 @@ impl Run {
 
     /// Clips the steps to the files, whose last grain may be shorter. Refuses steps outside of the files, and more bytes
     /// than the model has, which bounds the cost of merging the run.
-    fn clip(&mut self, files: &[(String, u64)]) -> Result<(), PlanFileError> {
+    /// `left` is the size of all files.
+    fn clip(&mut self, files: &[(String, u64)], mut left: u64) -> Result<(), PlanFileError> {
         if self.steps.len() > MAX_STEPS {
             return Err(PlanFileError::Invalid("a run has too many steps"));
         }
-        let mut left = files.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
         for step in &mut self.steps {
             let file = files.get(step.file.index());
             let (_, size) = file.ok_or(PlanFileError::Invalid("a step refers to an unknown file"))?;
@@ -174,6 +174,7 @@ impl RecordedRuns {
         if recorded.commands.len() > MAX_COMMANDS {
             return Err(PlanFileError::Invalid("it has too many commands"));
         }
+        let size = recorded.size();
         for (name, runs) in &mut recorded.commands {
             if name.is_empty() || name.len() > MAX_NAME || name.contains(char::is_control) {
                 return Err(PlanFileError::Invalid("a command name is empty, too long or not printable"));
@@ -181,7 +182,7 @@ impl RecordedRuns {
             if runs.is_empty() || runs.len() > MAX_RUNS {
                 return Err(PlanFileError::Invalid("a command has no runs or too many"));
             }
-            runs.iter_mut().try_for_each(|run| run.clip(&recorded.files))?;
+            runs.iter_mut().try_for_each(|run| run.clip(&recorded.files, size))?;
         }
         Ok(recorded)
     }

@@ -165,22 +165,19 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let metadata = file.metadata().map_err(failed)?;
     let writable_by_others = (Mode::S_IWGRP | Mode::S_IWOTH).bits();
     let problem = if !metadata.is_file() {
-        Some("it is not a regular file")
+        "it is not a regular file"
     } else if metadata.uid() != geteuid().as_raw() {
-        Some("another user owns it")
+        "another user owns it"
     } else if metadata.mode() & writable_by_others != 0 {
-        Some("other users can write to it")
+        "other users can write to it"
     } else if metadata.len() > MAX_BYTES {
-        Some("it is larger than any valid file")
+        "it is larger than any valid file"
     } else {
-        None
+        let mut text = Vec::new();
+        file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
+        return Ok(Some(text));
     };
-    if let Some(problem) = problem {
-        return Err(Error::Untrusted { path: path.to_owned(), problem });
-    }
-    let mut text = Vec::new();
-    file.take(MAX_BYTES).read_to_end(&mut text).map_err(failed)?;
-    Ok(Some(text))
+    Err(Error::Untrusted { path: path.to_owned(), problem })
 }
 
 #[cfg(test)]

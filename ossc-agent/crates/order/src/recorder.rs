@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use serde::{Deserialize, Serialize};
 
-use ossc_base::{Access, AccessKind, BlockIndex, BlockSize, ByteRange, FileId, Layout};
+use ossc_base::{Access, AccessKind, BlockSize, ByteRange, FileId, Layout};
 
 /// Most steps of a recording; later ones are dropped. A model of 1 TiB that is read in shuffled blocks of 16 MiB has as
 /// many.
@@ -103,19 +103,20 @@ impl AccessRecorder {
     /// The recording so far, in the order of first access.
     #[must_use]
     pub fn steps(&self) -> Vec<AccessStep> {
-        let mut touched: Vec<(u64, FileId, u32)> = (0..)
+        let mut touched: Vec<_> = (0..)
             .map(FileId)
             .zip(&self.files)
             .flat_map(|(id, file)| {
-                (0..).zip(&file.first_touch_ns).map(move |(block, first)| (first.load(Relaxed), id, block))
+                file.layout
+                    .blocks()
+                    .zip(&file.first_touch_ns)
+                    .map(move |(block, first)| (first.load(Relaxed), id, file.layout.range_of(block)))
             })
             .filter(|(at, ..)| *at != UNTOUCHED)
             .collect();
         touched.sort_unstable();
         let mut steps: Vec<AccessStep> = Vec::new();
-        for (at, id, block) in touched {
-            let Some(file) = self.files.get(id.index()) else { continue };
-            let range = file.layout.range_of(BlockIndex(block));
+        for (at, id, range) in touched {
             let is_full = steps.len() == MAX_STEPS;
             match steps.last_mut() {
                 Some(last) if last.file == id && last.range.end() == range.start() => {

@@ -2,7 +2,6 @@
 //! nothing. The status server requests the snapshots, and has the speeds sampled once a second.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -70,6 +69,7 @@ pub struct LoadComponents {
 }
 
 /// Collects the status of a load.
+#[derive(Debug)]
 pub struct StatusCollector {
     about: LoadInfo,
     components: LoadComponents,
@@ -82,17 +82,8 @@ pub struct StatusCollector {
     /// Progress of reading complete files into the page cache.
     warming: OnceLock<ossc_warm::ProgressHandle>,
     /// Problems that slow the load down or keep it from completing.
-    problems: Mutex<LoadProblems>,
-}
-
-#[derive(Debug, Clone, Default)]
-struct LoadProblems {
-    refused: Vec<RefusedFile>,
-    disk: Option<DiskBottleneck>,
-}
-
-fn kernel_lock(state: &LockState) -> Option<KernelLock> {
-    state.get().map(|result| KernelLock { attached: result.is_ok(), error: result.err() })
+    refused: Mutex<Vec<RefusedFile>>,
+    disk: Mutex<Option<DiskBottleneck>>,
 }
 
 fn warming(progress: &ossc_warm::WarmupProgress) -> WarmupStats {
@@ -112,14 +103,16 @@ fn priority_counts(stats: PriorityStats) -> PriorityCounts {
 }
 
 /// Bytes received so far, source by source.
+#[derive(Debug)]
 struct ThroughputSample {
     at: Instant,
     received: Vec<u64>,
 }
 
-impl fmt::Debug for StatusCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StatusCollector").field("about", &self.about).finish_non_exhaustive()
+impl ThroughputSample {
+    /// Bytes per second of the source at `place`, which has sent `bytes` in all at the time `end`.
+    fn speed_until(&self, end: Instant, place: usize, bytes: u64) -> u64 {
+        per_second(bytes.saturating_sub(self.received.get(place).copied().unwrap_or(0)), end - self.at)
     }
 }
 
@@ -136,7 +129,8 @@ impl StatusCollector {
             samples: Mutex::default(),
             gate: OnceLock::new(),
             warming: OnceLock::new(),
-            problems: Mutex::default(),
+            refused: Mutex::default(),
+            disk: Mutex::default(),
         }
     }
 
@@ -152,12 +146,12 @@ impl StatusCollector {
 
     /// Replaces the list of files that cannot be fetched.
     pub fn set_refused_files(&self, files: Vec<RefusedFile>) {
-        lock(&self.problems).refused = files;
+        *lock(&self.refused) = files;
     }
 
     /// Sets the disk that limits the speed of the load, or clears it.
     pub fn set_disk_bottleneck(&self, disk: Option<DiskBottleneck>) {
-        lock(&self.problems).disk = disk;
+        *lock(&self.disk) = disk;
     }
 
     /// Metrics of the gate.
@@ -221,7 +215,7 @@ impl StatusCollector {
         let sums = self.components.requests.totals();
         let counts = &progress.counts;
         let readers = self.readers();
-        let LoadProblems { refused, disk } = lock(&self.problems).clone();
+        let (refused, disk) = (lock(&self.refused).clone(), *lock(&self.disk));
         Snapshot {
             refused,
             disk,
@@ -238,7 +232,11 @@ impl StatusCollector {
             state: if is_complete { LoadState::Complete } else { LoadState::Loading },
             gate: self.gate.get().map(|(mode, ..)| mode.clone()),
             gate_broken: self.gate().snapshot().broken,
-            kernel_lock: self.gate.get().and_then(|(.., lock)| kernel_lock(lock)),
+            kernel_lock: self
+                .gate
+                .get()
+                .and_then(|(.., lock)| lock.get())
+                .map(|result| KernelLock { attached: result.is_ok(), error: result.err() }),
             bytes: ByteProgress {
                 total: progress.bytes_total,
                 ready: progress.bytes_ready,
@@ -291,20 +289,15 @@ impl StatusCollector {
 
     fn sources(&self, network: &ConnectionStats) -> Vec<SourceStats> {
         let samples = lock(&self.samples);
-        let before = samples.len().checked_sub(SPEED_SAMPLES).or(Some(0)).and_then(|at| samples.get(at));
+        let before = samples.get(samples.len().saturating_sub(SPEED_SAMPLES));
         let now = Instant::now();
-        let speed = |place: usize, bytes: u64| {
-            let before =
-                before.map(|sample| (sample.at, sample.received.get(place).copied().unwrap_or_default()));
-            before.map_or(0.0, |(at, was)| as_f64(per_second(bytes.saturating_sub(was), now - at)))
-        };
         let source = |(place, (source, nic, bytes)): (usize, (&str, Option<String>, u64))| {
             let nic_stats = network.nics.get(place).filter(|_| nic.is_some());
             SourceStats {
                 source: source.to_owned(),
                 nic,
                 received_bytes: bytes,
-                bytes_per_second: speed(place, bytes),
+                bytes_per_second: as_f64(before.map_or(0, |before| before.speed_until(now, place, bytes))),
                 connections: nic_stats.map(|nic| nic.connections),
                 up: nic_stats.map(|nic| nic.is_up),
             }
@@ -318,8 +311,7 @@ impl StatusCollector {
         let of_source = |place: usize| {
             let pairs = samples.iter().zip(samples.iter().skip(1));
             let between = pairs.map(|(before, after)| {
-                let bytes = |sample: &ThroughputSample| sample.received.get(place).copied().unwrap_or(0);
-                per_second(bytes(after).saturating_sub(bytes(before)), after.at - before.at)
+                before.speed_until(after.at, place, after.received.get(place).copied().unwrap_or(0))
             });
             between.collect()
         };

@@ -120,15 +120,19 @@ fn peers(registry: &mut Registry, sharing: &PeerSharing) {
         ("peer_origin_read", "reason", ["owner", "backup", "fallback", "no_peers", "refetch"]),
         ("peer_origin", "why", ["own", "stand_in", "escape", "alone", "again"]),
     ] {
-        let counts: Vec<_> = reasons.into_iter().zip(counts).collect();
         let help = "Bytes of blocks that this node requested from the store, by reason";
-        registry.register_with_unit(name, help, Unit::Bytes, counters(label, &counts));
+        registry.register_with_unit(
+            name,
+            help,
+            Unit::Bytes,
+            counters(label, reasons.into_iter().zip(counts)),
+        );
     }
     let help = "Bytes of blocks sent to peers";
     registry.register_with_unit("peer_served", help, Unit::Bytes, counter(bytes.served));
     let asked = &sharing.requests;
     let requests = [("owner", asked.owner), ("holder", asked.holder)];
-    registry.register("peer_requests", "Requests to peers for blocks", counters("to", &requests));
+    registry.register("peer_requests", "Requests to peers for blocks", counters("to", requests));
     let answers = [
         ("redirected", asked.redirected),
         ("not_yet", asked.not_yet),
@@ -138,7 +142,7 @@ fn peers(registry: &mut Registry, sharing: &PeerSharing) {
         ("corrupt", asked.corrupt),
     ];
     let help = "Requests to peers that did not return the block";
-    registry.register("peer_misses", help, counters("answer", &answers));
+    registry.register("peer_misses", help, counters("answer", answers));
 }
 
 fn requests(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
@@ -200,7 +204,7 @@ fn readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector)
     let help = "1 if the kernel refuses the lock of incomplete files: readers get zeros if agent and keeper are both killed";
     let is_missing = snapshot.kernel_lock.as_ref().is_some_and(|lock| !lock.attached);
     registry.register("kernel_lock_missing", help, gauge(is_missing.into()));
-    let accesses = counters("result", &[("hit", snapshot.prefetch.hits), ("miss", snapshot.prefetch.misses)]);
+    let accesses = counters("result", [("hit", snapshot.prefetch.hits), ("miss", snapshot.prefetch.misses)]);
     let help =
         "First accesses of readers to blocks: hit if the bytes were ready, miss if the reader had to wait";
     registry.register("prefetch_accesses", help, accesses.clone());
@@ -216,10 +220,13 @@ fn counter(value: u64) -> ConstCounter<u64> {
 }
 
 /// A counter for each value of the label.
-fn counters(label: &'static str, counts: &[(&str, u64)]) -> Family<Labels<1>, Counter> {
+fn counters(
+    label: &'static str,
+    counts: impl IntoIterator<Item = (&'static str, u64)>,
+) -> Family<Labels<1>, Counter> {
     let family: Family<Labels<1>, Counter> = Family::default();
     for (name, count) in counts {
-        family.get_or_create(&[(label, (*name).to_owned())]).inc_by(*count);
+        family.get_or_create(&[(label, name.to_owned())]).inc_by(count);
     }
     family
 }

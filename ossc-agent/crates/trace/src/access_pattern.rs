@@ -65,15 +65,13 @@ impl PatternDetector {
         let max_gap = if kind == AccessKind::Fault { MAX_FAULT_GAP } else { 0 };
         let run_start = match self.last {
             Some(last) if is_contiguous(kind, last.range, range, max_gap) => last.run_start,
-            Some(last) => {
-                let jump = i128::from(range.start()) - i128::from(last.run_start);
-                if self.jumps.len() < JUMPS_MAX || self.jumps.contains_key(&jump) {
-                    *self.jumps.entry(jump).or_default() += 1;
+            last => {
+                if let Some(last) = last {
+                    let jump = i128::from(range.start()) - i128::from(last.run_start);
+                    if self.jumps.len() < JUMPS_MAX || self.jumps.contains_key(&jump) {
+                        *self.jumps.entry(jump).or_default() += 1;
+                    }
                 }
-                self.runs += 1;
-                range.start()
-            }
-            None => {
                 self.runs += 1;
                 range.start()
             }

@@ -50,25 +50,26 @@ pub(super) struct Coalescer {
 impl Coalescer {
     /// Adds an access, whose time is given since the start of the trace.
     pub(super) fn push(&mut self, access: &Access) {
+        let Access { file, range, kind, pid, tid, at_ns } = *access;
         let line = CoalescedAccess {
-            file: access.file,
-            kind: access.kind,
-            pid: access.pid,
-            tid: access.tid,
-            range: access.range,
-            first_ns: access.at_ns,
-            last_ns: access.at_ns,
+            file,
+            kind,
+            pid,
+            tid,
+            range,
+            first_ns: at_ns,
+            last_ns: at_ns,
             count: 1,
-            last: access.range,
+            last: range,
         };
-        let key = (access.tid, access.file, access.kind);
+        let key = (tid, file, kind);
         match self.open.get_mut(&key) {
             Some(open) if open.can_extend(access) => {
-                let start = open.range.start().min(access.range.start());
-                open.range = ByteRange::new(start, open.range.end().max(access.range.end()));
-                open.last_ns = open.last_ns.max(access.at_ns);
+                open.range =
+                    ByteRange::new(open.range.start().min(range.start()), open.range.end().max(range.end()));
+                open.last_ns = open.last_ns.max(at_ns);
                 open.count += 1;
-                open.last = access.range;
+                open.last = range;
             }
             Some(open) => {
                 let done = std::mem::replace(open, line);
@@ -80,28 +81,15 @@ impl Coalescer {
 
     /// Takes the finished lines that no older, open line precedes at `now_ns`.
     pub(super) fn take_finished(&mut self, now_ns: u64) -> Vec<CoalescedAccess> {
-        self.close(|line| line.is_expired(now_ns));
-        match self.open.values().map(|line| line.first_ns).min() {
-            // The number of a line is never the largest, so lines of the same instant wait.
-            Some(oldest) => {
-                let later = self.done.split_off(&(oldest, 0));
-                std::mem::replace(&mut self.done, later).into_values().collect()
-            }
-            None => std::mem::take(&mut self.done).into_values().collect(),
-        }
-    }
-
-    /// Takes all remaining lines.
-    pub(super) fn finish(&mut self) -> Vec<CoalescedAccess> {
-        self.close(|_| true);
-        std::mem::take(&mut self.done).into_values().collect()
-    }
-
-    fn close(&mut self, over: impl Fn(&CoalescedAccess) -> bool) {
-        let mut closed: Vec<_> = self.open.extract_if(|_, line| over(line)).map(|(_, line)| line).collect();
-        // The map's order is random; the output's should not be.
+        let mut closed: Vec<_> =
+            self.open.extract_if(|_, line| line.is_expired(now_ns)).map(|(_, line)| line).collect();
+        // The order of a hash map must not show in the output.
         closed.sort_by_key(|line| (line.first_ns, line.tid, line.file));
         closed.into_iter().for_each(|line| self.push_finished(line));
+        let oldest = self.open.values().map(|line| line.first_ns).min().unwrap_or(u64::MAX);
+        // Lines of the same instant as the oldest open one wait, too.
+        let later = self.done.split_off(&(oldest, 0));
+        std::mem::replace(&mut self.done, later).into_values().collect()
     }
 
     fn push_finished(&mut self, line: CoalescedAccess) {
@@ -142,7 +130,7 @@ mod tests {
     fn lines(accesses: &[Access]) -> Vec<Short> {
         let mut coalescer = Coalescer::default();
         accesses.iter().for_each(|access| coalescer.push(access));
-        let lines = coalescer.finish();
+        let lines = coalescer.take_finished(u64::MAX);
         assert!(lines.is_sorted_by_key(|line| line.first_ns));
         lines.iter().map(|line| (line.tid, line.range.start(), line.range.end(), line.count)).collect()
     }

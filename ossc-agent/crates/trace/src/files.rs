@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use nix::libc::O_PATH;
 
 use super::Error;
-use ossc_base::FileId;
 use ossc_modeldir::STATE_DIR;
 use ossc_sys::file_tree::FileTree;
 
@@ -23,11 +22,6 @@ pub(super) struct TracedFile {
 }
 
 impl TracedFile {
-    /// The id of the file with this index in the list.
-    pub(super) fn id_at(index: usize) -> FileId {
-        FileId(u32::try_from(index).unwrap_or(u32::MAX))
-    }
-
     /// A descriptor that identifies the file but cannot read it. Opening it is not traced.
     pub(super) fn open_path(&self) -> Result<File, Error> {
         OpenOptions::new()

@@ -42,10 +42,6 @@ pub(super) trait FormatWriter {
     fn redraw(&mut self, _info: &TraceInfo, _summary: &Summary, _out: &mut dyn Write) -> io::Result<()> {
         Ok(())
     }
-    /// Whether `redraw` is to be called.
-    fn is_live(&self) -> bool {
-        false
-    }
     /// Called once, after all lines.
     fn end(&mut self, info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()>;
 }

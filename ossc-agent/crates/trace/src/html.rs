@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::coalesce::CoalescedAccess;
@@ -39,37 +38,13 @@ pub(super) struct Html {
     plot: Plot,
 }
 
-/// A file as the page shows it.
-#[derive(Serialize)]
-struct File<'a> {
-    name: &'a str,
-    path: String,
-    size: u64,
-    touched: u64,
-    reads: u64,
-    faults: u64,
-    opens: u64,
-    maps: u64,
-    threads: usize,
-    order: String,
-    /// Eight numbers for each mark: microseconds since the start of the previous mark, microseconds it took, start,
-    /// length, index of the thread, index of the kind, accesses, whether it is a sweep. Flat, because it is most of the
-    /// page.
-    marks: Vec<u64>,
-}
-
 impl Html {
-    pub(super) fn new() -> Self {
-        Self { plot: Plot::new(Vec::new()) }
+    pub(super) fn new(info: &TraceInfo) -> Self {
+        Self { plot: Plot::new(info.files.iter().map(|file| file.size).collect()) }
     }
 }
 
 impl FormatWriter for Html {
-    fn begin(&mut self, info: &TraceInfo, _out: &mut dyn Write) -> io::Result<()> {
-        self.plot = Plot::new(info.files.iter().map(|file| file.size).collect());
-        Ok(())
-    }
-
     fn access(&mut self, _info: &TraceInfo, line: &CoalescedAccess, _out: &mut dyn Write) -> io::Result<()> {
         self.plot.add(line);
         Ok(())
@@ -95,6 +70,9 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         let ms = (plot.bin_ns() / NS_PER_MS).max(1);
         notes.push(format!("Accesses near each other within {ms} ms are drawn together."));
     }
+    // Eight numbers for each mark: microseconds since the start of the previous mark, microseconds it took, start,
+    // length, index of the thread, index of the kind, accesses, whether it is a sweep. Flat, because it is most of the
+    // page.
     let mut marks: Vec<Vec<u64>> = vec![Vec::new(); info.files.len()];
     let mut before = vec![0; info.files.len()];
     for mark in plot.marks() {
@@ -109,18 +87,20 @@ fn data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
     }
     let files = info.files.iter().zip(&info.names).zip(&summary.files).zip(marks);
     let files: Vec<_> = files
-        .map(|(((file, name), counts), marks)| File {
-            name,
-            path: file.path.display().to_string(),
-            size: file.size,
-            touched: counts.touched,
-            reads: counts.reads,
-            faults: counts.faults,
-            opens: counts.opens,
-            maps: counts.maps,
-            threads: counts.threads,
-            order: describe_pattern(counts),
-            marks,
+        .map(|(((file, name), counts), marks)| {
+            json!({
+                "name": name,
+                "path": file.path.to_string_lossy(),
+                "size": file.size,
+                "touched": counts.touched,
+                "reads": counts.reads,
+                "faults": counts.faults,
+                "opens": counts.opens,
+                "maps": counts.maps,
+                "threads": counts.threads,
+                "order": describe_pattern(counts),
+                "marks": marks,
+            })
         })
         .collect();
     let threads: Vec<_> = info
@@ -167,7 +147,7 @@ mod tests {
         let mut recorder = Recorder::new(&files, nobody);
         recorder.start(0);
         let mut info = TraceInfo::new(files, "2026-01-01T00:00:00Z".into(), 0);
-        let (mut writer, mut out) = (Html::new(), Vec::new());
+        let (mut writer, mut out) = (Html::new(&info), Vec::new());
         writer.begin(&info, &mut out).unwrap();
         let mut write = |batch: crate::recorder::Batch| {
             info.threads.extend(batch.threads.into_iter().map(|thread| (thread.tid, thread)));
@@ -179,7 +159,7 @@ mod tests {
             recorder.record(access);
             write(recorder.take(access.at_ns));
         }
-        write(recorder.finish());
+        write(recorder.take(u64::MAX));
         let summary = Summary { duration_ns, ..recorder.summary() };
         writer.end(&info, &summary, &mut out).unwrap();
         String::from_utf8(out).unwrap()

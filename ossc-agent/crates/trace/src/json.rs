@@ -29,12 +29,7 @@ enum Record<'a> {
         path: &'a str,
         size: u64,
     },
-    Thread {
-        pid: u32,
-        tid: u32,
-        process: &'a str,
-        name: &'a str,
-    },
+    Thread(&'a Thread),
     Access {
         file: u32,
         kind: &'static str,
@@ -75,8 +70,7 @@ impl FormatWriter for Json {
     }
 
     fn thread(&mut self, thread: &Thread, out: &mut dyn Write) -> io::Result<()> {
-        let Thread { pid, tid, process, name } = thread;
-        write(&Record::Thread { pid: *pid, tid: *tid, process, name }, out)
+        write(&Record::Thread(thread), out)
     }
 
     fn access(&mut self, _info: &TraceInfo, line: &CoalescedAccess, out: &mut dyn Write) -> io::Result<()> {

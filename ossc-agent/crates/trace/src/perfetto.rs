@@ -42,13 +42,13 @@ impl Perfetto {
     fn track(&mut self, line: &CoalescedAccess) -> (u64, bool) {
         let tracks = self.tracks.entry(line.tid).or_default();
         let free = tracks.iter().position(|&until| until <= line.first_ns);
-        let (index, is_new) = free.map_or((tracks.len(), true), |index| (index, false));
+        let index = free.unwrap_or(tracks.len());
         let until = line.last_ns.max(line.first_ns + 1);
         match tracks.get_mut(index) {
             Some(track) => *track = until,
             None => tracks.push(until),
         }
-        (u64::from(line.tid) + TRACK_ID_STRIDE * index as u64, is_new)
+        (u64::from(line.tid) + TRACK_ID_STRIDE * index as u64, free.is_none())
     }
 }
 
@@ -144,7 +144,10 @@ mod tests {
         let (mut writer, mut out) = (Perfetto::default(), Vec::new());
         writer.begin(&info, &mut out).unwrap();
         writer.thread(&thread, &mut out).unwrap();
-        coalescer.finish().iter().for_each(|line| writer.access(&info, line, &mut out).unwrap());
+        coalescer
+            .take_finished(u64::MAX)
+            .iter()
+            .for_each(|line| writer.access(&info, line, &mut out).unwrap());
         let summary = crate::recorder::Recorder::new(&info.files, |_, _| unreachable!()).summary();
         writer.end(&info, &summary, &mut out).unwrap();
 

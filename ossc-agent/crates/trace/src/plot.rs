@@ -86,16 +86,14 @@ impl Plot {
         self.marks.sort_by_key(|PlotMark { access: line, .. }| {
             (line.file, line.tid, line.kind as u8, line.first_ns / bin, line.range.start())
         });
-        let mut merged: Vec<PlotMark> = Vec::with_capacity(self.marks.len() / 2);
-        for mark in self.marks.drain(..) {
+        self.marks.dedup_by(|mark, before| {
             let size = self.sizes.get(mark.access.file.index()).copied().unwrap_or(0);
-            let max_gap = size.checked_div(self.offset_bins).unwrap_or(size);
-            match merged.last_mut() {
-                Some(before) if before.can_merge(&mark, bin, max_gap) => before.merge_with(&mark),
-                _ => merged.push(mark),
+            let can_merge = before.can_merge(mark, bin, size.checked_div(self.offset_bins).unwrap_or(size));
+            if can_merge {
+                before.merge_with(mark);
             }
-        }
-        self.marks = merged;
+            can_merge
+        });
     }
 }
 
@@ -140,7 +138,7 @@ mod tests {
             coalescer.push(&Access { file: FileId(file), range, kind: AccessKind::Read, pid: 1, tid, at_ns });
             coalescer.take_finished(at_ns).iter().for_each(|line| plot.add(line));
         }
-        coalescer.finish().iter().for_each(|line| plot.add(line));
+        coalescer.take_finished(u64::MAX).iter().for_each(|line| plot.add(line));
         plot
     }
 
@@ -190,7 +188,7 @@ mod tests {
                 let range = ByteRange::new(u64::from(n), u64::from(n) + 1);
                 let (file, kind) = (FileId(n % 15), AccessKind::Read);
                 coalescer.push(&Access { file, range, kind, pid: 1, tid: n % 4, at_ns: n.into() });
-                coalescer.finish()[0]
+                coalescer.take_finished(u64::MAX)[0]
             });
         }
         assert!(plot.marks().len() <= 60 * 4, "{}", plot.marks().len());

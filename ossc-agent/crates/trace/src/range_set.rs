@@ -22,11 +22,13 @@ pub(super) struct RangeSet {
     limit: usize,
 }
 
-impl RangeSet {
-    pub(super) fn new() -> Self {
+impl Default for RangeSet {
+    fn default() -> Self {
         Self::with_limit(RANGES_MAX)
     }
+}
 
+impl RangeSet {
     fn with_limit(limit: usize) -> Self {
         Self { ranges: BTreeMap::new(), total: 0, granularity: 1, limit }
     }
@@ -91,7 +93,7 @@ mod tests {
             (&[(0, 5), (10, 15), (20, 25), (3, 22)], 25, 1),
             (&[(0, 100), (20, 30)], 100, 1),
         ] {
-            let mut ranges = RangeSet::new();
+            let mut ranges = RangeSet::default();
             for &(start, end) in inserted {
                 ranges.insert(ByteRange::new(start, end));
             }
@@ -102,7 +104,7 @@ mod tests {
     #[test]
     fn random_inserts_equal_a_set_of_bytes() {
         let mut random = fastrand::Rng::with_seed(7);
-        let mut ranges = RangeSet::new();
+        let mut ranges = RangeSet::default();
         let mut model = vec![false; 1000];
         for _ in 0..400 {
             let start = random.u64(0..990);

@@ -64,10 +64,9 @@ impl Recorder {
         let access = Access { range: access.range.clip(*size), at_ns, ..access };
         self.accesses += 1;
         counts.record(&access);
-        let new_threads = &mut self.new_threads;
         self.threads.entry(access.tid).or_insert_with(|| {
             let thread = (self.resolve_thread)(access.pid, access.tid);
-            new_threads.push(thread.clone());
+            self.new_threads.push(thread.clone());
             thread
         });
         if self.coalescer.finished_count() < MAX_PENDING {
@@ -87,14 +86,9 @@ impl Recorder {
     }
 
     /// Takes the lines that are finished at this `CLOCK_MONOTONIC` time.
+    /// With `u64::MAX`, it takes all.
     pub(super) fn take(&mut self, now_ns: u64) -> Batch {
         let lines = self.coalescer.take_finished(now_ns.saturating_sub(self.start_ns.unwrap_or(now_ns)));
-        Batch { threads: std::mem::take(&mut self.new_threads), accesses: lines }
-    }
-
-    /// Takes all remaining lines, after the last access.
-    pub(super) fn finish(&mut self) -> Batch {
-        let lines = self.coalescer.finish();
         Batch { threads: std::mem::take(&mut self.new_threads), accesses: lines }
     }
 
@@ -120,7 +114,7 @@ impl Recorder {
 }
 
 /// A thread that was seen.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub(super) struct Thread {
     pub(super) pid: u32,
     pub(super) tid: u32,
@@ -168,7 +162,7 @@ mod tests {
         // At the end of the file, where a reader learns that it is the end.
         recorder.record(access(0, 128, 192, 1030));
         recorder.record(access(9, 0, 1, 1040));
-        let batch = recorder.finish();
+        let batch = recorder.take(u64::MAX);
         let [line] = batch.accesses[..] else { panic!("{batch:?}") };
         assert_eq!((line.range, line.count), (ByteRange::new(0, 100), 3));
         assert_eq!((line.first_ns, line.last_ns), (10, 30));

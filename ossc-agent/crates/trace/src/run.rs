@@ -56,9 +56,10 @@ async fn trace<'a>(
     let (start_ns, started) = (monotonic_ns(), jiff::Timestamp::now().to_string());
     lock(&recorder).start(start_ns);
     let blind_spots = blind_spots(&probes);
+    let info = TraceInfo::new(files, started, start_ns);
     let mut writer = TraceOutput {
-        format_writer: writer_for(config.format, config.top),
-        info: TraceInfo::new(files, started, start_ns),
+        format_writer: writer_for(config, &info),
+        info,
         out: match &mut file {
             Some(file) => file,
             None => &mut *stdout,
@@ -91,12 +92,11 @@ async fn trace<'a>(
     let dropped = probes.dropped();
     // When this returns, the recorder has all accesses.
     drop(probes);
-    let result = result.and_then(|status| {
-        writer.write(&lock(&recorder).finish())?;
-        Ok(status)
-    });
     let summary = Summary { duration_ns, dropped, blind_spots, ..lock(&recorder).summary() };
-    let result = result.and_then(|status| writer.end(&summary).map(|()| status));
+    let result = result.and_then(|status| {
+        writer.write(&lock(&recorder).take(u64::MAX))?;
+        writer.end(&summary).map(|()| status)
+    });
     let info = writer.info;
     let status = match result {
         // The reader of the output has closed it.
@@ -121,13 +121,13 @@ async fn trace<'a>(
 }
 
 /// The writer for a format.
-fn writer_for(format: Format, live: bool) -> Box<dyn FormatWriter> {
-    match format {
-        Format::Text if live => Box::new(text::Top::default()),
+fn writer_for(config: &Config, info: &TraceInfo) -> Box<dyn FormatWriter> {
+    match config.format {
+        Format::Text if config.top => Box::new(text::Top::default()),
         Format::Text => Box::new(text::Text),
         Format::Json => Box::new(json::Json),
         Format::Perfetto => Box::new(perfetto::Perfetto::default()),
-        Format::Html => Box::new(html::Html::new()),
+        Format::Html => Box::new(html::Html::new(info)),
     }
 }
 
@@ -144,13 +144,7 @@ async fn event_loop(
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut redraw = interval(REDRAW_INTERVAL);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let time_limit = async {
-        match config.duration {
-            Some(duration) => sleep(duration).await,
-            None => std::future::pending().await,
-        }
-    };
-    tokio::pin!(time_limit);
+    let mut time_limit = std::pin::pin!(sleep(config.duration.unwrap_or(Duration::MAX)));
     loop {
         tokio::select! {
             biased;
@@ -165,7 +159,7 @@ async fn event_loop(
                 let batch = lock(recorder).take(monotonic_ns());
                 writer.write(&batch)?;
             }
-            _ = redraw.tick(), if writer.format_writer.is_live() => {
+            _ = redraw.tick(), if config.top => {
                 writer.format_writer.redraw(&writer.info, &summary_so_far(), writer.out)?;
                 writer.out.flush()?;
             }
@@ -206,8 +200,8 @@ fn start_probes(
         let why = probes.summary().missing.first().map(|missing| missing.reason.clone());
         return Err(Error::NoProbes { why: why.unwrap_or_default() });
     }
-    for (index, handle) in handles.iter().enumerate() {
-        probes.watch(handle, TracedFile::id_at(index))?;
+    for (index, handle) in (0..).zip(&handles) {
+        probes.watch(handle, ossc_base::FileId(index))?;
     }
     probes.find_mappings();
     probes.summary().log();

@@ -11,7 +11,7 @@ use super::range_set::RangeSet;
 use ossc_base::{Access, AccessKind};
 
 /// Counts the accesses of one file.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct FileCounts {
     /// The counts so far. `summary` computes the rest.
     counts: FileSummary,
@@ -63,15 +63,7 @@ pub(super) struct FileSummary {
 
 impl FileCounts {
     pub(super) fn new(size: u64) -> Self {
-        Self {
-            counts: FileSummary { size, ..FileSummary::default() },
-            touched: RangeSet::new(),
-            mapped: RangeSet::new(),
-            pids: BTreeSet::new(),
-            tids: BTreeSet::new(),
-            steps: BTreeMap::new(),
-            all_threads: PatternDetector::default(),
-        }
+        Self { counts: FileSummary { size, ..FileSummary::default() }, ..Self::default() }
     }
 
     /// Counts an access whose range lies in the file.

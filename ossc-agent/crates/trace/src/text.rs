@@ -200,10 +200,6 @@ pub(super) struct Top {
 }
 
 impl FormatWriter for Top {
-    fn is_live(&self) -> bool {
-        true
-    }
-
     fn redraw(&mut self, info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
         if self.lines > 0 {
             write!(out, "\x1b[{}A\r{CLEAR}", self.lines)?;

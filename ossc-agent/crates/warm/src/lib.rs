@@ -16,12 +16,12 @@ pub mod start;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Condvar, Mutex};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::budget::MemoryBudget;
 pub use self::budget::MemoryUse;
-use self::schedule::{Piece, Schedule};
+use self::schedule::Schedule;
 use ossc_base::{ByteRange, FileId, ignore_poison, lock};
 use ossc_flow::ConcurrencyLimit;
 use ossc_order::Plan;
@@ -78,8 +78,7 @@ impl WarmupProgress {
     /// Average read throughput of the disk so far, in bytes per second.
     #[must_use]
     pub fn speed(&self) -> u64 {
-        let speed = u128::from(self.read) * 1_000_000_000 / self.elapsed.as_nanos().max(1);
-        u64::try_from(speed).unwrap_or(u64::MAX)
+        ossc_base::per_second(self.read, self.elapsed)
     }
 }
 
@@ -158,9 +157,8 @@ impl Warmer {
         let wanted = u32::try_from(pieces).unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS);
         for number in 0..wanted {
             let state = Arc::clone(&state);
-            let thread = thread::Builder::new().name(format!("ossc-warm-{number}")).spawn(move || {
-                privileges::retain_capabilities(privileges::WARMUP);
-                state.run_worker(number);
+            let thread = privileges::spawn(&format!("ossc-warm-{number}"), privileges::WARMUP, move || {
+                state.run_worker(number)
             });
             match thread {
                 Ok(thread) => warmer.threads.push(thread),
@@ -208,34 +206,10 @@ impl Drop for Warmer {
     }
 }
 
-enum NextWork {
-    /// Read this piece with this priority; its memory is reserved.
-    Piece(Piece, IoPriority),
-    /// This range is already in the page cache.
-    Cached(ByteRange),
-    /// Wait this long, because there is no free memory, or the concurrency limit is reached.
-    Wait(Duration),
-    Done,
-}
-
 impl SharedState {
     fn run_worker(&self, number: u32) {
-        let mut current = IoPriority::default();
-        loop {
-            let mut pause = Duration::ZERO;
-            match self.next(number) {
-                NextWork::Piece(piece, priority) => {
-                    if priority != current {
-                        // Without it, the requests have the same priority as those of other programs.
-                        priority.apply().ok();
-                        current = priority;
-                    }
-                    self.read(&piece);
-                }
-                NextWork::Cached(range) => self.count(|progress| progress.cached += range.len()),
-                NextWork::Wait(time) => pause = time,
-                NextWork::Done => return,
-            }
+        let mut priority = IoPriority::default();
+        while let Some(pause) = self.read_next(number, &mut priority) {
             let stopping = lock(&self.is_stopping);
             let waited = self.stop_signal.wait_timeout_while(stopping, pause, |is_stopping| !*is_stopping);
             if *ignore_poison(waited).0 {
@@ -253,43 +227,48 @@ impl SharedState {
         }
     }
 
-    fn next(&self, number: u32) -> NextWork {
+    /// Reads the next piece, if memory and the concurrency limit allow it. Returns how long to pause, or `None` at
+    /// the end. `current` is the priority of this thread.
+    fn read_next(&self, number: u32, current: &mut IoPriority) -> Option<Duration> {
         let progress = *lock(&self.progress);
         if progress.left() == 0 {
-            return NextWork::Done;
+            return None;
         }
         if !self.limit.is_active(number) {
-            return NextWork::Wait(if progress.lacks_memory { MEMORY_POLL_INTERVAL } else { POLL_INTERVAL });
+            return Some(if progress.lacks_memory { MEMORY_POLL_INTERVAL } else { POLL_INTERVAL });
         }
         let readers = (self.reader_positions)();
-        let (schedule, budget) = &mut *lock(&self.schedule);
+        let mut guard = lock(&self.schedule);
+        let (schedule, budget) = &mut *guard;
         schedule.set_readers(&readers);
-        let Some((piece, ahead)) = schedule.peek() else { return NextWork::Done };
-        let (source, range) = self.locate(&piece);
+        let (piece, ahead) = schedule.peek()?;
+        let source = &self.sources[piece.source];
+        let range = ByteRange::at(piece.index * PIECE_SIZE, PIECE_SIZE).clip(source.size);
         // Checked before memory is reserved, because cached data needs none.
         if page_cache::cached_bytes(&source.file, range).is_some_and(|cached| cached >= range.len()) {
             schedule.next();
-            return NextWork::Cached(range);
+            self.count(|progress| progress.cached += range.len());
+            return Some(Duration::ZERO);
         }
         let has_memory = budget.reserve(PIECE_SIZE, ahead.map(|pieces| pieces * PIECE_SIZE));
         lock(&self.progress).lacks_memory = !has_memory;
         if !has_memory {
-            return NextWork::Wait(MEMORY_POLL_INTERVAL);
+            return Some(MEMORY_POLL_INTERVAL);
         }
         // A reader that is this close may have to wait for the request.
         let is_needed_soon = ahead.is_some_and(|pieces| pieces < u64::from(MAX_REQUESTS));
         let priority = if is_needed_soon { IoPriority::Normal } else { self.background };
-        schedule.next().map_or(NextWork::Done, |piece| NextWork::Piece(piece, priority))
+        schedule.next();
+        drop(guard);
+        if std::mem::replace(current, priority) != priority {
+            // Without it, the requests have the same priority as those of other programs.
+            priority.apply().ok();
+        }
+        self.read(source, range);
+        Some(Duration::ZERO)
     }
 
-    fn locate(&self, piece: &Piece) -> (&WarmupFile, ByteRange) {
-        let source = &self.sources[piece.source];
-        let start = piece.index * PIECE_SIZE;
-        (source, ByteRange::new(start, start + PIECE_SIZE).clip(source.size))
-    }
-
-    fn read(&self, piece: &Piece) {
-        let (source, range) = self.locate(piece);
+    fn read(&self, source: &WarmupFile, range: ByteRange) {
         let began = Instant::now();
         match page_cache::populate(&source.file, range, self.request_size) {
             Ok(()) => {
@@ -326,6 +305,8 @@ impl std::fmt::Debug for SharedState {
 
 #[cfg(test)]
 mod tests {
+    use std::thread;
+
     use std::fs::File;
     use std::os::unix::fs::FileExt;
 

@@ -40,7 +40,7 @@ impl ReadPattern {
 
     /// The strided pattern of this access and the one that began at `last_start`.
     pub(super) fn strided(touch: &FirstTouch, last_start: Option<u64>) -> Option<Self> {
-        let stride = i64::try_from(i128::from(touch.range.start()) - i128::from(last_start?)).ok()?;
+        let stride = touch.range.start().checked_signed_diff(last_start?)?;
         (stride != 0).then_some(Self::Strided { file: touch.file, last: touch.range, stride })
     }
 
@@ -105,34 +105,33 @@ impl ReadStream {
 
     /// The next `distance` bytes that the reader is predicted to need.
     pub(super) fn window(&self, layouts: &[Layout], planned_blocks: &[Block]) -> Plan {
-        let layout = |file: FileId| layouts.get(file.index()).copied();
         let mut left = self.distance;
-        // The whole blocks of a range count, because they are fetched.
+        // The blocks of a range, until the window is full or the file ends. They count whole, as they are fetched.
         let mut within = |file: FileId, range: ByteRange| {
-            let blocks = layout(file).map_or(0..0, |layout| layout.blocks_of(range));
-            let bytes = layout(file).map_or(0, |layout| layout.range_of_blocks(blocks.clone()).len());
+            let layout = layouts.get(file.index())?;
+            let blocks = layout.blocks_of(range);
+            let bytes = layout.range_of_blocks(blocks.clone()).len();
             let is_within = left > 0 && bytes > 0;
             left = left.saturating_sub(bytes);
-            is_within.then_some((file, blocks))
+            is_within.then(|| blocks.map(move |block| (file, block)))
         };
-        let blocks: Vec<Block> = match self.pattern {
+        let mut of_block =
+            |(file, block): Block| within(file, layouts.get(file.index())?.range_of_blocks(block..block + 1));
+        let blocks: Vec<_> = match self.pattern {
             ReadPattern::Planned { next } => {
-                let rest = planned_blocks.get(next..).unwrap_or_default().iter();
-                let range = |file, block| layout(file).map(|layout| layout.range_of_blocks(block..block + 1));
-                rest.map_while(|&(file, block)| within(file, range(file, block)?).map(|_| (file, block)))
-                    .collect()
+                planned_blocks.iter().skip(next).copied().map_while(of_block).collect()
             }
             ReadPattern::Sequential { file, next } => {
-                let count = layout(file).map_or(0, Layout::block_count);
-                let range = |block| layout(file).map(|layout| layout.range_of_blocks(block..block + 1));
-                (next..count).map_while(|block| within(file, range(block)?).map(|_| (file, block))).collect()
+                (next..u32::MAX).map_while(|block| of_block((file, block))).collect()
             }
-            ReadPattern::Strided { file, last, stride } => (1..)
-                .map_while(|steps| within(file, ReadPattern::at_stride(last, stride, steps)?))
-                .flat_map(|(file, blocks)| blocks.map(move |block| (file, block)))
-                .collect(),
+            ReadPattern::Strided { file, last, stride } => {
+                (1..).map_while(|steps| within(file, ReadPattern::at_stride(last, stride, steps)?)).collect()
+            }
         };
-        merge::coalesce(layouts, blocks).into_iter().flat_map(|(file, range)| chunks(file, range)).collect()
+        merge::coalesce(layouts, blocks.into_iter().flatten())
+            .into_iter()
+            .flat_map(|(file, range)| chunks(file, range))
+            .collect()
     }
 
     /// Adapts the distance after the reader accessed `bytes`. Returns whether to pass the window to the fetcher: when
@@ -167,9 +166,8 @@ impl ReadStream {
 
 /// Splits a range into chunks.
 fn chunks(file: FileId, range: ByteRange) -> impl Iterator<Item = (FileId, ByteRange)> {
-    let starts = std::iter::successors(Some(range.start()), |start| start.checked_add(CHUNK));
-    let ends = move |start: u64| ByteRange::new(start, start.saturating_add(CHUNK).min(range.end()));
-    starts.take_while(move |start| *start < range.end()).map(move |start| (file, ends(start)))
+    (0..range.len().div_ceil(CHUNK))
+        .map(move |nth| (file, ByteRange::at(range.start() + nth * CHUNK, CHUNK).clip(range.end())))
 }
 
 /// Most positions between the expected and the accessed block of the plan: threads overtake each other by this much.

@@ -42,8 +42,7 @@ pub(super) struct ImportWatcher {
 
 /// The limit of the user or the user namespace.
 fn limit_of(limit: &str) -> usize {
-    let read =
-        |name| fs::read_to_string(format!("/proc/sys/{name}_{limit}")).ok()?.trim().parse::<usize>().ok();
+    let read = |name| ossc_sys::procfs::read_number(format!("/proc/sys/{name}_{limit}"));
     ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0)
 }
 
