@@ -6,14 +6,13 @@
 //! because the load does not need it.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use ossc_base::{BlockIndex, ByteSize, error_chain, millis};
+use ossc_base::{ByteSize, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_modeldir::{CopyError, File, FinalizeOutcome, ModelFiles};
@@ -176,7 +175,7 @@ fn open_copy(directory: &Path, model: &ModelFiles) -> Result<ModelFiles, BoxErro
     let file_system = FileSystem::of(fs::File::open(directory)?)?;
     if !file_system.is_disk() {
         let why = format!("the copy directory must be on a disk, but is on {}", file_system.name());
-        return Err(io::Error::other(why).into());
+        return Err(why.into());
     }
     let config = ossc_modeldir::Config { model_dir: PathBuf::from(directory), block_size };
     Ok(ModelFiles::open(&config, objects)?)
@@ -192,8 +191,7 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
             continue;
         }
         target.copy_digests(source);
-        let blocks = (0..target.layout().block_count()).map(BlockIndex);
-        let blocks = blocks.filter(|block| !target.ready().is_ready(*block));
+        let blocks = target.layout().blocks().filter(|block| !target.ready().is_ready(*block));
         missing.extend(blocks.map(|block| (target.id(), block)));
     }
     let next = AtomicUsize::new(0);
@@ -239,7 +237,7 @@ fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
         let (name, algorithm) = (&file.object().name, found.algorithm());
         let why =
             format!("{name}: the {algorithm} of the copy is {found}, but that of the object is {expected}");
-        return Err(io::Error::other(why).into());
+        return Err(why.into());
     }
     Ok(())
 }

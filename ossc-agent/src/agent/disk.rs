@@ -104,7 +104,7 @@ fn detect_bottleneck(
     left: u64,
     total: u64,
 ) -> Option<DiskBottleneck> {
-    let millis = u64::try_from((now.at - last.at).as_millis()).unwrap_or(u64::MAX).max(1);
+    let millis = ossc_base::millis(now.at - last.at).max(1);
     let speed = |bytes: u64| bytes.saturating_mul(1000) / millis;
     let fetched = speed(now.fetched.saturating_sub(last.fetched));
     *peak_network_rate = fetched.max(*peak_network_rate);

@@ -44,17 +44,15 @@ struct EvictionTask {
 /// Result of a blocking step.
 #[derive(Debug)]
 pub(super) enum JobResult {
-    Scanned(ScanResult),
+    Scanned {
+        /// Memory that all files take.
+        memory_bytes: u64,
+        /// Files that are open or mapped.
+        in_use: Vec<usize>,
+        /// Files to evict.
+        selected: Vec<(usize, EvictionCause)>,
+    },
     Evicted(Result<EvictOutcome, ossc_modeldir::Error>),
-}
-
-/// The files to evict, by index.
-#[derive(Debug)]
-pub(super) struct ScanResult {
-    /// Memory that all files take, in bytes.
-    memory_bytes: u64,
-    in_use: Vec<usize>,
-    selected: Vec<(usize, EvictionCause)>,
 }
 
 /// Evicts the files of one load.
@@ -126,11 +124,11 @@ impl Evictor {
         if !self.limits.is_limited() || self.job.is_some() || !self.queue.is_empty() {
             return;
         }
-        let opened: Vec<_> = self.open_watch.iter().flat_map(OpenWatch::drain).collect();
-        opened.into_iter().for_each(|index| self.mark_used(index));
+        for index in self.open_watch.as_ref().map_or_else(Vec::new, OpenWatch::drain) {
+            self.mark_used(index);
+        }
         let (model, file_uses, limits) = (Arc::clone(&self.model), self.file_uses.clone(), self.limits);
-        self.job =
-            Some(tokio::task::spawn_blocking(move || JobResult::Scanned(scan(&model, &file_uses, limits))));
+        self.job = Some(tokio::task::spawn_blocking(move || scan(&model, &file_uses, limits)));
     }
 
     /// Waits for the result of the current job, or forever if there is none. Cancel safe.
@@ -152,7 +150,7 @@ impl Evictor {
         fetcher: &Fetcher,
     ) -> Option<Arc<File>> {
         match result {
-            JobResult::Scanned(ScanResult { memory_bytes, in_use, selected }) => {
+            JobResult::Scanned { memory_bytes, in_use, selected } => {
                 self.metrics.set_memory(memory_bytes);
                 in_use.into_iter().for_each(|index| self.mark_used(index));
                 for (index, cause) in selected {
@@ -292,7 +290,7 @@ fn watch_opens(model: &ModelFiles) -> Option<OpenWatch> {
     watch().inspect_err(failed).ok()
 }
 
-fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::EvictionLimits) -> ScanResult {
+fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::EvictionLimits) -> JobResult {
     let now = Instant::now();
     let (mut memory_bytes, mut in_use, mut idle) = (0, Vec::new(), Vec::new());
     for (index, (file, file_use)) in model.files().iter().zip(file_uses).enumerate() {
@@ -314,7 +312,7 @@ fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::Eviction
             });
         }
     }
-    ScanResult { memory_bytes, in_use, selected: select_files(idle, memory_bytes, limits) }
+    JobResult::Scanned { memory_bytes, in_use, selected: select_files(idle, memory_bytes, limits) }
 }
 
 /// A complete file that no process has open.

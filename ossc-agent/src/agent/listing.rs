@@ -76,7 +76,7 @@ pub(super) struct NetworkWait {
 impl NetworkWait {
     /// Waits before the next attempt, and reports what the agent waits for.
     pub(super) async fn pause(&mut self, error: &(dyn std::error::Error + 'static)) {
-        let error = error_chain(error).to_string();
+        let error = error_chain(error);
         if self.last_logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
             self.last_logged = Some(Instant::now());
             tracing::warn!(

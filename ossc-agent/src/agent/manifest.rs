@@ -20,9 +20,6 @@ use ossc_modeldir::Hasher;
 use ossc_peer::manifest::{Entry, Hash, Manifest};
 use ossc_sys::file;
 
-/// Bytes read at a time.
-const CHUNK: usize = 1 << 20;
-
 /// Contents of a new manifest.
 #[derive(Debug, Clone, Copy)]
 pub struct ManifestSummary {
@@ -91,7 +88,7 @@ fn manifest_entry(
         size: object.size,
         etag: object.etag.as_str().to_owned(),
         block_size: block_size.bytes(),
-        blocks: hashes.into_iter().map(Hash::from).collect(),
+        blocks: hashes,
     })
 }
 
@@ -138,7 +135,7 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
         Err(error) => report.add_finding(Status::Different, error.to_string(), ADVICE_REFETCH),
         Ok(hashes) => {
             let pairs = (0..).map(BlockIndex).zip(hashes.iter().zip(&entry.blocks));
-            let wrong = pairs.filter(|(_, (actual, expected))| **actual != blake3::Hash::from(**expected));
+            let wrong = pairs.filter(|(_, (actual, expected))| actual != expected);
             for (block, _) in wrong {
                 let what = format!("bytes {} differ from the manifest", layout.range_of(block));
                 report.add_finding(Status::Different, what, ADVICE_REFETCH);
@@ -161,7 +158,7 @@ fn checksum_file(
     name: &Path,
     layout: Layout,
     mut use_bytes: impl FnMut(&[u8]),
-) -> io::Result<Vec<blake3::Hash>> {
+) -> io::Result<Vec<Hash>> {
     let is_plain = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
     let mut file = match ossc_hub_cache::of_model_dir(model_dir).filter(|_| is_plain) {
         Some(cache) => {
@@ -173,23 +170,17 @@ fn checksum_file(
         }
     };
     let mut blocks = Vec::new();
-    let mut buffer = vec![0; CHUNK];
-    for block in (0..layout.block_count()).map(BlockIndex) {
-        let (mut left, mut hasher) = (layout.range_of(block).len(), blake3::Hasher::new());
-        while left > 0 {
-            let max = usize::try_from(left).unwrap_or(CHUNK).min(CHUNK);
-            let count = file.read(buffer.get_mut(..max).unwrap_or_default())?;
-            let bytes = buffer.get(..count).unwrap_or_default();
-            if bytes.is_empty() {
-                return Err(io::Error::other(format!("it is shorter than {} bytes", layout.size())));
-            }
-            use_bytes(bytes);
-            hasher.update(bytes);
-            left -= count as u64;
+    let mut buffer = Vec::new();
+    for block in layout.blocks() {
+        buffer.clear();
+        let length = layout.range_of(block).len();
+        if (&file).take(length).read_to_end(&mut buffer)? as u64 != length {
+            return Err(io::Error::other(format!("it is shorter than {} bytes", layout.size())));
         }
-        blocks.push(hasher.finalize());
+        use_bytes(&buffer);
+        blocks.push(Hash(blake3::hash(&buffer)));
     }
-    if file.read(buffer.get_mut(..1).unwrap_or_default())? > 0 {
+    if file.read(&mut [0])? > 0 {
         return Err(io::Error::other(format!("it is longer than {} bytes", layout.size())));
     }
     Ok(blocks)

@@ -15,7 +15,6 @@ use ossc_keeper::Takeover;
 use ossc_load::Destination;
 use ossc_load::listing::missing_files;
 use ossc_modeldir::{STATE_DIR, model_link};
-use ossc_sys::crc64::Crc64;
 use ossc_sys::kernel_lock;
 
 /// Folder of the state directory that has a symbolic link to each model directory.
@@ -67,9 +66,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
 pub(super) fn record(state_dir: &Path, model_dir: &Path) -> io::Result<()> {
     let (model_dir, records) = (std::path::absolute(model_dir)?, state_dir.join(RECORDS));
     fs::create_dir_all(&records)?;
-    let mut hash = Crc64::default();
-    hash.update(model_dir.as_os_str().as_bytes());
-    match symlink(&model_dir, records.join(format!("{:016x}", hash.value()))) {
+    match symlink(&model_dir, records.join(ossc_sys::crc64::hex_id(model_dir.as_os_str().as_bytes()))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }

@@ -79,19 +79,18 @@ pub(super) fn start(config: &Config) -> ProbeSession {
 fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option<Probes> {
     let (observed, mut hole_searches) = (Arc::new(OnceLock::<Observed>::new()), HoleSearchLog::default());
     let of_sink = Arc::clone(&observed);
-    let sink = move |event| match (event, of_sink.get()) {
-        (ProbeEvent::Access(access), Some(Observed { learner, .. })) => {
-            if let Some(learner) = &learner.upgrade() {
-                learner.on_probe_access(access);
+    let sink = move |event| {
+        let Some(Observed { model, learner, .. }) = of_sink.get() else { return };
+        match event {
+            ProbeEvent::Access(access) if let Some(learner) = learner.upgrade() => {
+                learner.on_probe_access(access)
             }
-        }
-        (ProbeEvent::Holes(search), Some(Observed { model, .. })) => {
-            if let Some(model) = &model.upgrade() {
-                hole_searches.log_once(model, search);
+            ProbeEvent::Holes(search) if let Some(model) = model.upgrade() => {
+                hole_searches.log_once(&model, search)
             }
+            // Stalls are not enabled here, because the gate measures waiting times itself.
+            _ => {}
         }
-        // Stalls are not enabled here, because the gate measures waiting times itself.
-        (ProbeEvent::Stall(_), _) | (_, None) => {}
     };
     let started = Probes::start(config, sink);
     let received = files.recv().ok()?;

@@ -3,8 +3,16 @@
 //!
 //! The keeper has its copies of the descriptors before the gate marks any file, so this process is never the only one
 //! that holds the readers of a visible file. Before it exits, the agent asks [`ReaderProtection::is_last_holder`].
+//!
+//! Each holder covers another end of the agent:
+//!
+//! | holder | holds readers | until |
+//! |---|---|---|
+//! | kernel lock | by errors, when no process has the fanotify group | the machine stops |
+//! | gate | until their bytes are there | the agent ends |
+//! | keeper | for the next agent | the deadline, or the end of its container |
+//! | descriptor store of systemd | for the next agent | the unit stops |
 
-mod holders;
 mod lock;
 mod read_only;
 
@@ -15,15 +23,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use tokio::sync::watch;
 
-use self::holders::{Holder, LockedGate};
 use self::lock::FileLock;
 use self::read_only::ReadOnlyPrograms;
 use super::learn::AccessLearner;
 use super::{Error, service};
 use ossc_base::error_chain;
-use ossc_config::{Config, LogFormat, LogLevel};
+use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_gate::{Capacity, Gate, Mode};
 use ossc_keeper::{Inherited, Keeper, PendingEvents, Shutdown};
@@ -35,7 +43,8 @@ use ossc_sys::{privileges, unix_socket};
 
 /// The holders of the readers of incomplete files.
 pub(super) struct ReaderProtection {
-    gate: LockedGate,
+    gate: Gate,
+    lock: Arc<FileLock>,
     keeper: Keeper,
     /// Copies of the descriptors that the service manager keeps.
     fd_store: service::FdStore,
@@ -102,10 +111,7 @@ impl ReaderProtection {
         let stale_inodes: Vec<Inode> = stale.iter().map(|(inode, _)| *inode).collect();
         let (settings, gate_fds) =
             (keeper_settings(config, model.model_dir()), ossc_keeper::GateFds::new(&group, &record)?);
-        let keeper = match socket {
-            Some(socket) => Keeper::adopt(settings, socket, gate_fds, &files, stale)?,
-            None => Keeper::start(settings, gate_fds, &files, stale)?,
-        };
+        let keeper = Keeper::adopt_or_start(settings, socket, gate_fds, &files, stale)?;
         tracing::info!(event = "gate_chosen", %mode, "gate chosen");
         let fd_store = service::store_fds(model.model_dir(), group.as_fd(), record.as_fd(), model);
         let learner = Arc::clone(learner);
@@ -130,16 +136,14 @@ impl ReaderProtection {
             Ok((gate, watch_keeper(&keeper)?))
         };
         match start_gate() {
-            Ok((gate, keeper_exit)) => {
-                Ok(Self { gate: LockedGate { gate, lock }, keeper, fd_store, keeper_exit })
-            }
+            Ok((gate, keeper_exit)) => Ok(Self { gate, lock, keeper, fd_store, keeper_exit }),
             Err(error) => {
                 // No incomplete file is visible, so a new keeper has no readers. It would wait for another agent.
                 if !is_takeover {
                     lock.remove();
-                    let holders: [&dyn Holder; 2] = [&keeper, &fd_store];
                     for file in model.files() {
-                        holders.iter().for_each(|holder| holder.release(file));
+                        keeper.release(file.inode());
+                        fd_store.release(file.inode());
                     }
                     fd_store.release_group();
                     keeper.shutdown(&[]);
@@ -150,30 +154,32 @@ impl ReaderProtection {
     }
 
     pub(super) fn gate(&self) -> &Gate {
-        &self.gate.gate
-    }
-
-    /// All holders. The lock must release a file before the gate lets its readers continue, and the keeper only after the
-    /// gate has removed its mark.
-    fn holders(&self) -> [&dyn Holder; 4] {
-        [&*self.gate.lock, &self.gate, &self.keeper, &self.fd_store]
+        &self.gate
     }
 
     /// Has the status show the gate and the lock in the kernel.
     pub(super) fn show(&self, view: &StatusCollector) {
-        view.set_gate(self.gate().mode().to_string(), self.gate().metrics(), self.gate.lock.status());
+        view.set_gate(self.gate.mode().to_string(), self.gate.metrics(), self.lock.status());
     }
 
     /// Holds the readers of a complete file that is about to be evicted, even if this process dies.
     pub(super) fn hold(&self, file: &Arc<File>) -> Result<(), Error> {
-        let result = self.holders().iter().try_for_each(|holder| holder.hold(file));
-        // The file is still complete, so its readers need not wait.
-        result.inspect_err(|_| self.release(file))
+        self.lock.add_complete(file);
+        // After a failure the file is still complete, so its readers need not wait.
+        self.gate.gate_file(self.lock.wrap(file)).inspect_err(|_| self.release(file))?;
+        self.keeper.hold(file.fd()).inspect_err(|_| self.release(file))?;
+        self.fd_store.hold(file);
+        Ok(())
     }
 
     /// Releases the readers of a complete file.
     pub(super) fn release(&self, file: &File) {
-        self.holders().iter().for_each(|holder| holder.release(file));
+        // The lock must release a file before the gate lets its readers continue, and the keeper only after the gate
+        // has removed its mark.
+        self.lock.release(file);
+        self.gate.release(file);
+        self.keeper.release(file.inode());
+        self.fd_store.release(file.inode());
     }
 
     /// Releases all complete files. The loop may not have seen the last ones become complete.
@@ -223,7 +229,7 @@ impl ReaderProtection {
     /// Releases resources that are no longer needed. To be called every few seconds. `is_complete`: all files are
     /// complete.
     pub(super) fn maintain(&mut self, is_complete: bool) {
-        self.gate.lock.check_mappings();
+        self.lock.check_mappings();
         self.keeper.release_unused_files();
         if is_complete && !self.keeper.has_stale_files() {
             self.fd_store.release_group();
@@ -234,8 +240,9 @@ impl ReaderProtection {
     /// `deadline`. The agent must not be the last holder.
     pub(super) fn hand_over_readers(self, model: &ModelFiles, deadline: Duration) {
         self.release_complete(model);
-        self.gate().detach();
-        self.keeper.detach(deadline);
+        self.gate.detach();
+        self.keeper.announce_exit(deadline);
+        drop(self.keeper);
     }
 
     /// Leaves the readers held until this process has executed itself anew, for up to `deadline`.
@@ -252,14 +259,14 @@ impl ReaderProtection {
         if !files.is_empty() || self.keeper.has_stale_files() {
             self.confirm_keeper(model, Shutdown::detect());
         }
-        drop(self.gate);
+        drop((self.gate, self.lock));
         self.keeper.shutdown(&files);
     }
 
     /// Ends the gate and a new keeper after a failed start, and removes the keeper's socket.
     pub(super) fn abort(self) {
-        self.gate.lock.remove();
-        drop(self.gate);
+        self.lock.remove();
+        drop((self.gate, self.lock));
         self.keeper.shutdown(&[]);
     }
 }
@@ -289,18 +296,12 @@ fn stale_files(model: &ModelFiles, inherited: Vec<(Inode, OwnedFd)>) -> Vec<(Ino
 
 fn keeper_settings(config: &Config, model_dir: &Path) -> ossc_keeper::Settings {
     let mut arguments: Vec<OsString> = vec!["--model-dir".into(), absolute(model_dir).into()];
-    let level = match config.log.level {
-        LogLevel::Trace => "trace",
-        LogLevel::Debug => "debug",
-        LogLevel::Info => "info",
-        LogLevel::Warn => "warn",
-        LogLevel::Error => "error",
-    };
-    let format = match config.log.format {
-        LogFormat::Human => "human",
-        LogFormat::Json => "json",
-    };
-    arguments.extend(["--log-level", level, "--log-format", format].map(OsString::from));
+    for (flag, value) in [
+        ("--log-level", config.log.level.to_possible_value()),
+        ("--log-format", config.log.format.to_possible_value()),
+    ] {
+        arguments.extend(value.iter().flat_map(|value| [flag.into(), value.get_name().into()]));
+    }
     if let Some(path) = &config.log.path {
         arguments.extend(["--log-path".into(), absolute(path).into()]);
     }

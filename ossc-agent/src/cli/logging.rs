@@ -86,7 +86,7 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
     };
     let colour = file.is_none() && stderr().is_terminal();
     let writer = match file {
-        None if is_journal() => BoxMakeWriter::new(Journal),
+        None if is_journal() => BoxMakeWriter::new(Journal(Level::INFO)),
         None => BoxMakeWriter::new(|| Terminal),
         Some(file) => BoxMakeWriter::new(file),
     };
@@ -103,24 +103,22 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
 }
 
 /// Standard error that is the journal.
-struct Journal;
-
-/// Writes each line behind its priority (sd-daemon(3)).
-struct JournalWriter(Level);
+struct Journal(Level);
 
 impl<'w> MakeWriter<'w> for Journal {
-    type Writer = JournalWriter;
+    type Writer = Journal;
 
-    fn make_writer(&'w self) -> JournalWriter {
-        JournalWriter(Level::INFO)
+    fn make_writer(&'w self) -> Journal {
+        Journal(Level::INFO)
     }
 
-    fn make_writer_for(&'w self, about: &Metadata<'_>) -> JournalWriter {
-        JournalWriter(*about.level())
+    fn make_writer_for(&'w self, about: &Metadata<'_>) -> Journal {
+        Journal(*about.level())
     }
 }
 
-impl io::Write for JournalWriter {
+/// Writes each line behind its priority (sd-daemon(3)).
+impl io::Write for Journal {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         Terminal.write_all(&with_priority(self.0, text))?;
         Ok(text.len())

@@ -26,7 +26,7 @@ impl Supervise {
             self.arguments.insert(0, "--".into());
         }
         match ossc_keeper::supervise(&self.arguments) {
-            Ok(status) => Exit::of_program(u8::try_from(status).unwrap_or(u8::MAX)),
+            Ok(status) => Exit::of_program(status),
             Err(source) => exit::of_system("supervise the agent", source, false),
         }
     }

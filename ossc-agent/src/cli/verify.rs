@@ -1,7 +1,6 @@
 //! `ossc-agent verify`: checks whether the files of a model match its bucket. The result goes to standard output, as a table
 //! or as JSON, and errors go to standard error.
 
-use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
@@ -32,7 +31,6 @@ pub(super) struct Verify {
 impl Verify {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        let (deep, json) = (self.deep, self.json);
         let config = match resolve_access(self.access) {
             Ok(config) => config,
             Err(exit) => return exit,
@@ -43,8 +41,8 @@ impl Verify {
                 print_message(format_args!("reading {} ({})", object.name, ByteSize(object.size)));
             }
         };
-        match agent::verify(&config, deep, on_read) {
-            Ok(report) => print_report(&report, json),
+        match agent::verify(&config, self.deep, on_read) {
+            Ok(report) => print_report(&report, self.json),
             Err(error) => exit::report(&error, true),
         }
     }
@@ -95,27 +93,24 @@ pub(super) fn print_report(report: &Report, json: bool) -> Exit {
 fn as_table(report: &Report) -> String {
     let width = report.files.iter().map(|file| file.name.len()).max().unwrap_or(0).max(4);
     let mut text = String::new();
-    let mut line = |args: std::fmt::Arguments<'_>| {
-        // Writing to a String cannot fail.
-        writeln!(text, "{}", one_line(args)).unwrap_or_default();
-    };
-    line(format_args!("{:<width$}  {:<10}  {:>10}  {:>10}  CHECKSUM", "FILE", "STATUS", "SIZE", "READY"));
+    let mut line = |line: String| text += &(one_line(line) + "\n");
+    line(format!("{:<width$}  {:<10}  {:>10}  {:>10}  CHECKSUM", "FILE", "STATUS", "SIZE", "READY"));
     for file in &report.files {
         let checksum = if file.checksum_agrees { "agrees" } else { "-" };
         let (size, ready) = (ByteSize(file.size).to_string(), ByteSize(file.ready).to_string());
         let status = status_name(file.status);
-        line(format_args!("{:<width$}  {status:<10}  {size:>10}  {ready:>10}  {checksum}", file.name));
+        line(format!("{:<width$}  {status:<10}  {size:>10}  {ready:>10}  {checksum}", file.name));
         for finding in &file.findings {
-            line(format_args!("    {}; {}", finding.what, finding.advice));
+            line(format!("    {}; {}", finding.what, finding.advice));
         }
     }
     for name in &report.others {
-        line(format_args!(
+        line(format!(
             "{name:?} is not part of the model, and ossc-agent did not create it: programs may take it for one"
         ));
     }
     if let Some(first) = report.left_out.first() {
-        line(format_args!(
+        line(format!(
             "files that the load has left out: {}, such as {first:?}; to expect them, name them with --include",
             report.left_out.len()
         ));
@@ -125,7 +120,7 @@ fn as_table(report: &Report) -> String {
         |file: &&FileReport| file.status == Status::Ok && file.size > 0 && !file.checksum_agrees;
     let note = ossc_load::unverified_note(report.files.iter().filter(is_unverified).count());
     let how = if report.deep { "every byte was read again" } else { "by size, version and record" };
-    line(format_args!(
+    line(format!(
         "{} of {} files in {} are as in {} ({how}){note}",
         report.files.len() - bad,
         report.files.len(),

@@ -19,7 +19,7 @@ use nix::sys::signal::Signal;
 
 use super::Error;
 use super::gated_file::GatedFile;
-use super::mode::{ScratchFile, new_group};
+use super::mode::{new_group, scratch_file};
 use ossc_base::ByteRange;
 use ossc_sys::fanotify::{Mark, PermissionEvent, Silencer};
 use ossc_sys::mounts;
@@ -71,10 +71,9 @@ fn waiting_call(tid: u32) -> Option<WaitingCall> {
 /// Two descriptors of one file in `dir`: reads of the first are held, as in files of the gate, and those of the second are
 /// not. A lock learns from them which reads it must refuse.
 pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
-    let scratch = ScratchFile::create(dir)?;
+    let silent = scratch_file(dir)?;
     let group = new_group()?;
     let open = || -> io::Result<_> {
-        let silent = scratch.file().try_clone()?;
         Silencer::new()?.silence(silent.as_fd())?;
         group.mark(Mark::Access, silent.as_fd())?;
         Ok((File::open(procfs::fd_path(&silent))?, silent))
@@ -101,7 +100,7 @@ pub(super) fn range_of_read(event: &PermissionEvent, file: &dyn GatedFile) -> By
     let (size, inode) = (file.layout().size(), file.inode());
     let range = waiting_call(event.pid).and_then(|call| call.read_range(event.pid, (inode.dev, inode.ino)));
     match range {
-        Some((offset, length)) => ByteRange::new(offset, offset.saturating_add(length)).clip(size),
+        Some((offset, length)) => ByteRange::at(offset, length).clip(size),
         None => ByteRange::new(0, size),
     }
 }

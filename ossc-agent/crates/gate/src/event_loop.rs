@@ -60,7 +60,7 @@ enum FileState {
     Released,
 }
 
-pub(super) struct GateThread<D> {
+pub(super) struct GateThread {
     shared: Arc<GateContext>,
     mode: Mode,
     capacity: Capacity,
@@ -68,7 +68,7 @@ pub(super) struct GateThread<D> {
     accesses: Sender<Access>,
     messages: Receiver<Message>,
     files: HashMap<Inode, FileState>,
-    held: HeldReaders<D>,
+    held: HeldReaders,
     processes: ProcessCache,
     open_policy: OpenPolicy,
     /// Every marked file is known, so events may be read.
@@ -83,17 +83,17 @@ pub(super) struct GateThread<D> {
     broken: bool,
 }
 
-impl<D: RangeFetcher> GateThread<D> {
+impl GateThread {
     pub(super) fn new(
         shared: Arc<GateContext>,
         mode: Mode,
         capacity: Capacity,
-        fetcher: D,
+        fetcher: impl RangeFetcher + 'static,
         accesses: Sender<Access>,
         messages: Receiver<Message>,
     ) -> Self {
         Self {
-            held: HeldReaders::new(Arc::clone(&shared), Arc::new(fetcher)),
+            held: HeldReaders::new(Arc::clone(&shared), Box::new(fetcher)),
             processes: ProcessCache::default(),
             open_policy: OpenPolicy::default(),
             shared,

@@ -47,17 +47,17 @@ struct HeldReader {
     awaits_completion: bool,
 }
 
-pub(super) struct HeldReaders<D> {
+pub(super) struct HeldReaders {
     shared: Arc<GateContext>,
-    fetcher: Arc<D>,
+    fetcher: Box<dyn RangeFetcher>,
     readers: HashMap<u64, HeldReader>,
     next_ticket: u64,
     /// Whether a reader stays held when its fetch fails.
     keep_on_failure: bool,
 }
 
-impl<D: RangeFetcher> HeldReaders<D> {
-    pub(super) fn new(shared: Arc<GateContext>, fetcher: Arc<D>) -> Self {
+impl HeldReaders {
+    pub(super) fn new(shared: Arc<GateContext>, fetcher: Box<dyn RangeFetcher>) -> Self {
         Self { shared, fetcher, readers: HashMap::new(), next_ticket: 0, keep_on_failure: false }
     }
 
@@ -127,23 +127,18 @@ impl<D: RangeFetcher> HeldReaders<D> {
         });
     }
 
-    /// Requests bytes for which no reader waits.
-    pub(super) fn fetch(&mut self, file: &dyn GatedFile, range: ByteRange) {
-        let ticket = self.next_ticket();
-        self.fetcher.fetch_range(file.id(), range, FetchReply::new(ticket, self.shared.mailbox.clone()));
-    }
-
-    fn next_ticket(&mut self) -> u64 {
+    /// Requests bytes, and returns the ticket of the reply. No reader has to wait for them.
+    pub(super) fn fetch(&mut self, file: &dyn GatedFile, range: ByteRange) -> u64 {
         let ticket = self.next_ticket;
-        self.next_ticket = ticket.wrapping_add(1);
+        self.next_ticket += 1;
+        self.fetcher.fetch_range(file.id(), range, FetchReply::new(ticket, self.shared.mailbox.clone()));
         ticket
     }
 
     fn start_fetch(&mut self, reader: HeldReader) {
-        let (file, range) = (reader.file.id(), reader.range);
-        let ticket = self.next_ticket();
+        // The reply comes through the mailbox, so not before the reader is listed.
+        let ticket = self.fetch(&*reader.file, reader.range);
         self.readers.insert(ticket, reader);
-        self.fetcher.fetch_range(file, range, FetchReply::new(ticket, self.shared.mailbox.clone()));
     }
 
     /// A fetch request has ended; nothing to do if its reader has an answer already. The fetched bytes may have been
@@ -209,21 +204,21 @@ impl<D: RangeFetcher> HeldReaders<D> {
 
     /// Fails all readers of one file, and those that may be reading it.
     pub(super) fn fail(&mut self, inode: Inode, errno: Errno) {
-        let is_failed = |file: &Arc<dyn GatedFile>| file.inode() == inode;
-        let may_read =
-            |reader: &mut HeldReader| is_failed(&reader.file) || reader.others.iter().any(is_failed);
-        let readers: Vec<_> = self.readers.extract_if(|_, reader| may_read(reader)).collect();
-        for (_, reader) in readers {
-            self.answer_reader(reader, Err(errno));
-        }
+        self.deny(errno, |reader| {
+            reader.others.iter().chain([&reader.file]).any(|file| file.inode() == inode)
+        });
     }
 
     /// Fails all readers of one process, which has a signal pending that it cannot handle while it waits.
     pub(super) fn interrupt(&mut self, pid: u32) {
-        let readers: Vec<_> = self.readers.extract_if(|_, reader| reader.event.pid == pid).collect();
+        // The kernel does not accept EINTR as an answer.
+        self.deny(Errno::EIO, |reader| reader.event.pid == pid);
+    }
+
+    fn deny(&mut self, errno: Errno, selects: impl Fn(&HeldReader) -> bool) {
+        let readers: Vec<_> = self.readers.extract_if(|_, reader| selects(reader)).collect();
         for (_, reader) in readers {
-            // The kernel does not accept EINTR as an answer.
-            self.answer_reader(reader, Err(Errno::EIO));
+            self.answer_reader(reader, Err(errno));
         }
     }
 

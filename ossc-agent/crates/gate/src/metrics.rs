@@ -2,7 +2,7 @@
 //! any thread may read them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ossc_base::{ByteRange, FileId, lock};
@@ -59,14 +59,14 @@ impl GateMetrics {
     /// Current values of the counters.
     #[must_use]
     pub fn snapshot(&self) -> GateStats {
-        let state = self.state();
+        let state = lock(&self.state);
         GateStats { held: state.waiting.len() as u64, ..state.stats }
     }
 
     /// At most `limit` readers that are held now, longest wait first.
     #[must_use]
     pub fn waiting(&self, limit: usize) -> Vec<WaitingReader> {
-        self.state().waiting.values().take(limit).copied().collect()
+        lock(&self.state).waiting.values().take(limit).copied().collect()
     }
 
     /// How long readers were held, in seconds.
@@ -77,12 +77,12 @@ impl GateMetrics {
 
     /// Processes that have held readers.
     pub(super) fn pids(&self) -> BTreeSet<u32> {
-        self.state().waiting.values().map(|reader| reader.pid).collect()
+        lock(&self.state).waiting.values().map(|reader| reader.pid).collect()
     }
 
     /// Counts a held reader, and returns the id for `on_released`.
     pub(super) fn on_held(&self, reader: WaitingReader) -> u64 {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let id = state.stats.held_total;
         state.stats.held_total += 1;
         state.waiting.insert(id, reader);
@@ -90,19 +90,15 @@ impl GateMetrics {
     }
 
     pub(super) fn on_released(&self, id: u64, wait: Duration) {
-        self.state().waiting.remove(&id);
+        lock(&self.state).waiting.remove(&id);
         self.hold_times.observe(wait.as_secs_f64());
     }
 
     pub(super) fn on_denied(&self) {
-        self.state().stats.denied_total += 1;
+        lock(&self.state).stats.denied_total += 1;
     }
 
     pub(super) fn on_broken(&self) {
-        self.state().stats.broken = true;
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        lock(&self.state).stats.broken = true;
     }
 }

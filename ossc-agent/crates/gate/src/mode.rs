@@ -87,23 +87,22 @@ pub fn probe(dir: &Path) -> Result<Mode, Error> {
 
 /// The best mode that kernel and file system support for files in `dir`.
 pub fn probe_kernel(dir: &Path) -> Result<Mode, Error> {
-    let scratch = ScratchFile::create(dir)?;
-    if let Some(mode) = probe_pre_content(&scratch)? {
+    let scratch = scratch_file(dir)?;
+    if let Some(mode) = probe_pre_content(&scratch, dir)? {
         return Ok(mode);
     }
-    match new_group()?.mark(Mark::Open, scratch.file.as_fd()) {
+    match new_group()?.mark(Mark::Open, scratch.as_fd()) {
         Ok(()) => Ok(Mode::Open),
         Err(source) => Err(Error::UnsupportedFileSystem { dir: dir.to_owned(), source }),
     }
 }
 
-fn probe_pre_content(scratch: &ScratchFile<'_>) -> Result<Option<Mode>, Error> {
+fn probe_pre_content(scratch: &File, dir: &Path) -> Result<Option<Mode>, Error> {
     let group = new_group()?;
-    match group.mark(Mark::PreAccess, scratch.file.as_fd()) {
+    match group.mark(Mark::PreAccess, scratch.as_fd()) {
         Ok(()) => {
-            let spans = scratch
-                .collect_mmap_events(group)
-                .map_err(|source| Error::Scratch { dir: scratch.dir.to_owned(), source })?;
+            let spans = collect_mmap_events(scratch, group)
+                .map_err(|source| Error::Scratch { dir: dir.to_owned(), source })?;
             if let Some(ranges) = range_accuracy(&spans) {
                 return Ok(Some(Mode::PreContent { ranges }));
             }
@@ -140,52 +139,37 @@ fn range_accuracy(spans: &[Option<EventRange>]) -> Option<RangeAccuracy> {
     }
 }
 
-/// A sparse file without a name, so that it cannot be left behind.
-pub(super) struct ScratchFile<'d> {
-    dir: &'d Path,
-    file: File,
+/// Creates a sparse file without a name, so that it cannot be left behind.
+pub(super) fn scratch_file(dir: &Path) -> Result<File, Error> {
+    let create = || {
+        let file =
+            OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).mode(0o600).open(dir)?;
+        file.set_len(MAP_OFFSET + MAP_LEN)?;
+        Ok(file)
+    };
+    create().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
 
-impl<'d> ScratchFile<'d> {
-    pub(super) fn create(dir: &'d Path) -> Result<Self, Error> {
-        let create = || {
-            let file = OpenOptions::new()
-                .read(true)
-                .write(true)
-                .custom_flags(libc::O_TMPFILE)
-                .mode(0o600)
-                .open(dir)?;
-            file.set_len(MAP_OFFSET + MAP_LEN)?;
-            Ok(Self { dir, file })
-        };
-        create().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
-    }
-
-    pub(super) fn file(&self) -> &File {
-        &self.file
-    }
-
-    /// Maps the marked file in a helper thread, allows each event and returns their ranges. The kernel sends the event
-    /// before it takes the lock of the address space (`vm_mmap_pgoff`), so a thread of this process can wait there
-    /// while another answers.
-    fn collect_mmap_events(&self, group: Group) -> io::Result<Vec<Option<EventRange>>> {
-        // Opened after the file was marked, so its accesses send events. `self.file` was open before.
-        let reader = File::open(fd_path(&self.file))?;
-        let mapped = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
-        thread::scope(|scope| {
-            let helper = scope.spawn(|| {
-                let outcome = map_and_unmap(reader.as_fd(), ByteRange::new(MAP_OFFSET, MAP_OFFSET + MAP_LEN));
-                mapped.write(1)?;
-                outcome
-            });
-            let spans = allow_and_collect(&group, &mapped);
-            // Closing the group releases the helper, even if an error left its event without an answer. close(2) waits for
-            // a grace period of the kernel, about 18 ms, so a thread of its own calls it.
-            drop(thread::Builder::new().spawn(move || drop(group)));
-            helper.join().map_err(|_| io::Error::other("the mapping thread panicked"))??;
-            spans
-        })
-    }
+/// Maps the marked file in a helper thread, allows each event and returns their ranges. The kernel sends the event
+/// before it takes the lock of the address space (`vm_mmap_pgoff`), so a thread of this process can wait there
+/// while another answers.
+fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<EventRange>>> {
+    // Opened after the file was marked, so its accesses send events. `self.file` was open before.
+    let reader = File::open(fd_path(file))?;
+    let mapped = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
+    thread::scope(|scope| {
+        let helper = scope.spawn(|| {
+            let outcome = map_and_unmap(reader.as_fd(), ByteRange::new(MAP_OFFSET, MAP_OFFSET + MAP_LEN));
+            mapped.write(1)?;
+            outcome
+        });
+        let spans = allow_and_collect(&group, &mapped);
+        // Closing the group releases the helper, even if an error left its event without an answer. close(2) waits for
+        // a grace period of the kernel, about 18 ms, so a thread of its own calls it.
+        drop(thread::Builder::new().spawn(move || drop(group)));
+        helper.join().map_err(|_| io::Error::other("the mapping thread panicked"))??;
+        spans
+    })
 }
 
 /// Allows every event until `mapped` is readable, and returns their ranges.
@@ -215,10 +199,10 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
 /// list. Kernels without the fix for CVE-2026-46150 then let every later reader pass (`fsnotify_prepare_user_wait`,
 /// fs/notify/mark.c).
 pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
-    let scratch = ScratchFile::create(dir)?;
+    let scratch = scratch_file(dir)?;
     let (group, other) = (new_group()?, Group::for_notifications().map_err(Error::Group)?);
     let result = thread::scope(|scope| {
-        let result = passes_after_removal(scope, scratch.file(), &group, &other);
+        let result = passes_after_removal(scope, &scratch, &group, &other);
         // Releases the readers, also after an error.
         drop(group);
         result

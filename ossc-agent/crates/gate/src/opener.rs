@@ -4,7 +4,6 @@
 //! calls are hidden from the agent. All other opens continue at once. `event_loop` calls this module.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::io;
 use std::os::fd::BorrowedFd;
 
@@ -37,30 +36,6 @@ const WHOLE_FILE_PROGRAMS: [&str; 18] = [
     "systemd-dissect",
 ];
 
-/// Why an open(2) waits for the whole file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum WholeFileReason {
-    /// The process is outside of the agent's pid namespace.
-    OutsidePidNamespace,
-    /// The agent may not see the system calls of the process, or its mounts.
-    Hidden,
-    /// A mapping through an overlay sends no event.
-    Overlay,
-    /// The process is one of [`WHOLE_FILE_PROGRAMS`].
-    Program(String),
-}
-
-impl fmt::Display for WholeFileReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::OutsidePidNamespace => f.write_str("the program is outside of the agent's pid namespace"),
-            Self::Hidden => f.write_str("the agent may not see the system calls of the program"),
-            Self::Overlay => f.write_str("the file is opened through an overlay mount"),
-            Self::Program(name) => write!(f, "{name} may search for holes or attach a loop device"),
-        }
-    }
-}
-
 /// Decides about each open(2), and caches the known mounts.
 #[derive(Debug, Default)]
 pub(super) struct OpenPolicy {
@@ -72,25 +47,28 @@ pub(super) struct OpenPolicy {
 
 impl OpenPolicy {
     /// Why this open(2) of a process must wait for the whole file, or `None`. `file` is the descriptor of the event.
-    pub(super) fn whole_file_reason(&mut self, file: BorrowedFd<'_>, pid: u32) -> Option<WholeFileReason> {
+    pub(super) fn whole_file_reason(&mut self, file: BorrowedFd<'_>, pid: u32) -> Option<String> {
         if pid == 0 {
             self.warn(HiddenReaders::PidNamespace.advice(), None);
-            return Some(WholeFileReason::OutsidePidNamespace);
+            return Some("the program is outside of the agent's pid namespace".into());
         }
         let is_visible = procfs::thread_state(pid).and_then(|_| self.is_in_mount_table(file, pid));
         match is_visible {
             Ok(true) => {}
-            Ok(false) => return Some(WholeFileReason::Overlay),
+            // A mapping through an overlay sends no event.
+            Ok(false) => return Some("the file is opened through an overlay mount".into()),
             Err(error) => {
                 // A process that has just ended gives other errors.
                 if error.kind() == io::ErrorKind::PermissionDenied {
                     self.warn(HiddenReaders::advice_when_denied(), Some(error));
                 }
-                return Some(WholeFileReason::Hidden);
+                return Some("the agent may not see the system calls of the program".into());
             }
         }
         let name = procfs::name_of(pid).ok()?;
-        WHOLE_FILE_PROGRAMS.contains(&name.as_str()).then_some(WholeFileReason::Program(name))
+        WHOLE_FILE_PROGRAMS
+            .contains(&name.as_str())
+            .then(|| format!("{name} may search for holes or attach a loop device"))
     }
 
     /// Whether the file was opened through a mount that is in a mount table, and not through an overlay's private

@@ -68,18 +68,6 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Starts a keeper for the readers of these files. `stale_files` are the files of an earlier agent that are not
-    /// among them.
-    pub fn start(
-        settings: Settings,
-        gate_fds: GateFds,
-        files: &[BorrowedFd<'_>],
-        stale_files: Vec<(Inode, OwnedFd)>,
-    ) -> Result<Self, Error> {
-        let connection = start_keeper(&settings)?;
-        Self::connect(settings, connection, gate_fds, files, stale_files)
-    }
-
     /// Sends everything to the new keeper at the other end of this connection.
     pub(super) fn connect(
         settings: Settings,
@@ -95,14 +83,18 @@ impl Keeper {
 
     /// Takes over the keeper at the other end of `socket`, and sends it all files that are incomplete now.
     /// `stale_files` are the files that this keeper held and that are not among them. Starts another keeper if that one
-    /// has ended since it sent its descriptors.
-    pub fn adopt(
+    /// has ended since it sent its descriptors, or if there is no `socket`.
+    pub fn adopt_or_start(
         settings: Settings,
-        socket: OwnedFd,
+        socket: Option<OwnedFd>,
         gate_fds: GateFds,
         files: &[BorrowedFd<'_>],
         stale_files: Vec<(Inode, OwnedFd)>,
     ) -> Result<Self, Error> {
+        let Some(socket) = socket else {
+            let connection = start_keeper(&settings)?;
+            return Self::connect(settings, connection, gate_fds, files, stale_files);
+        };
         let mut connection = Connection::new(socket).map_err(Error::Start)?;
         let adopted = connection
             .send(Message::Adopt(settings.deadline), &[])
@@ -123,14 +115,14 @@ impl Keeper {
         }
         lock(&self.backlog).clear();
         // Also for the duplicates of the socket. Fails if the keeper has closed it.
-        unix_socket::shut_down(former.as_fd()).ok();
+        unix_socket::shut_down(former.socket.as_fd()).ok();
         Ok(())
     }
 
     /// The socket, which reaches its end of file when the keeper has died or resigned.
     #[must_use]
     pub fn socket(&self) -> BorrowedFd<'_> {
-        self.connection.as_fd()
+        self.connection.socket.as_fd()
     }
 
     /// Whether the keeper has exited. One that has only resigned still holds the readers.
@@ -150,7 +142,11 @@ impl Keeper {
     /// Whether the keeper lives on after this shutdown.
     #[must_use]
     pub fn outlives(&self, shutdown: Shutdown) -> bool {
-        shutdown.spares_keeper(self.connection.is_outer)
+        match shutdown {
+            Shutdown::Process => true,
+            Shutdown::Container => self.connection.is_outer,
+            Shutdown::Machine => false,
+        }
     }
 
     /// Tells the keeper that a file is complete. Never blocks.
@@ -158,6 +154,13 @@ impl Keeper {
         lock(&self.backlog).push(inode);
         // Until it knows, the keeper treats the file as incomplete.
         self.flush_backlog(false).ok();
+    }
+
+    /// Tells a confirmed keeper that the agent is about to exit without an answer to its held readers: they stay held
+    /// until another agent takes over or `deadline` has passed. A keeper of an earlier version does not know the
+    /// message, and keeps the deadline it was started with.
+    pub fn announce_exit(&self, deadline: Duration) {
+        self.send_last(Message::Leave(deadline)).unwrap_or_else(|error| log_unreachable(&error));
     }
 
     fn flush_backlog(&self, wait: bool) -> io::Result<()> {
@@ -192,18 +195,6 @@ impl Keeper {
             |(_, fd): &mut (Inode, OwnedFd)| withdraw(fd, group, &reachability) != Withdrawal::Pending;
         lock(&self.backlog).extend(self.stale_files.extract_if(.., unused).map(|(inode, _)| inode));
         self.flush_backlog(false).ok();
-    }
-
-    /// Tells a confirmed keeper that the agent is about to exit without an answer to its held readers: they stay held
-    /// until another agent takes over or `deadline` has passed. A keeper of an earlier version does not know the
-    /// message, and keeps the deadline it was started with.
-    pub fn detach(self, deadline: Duration) {
-        self.announce_exit(deadline);
-    }
-
-    /// The same for an agent whose connection stays open until it executes itself anew.
-    pub fn announce_exit(&self, deadline: Duration) {
-        self.send_last(Message::Leave(deadline)).unwrap_or_else(|error| log_unreachable(&error));
     }
 
     /// Tells a confirmed keeper that the agent is about to exit, after it has answered all readers and hidden the

@@ -20,7 +20,7 @@ const ARGUMENT: &str = "keeper";
 /// The socket to a keeper.
 #[derive(Debug)]
 pub(super) struct Connection {
-    socket: OwnedFd,
+    pub(super) socket: OwnedFd,
     /// `None` if the keeper is not a child process: it was taken over, or the service started it.
     child: Option<Child>,
     /// The keeper has answered that it runs outside of the container of this process.
@@ -71,12 +71,6 @@ impl Connection {
 
     pub(super) fn send(&self, message: Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         protocol::send(self.socket.as_fd(), message, fds, true)
-    }
-}
-
-impl AsFd for Connection {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
     }
 }
 

@@ -126,7 +126,7 @@ impl PendingEvents {
             if held.iter().all(|(number, ..)| *number != taken.fd) {
                 let range = taken.range.map_or(ByteRange::new(0, u64::MAX), |span| match span.count {
                     0 => ByteRange::new(span.offset, u64::MAX),
-                    count => ByteRange::new(span.offset, span.offset.saturating_add(count)),
+                    count => ByteRange::at(span.offset, count),
                 });
                 self.insert(taken.fd, taken.pid, PendingRead::AnyFile(range));
             }
@@ -150,7 +150,7 @@ impl PendingEvents {
             .filter_map(|number| {
                 let slot = SLOTS_AT + number * SLOT_WORDS;
                 let [state, dev, ino, start, end] = [0, 1, 2, 3, 4].map(|word| self.memory.load(slot + word));
-                let range = ByteRange::new(start, end.max(start));
+                let range = ByteRange::new(start, end);
                 let wanted = match state & u64::from(u32::MAX) {
                     KNOWN_FILE => PendingRead::File(Inode { dev, ino }, range),
                     ANY_FILE => PendingRead::AnyFile(range),

@@ -98,11 +98,10 @@ impl Message {
     }
 
     pub(super) fn decode(bytes: &[u8; LENGTH]) -> Option<Self> {
-        let mut numbers = bytes.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word));
-        if numbers.next()? != MAGIC {
+        let [MAGIC, kind, a, b] = std::array::from_fn(|at| u64::from_ne_bytes(bytes.as_chunks().0[at]))
+        else {
             return None;
-        }
-        let (kind, a, b) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        };
         Some(match kind {
             1 => Self::Start(deadline(a)),
             2 => Self::Hold,

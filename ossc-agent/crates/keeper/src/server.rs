@@ -84,8 +84,7 @@ pub fn run(config: &Config) -> io::Result<()> {
     privileges::set_nondumpable()?;
     privileges::retain_capabilities(privileges::KEEPER);
     process::raise_nofile_limit()?;
-    let mut terminate = SigSet::empty();
-    terminate.add(Signal::SIGTERM);
+    let terminate = SigSet::from(Signal::SIGTERM);
     terminate.thread_block()?;
     let terminate = SignalFd::with_flags(&terminate, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     let agent = io::stdin().as_fd().try_clone_to_owned()?;

@@ -8,7 +8,7 @@
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -91,8 +91,8 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
         }
         let timeout = (!linger.is_zero()).then_some(POLL_INTERVAL);
         let [is_connected, is_signalled] =
-            wait::readable([Some(listener.as_fd()), Some(signals.as_fd())], timeout)?;
-        if is_connected && let Err(error) = accept(&listener, arguments, &mut keepers) {
+            wait::readable([Some(listener.fd.as_fd()), Some(signals.as_fd())], timeout)?;
+        if is_connected && let Err(error) = accept(&listener.fd, arguments, &mut keepers) {
             tracing::error!(event = "keeper_start_failed", %error, "cannot start a keeper for an agent");
             thread::sleep(RETRY_DELAY);
         }
@@ -189,7 +189,7 @@ const ENDING_MODE: u32 = 0o700;
 /// name back.
 struct ServiceSocket<'p> {
     path: &'p Path,
-    listener: OwnedFd,
+    fd: OwnedFd,
     /// The listener keeps this inode, so its number is not used again.
     inode: u64,
     /// The last look has found no service at the name.
@@ -202,9 +202,9 @@ impl<'p> ServiceSocket<'p> {
         let (parent, name) = parent_and_name(path)?;
         fs::create_dir_all(parent)?;
         ossc_sys::file::ignore_missing(fs::remove_file(path))?;
-        let listener = unix_socket::listen_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)?;
+        let fd = unix_socket::listen_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)?;
         fs::set_permissions(path, Permissions::from_mode(MODE))?;
-        Ok(Self { path, listener, inode: fs::metadata(path)?.ino(), was_vacant: false })
+        Ok(Self { path, fd, inode: fs::metadata(path)?.ino(), was_vacant: false })
     }
 
     /// Whether another service has the name and accepts connections.
@@ -235,12 +235,6 @@ impl<'p> ServiceSocket<'p> {
 
     fn has_name(&self) -> bool {
         fs::metadata(self.path).is_ok_and(|found| found.ino() == self.inode)
-    }
-}
-
-impl AsFd for ServiceSocket<'_> {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.listener.as_fd()
     }
 }
 
@@ -278,7 +272,7 @@ mod tests {
         assert!(!is_bound(&path));
         let socket = ServiceSocket::listen(&path).unwrap();
         assert!(is_bound(&path));
-        assert_eq!(poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO), Ok(0));
+        assert_eq!(poll(&mut [PollFd::new(socket.fd.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO), Ok(0));
         drop(socket);
         assert!(path.exists() && !is_bound(&path));
     }

@@ -41,15 +41,6 @@ impl Shutdown {
             Self::Process
         }
     }
-
-    /// Whether a keeper outlives this shutdown. `is_outer`: it runs outside of the container of this process.
-    pub(super) fn spares_keeper(self, is_outer: bool) -> bool {
-        match self {
-            Self::Process => true,
-            Self::Container => is_outer,
-            Self::Machine => false,
-        }
-    }
 }
 
 /// Whether the container ends when this process, or its stopping parent, exits.

@@ -10,7 +10,6 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
@@ -22,7 +21,7 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 
 use super::shutdown::{KEEPER_NAME, OWN_NAME, STOPPING_NAME};
-use ossc_sys::command::SIGNAL_STATUS_BASE;
+use ossc_sys::command::shell_status;
 use ossc_sys::{privileges, procfs, wait};
 
 /// Process name in ps(1); at most 15 bytes.
@@ -41,7 +40,7 @@ pub fn is_supervised() -> bool {
 
 /// Starts the agent with these arguments, and restarts it as long as that helps readers. SIGTERM and SIGINT end it,
 /// together with agent and keeper; SIGHUP is passed on. Returns the exit status for this process.
-pub fn supervise(arguments: &[OsString]) -> io::Result<i32> {
+pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
     let signals = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGCHLD].into_iter().collect();
     SigSet::thread_block(&signals)?;
     let mut supervisor = Supervisor { signals: SignalFd::new(&signals)?, is_stopping: false };
@@ -63,8 +62,7 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<i32> {
             }
         }
         end_keepers(&supervisor.signals, keepers)?;
-        let signal_status = || SIGNAL_STATUS_BASE + status.signal().unwrap_or_default();
-        return Ok(status.code().unwrap_or_else(signal_status));
+        return Ok(shell_status(status));
     }
 }
 
@@ -92,7 +90,7 @@ impl Supervisor {
 
     /// Waits until the agent has ended, and passes signals on to it.
     fn wait_for_agent(&mut self, agent: &mut Child) -> io::Result<ExitStatus> {
-        let pid = Pid::from_raw(i32::try_from(agent.id()).map_err(io::Error::other)?);
+        let pid = Pid::from_raw(agent.id().cast_signed());
         loop {
             match self.next_signal(None)? {
                 Some(Signal::SIGCHLD) => {

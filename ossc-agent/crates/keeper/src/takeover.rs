@@ -1,6 +1,6 @@
 //! Takes over the readers and files that a dead agent left. This is the first step of a starting agent: it asks whether
 //! a keeper holds readers of this model directory, and takes duplicates of the keeper's descriptors. The keeper remains
-//! responsible until the agent adopts it (`Keeper::adopt`), so an agent that fails before that changes nothing.
+//! responsible until the agent adopts it (`Keeper::adopt_or_start`), so an agent that fails before that changes nothing.
 //!
 //! The call must come before any other code opens descriptors. An event is answered by its descriptor number, so the
 //! numbers of the dead agent's events must be reserved here before the kernel can give one of them to a new event.
@@ -12,7 +12,7 @@ use std::path::Path;
 
 use super::error::Error;
 use super::files::inode_of;
-use super::pending_events::{InheritedEvent, PendingEvents, PendingRead};
+use super::pending_events::{InheritedEvent, PendingEvents};
 use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET};
 use ossc_modeldir::{ConnectOutcome, Inode, unauthorized_uid};
 use ossc_sys::fanotify::Group;
@@ -32,7 +32,7 @@ pub enum Takeover {
 /// Descriptors and held readers that a dead agent left with its keeper.
 #[derive(Debug)]
 pub struct Inherited {
-    /// Connection for `Keeper::adopt`. `None` when the keeper is dead as well and the service manager had copies.
+    /// Connection for `Keeper::adopt_or_start`. `None` when the keeper is dead as well and the service manager had copies.
     pub socket: Option<OwnedFd>,
     /// The fanotify group that holds the readers.
     pub group: Group,
@@ -77,7 +77,13 @@ impl RestoredFds {
     /// Takes over from these descriptors. `socket` is the connection to the keeper, if there is one.
     fn take_over(self, socket: Option<OwnedFd>, model_dir: &Path) -> Result<Takeover, Error> {
         let record = PendingEvents::open(self.record).map_err(Error::Record)?;
-        let pending = reserve_fds(&record, record.take_over());
+        // An event is answered by the number of its descriptor, so no new event may get that number.
+        let reserve = |(number, pid, wanted)| {
+            let reserved_fd =
+                process::duplicate_fd_from(&record, number).ok().filter(|fd| fd.as_raw_fd() == number);
+            InheritedEvent { number, pid, wanted, reserved_fd }
+        };
+        let pending = record.take_over().into_iter().map(reserve).collect();
         let with_inode = |fd: OwnedFd| Ok((inode_of(&fd)?, fd));
         let files = self.files.into_iter().map(with_inode).collect::<io::Result<_>>();
         let files = files.map_err(Error::io("examine the files of", model_dir))?;
@@ -142,16 +148,4 @@ fn receive_fds(keeper: BorrowedFd<'_>, model_dir: &Path) -> Result<Option<Restor
             _ => return Err(unexpected()),
         }
     }
-}
-
-/// Reserves the descriptor numbers of all these events. `fd` is any descriptor, of which the duplicates are made.
-fn reserve_fds(fd: &impl AsFd, unanswered: Vec<(RawFd, u32, PendingRead)>) -> Vec<InheritedEvent> {
-    let pending =
-        |(number, pid, wanted)| InheritedEvent { number, pid, wanted, reserved_fd: reserve_fd(fd, number) };
-    unanswered.into_iter().map(pending).collect()
-}
-
-/// Duplicates `fd` to exactly this number, if the number is free.
-fn reserve_fd(fd: &impl AsFd, number: RawFd) -> Option<OwnedFd> {
-    process::duplicate_fd_from(fd, number).ok().filter(|reserved| reserved.as_raw_fd() == number)
 }

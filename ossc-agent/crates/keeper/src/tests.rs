@@ -131,7 +131,9 @@ fn takeover_passes_all_descriptors_and_keeper_continues() {
     assert_eq!(*held, inode);
     let gate_fds = GateFds::new(&group, &record).unwrap();
     let file = file.as_fd();
-    let next = Keeper::adopt(settings(&dir, LONG), socket.unwrap(), gate_fds, &[file], Vec::new()).unwrap();
+    let next =
+        Keeper::adopt_or_start(settings(&dir, LONG), Some(socket.unwrap()), gate_fds, &[file], Vec::new())
+            .unwrap();
     assert!(take_over(dir.path(), None).unwrap().is_none(), "its agent lives again");
     next.release(inode);
     next.shutdown(&[]);
@@ -251,7 +253,9 @@ fn keeper_survives_agents_of_other_versions() {
     assert_eq!(pending.len(), 1);
     let gate_fds = GateFds::new(&group, &record).unwrap();
     let file = files[0].1.as_fd();
-    let next = Keeper::adopt(settings(&dir, LONG), socket.unwrap(), gate_fds, &[file], Vec::new()).unwrap();
+    let next =
+        Keeper::adopt_or_start(settings(&dir, LONG), Some(socket.unwrap()), gate_fds, &[file], Vec::new())
+            .unwrap();
     next.release(files[0].0);
     next.shutdown(&[]);
     keeper.join().unwrap();
@@ -262,7 +266,8 @@ fn detach_sets_the_takeover_deadline() {
     let fixture = KeeperFixture::new(LONG);
     let reader = fixture.reader();
     let KeeperFixture { dir: _dir, file, group, record, keeper, agent, .. } = fixture;
-    agent.detach(Duration::ZERO);
+    agent.announce_exit(Duration::ZERO);
+    drop(agent);
     drop((group, record, file));
     let error = reader.join().unwrap().unwrap_err();
     assert_eq!(error.raw_os_error(), Some(Errno::EIO as i32));
@@ -323,7 +328,8 @@ fn no_release_is_lost_when_the_keeper_falls_behind() {
     // Many times what a socket buffers.
     (0..20_000).for_each(|ino| agent.release(Inode { dev: 0, ino }));
     agent.release(inode);
-    agent.detach(Duration::ZERO);
+    agent.announce_exit(Duration::ZERO);
+    drop(agent);
     drop((group, record, file));
     keeper.join().unwrap();
     assert_eq!(open.read(&mut [1; 4]).unwrap(), 4);
@@ -337,7 +343,8 @@ fn the_next_agent_is_not_refused_for_unread_messages_of_a_dead_one() {
     let Inherited { socket, group, record, files, .. } =
         take_over(dir.path(), None).unwrap().expect("a keeper");
     let gate_fds = GateFds::new(&group, &record).unwrap();
-    let next = Keeper::adopt(settings(&dir, LONG), socket.unwrap(), gate_fds, &[], Vec::new()).unwrap();
+    let next = Keeper::adopt_or_start(settings(&dir, LONG), Some(socket.unwrap()), gate_fds, &[], Vec::new())
+        .unwrap();
     next.release(files[0].0);
     next.shutdown(&[]);
     keeper.join().unwrap();

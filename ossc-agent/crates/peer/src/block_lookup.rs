@@ -198,9 +198,7 @@ impl PeerScheduler {
         }
         lookup.pause()
     }
-}
 
-impl PeerScheduler {
     /// Next step for a block that this node is to read from the origin, unless a peer has it.
     fn step_as_owner(
         &mut self,

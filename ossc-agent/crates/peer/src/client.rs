@@ -150,17 +150,14 @@ struct BlockAttempt {
 }
 
 /// The node that was asked; head and body of its reply, and entry of the audit log.
-type BlockResponse = (NodeIndex, io::Result<(ResponseHead, ResponseBody, Option<PeerRequest>)>);
+type BlockResponse = io::Result<(ResponseHead, ResponseBody, Option<PeerRequest>)>;
 
 impl BlockAttempt {
-    async fn send(self, inner: Arc<PeerContext>) -> BlockResponse {
+    async fn send(self, inner: Arc<PeerContext>) -> (NodeIndex, BlockResponse) {
         (self.node, self.try_send(&inner).await)
     }
 
-    async fn try_send(
-        &self,
-        inner: &Arc<PeerContext>,
-    ) -> io::Result<(ResponseHead, ResponseBody, Option<PeerRequest>)> {
+    async fn try_send(&self, inner: &Arc<PeerContext>) -> BlockResponse {
         let Self { at: (file, block), node, role, hop, urgent, number } = *self;
         let (object, name) = {
             let scheduler = inner.scheduler();
@@ -290,11 +287,7 @@ impl BlockFetch {
     }
 
     /// Handles a peer's response. Returns its body if it has the block.
-    async fn on_response(
-        &mut self,
-        node: NodeIndex,
-        response: io::Result<(ResponseHead, ResponseBody, Option<PeerRequest>)>,
-    ) -> Option<BlockBody> {
+    async fn on_response(&mut self, node: NodeIndex, response: BlockResponse) -> Option<BlockBody> {
         let (reply, body, mut audited) = match response {
             Ok(response) => response,
             Err(error) => {
@@ -373,8 +366,7 @@ impl BlockFetch {
 
     /// Checksum of a block in a reply; the outcome if the reply has none.
     fn classify_response(&self, reply: &ResponseHead) -> Result<u64, RequestOutcome> {
-        let (file, block) = self.lookup.at();
-        let length = self.inner.scheduler().files.len((file, block));
+        let length = self.inner.scheduler().files.len(self.lookup.at());
         match (reply.status, reply.crc64) {
             (200, Some(crc64)) if reply.length == length => Ok(crc64),
             (307, _) => Err(reply.holder.clone().map_or(RequestOutcome::NotHere, RequestOutcome::Redirected)),

@@ -203,7 +203,7 @@ impl PeerContext {
         let file = self.scheduler().files.find(object)?;
         let file = self.store.file(file)?;
         let provenance = lock(&self.provenance);
-        let lines = (0..file.layout().block_count()).map(BlockIndex).filter_map(|block| {
+        let lines = file.layout().blocks().filter_map(|block| {
             let crc64 = file.block_crc64(block)?;
             let fetched_by = provenance.get(&(file.id(), block)).map_or(&self.me, |nodes| &nodes.fetched_by);
             Some(format!("{} {crc64:016x} {fetched_by}\n", block.0))

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::id::Name;
 
-type Cause = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// Error of the peer exchange, its certificates or its manifests. Each message says what to do.
 #[derive(Debug, thiserror::Error)]

@@ -65,7 +65,7 @@ use auth::Auth;
 use connection_pool::ConnectionPool;
 use context::PeerContext;
 use manifest::Manifest;
-use ossc_base::{Layout, Object, lock};
+use ossc_base::lock;
 use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
 use ossc_sys::privileges;
@@ -141,12 +141,11 @@ impl Peers {
         let sources = config.sources.clone();
         let pool =
             Arc::new(ConnectionPool::new(Arc::clone(&auth), config.cluster.clone(), me.clone(), sources));
-        let files = store.files().iter();
-        let id = |object: &Object, layout: Layout| {
-            let bucket = buckets.get(usize::from(object.source.0)).map_or("", String::as_str);
-            ObjectId::of(bucket, object, layout)
+        let shared = |file: &Arc<ossc_modeldir::File>| {
+            let bucket = buckets.get(usize::from(file.object().source.0)).map_or("", String::as_str);
+            (ObjectId::of(bucket, file.object(), file.layout()), file.layout())
         };
-        let files = files.map(|file| (id(file.object(), file.layout()), file.layout())).collect();
+        let files = store.files().iter().map(shared).collect();
         let bucket = buckets.first().map_or("", String::as_str);
         let expected_hashes =
             config.manifest.as_ref().map(|files| expected_hashes(files, bucket, &store)).transpose()?;
@@ -339,7 +338,7 @@ impl Peers {
         *lock(&self.inner.block_provider) = None;
         *lock(&self.inner.order_exchange) = None;
         self.inner.pool.close();
-        lock(&self.runtime).shutdown();
+        *lock(&self.runtime) = PeerRuntime(None);
     }
 }
 
@@ -358,17 +357,14 @@ impl PeerRuntime {
             drop(runtime.spawn(task));
         }
     }
-
-    fn shutdown(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
 }
 
 impl Drop for PeerRuntime {
     fn drop(&mut self) {
-        self.shutdown();
+        // Dropping a runtime would block, which is not allowed within another one.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

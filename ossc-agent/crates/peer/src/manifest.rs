@@ -21,6 +21,7 @@ use zeroize::Zeroizing;
 
 use super::ca::create_file;
 use super::error::Error;
+use crate::error::Cause;
 use ossc_base::{ETag, Layout, Object, text};
 use ossc_sys::small_file;
 
@@ -71,19 +72,7 @@ pub struct Entry {
 /// A BLAKE3 hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Hash(blake3::Hash);
-
-impl From<blake3::Hash> for Hash {
-    fn from(hash: blake3::Hash) -> Self {
-        Self(hash)
-    }
-}
-
-impl From<Hash> for blake3::Hash {
-    fn from(hash: Hash) -> Self {
-        hash.0
-    }
-}
+pub struct Hash(pub blake3::Hash);
 
 impl From<Hash> for String {
     fn from(hash: Hash) -> Self {
@@ -120,13 +109,7 @@ impl Manifest {
     /// # Errors
     /// If the key cannot be used, or the file exists already or cannot be written.
     pub fn sign_and_write(&self, path: &Path, key: &Path) -> Result<(), Error> {
-        let sign = "sign the manifest with";
-        let pem = small_file::read(key, MAX_KEY_BYTES).map_err(Error::file(sign, key))?;
-        let pem = Zeroizing::new(text::to_utf_8(&pem).into_owned());
-        let der = PrivatePkcs8KeyDer::from_pem_slice(&pem).map_err(Error::file(sign, key))?;
-        let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der());
-        let pair = pair.map_err(|error| format!("the file has no Ed25519 private key: {error}"));
-        let pair = pair.map_err(Error::file(sign, key))?;
+        let pair = read_private_key(key).map_err(Error::file("sign the manifest with", key))?;
         let json = serde_json::to_vec(self).map_err(Error::file("write the manifest", path))?;
         let signature = BASE64.encode(pair.sign(&[CONTEXT, &json].concat()));
         create_file(path, &[MAGIC.as_bytes(), signature.as_bytes(), b"\n", &json].concat(), 0o644)
@@ -137,23 +120,20 @@ impl Manifest {
     /// # Errors
     /// If a file cannot be read, or the signature does not match.
     pub fn read_and_verify(path: &Path, public_key: &Path) -> Result<Self, Error> {
-        let (verify, read) = ("verify the manifest with", "use the manifest");
-        let pem = small_file::read(public_key, MAX_KEY_BYTES).map_err(Error::file(verify, public_key))?;
-        let der = SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&pem));
-        let der = der.map_err(Error::file(verify, public_key))?;
-        let raw = der.strip_prefix(&SPKI).filter(|raw| raw.len() == 32);
-        let raw = raw.ok_or("the file has no Ed25519 public key");
-        let raw = raw.map_err(Error::file(verify, public_key))?;
-        let bytes = small_file::read(path, LONGEST).map_err(Error::file(read, path))?;
-        let bytes = text::to_utf_8(&bytes);
-        let (signature, json) = split(&bytes).map_err(Error::file(read, path))?;
-        let verified = UnparsedPublicKey::new(&ED25519, raw).verify(&[CONTEXT, json].concat(), &signature);
-        let verified = verified.map_err(|_| {
-            let key = public_key.display();
-            format!("it was not signed with the key that belongs to {key}, or has changed since")
-        });
-        verified.map_err(Error::file(read, path))?;
-        serde_json::from_slice(json).map_err(Error::file(read, path))
+        let key = read_public_key(public_key).map_err(Error::file("verify the manifest with", public_key))?;
+        let read = || -> Result<Self, Cause> {
+            let bytes = small_file::read(path, LONGEST)?;
+            let bytes = text::to_utf_8(&bytes);
+            let (signature, json) = split(&bytes)?;
+            UnparsedPublicKey::new(&ED25519, key).verify(&[CONTEXT, json].concat(), &signature).map_err(
+                |_| {
+                    let key = public_key.display();
+                    format!("it was not signed with the key that belongs to {key}, or has changed since")
+                },
+            )?;
+            Ok(serde_json::from_slice(json)?)
+        };
+        read().map_err(Error::file("use the manifest", path))
     }
 }
 
@@ -161,11 +141,11 @@ impl Manifest {
 pub(super) fn split(text: &[u8]) -> Result<(Vec<u8>, &[u8]), &'static str> {
     let rest = text.strip_prefix(MAGIC.as_bytes()).ok_or("the file is not a manifest of this version")?;
     let end = rest.iter().position(|byte| *byte == b'\n').ok_or("the file ends in its first line")?;
-    let (signature, json) = rest.split_at_checked(end).ok_or("the file ends in its first line")?;
+    let (signature, json) = (&rest[..end], &rest[end + 1..]);
     let signature =
         BASE64.decode(signature.trim_ascii_end()).map_err(|_| "the signature is not valid base64")?;
     // Editors add a line end after the JSON, which is in one line.
-    Ok((signature, json.get(1..).unwrap_or_default().trim_ascii_end()))
+    Ok((signature, json.trim_ascii_end()))
 }
 
 /// Creates a pair of keys in `directory`, and the directory if necessary. Called by `cli`.
@@ -178,6 +158,19 @@ pub fn make_keys(directory: &Path) -> Result<(), Error> {
     let secret = Zeroizing::new(pair.serialize_pem());
     create_file(&directory.join(PRIVATE_KEY), secret.as_bytes(), 0o600)?;
     create_file(&directory.join(PUBLIC_KEY), pair.public_key_pem().as_bytes(), 0o644)
+}
+
+fn read_private_key(path: &Path) -> Result<Ed25519KeyPair, Cause> {
+    let pem = Zeroizing::new(text::to_utf_8(&small_file::read(path, MAX_KEY_BYTES)?).into_owned());
+    let der = PrivatePkcs8KeyDer::from_pem_slice(&pem)?;
+    Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der())
+        .map_err(|error| format!("the file has no Ed25519 private key: {error}").into())
+}
+
+fn read_public_key(path: &Path) -> Result<[u8; 32], Cause> {
+    let der =
+        SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&small_file::read(path, MAX_KEY_BYTES)?))?;
+    Ok(*der.strip_prefix(&SPKI).and_then(<[u8]>::as_array).ok_or("the file has no Ed25519 public key")?)
 }
 
 #[cfg(test)]
@@ -205,7 +198,7 @@ mod tests {
             size: object.size,
             etag: object.etag.as_str().to_owned(),
             block_size: BlockSize::MIN_AUTOMATIC.bytes(),
-            blocks: vec![blake3::hash(b"first").into(), blake3::hash(b"second").into()],
+            blocks: vec![Hash(blake3::hash(b"first")), Hash(blake3::hash(b"second"))],
         };
         (object, layout, Manifest { bucket: "b".to_owned(), objects: vec![entry] })
     }

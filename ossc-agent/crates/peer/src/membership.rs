@@ -51,10 +51,10 @@ struct MemberState {
 /// Polls the members until the runtime shuts down. With an address at which other nodes reach this one, the seeds tell
 /// further members by gossip. Otherwise the seeds are all members.
 pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_address: Option<SocketAddr>) {
-    let mut listed = StaticList::new(seeds.clone());
-    let mut gossip = match gossip_address {
+    let (mut listed, mut next_lookup) = (BTreeSet::new(), Instant::now());
+    let gossip = match gossip_address {
         None => None,
-        Some(address) => match gossip::Gossip::start(&inner, seeds, address).await {
+        Some(address) => match gossip::start(&inner, seeds.clone(), address).await {
             Ok(gossip) => Some(gossip),
             Err(error) => {
                 tracing::error!(
@@ -74,9 +74,12 @@ pub(super) async fn run(inner: Arc<PeerContext>, seeds: Vec<String>, gossip_addr
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                let mut members = listed.members().await;
-                if let Some(gossip) = &mut gossip {
-                    members.extend(gossip.members().await.into_iter().filter(|member| Some(*member) != gossip_address));
+                if Instant::now() >= next_lookup {
+                    (listed, next_lookup) = look_up(&seeds).await;
+                }
+                let mut members = listed.clone();
+                if let Some(gossip) = &gossip {
+                    members.extend(gossip::members(gossip).await.into_iter().filter(|member| Some(*member) != gossip_address));
                 }
                 for member in &members {
                     states.entry(*member).or_default();
@@ -152,17 +155,14 @@ fn poll_members(
     for name in states.iter().filter(is_silent).filter_map(|(_, state)| state.name.as_ref()) {
         inner.scheduler().on_poll_failure(name);
     }
-    let free = states.iter().filter(|(_, state)| !state.is_me && !state.is_polling);
-    let mut next: Vec<_> = free.map(|(address, state)| (state.asked, *address)).collect();
+    let mut next: Vec<_> = states.iter_mut().filter(|(_, state)| !state.is_me && !state.is_polling).collect();
     // Each node has a random order of its own, so that the nodes do not all know the same peers.
     fastrand::shuffle(&mut next);
-    next.sort_by_key(|(asked, _)| *asked);
-    let new = next.iter().filter(|(asked, _)| asked.is_none()).count();
+    next.sort_by_key(|(_, state)| state.asked);
+    let new = next.iter().filter(|(_, state)| state.asked.is_none()).count();
     next.truncate(new.max(MAX_POLLS_PER_ROUND));
-    for (_, member) in next {
-        if let Some(state) = states.get_mut(&member) {
-            (state.asked, state.is_polling) = (Some(Instant::now()), true);
-        }
+    for (&member, state) in next {
+        (state.asked, state.is_polling) = (Some(Instant::now()), true);
         let inner = Arc::clone(inner);
         polls.spawn(async move { (member, poll_member(&inner.pool, member).await) });
     }
@@ -240,46 +240,24 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval while a name has no address.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Static list of seeds and their addresses.
-///
-/// Names are looked up again periodically, so that one name may stand for all nodes (a headless service).
-#[derive(Debug)]
-struct StaticList {
-    seeds: Vec<String>,
-    found: Vec<SocketAddr>,
-    next: Option<Instant>,
-}
-
-impl StaticList {
-    /// `seeds` are `HOST:PORT`.
-    fn new(seeds: Vec<String>) -> Self {
-        Self { seeds, found: Vec::new(), next: None }
-    }
-
-    /// Addresses of the current members; this node may be among them.
-    async fn members(&mut self) -> Vec<SocketAddr> {
-        let now = Instant::now();
-        if self.next.is_some_and(|next| now < next) {
-            return self.found.clone();
-        }
-        let mut found = BTreeSet::new();
-        let mut all = true;
-        for seed in &self.seeds {
-            match tokio::net::lookup_host(seed).await {
-                Ok(addresses) => found.extend(addresses),
-                Err(error) => {
-                    all = false;
-                    tracing::debug!(
-                        event = "seed_lookup_failed",
-                        %error,
-                        seed,
-                        "cannot look up the address of a seed; trying again"
-                    );
-                }
+/// The addresses of the seeds, and when to look them up again: one name may stand for all nodes (a headless service).
+async fn look_up(seeds: &[String]) -> (BTreeSet<SocketAddr>, Instant) {
+    let now = Instant::now();
+    let mut found = BTreeSet::new();
+    let mut interval = RESOLVE_INTERVAL;
+    for seed in seeds {
+        match tokio::net::lookup_host(seed).await {
+            Ok(addresses) => found.extend(addresses),
+            Err(error) => {
+                interval = RETRY_INTERVAL;
+                tracing::debug!(
+                    event = "seed_lookup_failed",
+                    %error,
+                    seed,
+                    "cannot look up the address of a seed; trying again"
+                );
             }
         }
-        self.next = Some(now + if all { RESOLVE_INTERVAL } else { RETRY_INTERVAL });
-        self.found = found.into_iter().collect();
-        self.found.clone()
     }
+    (found, now + interval)
 }

@@ -42,17 +42,14 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
     let pool = Arc::new(ConnectionPool::new(auth, config.cluster.clone(), me, config.sources.clone()));
     let mut all = Vec::new();
     for seed in &config.seeds {
-        let addresses = match tokio::net::lookup_host(seed).await {
-            Ok(found) => {
-                let mut outcomes = Vec::new();
-                for address in found {
-                    outcomes.push((address, probe_address(&pool, address).await));
-                }
-                Ok(outcomes)
+        let probe = async {
+            let mut outcomes = Vec::new();
+            for address in tokio::net::lookup_host(seed).await? {
+                outcomes.push((address, probe_address(&pool, address).await));
             }
-            Err(error) => Err(error),
+            Ok(outcomes)
         };
-        all.push(SeedProbe { seed: seed.clone(), addresses });
+        all.push(SeedProbe { seed: seed.clone(), addresses: probe.await });
     }
     Ok(all)
 }

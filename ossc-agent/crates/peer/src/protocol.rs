@@ -203,8 +203,8 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
         cluster,
         kind,
         signed_fields: signed_fields(&format!("{method} {path}"), &fields.0),
-        signature: fields.text("x-ossc-proof")?.map(str::to_owned),
-        body_hash: fields.text("x-ossc-body")?.map(str::to_owned),
+        signature: fields.parse("x-ossc-proof")?,
+        body_hash: fields.parse("x-ossc-body")?,
     };
     Ok(Some((head, length)))
 }
@@ -235,9 +235,9 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
         avoided: fields.text("x-ossc-avoided")? == Some("1"),
         zone: fields.parse("x-ossc-zone")?,
         origin: fields.text("x-ossc-origin")?.and_then(OriginReport::from_header),
-        refused: fields.text("x-ossc-refused")?.map(str::to_owned),
-        signature: fields.text("x-ossc-proof")?.map(str::to_owned),
-        body_hash: fields.text("x-ossc-body")?.map(str::to_owned),
+        refused: fields.parse("x-ossc-refused")?,
+        signature: fields.parse("x-ossc-proof")?,
+        body_hash: fields.parse("x-ossc-body")?,
         signed_fields: signed_fields(&status.to_string(), &fields.0),
     };
     Ok(Some((head, length)))
@@ -279,7 +279,7 @@ impl<'a> Fields<'a> {
 
 /// Parses a decimal number without sign or space.
 fn digits<T: FromStr>(text: &str) -> Option<T> {
-    let plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let plain = text.bytes().all(|byte| byte.is_ascii_digit());
     plain.then(|| text.parse().ok()).flatten()
 }
 

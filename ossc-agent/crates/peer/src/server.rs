@@ -148,15 +148,14 @@ impl Responder<'_> {
         let queue = ("x-ossc-queue", inner.upload_slots.queue().to_string());
         let retry = ("x-ossc-retry-ms", RETRY.as_millis().to_string());
         match decision {
-            Decision::Send(file) => match inner.upload_slots.try_acquire(&request.from, request.urgent) {
-                Some(permit) => {
-                    self.send_block(file, request.block, permit).await?;
-                    inner.scheduler().on_block_sent(&request.from, (file, request.block));
-                    Ok(())
-                }
-                None => self.small(503, vec![queue, retry], &[]).await,
-            },
-            Decision::Busy => self.small(503, vec![queue, retry], &[]).await,
+            Decision::Send(file)
+                if let Some(permit) = inner.upload_slots.try_acquire(&request.from, request.urgent) =>
+            {
+                self.send_block(file, request.block, permit).await?;
+                inner.scheduler().on_block_sent(&request.from, (file, request.block));
+                Ok(())
+            }
+            Decision::Send(_) | Decision::Busy => self.small(503, vec![queue, retry], &[]).await,
             Decision::Redirect(holder) => {
                 self.small(307, vec![queue, ("x-ossc-holder", holder.to_string())], &[]).await
             }

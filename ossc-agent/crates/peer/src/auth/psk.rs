@@ -13,6 +13,7 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
+use crate::error::Cause;
 use crate::error::Error;
 use crate::protocol::RequestHead;
 use crate::refusal::Refusal;
@@ -41,23 +42,26 @@ impl PreSharedKey {
     /// Reads the key: the content of the file without white space at its ends. Other users must not have access to
     /// the file.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
+        Self::read(path).map_err(Error::file("use the shared key in", path))
+    }
+
+    fn read(path: &Path) -> Result<Self, Cause> {
         use std::os::unix::fs::PermissionsExt as _;
-        let unusable = "use the shared key in";
-        let metadata = std::fs::metadata(path).map_err(Error::file(unusable, path))?;
+        let metadata = std::fs::metadata(path)?;
         if metadata.permissions().mode() & 0o077 != 0 {
-            let why = "other users have access to the file; set its mode to 0600";
-            return Err(Error::file(unusable, path)(why));
+            return Err("other users have access to the file; set its mode to 0600".into());
         }
-        let bytes = small_file::read(path, MAX_KEY).map_err(Error::file(unusable, path))?;
+        let bytes = small_file::read(path, MAX_KEY)?;
         // A text is the same key in every encoding of an editor; other bytes are used unchanged.
         let text = text::decode(&bytes).ok().filter(|text| text.is_ascii());
         let content =
             Zeroizing::new(text.map_or_else(|| bytes.to_vec(), |text| text.into_owned().into_bytes()));
         let secret = Zeroizing::new(content.trim_ascii().to_vec());
         if secret.len() < MIN_KEY {
-            let why =
-                format!("the key has fewer than {MIN_KEY} bytes; create one with `openssl rand -hex 32`");
-            return Err(Error::file(unusable, path)(why));
+            return Err(format!(
+                "the key has fewer than {MIN_KEY} bytes; create one with `openssl rand -hex 32`"
+            )
+            .into());
         }
         let body_key = Zeroizing::new(blake3::derive_key("ossc peers 2026-11 body", &secret));
         Ok(Self { secret, body_key, seen: Mutex::default() })

@@ -116,11 +116,11 @@ impl SharedFiles {
         let (mut complete, mut first_missing, mut end) = (0, None, None);
         for file in &mut self.files {
             let Some(words) = haves.get(&file.object) else {
-                file.remove_holder(node);
+                file.layout.blocks().for_each(|block| file.set_available(block, node, false));
                 continue;
             };
             let mut missing = None;
-            for block in (0..file.layout.block_count()).map(BlockIndex) {
+            for block in file.layout.blocks() {
                 let word = words.get(block.0 as usize / 64);
                 let has_block = word.is_some_and(|word| word >> (block.0 % 64) & 1 == 1);
                 file.set_available(block, node, has_block);
@@ -145,22 +145,11 @@ impl SharedFile {
         self.start + u64::from(block.0) * self.layout.block_size().bytes()
     }
 
-    fn remove_holder(&mut self, NodeIndex(node): NodeIndex) {
-        let (word, bit) = (usize::from(node / 64), 1 << (node % 64));
-        if word < self.width {
-            self.holders.iter_mut().skip(word).step_by(self.width).for_each(|word| *word &= !bit);
-        }
-    }
-
     fn set_available(&mut self, block: BlockIndex, NodeIndex(node): NodeIndex, has_block: bool) {
         let (word, bit) = (usize::from(node / 64), 1 << (node % 64));
         if word >= self.width {
-            let rows = self.holders.chunks(self.width).map(<[u64]>::to_vec);
-            let widen = |mut row: Vec<u64>| {
-                row.resize(word + 1, 0);
-                row
-            };
-            self.holders = rows.flat_map(widen).collect();
+            let padding = vec![0; word + 1 - self.width];
+            self.holders = self.holders.chunks(self.width).flat_map(|row| [row, &padding].concat()).collect();
             self.width = word + 1;
         }
         if let Some(word) = self.holders.get_mut(block.0 as usize * self.width + word) {

@@ -27,45 +27,35 @@ const MOST_SENT: usize = 32;
 /// Most received messages in the queue; further ones are dropped.
 const MAX_RECEIVED: usize = 256;
 
-/// Live nodes according to chitchat.
-pub(super) struct Gossip {
-    handle: ChitchatHandle,
+/// Starts to gossip with the seeds. `address` is where other nodes reach this one.
+pub(super) async fn start(
+    inner: &Arc<PeerContext>,
+    seeds: Vec<String>,
+    address: SocketAddr,
+) -> anyhow::Result<ChitchatHandle> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let generation = ossc_base::millis(now);
+    let config = ChitchatConfig {
+        chitchat_id: ChitchatId::new(inner.me.as_str(), generation, address),
+        cluster_id: inner.cluster.to_string(),
+        gossip_interval: ROUND,
+        listen_addr: address,
+        seed_nodes: seeds,
+        failure_detector_config: FailureDetectorConfig { initial_interval: ROUND * 5, ..Default::default() },
+        marked_for_deletion_grace_period: GRACE,
+        catchup_callback: None,
+        extra_liveness_predicate: None,
+    };
+    let transport = HttpTransport { inner: Arc::downgrade(inner), address };
+    spawn_chitchat(config, Vec::new(), &transport).await
 }
 
-impl Gossip {
-    /// Starts to gossip with the seeds. `address` is where other nodes reach this one.
-    pub(super) async fn start(
-        inner: &Arc<PeerContext>,
-        seeds: Vec<String>,
-        address: SocketAddr,
-    ) -> anyhow::Result<Self> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let generation = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let config = ChitchatConfig {
-            chitchat_id: ChitchatId::new(inner.me.as_str(), generation, address),
-            cluster_id: inner.cluster.to_string(),
-            gossip_interval: ROUND,
-            listen_addr: address,
-            seed_nodes: seeds,
-            failure_detector_config: FailureDetectorConfig {
-                initial_interval: ROUND * 5,
-                ..Default::default()
-            },
-            marked_for_deletion_grace_period: GRACE,
-            catchup_callback: None,
-            extra_liveness_predicate: None,
-        };
-        let transport = HttpTransport { inner: Arc::downgrade(inner), address };
-        Ok(Self { handle: spawn_chitchat(config, Vec::new(), &transport).await? })
-    }
-
-    /// Addresses of the current members; this node may be among them.
-    pub(super) async fn members(&mut self) -> Vec<SocketAddr> {
-        let live = |chitchat: &mut chitchat::Chitchat| {
-            chitchat.live_nodes().map(|node| node.gossip_advertise_addr).collect()
-        };
-        self.handle.with_chitchat(live).await
-    }
+/// Addresses of the current members; this node may be among them.
+pub(super) async fn members(gossip: &ChitchatHandle) -> Vec<SocketAddr> {
+    let live = |chitchat: &mut chitchat::Chitchat| {
+        chitchat.live_nodes().map(|node| node.gossip_advertise_addr).collect()
+    };
+    gossip.with_chitchat(live).await
 }
 
 /// Parses a gossip message.
