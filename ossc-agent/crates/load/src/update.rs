@@ -165,6 +165,7 @@ fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader)
         listed: all_objects(listing).filter(shards::is_uploaded).map(|it| (name(it), it.size)).collect(),
         excluded: listing.excluded.iter().filter(shards::is_uploaded).map(name).collect(),
         fetched: all_objects(listing).map(name).collect(),
+        may_be_truncated: config.sources.iter().any(|source| source.path().is_some()),
         ..Update::default()
     };
     let (mut intact, mut outdated) = (HashMap::new(), Vec::new());

@@ -57,6 +57,7 @@ fn the_beginning_of_an_upload_costs_no_weights() -> anyhow::Result<()> {
         (flat, "README.md"),
         (flat, "config.json rng_state.pth"),
         (flat, "adapter_config.json"),
+        ("config.json large.safetensors tokenizer.json", flat),
         (flat, "large-00001-of-00003.gguf large-00002-of-00003.gguf"),
         (".metadata large_0.distcp", "large_0.distcp"),
         (
@@ -263,6 +264,16 @@ fn pointers_of_git_lfs_replace_no_weights() -> anyhow::Result<()> {
         format!("version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 4000000000\n", 0);
     site.publish(&with(&old, SINGLE, &pointer))?;
     super::shares::expect_error(&site.download(), MISSING, &["git lfs pull"])?;
+    site.expect(&old)
+}
+
+#[test]
+fn an_interrupted_copy_to_a_share_replaces_no_weights() -> anyhow::Result<()> {
+    let (mut site, old) = (Site::with_share()?, named("v1", "large.gguf"));
+    site.publish(&old)?;
+    site.download().run()?.expect_status(exit::OK)?;
+    site.publish(&with(&old, "large.gguf", "the first bytes"))?;
+    super::shares::expect_error(&site.download(), MISSING, &["large.gguf has shrunk", "--force-update"])?;
     site.expect(&old)
 }
 

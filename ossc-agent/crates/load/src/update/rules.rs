@@ -14,6 +14,8 @@ const SERVING_FORMATS: [&str; 3] = ["safetensors", "gguf", "onnx"];
 /// The size that successors of another name must have, in percent: in such a format, and in that of the lost files.
 const MIN_CONVERTED_PERCENT: u64 = 40;
 const MIN_RENAMED_PERCENT: u64 = 90;
+/// Files that engines need, and that an upload in the order of the names sends after the weights.
+const TOKENIZER_FILES: [&str; 2] = ["tokenizer.json", "tokenizer_config.json"];
 
 /// Paths of files with their sizes.
 type Sizes = BTreeMap<String, u64>;
@@ -33,6 +35,8 @@ pub(super) struct Update {
     pub(super) kept: Names,
     /// The bytes of listed indexes, and of weights that are as small as a pointer.
     pub(super) contents: BTreeMap<String, Vec<u8>>,
+    /// The source lists a file before it is completely written, as a share does.
+    pub(super) may_be_truncated: bool,
 }
 
 /// The listed files that stand for one unsharded name.
@@ -90,6 +94,18 @@ impl Update {
         self.find_short_series(&weights, &names)
             .or_else(|| self.find_lost_weights(&weights, &loaded))
             .or_else(|| self.find_lost_description(&weights, &loaded, &names))
+            .or_else(|| self.find_truncated())
+    }
+
+    /// Finds weights that have shrunk, as after an interrupted copy. The listing has compared safetensors with their headers.
+    fn find_truncated(&self) -> Option<String> {
+        self.replaced().find_map(|(name, &old)| {
+            let new = *self.listed.get(name)?;
+            let is_unchecked =
+                self.may_be_truncated && is_weights(name, old) && extension_of(name) != "safetensors";
+            (is_unchecked && new < old / 100 * MIN_RENAMED_PERCENT)
+                .then(|| format!("{name} has shrunk from {old} to {new} bytes"))
+        })
     }
 
     /// The listed weights by their unsharded names. `names` are all files of the source, and those that stay.
@@ -182,7 +198,9 @@ impl Update {
                 return Some(format!("it has shards, but no index in place of {name}"));
             }
             let is_described = |other: &String| other.starts_with(folder_of(name)) && loaded.contains(other);
-            (FileRole::of(name) == FileRole::Configuration && weights.keys().any(is_described))
+            let is_needed =
+                FileRole::of(name) == FileRole::Configuration || TOKENIZER_FILES.contains(&name.as_str());
+            (is_needed && weights.keys().any(is_described))
                 .then(|| format!("it has the weights, but no {name}"))
         })
     }
@@ -259,6 +277,8 @@ mod tests {
             (SINGLE, "*m.safetensors", "no config.json"),
             (SINGLE, "m.safetensors", "no config.json"),
             (SHARDS, "m.bin", "no config.json"),
+            ("m.bin tokenizer.json", "*m.bin", "no tokenizer.json"),
+            ("m.bin tokenizer.json tokenizer_config.json", "*m.bin tokenizer.json", "no tokenizer_config"),
             (SINGLE, "config.json *m.safetensors=lfs", "git lfs pull"),
             (SINGLE, "config.json m-1-of-2.safetensors m-2-of-2.safetensors", "no index"),
             (SHARDS, "config.json m.bin.index.json=m-1-of-2.bin,m-2-of-2.bin *m-1-of-2.bin", "absent: m-2"),
@@ -283,6 +303,18 @@ mod tests {
     }
 
     #[test]
+    fn only_weights_whose_length_is_unchecked_may_not_shrink_on_a_share() {
+        for (listed, is_refused) in [
+            ("*a.gguf:89 b.safetensors notes", true),
+            ("*a.gguf:90 b.safetensors notes", false),
+            ("a.gguf *b.safetensors:1 *notes:1", false),
+        ] {
+            let update = Update { may_be_truncated: true, ..update("a.gguf b.safetensors notes", listed) };
+            assert_eq!(update.find_fault().is_some(), is_refused, "{listed}");
+        }
+    }
+
+    #[test]
     fn a_whole_version_replaces_the_loaded_one() {
         for (loaded, listed) in [
             (SINGLE, "*config.json *m.safetensors:1"),
@@ -298,6 +330,8 @@ mod tests {
             ("m.bin.index.json a.bin b.bin", "*m.bin.index.json=a.bin *a.bin"),
             ("m.safetensors pytorch_model.bin optimizer.pt:900 chat_template.jinja", "m.safetensors"),
             ("v1.pt", "v2.pt:95"),
+            ("m.gguf", "*m.gguf:1"),
+            ("m.safetensors tokenizer.json", "m.gguf"),
             ("resnet/1/m.onnx", "resnet/2/m.onnx"),
             ("resnet/1/m.onnx resnet/2/m.onnx", "resnet/2/m.onnx"),
             ("+config.json +m.safetensors README.md", "*README.md adapter_model.safetensors:5"),
