@@ -14,7 +14,7 @@ use nix::sys::resource::{Resource, getrlimit};
 pub use self::checksums::{add_checksums, head_objects};
 use super::Destination;
 use crate::error::Error;
-use ossc_base::{ByteSize, Object, millis};
+use ossc_base::{ByteSize, Object, millis, total_size};
 use ossc_config::{Config, HubClient, is_commit};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Completeness, InspectedFile, Location};
@@ -52,10 +52,13 @@ impl Listing {
 
     /// Number and size of all objects of the model, also of those that need no load.
     pub fn totals(&self) -> (usize, u64) {
-        let others = self.hub.iter().flat_map(|hub| hub.downloaded.iter().chain(&hub.duplicates));
-        let add =
-            |(count, bytes): (usize, u64), object: &Object| (count + 1, bytes.saturating_add(object.size));
-        self.objects.iter().chain(others).fold((0, 0), add)
+        (self.all_objects().count(), total_size(self.all_objects()))
+    }
+
+    /// The objects whose files programs find after the load.
+    pub(super) fn all_objects(&self) -> impl Iterator<Item = &Object> {
+        let cached = self.hub.iter().flat_map(|hub| hub.downloaded.iter().chain(&hub.duplicates));
+        self.objects.iter().chain(cached)
     }
 }
 
@@ -101,7 +104,7 @@ pub fn recorded_listing(config: &Config, destination: &Destination) -> Result<Li
 }
 
 /// The objects that an earlier load has recorded, in the model directory or else in its copy on a disk.
-fn recorded_objects(
+pub(super) fn recorded_objects(
     config: &Config,
     model_dir: &Path,
     copy_dir: Option<&Path>,
@@ -188,8 +191,7 @@ pub async fn list(
     }
     // Small objects need more connections, which are opened while the files are laid out.
     if opened > 0 && config.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
-        let (bytes, count) =
-            (listing.objects.iter().map(|object| object.size).sum::<u64>(), listing.objects.len());
+        let (bytes, count) = (total_size(&listing.objects), listing.objects.len());
         let wanted = distant_connections(config, bytes / count.max(1) as u64)
             .min(count.try_into().unwrap_or(u32::MAX));
         if wanted > opened {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::unistd::{AccessFlags, eaccess, geteuid};
+use nix::unistd::{AccessFlags, Uid, eaccess, geteuid};
 
 use crate::error::Error;
 use ossc_modeldir::{Error as DirError, STATE_DIR, UsageLock};
@@ -16,24 +16,32 @@ const OPEN_TO_OTHERS: u32 = 0o001;
 /// Interval of looks at another download.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Whether a load has begun and has not been completed.
+fn is_unfinished(model_dir: &Path) -> bool {
+    fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
+}
+
+fn owner_of(path: &Path) -> Option<Uid> {
+    Some(path.metadata().ok()?.uid().into())
+}
+
 /// Whether a load has not been completed, and neither an agent nor a keeper looks after it.
 pub fn is_abandoned(model_dir: &Path) -> bool {
-    fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
-        && !UsageLock::is_held(model_dir)
+    is_unfinished(model_dir) && !UsageLock::is_held(model_dir)
 }
 
 /// Whether the state directory belongs to another user and is closed, which it is from the start of a load until its completion.
 /// Only that user can ask its agent.
 pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
-    fs::metadata(&state).is_ok_and(|state| state.uid() != geteuid().as_raw()) && fs::read_dir(state).is_err()
+    owner_of(&state).is_some_and(|owner| owner != geteuid()) && fs::read_dir(state).is_err()
 }
 
 /// Whether a load of this user was killed before it had removed its hidden files, and this process could do that.
 pub(super) fn has_own_leftovers(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     is_abandoned(model_dir)
-        && fs::metadata(&state).is_ok_and(|state| state.uid() == geteuid().as_raw())
+        && owner_of(&state) == Some(geteuid())
         && eaccess(&state, AccessFlags::W_OK).is_ok()
 }
 
@@ -47,12 +55,11 @@ pub(super) fn is_writable(model_dir: &Path) -> bool {
 /// cannot be asked, and counts until its load is complete.
 async fn has_other_download(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
-    let is_loading = fs::metadata(&state).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
-        && UsageLock::is_held(model_dir);
+    let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
     let has_socket = || {
         let mut entries = fs::read_dir(&state).into_iter().flatten().flatten();
         // Root's keeper leaves its socket in the state that it returns to a user.
-        let owner = fs::metadata(&state).ok().map(|state| state.uid());
+        let owner = owner_of(&state).map(Uid::as_raw);
         entries.any(|entry| {
             entry.metadata().is_ok_and(|it| it.file_type().is_socket() && Some(it.uid()) == owner)
         })
@@ -89,14 +96,13 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
             Error::AbandonedLoad { model_dir: model_dir.to_owned() }
         }
         Error::ModelDir(DirError::UntrustedStateDir { path, .. })
-            if !geteuid().is_root()
-                && fs::metadata(&path).is_ok_and(|state| state.uid() != geteuid().as_raw()) =>
+            if !geteuid().is_root() && owner_of(&path).is_some_and(|owner| owner != geteuid()) =>
         {
             let cause = if UsageLock::is_held(model_dir) {
                 "another ossc-agent serves it, with sudo or as another user; restart that agent"
             } else if eaccess(model_dir, AccessFlags::W_OK).is_err() {
                 "this user may not write in it; ask its owner to update it"
-            } else if fs::metadata(&path).is_ok_and(|state| state.uid() == 0) {
+            } else if owner_of(&path).is_some_and(Uid::is_root) {
                 "root has loaded it; update it with sudo"
             } else {
                 "another user has loaded it; ask that user to update it or to share it with your group (chgrp -R, chmod -R g+rwX, chmod g+s)"

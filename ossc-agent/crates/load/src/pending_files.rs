@@ -32,35 +32,28 @@ pub struct IdleTimeouts {
 }
 
 impl IdleTimeouts {
-    /// For a hub's client, which may have a way to the hub that this process lacks. In the middle of a file it makes 5 retries
-    /// with pauses of 1 s, and each waits 10 s for a silent link (`http_get` in its `file_download.py`). It would begin that file
-    /// again, so the load waits twice as long for such a link, and for a server that restarts.
-    const FOR_CLIENT: Self = Self {
-        refused: Duration::from_secs(5),
-        refused_within_file: Duration::from_secs(30),
-        at_start: Duration::from_secs(20),
-        within_file: Duration::from_secs(120),
-    };
-
     /// The same time in each case.
     #[must_use]
     pub const fn all(timeout: Duration) -> Self {
         Self { refused: timeout, refused_within_file: timeout, at_start: timeout, within_file: timeout }
     }
 
-    /// For the client of this PROGRAM. Only the flag of the reader timeout raises them.
+    /// For the client of this PROGRAM, which may have a way to the hub that this process lacks. In the middle of a file it makes 5 retries
+    /// with pauses of 1 s, and each waits 10 s for a silent link (`http_get` in its `file_download.py`). It would begin that file
+    /// again, so the load waits twice as long for such a link, and for a server that restarts. Only the flag of the reader timeout
+    /// raises these times.
     #[must_use]
     pub fn for_client(config: &Config) -> Self {
         if let Some(timeout) = config.reader_timeout_of_flag {
             return Self::all(timeout);
         }
-        let limit = |timeout: Duration| config.fetch.reader_timeout.map_or(timeout, |own| own.min(timeout));
-        let Self { refused, refused_within_file, at_start, within_file } = Self::FOR_CLIENT;
+        let seconds =
+            |count| Duration::from_secs(count).min(config.fetch.reader_timeout.unwrap_or(Duration::MAX));
         Self {
-            refused: limit(refused),
-            refused_within_file: limit(refused_within_file),
-            at_start: limit(at_start),
-            within_file: limit(within_file),
+            refused: seconds(5),
+            refused_within_file: seconds(30),
+            at_start: seconds(20),
+            within_file: seconds(120),
         }
     }
 }

@@ -58,9 +58,6 @@ impl Publisher {
         if self.is_update {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
-        }
-        // A hub lists one commit.
-        if self.is_update && !config.sources.iter().all(|source| source.is_hub()) {
             update::check_unchanged(config, client, &load.model).await?;
         }
         if let Some(hub) = load.placement.hub.as_ref().filter(|_| self.is_update) {

@@ -10,7 +10,7 @@ use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_modeldir::{ModelFiles, NewFiles, roll_back_update, series_of};
 
-use super::{Destination, Error};
+use super::{Destination, Error, listing};
 
 impl Destination {
     /// A living process among these, or among those that have read an earlier attempt at the update.
@@ -60,8 +60,7 @@ impl Destination {
         let Ok(false) = roll_back_update(model_dir, config.key_prefix(), NewFiles::Keep) else {
             return Ok(());
         };
-        let mut objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-        objects.retain(|object| object.key.starts_with(config.key_prefix()));
+        let objects = listing::recorded_objects(config, model_dir, None).unwrap_or_default();
         // A copy of the directory has other inodes, and a user may have edited a file.
         let (there, missing): (Vec<_>, Vec<_>) =
             objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());

@@ -68,7 +68,7 @@ pub async fn check(
         return Ok(());
     };
     let (is_replacement, has_all_shards) = (update.is_replacement(), !shards::names_objects(config, listing));
-    for object in all_objects(listing) {
+    for object in listing.all_objects() {
         let is_fetched = update.fetched.contains(&object.name);
         let is_index = shards::is_index(object) && has_all_shards && (is_fetched || is_replacement);
         let may_be_pointer = POINTER_BYTES.contains(&object.size) && is_weights(&object.name, 0);
@@ -153,18 +153,12 @@ pub(super) fn replaces_commit(config: &Config, listing: &Listing) -> bool {
         && listing.hub.as_ref().is_some_and(|hub| hub.replaces_version(&listing.objects, &listing.excluded))
 }
 
-/// The objects whose files programs find after the load.
-fn all_objects(listing: &Listing) -> impl Iterator<Item = &Object> {
-    let cached = listing.hub.iter().flat_map(|hub| hub.downloaded.iter().chain(&hub.duplicates));
-    listing.objects.iter().chain(cached)
-}
-
 fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
     let name = |object: &Object| object.name.clone();
     let mut update = Update {
-        listed: all_objects(listing).filter(shards::is_uploaded).map(|it| (name(it), it.size)).collect(),
+        listed: listing.all_objects().filter(shards::is_uploaded).map(|it| (name(it), it.size)).collect(),
         excluded: listing.excluded.iter().filter(shards::is_uploaded).map(name).collect(),
-        fetched: all_objects(listing).map(name).collect(),
+        fetched: listing.all_objects().map(name).collect(),
         may_be_truncated: config.sources.iter().any(|source| source.path().is_some()),
         ..Update::default()
     };

@@ -95,7 +95,7 @@ impl Directory {
     pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
         let (directory, prefix) = (self.clone(), &self.0.prefix);
         let mut observed = self.0.observer.start(RequestInfo::control(Operation::List, prefix, 1));
-        let walk = move || directory.walk(&directory.root()?);
+        let walk = move || directory.walk();
         let walked = self.0.pool.spawn(walk).wait(self.0.timeout).await;
         let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
         observed.on_response(200, None);
@@ -170,7 +170,7 @@ pub(super) struct Root {
 impl Root {
     /// Resolves the links to a folder, which may be moved to another version during a load. The folder of a model in a hub's cache stands
     /// for the snapshot of `main`, or else for its only one.
-    pub(super) fn find(path: PathBuf, key: &str, access: &DirectoryAccess) -> io::Result<Self> {
+    fn find(path: PathBuf, key: &str, access: &DirectoryAccess) -> io::Result<Self> {
         let path = if path.is_dir() { path.canonicalize()? } else { path };
         let (snapshots, key) = (path.join("snapshots"), key.to_owned());
         if !(key.starts_with("models--") && snapshots.is_dir()) {
@@ -213,7 +213,7 @@ impl Directory {
     }
 
     /// The object of a regular file, without its name.
-    pub(super) fn describe(&self, path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
+    fn describe(&self, path: &Path, key: String, about: &Metadata) -> io::Result<Object> {
         if !about.is_file() {
             return refuse("it is a FIFO, a socket or a device; leave it out with --exclude");
         }
@@ -277,16 +277,16 @@ fn empty_object(key: String) -> Object {
 }
 
 /// All entries of a source.
-pub(super) struct Walked {
-    pub(super) root: Root,
+struct Walked {
+    root: Root,
     listed: Vec<ListedObject>,
     /// Why entries cannot be objects, by their keys. That of a folder ends in `/*`.
     errors: HashMap<String, io::Error>,
 }
 
 impl Directory {
-    pub(super) fn walk(&self, root: &Root) -> io::Result<Walked> {
-        let (access, pool) = (&self.0.access, &self.0.pool);
+    fn walk(&self) -> io::Result<Walked> {
+        let (root, access, pool) = (self.root()?, &self.0.access, &self.0.pool);
         let is_written = |real: PathBuf| access.written.iter().any(|written| real.starts_with(written));
         let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
         let about = access.metadata(&root.path)?;
@@ -294,9 +294,9 @@ impl Directory {
             walked.add(root.key.clone(), self.describe(&root.path, root.key.clone(), &about));
             return Ok(walked);
         }
+        let inode = |about: &Metadata| (about.dev(), about.ino());
         // Each folder with its key, and with the inodes on the way to it.
-        let (mut folders, mut count) =
-            (vec![(root.path.clone(), root.key.clone(), vec![(about.dev(), about.ino())])], 0);
+        let (mut folders, mut count) = (vec![(root.path.clone(), root.key.clone(), vec![inode(&about)])], 0);
         while let Some((folder, above, inodes)) = folders.pop() {
             let entries = match access.with(&folder, Path::read_dir) {
                 Err(error) if above != root.key => {
@@ -327,14 +327,14 @@ impl Directory {
                     _ if entry.file_name().to_str().is_none() => {
                         refuse("its name is not UTF-8; leave it out with --exclude")
                     }
-                    Ok(about) if inodes.contains(&(about.dev(), about.ino())) => {
+                    Ok(about) if inodes.contains(&inode(&about)) => {
                         refuse("it is a link to a folder above it; leave it out with --exclude")
                     }
                     Ok(_) if entry.file_type()?.is_symlink() && path.canonicalize().is_ok_and(is_written) => {
                         refuse("it is a link into the model directory; name another model directory")
                     }
                     Ok(about) if about.is_dir() => {
-                        folders.push((path, key, [&inodes[..], &[(about.dev(), about.ino())]].concat()));
+                        folders.push((path, key, [&inodes[..], &[inode(&about)]].concat()));
                         continue;
                     }
                     about => about.and_then(|about| self.describe(&path, key.clone(), &about)),
@@ -365,7 +365,7 @@ impl Walked {
         });
     }
 
-    pub(super) fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection, Error> {
+    fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection, Error> {
         let refuse = |reason| Error::Listing { target: directory.url(&self.root.key), reason };
         let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
         let is_dangling = |ListedObject { object, .. }: &mut ListedObject| {
