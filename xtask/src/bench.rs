@@ -91,7 +91,7 @@ pub(crate) struct Args {
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads"])]
     tcp: bool,
     /// Instead, load from an emulated shared file system, beside cp and rclone; writes docs/bench/share.md
-    #[arg(long, conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "quick", "columns", "tool"])]
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "tcp", "quick", "columns", "tool"])]
     share: bool,
     /// Instead, start vLLM and transformers from an emulated slow disk (90 minutes); a COLUMN is then a table, such as vllm,
     /// transformers-recorded or first-command; writes docs/bench/starts.md
@@ -105,7 +105,7 @@ pub(crate) struct Args {
     /// cases, writes docs/bench/nodes.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
-    /// With --tcp, --nodes or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
+    /// With --tcp, --nodes, --share or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
     /// --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
@@ -188,8 +188,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.share {
         setup::shares::bench()?;
         (
-            Some("docs/bench/share.md"),
-            share::report(args.rounds.unwrap_or(5) as usize, &machine, scratch.path()),
+            is_whole.then_some("docs/bench/share.md"),
+            share::report(args.rounds.unwrap_or(5) as usize, agent, &machine, scratch.path()),
         )
     } else if args.starts {
         setup::slow_disk()?;

@@ -35,8 +35,11 @@ const CONTENDERS: [(Contender, &str); 5] = [
     (Contender::MappedInPlace, "a program that maps the files in place"),
 ];
 
-/// Runs the measurement and returns the report.
-pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<String> {
+/// Runs the measurement and returns the report. Another build of the `agent` is measured without the other tools.
+pub(super) fn report(rounds: usize, agent: Option<&Path>, machine: &str, scratch: &Path) -> Result<String> {
+    let mut contenders = CONTENDERS.to_vec();
+    contenders.retain(|(contender, _)| agent.is_none() || matches!(contender, Contender::Agents(_)));
+    let agent = agent.map_or_else(|| cmd::root().join("target/release/ossc-agent"), Path::to_owned);
     let (reader, files, share) = (Reader::compile()?, scratch.join("files"), scratch.join("share"));
     fs::create_dir_all(files.join("model"))?;
     fs::create_dir(&share)?;
@@ -51,9 +54,9 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
     compile.args(["-O2", "-Wall", "-Wextra", "-Werror", "-I/usr/include/fuse3", "-o"]).arg(&program);
     cmd::run(compile.arg(cmd::root().join("xtask/bench/share.c")).arg("-lfuse3"))?;
     let mut table = String::new();
-    let mut results = vec![Vec::new(); CONTENDERS.len()];
+    let mut results = vec![Vec::new(); contenders.len()];
     for round in 0..rounds {
-        for ((contender, name), results) in CONTENDERS.iter().zip(&mut results) {
+        for ((contender, name), results) in contenders.iter().zip(&mut results) {
             let _memory = reset_page_cache(4 * WORKLOAD.bytes())?;
             // The server has its files in memory.
             for name in WORKLOAD.names() {
@@ -65,7 +68,7 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
             )?;
             wait_for(&share.join("model"))?;
             let target = tempfile::tempdir_in(scratch)?;
-            let seconds = measure(*contender, &reader, &share.join("model"), target.path())?;
+            let seconds = measure(*contender, &agent, &reader, &share.join("model"), target.path())?;
             // The kernel keeps attributes for a second.
             let sent = cmd::output(
                 Command::new("stat").args(["--cached=never", "--format=%s"]).arg(share.join(".sent")),
@@ -76,7 +79,7 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
         }
     }
     let floor = WORKLOAD.bytes() as f64 / RATES.1 as f64;
-    for ((_, name), results) in CONTENDERS.iter().zip(results) {
+    for ((_, name), results) in contenders.iter().zip(results) {
         let seconds = median(&sorted(results.iter().map(|result| result.0)));
         let read = median(&sorted(results.iter().map(|result| result.1)));
         table += &format!("| {name} | {seconds:.2} | {:.2} | {read:.2} |\n", floor / seconds);
@@ -96,10 +99,10 @@ pub(super) fn report(rounds: usize, machine: &str, scratch: &Path) -> Result<Str
 }
 
 /// Seconds until the contender has the whole model.
-fn measure(contender: Contender, reader: &Reader, model: &Path, target: &Path) -> Result<f64> {
+fn measure(contender: Contender, agent: &Path, reader: &Reader, model: &Path, target: &Path) -> Result<f64> {
     let began = Instant::now();
     match contender {
-        Contender::Agents(nodes) => return load(nodes, model, target),
+        Contender::Agents(nodes) => return load(agent, nodes, model, target),
         Contender::Copy => cmd::run_quietly(Command::new("cp").arg("-r").arg(model).arg(target))?,
         Contender::Rclone => {
             let options =
@@ -114,11 +117,11 @@ fn measure(contender: Contender, reader: &Reader, model: &Path, target: &Path) -
     Ok(began.elapsed().as_secs_f64())
 }
 
-fn load(nodes: u8, model: &Path, target: &Path) -> Result<f64> {
+fn load(program: &Path, nodes: u8, model: &Path, target: &Path) -> Result<f64> {
     let addresses: Vec<_> = (1..=nodes).map(|node| format!("127.99.0.{node}:7600")).collect();
     let (began, mut agents) = (Instant::now(), Vec::new());
     for address in &addresses {
-        let mut agent = cmd::die_with_parent(cmd::root().join("target/release/ossc-agent"));
+        let mut agent = cmd::die_with_parent(program);
         agent.env_remove("SUDO_UID").arg("--from").arg(model).arg("--model-dir").arg(target.join(address));
         agent.arg("--state-dir").arg(target.join(format!("{address}-state"))).args(["--log-format", "json"]);
         if nodes > 1 {
