@@ -13,8 +13,6 @@ use ossc_fetch::{Event, Fetcher, Progress};
 use ossc_modeldir::{File, ModelFiles};
 use ossc_status::RefusedFile;
 
-/// Most files that an error message names.
-const MAX_NAMED: usize = 3;
 /// Most files in the status. Programs that wait for the load compare their number with that of the missing files.
 const MAX_IN_STATUS: usize = 1000;
 
@@ -175,15 +173,8 @@ impl PendingFiles {
         }
         // The files usually fail for one reason.
         let reason = refused.get(incomplete.first()?)?;
-        let mut files = incomplete
-            .iter()
-            .filter_map(|file| self.name(*file))
-            .take(MAX_NAMED)
-            .collect::<Vec<_>>()
-            .join(", ");
-        if let more @ 1.. = incomplete.len().saturating_sub(MAX_NAMED) {
-            files.push_str(&format!(" and {more} more"));
-        }
+        let names: Vec<_> = incomplete.iter().filter_map(|file| self.name(*file)).collect();
+        let files = ossc_origin::summarize_names(&names, names.len());
         Some(Error::Missing {
             missing: incomplete.len(),
             all: model.files().len(),
