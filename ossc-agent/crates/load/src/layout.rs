@@ -229,7 +229,7 @@ fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u6
     let total = ossc_base::total_size(objects);
     let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
     let journals = objects.iter().filter(|object| object.size > block).count();
-    (objects.len() as u64).saturating_add(journals as u64).saturating_add(DESCRIPTORS_BESIDES_FILES)
+    (objects.len() + journals) as u64 + DESCRIPTORS_BESIDES_FILES
 }
 
 /// Logs which files `ModelFiles` found, and which of them it replaces, hides or keeps.

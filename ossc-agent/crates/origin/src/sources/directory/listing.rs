@@ -118,9 +118,8 @@ impl Directory {
 
     /// Asks the share if nothing was listed.
     pub(super) fn root(&self) -> io::Result<Root> {
-        let Shared { bucket, prefix, access, root, .. } = &*self.0;
-        let listed = lock(root).clone();
-        listed.map_or_else(|| Root::find(format!("{bucket}/{prefix}").into(), prefix, access), Ok)
+        let listed = lock(&self.0.root).clone();
+        listed.map_or_else(|| Root::find(&self.0), Ok)
     }
 
     /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that out.
@@ -170,9 +169,10 @@ pub(super) struct Root {
 impl Root {
     /// Resolves the links to a folder, which may be moved to another version during a load. The folder of a model in a hub's cache stands
     /// for the snapshot of `main`, or else for its only one.
-    fn find(path: PathBuf, key: &str, access: &DirectoryAccess) -> io::Result<Self> {
+    fn find(Shared { bucket, prefix, access, .. }: &Shared) -> io::Result<Self> {
+        let path = PathBuf::from(format!("{bucket}/{prefix}"));
         let path = if path.is_dir() { path.canonicalize()? } else { path };
-        let (snapshots, key) = (path.join("snapshots"), key.to_owned());
+        let (snapshots, key) = (path.join("snapshots"), prefix.clone());
         if !(key.starts_with("models--") && snapshots.is_dir()) {
             return Ok(Self { path, key });
         }
