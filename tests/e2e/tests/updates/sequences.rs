@@ -1,4 +1,4 @@
-//! A model-based test: random sequences of uploads, loads, kills and power losses, while an engine reads.
+//! Tests random sequences of uploads, loads, kills and power losses, while an engine reads.
 //!
 //! The oracle knows which versions were uploaded, and no rule of the agent. `OSSC_TEST_CASES` is the number of sequences, and
 //! `OSSC_TEST_SEED` the seed of the first.
