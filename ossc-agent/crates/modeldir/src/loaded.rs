@@ -1,7 +1,7 @@
 //! Tells which files a model directory shows, and where they were loaded from.
 //!
 //! A download shares its directory with files of other URLs, so it removes only those of its own URL and of an earlier version of its
-//! model ([`Scope`]).
+//! model ([`scope`]).
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -38,45 +38,34 @@ impl Location {
 }
 
 /// The bucket and the folder from which the file of a record was loaded.
-fn folder_of(record: &ReadyRecord) -> Option<(Option<String>, String)> {
-    Some((record.bucket.clone(), record.object.key.strip_suffix(&record.object.name)?.to_owned()))
+fn folder_of(record: &ReadyRecord) -> Option<(&Option<String>, &str)> {
+    Some((&record.bucket, record.object.key.strip_suffix(&record.object.name)?))
 }
 
-/// The loaded files that a download removes unless it lists them.
-#[derive(Debug, Default)]
-pub(super) struct Scope {
-    locations: Vec<Location>,
-    shardings: Shardings,
-    /// Folders whose weights or configuration the download replaces. They have another version of the model, which goes as a whole.
-    replaced: HashSet<(Option<String>, String)>,
-}
-
-impl Scope {
-    /// That of a download of these objects. Hidden files count, too, so that a download completes a switch that was interrupted.
-    pub(super) fn new<'a>(
-        records: &Records,
-        locations: &[Location],
-        objects: impl Iterator<Item = &'a Object> + Clone,
-    ) -> Self {
-        let shardings = Shardings::of(objects.clone().map(|object| object.name.as_str()));
-        // A single object is no version of a model.
-        let is_folder = objects.into_iter().any(|object| locations.iter().all(|it| it.prefix != object.key));
-        let is_replaced = |record: &&ReadyRecord| {
-            let Object { name, size, .. } = &record.object;
-            is_folder
-                && (is_weights(name, *size) || FileRole::of(name) == FileRole::Configuration)
-                && shardings.contain(name)
-        };
-        let all = records.by_hash.values().chain(records.earlier.values());
-        let replaced = all.filter(is_replaced).filter_map(folder_of).collect();
-        Self { locations: locations.to_vec(), shardings, replaced }
-    }
-
-    pub(super) fn contains(&self, record: &ReadyRecord) -> bool {
-        self.locations.iter().any(|location| location.has_made(record))
-            || folder_of(record).is_some_and(|folder| self.replaced.contains(&folder))
-            || self.shardings.supersede(record.name.as_str())
-    }
+/// The names that a download of these objects removes unless it lists them. After an unfinished update a name has two versions, and
+/// either counts, so that the check before a load and the load itself agree.
+pub(super) fn scope<'a>(
+    records: &Records,
+    locations: &[Location],
+    mut objects: impl Iterator<Item = &'a Object> + Clone,
+) -> HashSet<ObjectPath> {
+    let shardings = Shardings::of(objects.clone().map(|object| object.name.as_str()));
+    // A single object is no version of a model.
+    let is_folder = objects.any(|object| locations.iter().all(|it| it.prefix != object.key));
+    let is_replaced = |record: &&ReadyRecord| {
+        let Object { name, size, .. } = &record.object;
+        is_folder
+            && (is_weights(name, *size) || FileRole::of(name) == FileRole::Configuration)
+            && shardings.contain(name)
+    };
+    // These folders have another version of the model, which goes as a whole.
+    let replaced: HashSet<_> = records.all().filter(is_replaced).filter_map(folder_of).collect();
+    let in_scope = records.all().filter(|record| {
+        locations.iter().any(|location| location.has_made(record))
+            || folder_of(record).is_some_and(|folder| replaced.contains(&folder))
+            || shardings.supersede(record.name.as_str())
+    });
+    in_scope.map(|record| record.name.clone()).collect()
 }
 
 /// A complete file of the version that a model directory has.
@@ -101,7 +90,7 @@ pub fn loaded_files(
 ) -> Result<Vec<LoadedFile>, Error> {
     let model = ModelDir::open_existing(model_dir)?;
     let (cache_epoch, records) = (model.cache_epoch()?, state_dir::read_unlocked(&model)?);
-    let scope = Scope::new(&records, locations, objects.iter());
+    let scope = scope(&records, locations, objects.iter());
     let previous = previous_version::identities(&model);
     let loaded = |hash: &String| {
         let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));
@@ -120,7 +109,7 @@ pub fn loaded_files(
             object: record.object.clone(),
             is_intact: !record.is_wrong
                 && stat.is_some_and(|stat| validate(record, &stat, &cache_epoch) == Validity::Complete),
-            is_in_scope: scope.contains(record),
+            is_in_scope: scope.contains(name),
             is_previous: !previous.is_empty(),
         })
     };

@@ -17,7 +17,7 @@ use nix::sys::stat::fchmod;
 use super::data_file::{Descriptor, File, Parts};
 use super::dir::{all_files, unless_dictated};
 use super::error::Error;
-use super::loaded::{Location, Scope};
+use super::loaded::{self, Location};
 use super::model_dir::ModelDir;
 use super::model_files::{FileCount, ModelFiles, OpenReport, PendingStart};
 use super::object_path::{self, ObjectPath, STATE_DIR};
@@ -144,7 +144,7 @@ pub(super) fn open(
     let mut inherited = InheritedFds::new(std::mem::take(&mut start.inherited), &model)?;
     let directories = Arc::new(Directories { model, state });
     let excluded: HashMap<String, String> = start.excluded.drain(..).map(|it| (it.name, it.key)).collect();
-    let mut scope = (is_offline || is_ungated).then(Scope::default);
+    let mut scope = (is_offline || is_ungated).then(HashSet::new);
     if !is_staging && !is_offline {
         let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
         let changes = |record: &ReadyRecord| match objects.get(&record.name) {
@@ -155,8 +155,8 @@ pub(super) fn open(
         {
             records = directories.state.read_records(&directories.model)?;
         }
-        scope = scope.map(|_| Scope::new(&records, &start.locations, objects.values().copied()));
-        let may_go = |record: &ReadyRecord| scope.as_ref().is_none_or(|scope| scope.contains(record));
+        scope = scope.map(|_| loaded::scope(&records, &start.locations, objects.values().copied()));
+        let may_go = |record: &ReadyRecord| scope.as_ref().is_none_or(|scope| scope.contains(&record.name));
         reclaim::free_names(
             &directories,
             objects.keys().copied(),
@@ -470,6 +470,12 @@ fn apply_plan(
     });
     match plan {
         FilePlan::Keep { record, .. } => {
+            // An equal file from another prefix belongs to both versions until the update is complete. A full disk is reported later.
+            if record.object.key != file.object().key
+                && state_dir::read_note(model, &earlier_name(&name.hash())).is_none()
+            {
+                directories.state.write_earlier(&record).unwrap_or_default();
+            }
             file.ensure_owner_mark()?;
             file.restore(&record)?;
             if !file.is_on_disk() {

@@ -207,6 +207,12 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Erro
                 state.write_record(earlier, false)?;
                 state.remove_temporaries(hash)?;
             }
+            // The update has kept this file, and may have given it the key of another prefix.
+            (_, Some(earlier)) if earlier.identity == record.identity => {
+                let mut record = ReadyRecord { bucket: earlier.bucket.clone(), ..record.clone() };
+                record.object.key.clone_from(&earlier.object.key);
+                state.write_record(&record, false)?;
+            }
             _ => continue,
         }
         state.remove_data(&state.data_name(&record.name))?;

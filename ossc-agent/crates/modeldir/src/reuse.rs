@@ -48,8 +48,8 @@ impl LocalFiles {
     ) -> Option<Self> {
         let mut by_size = HashMap::<_, Vec<_>>::new();
         let mut add = |records: &Records, other: Option<Arc<ModelDir>>| {
-            let all = records.by_hash.values().chain(records.earlier.values());
-            for record in all.filter(|it| it.completion.is_some() && (other.is_some() || may_copy(&it.name)))
+            for record in
+                records.all().filter(|it| it.completion.is_some() && (other.is_some() || may_copy(&it.name)))
             {
                 by_size.entry(record.object.size).or_default().push((record.clone(), other.clone()));
             }

@@ -7,7 +7,6 @@ use std::path::Path;
 
 use super::compare::{self, CompareOutcome, UnidentifiedFile};
 use super::error::Error;
-use super::loaded::Scope;
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
@@ -57,7 +56,7 @@ pub(super) struct PlanOptions<'a> {
     /// Keys of the objects that patterns leave out, by their names.
     pub(super) excluded_keys: &'a HashMap<String, String>,
     /// The files that go if they are not listed; None = all.
-    pub(super) scope: Option<&'a Scope>,
+    pub(super) scope: Option<&'a HashSet<ObjectPath>>,
 }
 
 /// Examines every name that is listed or has a ready file.
@@ -95,7 +94,7 @@ pub(super) fn plan_start(
         }
         let (name, earlier) = (record.name.clone(), records.earlier.remove(&hash));
         let is_excluded = excluded_keys.get(name.as_str()) == Some(&record.object.key);
-        let is_in_scope = scope.is_none_or(|scope| scope.contains(&record));
+        let is_in_scope = scope.is_none_or(|scope| scope.contains(&name));
         let known = VersionRecords { current: Some(record), earlier };
         recover::hide_incomplete(directories, &name, &known, cache_epoch, inherited)?;
         let entry = directories.model.find(&name).ok().flatten();

@@ -391,6 +391,13 @@ impl StateDir {
     }
 }
 
+impl Records {
+    /// Those of the current and of the earlier versions.
+    pub(super) fn all(&self) -> impl Iterator<Item = &ReadyRecord> {
+        self.by_hash.values().chain(self.earlier.values())
+    }
+}
+
 /// Reads the ready files of a model directory without its lock; empty if it has none.
 pub(super) fn read_unlocked(model: &ModelDir) -> Result<Records, Error> {
     let path = model.path().join(STATE_DIR).join(READY_DIR);
@@ -450,7 +457,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records, 
                 read_whole(ready, &mark).is_ok_and(|bytes| bytes == record.identity.to_text().as_bytes());
         }
     }
-    model.own_files().add_recorded(records.by_hash.values().chain(records.earlier.values()));
+    model.own_files().add_recorded(records.all());
     Ok(records)
 }
 

@@ -10,7 +10,8 @@ use e2e::process::kill_together;
 use e2e::scratch::run;
 use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
-use super::{Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
+use super::failures::denial;
+use super::{CONFIG, Files, SINGLE, Site, checkpoint, expect_in, shard, with, without};
 use crate::download::MISSING;
 use crate::recovery::keeper::{keepers, wait_keeper_exit, wait_keeper_exit_of};
 
@@ -137,6 +138,54 @@ fn a_version_under_another_prefix_replaces_the_last_one_as_a_whole() -> anyhow::
         wait_keeper_exit(&site.node)?;
     }
     Ok(())
+}
+
+/// Lets a download of a version under a prefix of its own fail, and returns its URL.
+fn fail_update(site: &Site, folder: &str, files: &Files) -> anyhow::Result<String> {
+    let (url, denied) =
+        (site.upload_to(folder, files), site.node.origin().server().faults().add(denial(SINGLE)));
+    site.download_from(&url).run()?.expect_status(MISSING)?;
+    denied.remove();
+    Ok(url)
+}
+
+#[test]
+fn the_emptied_prefix_of_a_failed_update_costs_no_weights() -> anyhow::Result<()> {
+    let old = checkpoint("v1", 0);
+    let site = Site::with_download(&old)?;
+    let url = fail_update(&site, "v2", &checkpoint("v2", 0))?;
+    for name in old.keys() {
+        site.node.origin().server().delete(&format!("models/v2/{name}"));
+    }
+    site.upload_to("v2", &named("v2", "README.md"));
+    let ended = site.download_from(&url).run()?;
+    site.expect(&old)?;
+    ended.expect_status(MISSING)
+}
+
+#[test]
+fn a_version_goes_as_a_whole_after_failed_updates() -> anyhow::Result<()> {
+    let version = |name, template| with(&checkpoint(name, 0), "chat_template.jinja", template);
+    for template in ["equal", "another"] {
+        let site = Site::with_download(&version("v1", "equal"))?;
+        fail_update(&site, "v2", &version("v2", template))?;
+        fail_update(&site, "v3", &checkpoint("v3", 0))?;
+        site.download_from(&site.upload_to("v4", &checkpoint("v4", 0))).run()?.expect_status(exit::OK)?;
+        site.expect(&checkpoint("v4", 0))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_configuration_that_a_failed_update_has_kept_still_belongs_to_its_weights() -> anyhow::Result<()> {
+    let old = checkpoint("v1", 0);
+    let site = Site::with_download(&old)?;
+    fail_update(&site, "v2", &with(&old, SINGLE, "other weights"))?;
+    site.agent().arg("--offline").arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    wait_keeper_exit(&site.node)?;
+    let ended = site.download_from(&site.upload_to("v3", &named("v3", CONFIG))).wrapped_by([""; 0]).run()?;
+    site.expect(&old)?;
+    ended.expect_status(MISSING)
 }
 
 #[test]
