@@ -124,7 +124,7 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
     let model = ModelDir::open_existing(model_dir).ok()?;
     let (cache_epoch, records) = (model.cache_epoch().ok()?, state_dir::read_unlocked(&model).ok()?);
     let is_unverified = |object: &Object| {
-        let name = ObjectPath::new(&object.name, model.path_len()).ok()?;
+        let name = model.parse_name(&object.name)?;
         let stat = model.find(&name).ok()??.stat;
         let record = records.by_hash.get(&name.hash());
         // A gate may hold the reader of an incomplete file.

@@ -193,6 +193,11 @@ impl ModelDir {
         self.path.as_os_str().len()
     }
 
+    /// This name, if a file of this directory can have it.
+    pub(super) fn parse_name(&self, name: &str) -> Option<ObjectPath> {
+        ObjectPath::new(name, self.path_len()).ok()
+    }
+
     /// Whether its files are on a disk or a server, which keep them after a reboot, and not in memory.
     pub(super) fn is_on_disk(&self) -> bool {
         self.file_system != FileSystem::Tmpfs

@@ -181,8 +181,7 @@ pub(super) fn open(
     let has_earlier = !records.earlier.is_empty();
     let mut start_plan = start_plan::plan_start(&directories, tree.files, records, &inherited, options)?;
     if is_staging {
-        let names =
-            excluded.keys().filter_map(|name| ObjectPath::new(name, directories.model.path_len()).ok());
+        let names = excluded.keys().filter_map(|name| directories.model.parse_name(name));
         let moved: HashSet<String> = names.map(|name| name.hash()).collect();
         start_plan.stale_records.retain(|hash| !moved.contains(hash));
     }
@@ -241,7 +240,7 @@ pub(super) fn open(
     let unused = unused.other_objects.into_iter().map(|(name, _)| name);
     let unused = unused.filter(|name| is_unused(state_dir::hash_of(name))).collect();
     let above: BTreeSet<_> = unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
-    let above = above.into_iter().filter_map(|name| ObjectPath::new(name, directories.model.path_len()).ok());
+    let above = above.into_iter().filter_map(|name| directories.model.parse_name(name));
     let pending = Mutex::new(PendingStart {
         old_folders: above.filter(|name| !directory_names.contains(name)).collect(),
         unlisted,
@@ -301,7 +300,7 @@ pub fn hide_incomplete_with(
         Vec::new()
     } else {
         let names = all_files(model.path());
-        let names = names.filter_map(|name| ObjectPath::new(&name, model.path_len()).ok());
+        let names = names.filter_map(|name| model.parse_name(&name));
         names.filter(|name| !by_hash.contains_key(&name.hash())).map(|name| (name, None)).collect()
     };
     let described = by_hash.into_values().map(|record| (record.name.clone(), Some(record)));

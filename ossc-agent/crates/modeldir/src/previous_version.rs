@@ -67,8 +67,7 @@ fn read(model: &ModelDir) -> Vec<PreviousFile> {
 
 /// The inodes of the previous version by their names. Empty unless an update is unfinished.
 pub(super) fn identities(model: &ModelDir) -> HashMap<ObjectPath, Identity> {
-    let named =
-        |file: PreviousFile| Some((ObjectPath::new(&file.name, model.path_len()).ok()?, file.identity));
+    let named = |file: PreviousFile| Some((model.parse_name(&file.name)?, file.identity));
     read(model).into_iter().filter_map(named).collect()
 }
 

@@ -246,7 +246,7 @@ pub(super) fn free_names<'a>(
     for name in
         records.by_hash.values().flat_map(|record| record.name.ancestors()).filter(|it| files.contains(it))
     {
-        if let Ok(name) = ObjectPath::new(name, model.path_len()) {
+        if let Some(name) = model.parse_name(name) {
             model.remove_empty_folders(&name);
         }
     }

@@ -244,7 +244,7 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
     let sizes_of_gone: HashSet<u64> = gone.map(|object| object.size).collect();
     let is_unproven = |object: &Object| {
         // `open` rejects an invalid name later.
-        let Ok(name) = ObjectPath::new(&object.name, model.path_len()) else { return false };
+        let Some(name) = model.parse_name(&object.name) else { return false };
         let hash = name.hash();
         let mut known = records.by_hash.get(&hash).into_iter().chain(records.earlier.get(&hash));
         let is_loaded = known.any(|record| record.completion.is_some() && is_same_version(record, object));
