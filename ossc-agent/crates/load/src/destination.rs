@@ -176,11 +176,10 @@ fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
         let mode = Mode::from_bits_truncate(0o755);
         mkdirat(&folder, part, mode)?;
         folder = open_beneath(folder.as_fd(), part.as_ref(), OFlag::O_RDONLY | OFlag::O_DIRECTORY, mode)?;
-        let inherited = Mode::from_bits_truncate(above.mode()) & Mode::S_ISGID;
-        let of_team =
-            Mode::from_bits_truncate(if inherited.is_empty() { 0 } else { above.mode() }) & Mode::S_IWGRP;
-        fchmod(&folder, mode | inherited | of_team)?;
-        fchown(&folder, Some(owner.user), inherited.is_empty().then_some(owner.group))?;
+        let inherited = Mode::from_bits_truncate(above.mode()) & (Mode::S_ISGID | Mode::S_IWGRP);
+        let is_team = inherited.contains(Mode::S_ISGID);
+        fchmod(&folder, if is_team { mode | inherited } else { mode })?;
+        fchown(&folder, Some(owner.user), (!is_team).then_some(owner.group))?;
     }
     Ok(())
 }

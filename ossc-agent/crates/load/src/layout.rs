@@ -94,13 +94,11 @@ pub(super) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
     let (sender, done) = oneshot::channel();
-    let failed = ossc_sys::Error::context("start the thread that lays out the files");
-    thread::Builder::new()
-        .name("ossc-layout".into())
-        .spawn(move || drop(sender.send(work())))
-        .map_err(failed)?;
-    let panicked = |_| std::io::Error::other("the thread panicked");
-    Ok(done.await.map_err(panicked).map_err(ossc_sys::Error::context("lay out the files"))?)
+    let run = async {
+        thread::Builder::new().name("ossc-layout".into()).spawn(move || drop(sender.send(work())))?;
+        done.await.map_err(|_| std::io::Error::other("it panicked"))
+    };
+    Ok(run.await.map_err(ossc_sys::Error::context("run the thread that lays out the files"))?)
 }
 
 /// Files that are laid out. The new ones are hidden.

@@ -22,7 +22,7 @@ pub(super) struct Publisher {
 impl Publisher {
     /// Also has the indexes fetched first.
     pub(super) fn new(load: &Load) -> Self {
-        let (mut first, waiting) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
         let is_update = if let Destination::Directory(_) = load.placement.destination {
             let (visible, hidden): (Vec<_>, Vec<_>) =
                 load.model.files().iter().partition(|file| file.is_visible());
@@ -38,7 +38,7 @@ impl Publisher {
         for index in &first {
             load.fetcher.plan_first(index.id());
         }
-        Self { first, waiting, is_update }
+        Self { first, waiting: Vec::new(), is_update }
     }
 
     /// Takes a complete file. Returns the files that programs find from now on.
