@@ -59,11 +59,11 @@ impl Publisher {
             // After a kill, the next download completes the switch without a request for bytes.
             load.model.flush_records()?;
             update::check_unchanged(config, client, &load.model).await?;
-        }
-        if let Some(hub) = load.placement.hub.as_ref().filter(|_| self.is_update) {
-            load.model.sync_update()?;
-            hub.remove_outdated(&load.model)?;
-            self.show_waiting(load)?;
+            if let Some(hub) = &load.placement.hub {
+                load.model.sync_update()?;
+                hub.remove_outdated(&load.model)?;
+                self.show_waiting(load)?;
+            }
         }
         load.model.publish_all()?;
         Ok(load.placement.hub.as_ref().map_or(Ok(()), |hub| hub.show(load.model.files()))?)
