@@ -49,8 +49,13 @@ fn expect_no_fetch(earlier: &Path, store: Option<Dialect>, is_download: bool) ->
     let download = arguments.fold(agent.clone().subcommand("download"), |start, word| start.arg(word));
     let agent = agent.arg("--exit-when-complete");
     site.idle_log().clear();
-    for start in [download.clone().wrapped_by(user::SETPRIV), agent.clone().arg("--offline"), agent, download]
-    {
+    let mut starts =
+        [download.clone().wrapped_by(user::SETPRIV), agent.clone().arg("--offline"), agent, download];
+    // The first releases leave their state closed, so only root can open it for other users.
+    if fs::metadata(dir.join(".ossc")).is_ok_and(|state| state.uid() == 0 && state.mode() & 0o077 == 0) {
+        starts.rotate_left(1);
+    }
+    for start in starts {
         start.run()?.expect_status(exit::OK)?;
         ensure!(site.fetched().is_empty(), "fetched: {:?}", site.fetched());
         expect_in(&folder, &files)?;
