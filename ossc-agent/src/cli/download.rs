@@ -34,7 +34,7 @@ const SHOWN: [&str; 8] = [
 #[derive(Debug, Args)]
 #[command(mut_args = select)]
 pub(super) struct Download {
-    /// hf://ORG/NAME, ms://ORG/NAME, s3://BUCKET/PREFIX/, oss://..., gs://..., the path of a directory, or one object
+    /// hf://ORG/NAME, ms://ORG/NAME, s3://BUCKET/PREFIX/, oss://..., gs://..., az://..., oci://..., the path of a directory, or one object
     source: String,
 
     /// Directory for the files [default: for a hub its cache, for one object the current directory, else the last name in

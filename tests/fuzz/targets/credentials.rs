@@ -11,7 +11,7 @@ pub(crate) fn documents(bytes: &[u8]) {
     }
     let responses = [
         instance_role::parse_credentials(bytes),
-        oidc::parse_credentials("role", 200, bytes).map_err(|refusal| refusal.to_string()),
+        oidc::parse_credentials(200, bytes).map_err(|refusal| refusal.to_string()),
     ];
     let text = std::str::from_utf8(bytes).map(file::parse).into_iter();
     for outcome in responses.into_iter().chain(text) {
@@ -25,7 +25,7 @@ pub(crate) fn documents(bytes: &[u8]) {
 }
 
 fn assert_valid_header_values(credentials: &Credentials) {
-    if credentials.check(false).is_ok() {
+    if credentials.check().is_ok() {
         let token = credentials.security_token.iter().map(|token| token.expose());
         let texts = token.chain([credentials.access_key_id.as_str(), credentials.access_key_secret.expose()]);
         for text in texts {

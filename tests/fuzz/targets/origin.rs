@@ -177,7 +177,7 @@ impl Variables for Same<'_> {
 /// A URL of Azure or Google, a connection string, a key file, or the response of a token service.
 fn cloud_settings(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    if let Err(message) = credentials::oauth::parse_token(bytes, SystemTime::UNIX_EPOCH) {
+    if let Err(message) = credentials::token_client::parse_token(bytes, SystemTime::UNIX_EPOCH) {
         assert!(!message.contains(char::is_control), "it can forge lines of the log: {message:?}");
     }
     if let Ok(key) = s3::google::key::Key::of_text(&text) {

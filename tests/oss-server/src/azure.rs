@@ -1,4 +1,4 @@
-//! Azure Blob Storage: List Blobs, Get Blob, Get Blob Properties, and the check of a SAS.
+//! Answers as Azure Blob Storage, and verifies each SAS.
 //!
 //! Source: learn.microsoft.com, the pages of these operations and "Create a service SAS". The scheme Shared Key and the `delimiter`
 //! of a listing are missing. An empty object whose key ends in a slash stands for the marker of a folder.

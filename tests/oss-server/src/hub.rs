@@ -239,7 +239,7 @@ fn is_stored(service: &Service, object: &Object) -> bool {
 
 /// Id of a file in the listing: SHA-256 of the content for all files of ModelScope, and for stored ones of Hugging Face.
 pub(crate) fn file_id(service: &Service, object: &Object) -> String {
-    object.file_id(service.config.dialect == Dialect::ModelScope || is_stored(service, object))
+    object.file_id(service.config.dialect != Dialect::HuggingFace || is_stored(service, object))
 }
 
 /// The refusal of a request without permission, or for another repository or revision.

@@ -1,7 +1,8 @@
 //! Answers as an OCI registry with a token service.
 //!
-//! Each object is a layer of the one manifest: a tar of KitOps if its key ends in `.tar` or `.tar+gzip`, else a file of oras. Large
-//! layers are in the storage of a hub. Protocols: the OCI Distribution Specification, and distribution.github.io, "Token Authentication".
+//! Each object is a layer of the one manifest: a tar of KitOps if its key ends in `.tar` or `.tar+gzip`, a layer of Ollama if its
+//! key is such a media type, else a file of oras. Large layers are in the storage of a hub.
+//! Protocols: the OCI Distribution Specification, and distribution.github.io, "Token Authentication".
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -108,6 +109,9 @@ fn issue_token(service: &Service, request: &Request, has_password: bool, now: i6
 
 fn manifest(service: &Service, request: &Request, reference: &str) -> Result<Response, OssError> {
     let layer = |(key, object): (&String, &std::sync::Arc<Object>)| {
+        if key.starts_with("ollama.image.") {
+            return json!({"mediaType": format!("application/vnd.{key}"), "digest": digest(object), "size": object.size()});
+        }
         let kind = match key.rsplit_once('.') {
             Some((_, packing @ ("tar" | "tar+gzip"))) => {
                 format!("application/vnd.kitops.modelkit.model.v1.{packing}")

@@ -1,4 +1,4 @@
-//! Checks that the agent must pass with any real server: changed bits, a kill, and peers.
+//! Checks with any real server: changed bits, a kill, and peers.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -1,6 +1,6 @@
-//! Downloads from Docker's registry, with its blobs on a disk and in MinIO.
+//! Downloads from Docker's registry, on a disk and on MinIO.
 //!
-//! oras pushes raw layers, and olot packs modelcars. With MinIO, the registry redirects to signed addresses.
+//! The tool oras pushes raw layers, and olot packs modelcars. With MinIO, the registry redirects to signed addresses.
 
 use std::fs::{self, File};
 use std::path::Path;

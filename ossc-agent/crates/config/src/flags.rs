@@ -77,7 +77,8 @@ pub struct Flags {
     #[serde(skip)]
     pub config: Option<PathBuf>,
 
-    /// Model to load: oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/, gs://BUCKET/PREFIX/, hf://ORG/NAME, ms://ORG/NAME, the path of a directory,
+    /// Model to load: oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/, gs://BUCKET/PREFIX/, az://CONTAINER/PREFIX/, oci://HOST/NAME:TAG,
+    /// hf://ORG/NAME, ms://ORG/NAME, the path of a directory,
     /// or one object. Repeat it for a model whose files are in several buckets. Also --oss-path
     #[arg(long, alias = "oss-path", value_name = "URL")]
     #[serde(deserialize_with = "lenient::urls")]

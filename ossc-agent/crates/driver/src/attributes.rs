@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_of_a_pod_gives_keys_of_azure_and_google_but_no_file_or_server() {
+    fn the_secret_of_a_pod_gives_keys_but_no_file_or_server() {
         let keys_of = |from, secret: &[(&str, &str)]| {
             open("trusted", &[("from", from)], secret)
                 .map(|(_, connected)| connected.config.sources[0].credentials.name())
@@ -266,6 +266,7 @@ mod tests {
             ("az://models/m/", &[("AZURE_STORAGE_KEY", "a2V5"), ("AZURE_STORAGE_ACCOUNT", "one")]),
             ("az://models/m/", &[(connection, "AccountName=one;AccountKey=a2V5")]),
             (google, &[("GOOGLE_SERVICE_ACCOUNT_KEY", r#"{"type": "service_account"}"#)]),
+            ("oci://ghcr.io/org/m:1", &[(".dockerconfigjson", "{}"), ("REGISTRY_AUTH_FILE", "/etc/passwd")]),
         ] {
             assert!(keys_of(from, secret).unwrap().contains(secret[0].0), "{secret:?}");
         }
@@ -276,6 +277,8 @@ mod tests {
                 &[(connection, "BlobEndpoint=http://inner/one;AccountKey=a2V5")],
                 "may not read from http://inner",
             ),
+            ("oci://inner:5000/m:1", &[(".dockerconfigjson", "{}")], "may not read from https://inner:5000"),
+            ("oci://ghcr.io/org/m:1", &[("DOCKER_CONFIG", "/root")], "has no key for a store"),
             ("az://models@one/m/?sig=HUSH", &[], "AZURE_STORAGE_SAS_TOKEN"),
             (google, &[("GOOGLE_SERVICE_ACCOUNT_KEY", r#"{"type": "external_account"}"#)], "must be one of"),
             (google, &[("GOOGLE_APPLICATION_CREDENTIALS", "/key")], "has no key for a store"),

@@ -49,7 +49,8 @@ impl ApiClient {
         body: Vec<u8>,
     ) -> io::Result<(u16, Vec<u8>)> {
         let info = RequestInfo::control(Operation::Probe, target, 1);
-        let request = Request { method, authority: &self.server, target, headers, body: body.into(), info };
+        let request =
+            Request { method, authority: &self.server, hub: None, target, headers, body: body.into(), info };
         let response = exchange::send(&self.dialer, request, LIMITS).await?;
         Ok((response.status, response.body.to_vec()))
     }

@@ -35,8 +35,7 @@ struct CollectorClient {
 
 /// Starts the trace of a load, whose spans go to this collector.
 pub fn export_spans(collector: &Uri) -> io::Result<TraceExporter> {
-    let (runtime, dialer) =
-        (ossc_sys::wait::event_loop()?, Dialer::new(None, Vec::new(), Default::default()));
+    let (runtime, dialer) = (ossc_sys::wait::event_loop()?, Dialer::default());
     TraceExporter::start(collector, CollectorClient { runtime, dialer, last_failure: Mutex::default() })
 }
 
@@ -51,8 +50,15 @@ impl CollectorClient {
             headers.filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?))).collect();
         let (authority, info) =
             (&Authority::parse(server)?, RequestInfo::control(Operation::Probe, target, 1));
-        let request =
-            exchange::Request { method: head.method, authority, target, headers: &headers, body, info };
+        let request = exchange::Request {
+            method: head.method,
+            authority,
+            hub: None,
+            target,
+            headers: &headers,
+            body,
+            info,
+        };
         let response = exchange::send(&self.dialer, request, LIMITS).await?;
         Ok(Response::builder().status(response.status).body(response.body.to_vec().into())?)
     }

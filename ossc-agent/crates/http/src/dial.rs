@@ -36,7 +36,7 @@ use ossc_sys::socket::{HappyEyeballs, Remote};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes connections; shared by all threads of a client.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Dialer {
     tls: Option<Arc<rustls::ClientConfig>>,
     resolver: Resolver,
@@ -62,17 +62,7 @@ impl Dialer {
         sources: Vec<Nic>,
         observer: Arc<RequestObserver>,
     ) -> Self {
-        Self {
-            tls,
-            resolver: Resolver::default(),
-            addresses: HappyEyeballs::default(),
-            pool: ConnectionPool::default(),
-            stats: DialStats::default(),
-            sources,
-            next_source: AtomicUsize::new(0),
-            proxies: ProxyVariables::default(),
-            observer,
-        }
+        Self { tls, sources, observer, ..Self::default() }
     }
 
     /// The next of the configured sources, for a request that is not bound to one.

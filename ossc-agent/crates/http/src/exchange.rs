@@ -26,7 +26,7 @@ use zeroize::Zeroizing;
 use super::authority::Authority;
 use super::dial::{Dialer, Stream};
 use super::proxy::Proxy;
-use super::request_observer::{ObservedRequest, Operation, RequestInfo};
+use super::request_observer::{ObservedRequest, RequestInfo};
 use super::{AGENT, BoxFuture, with_timeout};
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::Remote;
@@ -51,6 +51,8 @@ pub struct Request<'a> {
     pub method: Method,
     /// The server.
     pub authority: &'a Authority,
+    /// The hub or registry that has named this server, as for [`Dialer::connect`].
+    pub hub: Option<&'a Authority>,
     /// Request target: path and query, encoded.
     pub target: &'a str,
     /// Headers beyond `Host`, `User-Agent` and `Accept-Encoding`.
@@ -172,7 +174,8 @@ impl Exchange<'_> {
                 result => return result,
             }
         }
-        self.send(self.dialer.dial(to, None, self.source, Some(&self.tried)).await?, observed).await
+        self.send(self.dialer.dial(to, self.request.hub, self.source, Some(&self.tried)).await?, observed)
+            .await
     }
 
     /// Sends the request to another address after `delay`, and to further ones later. Ends only with a response; errors are
@@ -187,7 +190,7 @@ impl Exchange<'_> {
             let attempt = async {
                 let stream = self
                     .dialer
-                    .dial(self.request.authority, None, self.source, Some(&self.tried))
+                    .dial(self.request.authority, self.request.hub, self.source, Some(&self.tried))
                     .await
                     .ok()?;
                 let mut observed = self.dialer.observer.start(self.request.info);
@@ -214,18 +217,6 @@ impl Exchange<'_> {
         }
         Ok(Received { head, body, address })
     }
-}
-
-/// A GET to a service that issues credentials. The query is not logged.
-pub async fn get_credentials(
-    dialer: &Dialer,
-    authority: &Authority,
-    target: &str,
-    headers: &[(&str, &str)],
-) -> io::Result<Response> {
-    let info = RequestInfo::control(Operation::Credentials, target.split('?').next().unwrap_or(target), 1);
-    let request = Request { method: Method::GET, authority, target, headers, body: Bytes::new(), info };
-    send(dialer, request, Limits { timeout: Duration::from_secs(5), max_body_bytes: 64 << 10 }).await
 }
 
 fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> {

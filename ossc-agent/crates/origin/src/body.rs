@@ -168,10 +168,7 @@ impl<'a> Body<'a> {
     /// Has `sink` take the next bytes: at least one and at most `max`, as many as arrive soon. 0 at the end of the range. Only for
     /// a body that [`Self::is_plain`], and not while [`Self::received`] returns bytes.
     pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, Error> {
-        let count = match self.try_receive_into(sink, max).await {
-            Ok(count) => count,
-            Err(error) => return Err(self.fail(error)),
-        };
+        let count = self.try_receive_into(sink, max).await.map_err(|error| self.fail(error))?;
         self.finish_if_received();
         Ok(count)
     }

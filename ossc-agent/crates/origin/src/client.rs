@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::TryStreamExt as _;
+use futures_util::stream::FuturesOrdered;
 use tokio::task::JoinSet;
 
 use super::clock;
@@ -12,7 +14,7 @@ use super::config::Config;
 use super::connection::Connection;
 use super::error::{Error, sanitize_for_log};
 use super::http_source::HttpSource;
-use super::list::choose::summarize_names;
+use super::list::choose::{Selection, summarize_names};
 use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
 use super::session::RetryState;
@@ -161,30 +163,17 @@ impl Client {
     /// Lists all sources at the same time. Of several errors, that of the first source is returned.
     async fn list_sources(&self, connections: RangeInclusive<u32>) -> Result<Listing, Error> {
         let (near, distant) = connections.into_inner();
-        let mut tasks = JoinSet::new();
-        for (index, source) in (0..).zip(self.sources.iter().cloned()) {
-            tasks.spawn(async move { (index, list_source(&source, near, distant).await) });
-        }
-        let (mut all, mut ended) = (Listing::default(), Vec::new());
-        for next in (0..).take(self.sources.len()) {
-            while ended.iter().all(|(index, _)| *index != next) {
-                match tasks.join_next().await {
-                    Some(Ok(listed)) => ended.push(listed),
-                    _ => {
-                        return Err(Error::Listing {
-                            target: "the model".to_owned(),
-                            reason: "it was aborted".to_owned(),
-                        });
-                    }
-                }
-            }
-            for (index, listing) in ended.extract_if(.., |(index, _)| *index == next) {
-                let mut listing = listing?;
-                let lists = [&mut listing.objects, &mut listing.archived, &mut listing.excluded];
-                lists.into_iter().flatten().for_each(|object| object.source = SourceId(index));
-                all.objects.append(&mut listing.objects);
-                all.archived.append(&mut listing.archived);
-                all.excluded.append(&mut listing.excluded);
+        let mut listings: FuturesOrdered<_> =
+            self.sources.iter().map(|source| list_source(source, near, distant)).collect();
+        let mut all = Listing::default();
+        for index in (0..).take(self.sources.len()) {
+            let (listed, excluded) = listings.try_next().await?.unwrap_or_default();
+            let of_source = |object| Object { source: SourceId(index), ..object };
+            all.excluded.extend(excluded.into_iter().map(of_source));
+            for one in listed {
+                let object = of_source(one.object);
+                all.archived.extend(one.is_archived.then(|| object.clone()));
+                all.objects.push(object);
             }
         }
         let objects = &mut all.objects;
@@ -192,8 +181,9 @@ impl Client {
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             objects.dedup_by(|a, b| a.name == b.name && a.name.ends_with('/'));
         }
-        let mut neighbours = objects.iter().zip(objects.iter().skip(1));
-        let Some((one, other)) = neighbours.find(|(a, b)| a.name == b.name && a.source != b.source) else {
+        let Some([one, other]) =
+            objects.array_windows().find(|[a, b]| a.name == b.name && a.source != b.source)
+        else {
             return Ok(all);
         };
         let url = |object| source_of(&self.sources, object).map(|found| found.source.url(&object.key));
@@ -255,7 +245,7 @@ fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
 }
 
 /// The objects of a source. Meanwhile, so many connections to a `near` or a `distant` store are opened.
-async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> Result<Listing, Error> {
+async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> Result<Selection, Error> {
     let server = || located.session().map(|session| session.endpoint.authority());
     let assumed = server();
     connect_ahead(located, near);
@@ -273,8 +263,7 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
     if listed.is_empty() {
         return Err(Error::NoObject { target: located.source.url(&located.prefix) });
     }
-    let archived = listed.iter().filter(|one| one.is_archived).map(|one| one.object.clone()).collect();
-    Ok(Listing { objects: listed.into_iter().map(|one| one.object).collect(), archived, excluded })
+    Ok((listed, excluded))
 }
 
 /// Limit for name lookup, connection, TLS and response.

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use jiff::{SignedDuration, Timestamp};
+
 /// Largest clock skew that all servers accept, in seconds: STS of AWS takes signatures for 5 minutes, stores for 15.
 const MAX_SKEW: u64 = 5 * 60;
 /// Latest time that an HTTP date can express, 9999-12-31T23:59:59Z, since the epoch; `httpdate` accepts none beyond.
@@ -52,12 +54,19 @@ impl ServerClock {
     }
 }
 
+/// The time in a text of RFC 3339.
+pub(crate) fn parse_time(text: &str) -> Option<SystemTime> {
+    text.parse::<Timestamp>().ok().map(SystemTime::from)
+}
+
+/// A time in whole seconds, as RFC 3339 writes it.
+pub(crate) fn format_time(time: SystemTime) -> String {
+    format!("{:.0}", Timestamp::try_from(time).unwrap_or_default())
+}
+
 /// Whole seconds from `own` to `server`.
 pub(super) fn clock_offset_seconds(server: SystemTime, own: SystemTime) -> i64 {
-    match server.duration_since(own) {
-        Ok(ahead) => i64::try_from(ahead.as_secs()).unwrap_or(i64::MAX),
-        Err(behind) => i64::try_from(behind.duration().as_secs()).map_or(i64::MIN, |seconds| -seconds),
-    }
+    SignedDuration::system_until(own, server).unwrap_or_default().as_secs()
 }
 
 /// `time` moved by a number of seconds, within the years that HTTP dates can express.

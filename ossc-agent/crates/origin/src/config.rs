@@ -22,12 +22,13 @@ use super::settings::{SettingError, Settings, Variables};
 use super::source::Source;
 use super::sources::DirectoryAccess;
 use ossc_base::Nic;
+use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 use ossc_http::proxy::Proxy;
 use ossc_http::proxy_variables::ProxyVariables;
 use ossc_http::request_observer::RequestObserver;
 use ossc_http::secret::Secret;
-use ossc_http::tls;
+use ossc_http::{tls, uri};
 
 /// Default of [`Config::request_timeout`] (py SDK v2 `defaults.py`: read timeout 20 s).
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -156,15 +157,19 @@ impl Config {
     /// URL of the model, such as `oss://bucket/prefix/` or `hf://org/name@revision/`.
     #[must_use]
     pub fn url(&self) -> String {
-        let (scheme, prefix) = ((self.kind.provider)(&self.endpoint).scheme, &self.prefix);
+        let (scheme, prefix) = (self.provider().scheme, &self.prefix);
         match self.query.iter().find(|(name, _)| *name == "generation") {
             Some((_, generation)) => format!("{scheme}://{}/{prefix}#{generation}", self.bucket),
             None => format!("{scheme}://{}/{prefix}", self.bucket_with_revision()),
         }
     }
 
+    fn provider(&self) -> &'static Provider {
+        (self.kind.provider)(&self.endpoint)
+    }
+
     /// Bucket or repository, as URLs name it.
-    pub(crate) fn bucket_with_revision(&self) -> String {
+    fn bucket_with_revision(&self) -> String {
         // A registry has `:TAG` and `@sha256:HEX`.
         let mark = |revision: &str| if self.is_hub() || revision.contains(':') { '@' } else { ':' };
         let revision = self.revision.as_ref().map(|it| format!("{}{it}", mark(it))).unwrap_or_default();
@@ -177,13 +182,29 @@ impl Config {
     pub fn bucket_id(&self) -> String {
         // Nodes mount a share at different paths.
         let bucket = if self.path().is_some() { "" } else { &self.bucket };
-        format!("{}{bucket}", (self.kind.provider)(&self.endpoint).id_prefix)
+        format!("{}{bucket}", self.provider().id_prefix)
     }
 
     /// Whether the source is a hub, which has repositories with revisions instead of buckets.
     #[must_use]
     pub fn is_hub(&self) -> bool {
         self.kind.hub.is_some()
+    }
+
+    /// The endpoint as it is written, of a server that needs no bucket in its requests.
+    pub(crate) fn plain_endpoint(&self) -> Result<Endpoint, Error> {
+        let (server, base) = uri::split_address(self.endpoint.trim());
+        let server =
+            Authority::parse(server).map_err(|reason| Error::setting("endpoint", &self.endpoint, reason))?;
+        let mut endpoint = Endpoint::new(
+            self.provider(),
+            server,
+            &self.bucket_with_revision(),
+            AddressingStyle::Cname,
+            self.region.clone(),
+        );
+        endpoint.base = base.trim_end_matches('/').to_owned();
+        Ok(endpoint)
     }
 
     /// The session for requests to this endpoint. Reads the trust stores if TLS is needed.
@@ -199,10 +220,8 @@ impl Config {
         let of_variables = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
         let first_hop = proxy.clone().or_else(of_variables);
         // A hub or a registry may redirect to an https address.
-        let needs_tls = endpoint.authority().tls
-            || self.credentials.needs_tls()
-            || self.is_hub()
-            || self.revision.is_some();
+        let needs_tls =
+            endpoint.authority().tls || self.credentials.needs_tls() || endpoint.provider.is_web_api;
         let tls = needs_tls.then(|| tls::client_config(self.ca_file.as_deref())).transpose()?;
         let mut dialer = Dialer::new(tls, self.nics.clone(), observer);
         dialer.proxies = self.proxy_variables.clone();
@@ -217,6 +236,7 @@ impl Config {
             clock,
             dialer,
             request_timeout: self.request_timeout,
+            routes: Default::default(),
             paused_until: Default::default(),
         })
     }

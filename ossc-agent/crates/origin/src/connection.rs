@@ -19,7 +19,7 @@ use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Response};
 use super::credentials::Credentials;
 use super::error::{Error, ErrorResponse};
-use super::http_source::{Archive, HttpSource};
+use super::http_source::{Archive, Ask, HttpSource};
 use super::located::{Sources, source_of};
 use super::response::{self, MAX_HEAD, ResponseHead};
 use super::route::{MAX_REDIRECTS, Route};
@@ -41,6 +41,7 @@ const MAX_REPEATED_BYTES: u64 = 4 << 20;
 const MAX_ERROR_BODY: u64 = 64 << 10;
 
 /// One HTTP/1.1 connection, owned by one task.
+#[derive(Default)]
 pub struct Connection {
     sources: Sources,
     /// The source of the last object.
@@ -56,14 +57,6 @@ pub struct Connection {
     accepts_whole: bool,
     /// Priority and attempt number of the next request, for the audit log.
     audit_context: (Option<Priority>, u32),
-}
-
-/// Why an exchange failed.
-enum ExchangeError {
-    /// No byte of a response arrived: the server may just have closed a kept-alive connection.
-    NoResponse(io::Error),
-    /// The response is incomplete or malformed.
-    InvalidResponse(io::Error),
 }
 
 /// State of one `get` across its attempts.
@@ -83,18 +76,7 @@ struct Get<'a> {
 
 impl Connection {
     pub(crate) fn new(sources: Sources, nic: Option<Nic>) -> Self {
-        let source = SourceId::default();
-        let (idle, server, signed_head) = (None, None, None);
-        Self {
-            sources,
-            source,
-            nic,
-            idle,
-            server,
-            signed_head,
-            accepts_whole: false,
-            audit_context: (None, 1),
-        }
+        Self { sources, nic, audit_context: (None, 1), ..Self::default() }
     }
 
     /// Connects to the endpoint of an object's source, so that the next request takes one round trip. Returns whether that has worked.
@@ -229,7 +211,7 @@ impl Connection {
                 body => Ok(body?.object_digest().cloned()),
             };
         }
-        source.session().digest_if_unchanged(object, source.head(object).await?)
+        current_digest(source, object, Ask::FirstAndLast).await
     }
 
     /// The same with the sizes of all parts, which may take a request for each.
@@ -237,7 +219,7 @@ impl Connection {
         let Some(source) = source_of(&self.sources, object)?.source.http() else {
             return Ok(object.digest.clone());
         };
-        source.session().digest_if_unchanged(object, source.head_exactly(object).await?)
+        current_digest(source, object, Ask::All).await
     }
 
     /// Asks for the current ETag by a HEAD if `error` is the refusal of an `If-Match`, which does not contain it. The
@@ -247,7 +229,7 @@ impl Connection {
         if error.service().is_none_or(|service| service.status != 412) {
             return Err(error);
         }
-        let Ok(current) = get.source.head(get.object).await else { return Err(error) };
+        let Ok(current) = get.source.head(get.object, Ask::FirstAndLast).await else { return Err(error) };
         if current.etag != get.object.etag {
             return Err(get.session.changed(get.object, &current));
         }
@@ -301,7 +283,8 @@ impl Connection {
         );
         let mut error = session.service_error("GET", target, &response, is_signed);
         if let (Some(route), Some(location), 300..400) = (&route, &head.location, head.status) {
-            source.reroute(object, route, Some(location.expose()))?;
+            let next = session.follow(location.expose(), &route.server);
+            session.routes.of(&object.key).set(next.map_err(|reason| Error::protocol(target, reason))?);
             get.redirects += 1;
             if get.redirects <= MAX_REDIRECTS {
                 observed.finish();
@@ -315,7 +298,7 @@ impl Connection {
                     "the hub may send a file of this size only through Xet: use `hf download` with hf_xet";
                 error.wrong_settings.push(advice.to_owned());
             } else if error.is_refused_address() {
-                source.reroute(object, &route, None)?;
+                session.routes.of(&object.key).forget(&route);
                 if !std::mem::replace(&mut get.has_renewed_route, true) {
                     observed.fail(Error::Service(Box::new(error)));
                     return Ok(None);
@@ -344,9 +327,7 @@ impl Connection {
             }
             _ => SignedHead::new(get.session, get.target, get.object, credentials, route, get.form)?,
         };
-        let request = signed_head.request(get.range);
-        self.signed_head = Some(signed_head);
-        Ok(request)
+        Ok(self.signed_head.insert(signed_head).request(get.range))
     }
 
     /// Sends the request and receives the response head, on the idle connection or else on a new one.
@@ -366,9 +347,12 @@ impl Connection {
         {
             let mut observed = session.dialer.observer.start(info);
             observed.on_connected(stream.local_address(), self.nic.as_ref());
-            match round_trip(&mut stream, request, timeout).await {
+            match round_trip(&mut stream, target, request, timeout).await {
                 Ok(head) => return Ok(Response { stream, head, observed }),
-                Err(ExchangeError::NoResponse(error)) if error.kind() != io::ErrorKind::TimedOut => {
+                // No byte of a response has arrived.
+                Err(Error::Transport { source: error, .. })
+                    if stream.received.is_empty() && error.kind() != io::ErrorKind::TimedOut =>
+                {
                     observed.record_error(&error);
                     tracing::debug!(
                         event = "idle_connection_closed",
@@ -377,21 +361,19 @@ impl Connection {
                         "the server had closed the kept-alive connection; connecting again"
                     );
                 }
-                Err(error) => return Err(observed.fail(error.into_error(target))),
+                Err(error) => return Err(observed.fail(error)),
             }
         }
         self.server = Some(to.clone());
         let mut observed = session.dialer.observer.start(info);
         let hub = route.filter(|route| !route.is_at_hub).map(|_| session.endpoint.authority());
         let connected = session.dialer.connect(to, hub, self.nic.as_ref()).await;
-        let mut stream = match connected {
-            Ok(stream) => stream,
-            Err(error) => return Err(observed.fail(Error::transport(target, "connecting", error))),
-        };
+        let mut stream =
+            connected.map_err(|error| observed.fail(Error::transport(target, "connecting", error)))?;
         observed.on_connected(stream.local_address(), self.nic.as_ref());
-        match round_trip(&mut stream, request, timeout).await {
+        match round_trip(&mut stream, target, request, timeout).await {
             Ok(head) => Ok(Response { stream, head, observed }),
-            Err(error) => Err(observed.fail(error.into_error(target))),
+            Err(error) => Err(observed.fail(error)),
         }
     }
 }
@@ -435,6 +417,16 @@ impl Get<'_> {
     }
 }
 
+/// The digest of the current version, if that is the listed one.
+async fn current_digest(source: &dyn HttpSource, listed: &Object, ask: Ask) -> Result<Option<Digest>, Error> {
+    let current = source.head(listed, ask).await?;
+    if current.etag == listed.etag {
+        Ok(current.digest)
+    } else {
+        Err(source.session().changed(listed, &current))
+    }
+}
+
 /// The body of an error response, as far as it can be read; an error here would hide the one in the response.
 async fn error_body(Response { head, stream, .. }: &mut Response, timeout: Duration) -> Vec<u8> {
     let mut body = Vec::new();
@@ -461,35 +453,23 @@ async fn error_body(Response { head, stream, .. }: &mut Response, timeout: Durat
     body
 }
 
-impl ExchangeError {
-    fn into_error(self, target: &str) -> Error {
-        match self {
-            Self::InvalidResponse(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Error::protocol(target, error.to_string())
-            }
-            Self::NoResponse(error) | Self::InvalidResponse(error) => {
-                Error::transport(target, "receiving the response head", error)
-            }
-        }
-    }
-}
-
 /// Sends a request and receives a response head, all within `timeout`.
 async fn round_trip(
     stream: &mut Stream,
+    target: &str,
     request: &str,
     timeout: Duration,
-) -> Result<ResponseHead, ExchangeError> {
+) -> Result<ResponseHead, Error> {
     let work = async {
         let head = stream.round_trip([request.as_bytes(), &[]], MAX_HEAD, response::parse_final).await?;
         head.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     };
     let result = with_timeout(timeout, work).await;
     result.map_err(|error| {
-        if stream.received.is_empty() {
-            ExchangeError::NoResponse(error)
+        if error.kind() == io::ErrorKind::InvalidData && !stream.received.is_empty() {
+            Error::protocol(target, error.to_string())
         } else {
-            ExchangeError::InvalidResponse(error)
+            Error::transport(target, "receiving the response head", error)
         }
     })
 }

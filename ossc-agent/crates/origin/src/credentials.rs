@@ -9,23 +9,27 @@ pub(crate) mod file;
 #[path = "../../../../tests/fuzz/targets/credentials.rs"]
 pub(crate) mod fuzzing;
 pub(crate) mod instance_role;
-pub(crate) mod oauth;
 pub(crate) mod oidc;
 pub(crate) mod source;
+pub(crate) mod token_client;
 pub(crate) mod user_file;
 pub(crate) mod user_shell;
 
 use std::time::SystemTime;
 
-use jiff::Timestamp;
 use serde::Deserialize;
+use zeroize::Zeroizing;
 
+use crate::clock::parse_time;
 use ossc_http::secret::Secret;
+
+/// The id of a bearer token.
+const BEARER: &str = "Bearer";
 
 /// An access key, permanent or temporary, or a bearer token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// Public key id; empty for a bearer token, which is sent as it is.
+    /// Public key id. For a secret that is sent as it is, its scheme in `Authorization`.
     pub access_key_id: String,
     /// Signing key, or the bearer token.
     pub access_key_secret: Secret,
@@ -36,28 +40,39 @@ pub struct Credentials {
 }
 
 impl Credentials {
+    /// A permanent key.
+    pub(crate) fn new(id: &str, secret: &str) -> Self {
+        Self {
+            access_key_id: id.to_owned(),
+            access_key_secret: Secret::new(secret),
+            security_token: None,
+            expiration: None,
+        }
+    }
+
     /// A bearer token.
-    pub(crate) fn bearer(token: Secret, expiration: Option<SystemTime>) -> Self {
-        Self { access_key_id: String::new(), access_key_secret: token, security_token: None, expiration }
+    pub(crate) fn bearer(token: &str) -> Self {
+        Self::new(BEARER, token)
+    }
+
+    /// The header for a secret that is sent as it is.
+    pub(crate) fn authorization(&self) -> (&'static str, Zeroizing<String>) {
+        ("authorization", format!("{} {}", self.access_key_id, self.access_key_secret.expose()).into())
     }
 
     /// The bearer token, unless this is an access key.
     pub(crate) fn bearer_token(&self) -> Option<&str> {
-        self.access_key_id.is_empty().then(|| self.access_key_secret.expose())
+        (self.access_key_id == BEARER).then(|| self.access_key_secret.expose())
     }
 
     /// Refuses keys that cannot be sent in a header, so that no key can add lines to a request.
-    fn check(&self, is_bearer: bool) -> Result<(), &'static str> {
+    fn check(&self) -> Result<(), &'static str> {
         let printable = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic());
-        let token = self.security_token.as_ref().is_none_or(|token| printable(token.expose()));
-        if (is_bearer || printable(&self.access_key_id))
-            && printable(self.access_key_secret.expose())
-            && token
-        {
-            Ok(())
-        } else {
-            Err("the access key id, secret or token is empty or has spaces or control characters")
-        }
+        let mut secrets = self.security_token.iter().chain([&self.access_key_secret]).map(Secret::expose);
+        let is_valid = printable(&self.access_key_id) && secrets.all(printable);
+        is_valid
+            .then_some(())
+            .ok_or("the access key id, secret or token is empty or has spaces or control characters")
     }
 }
 
@@ -70,9 +85,9 @@ impl Credentials {
 pub(crate) struct CredentialsDocument {
     #[serde(default)]
     access_key_id: String,
-    #[serde(default, alias = "SecretAccessKey")]
+    #[serde(alias = "SecretAccessKey")]
     access_key_secret: Option<Secret>,
-    #[serde(default, alias = "SessionToken", alias = "Token")]
+    #[serde(alias = "SessionToken", alias = "Token")]
     security_token: Option<Secret>,
     expiration: Option<String>,
     /// Only in responses of the metadata service: `Success` or a reason.
@@ -83,17 +98,17 @@ impl CredentialsDocument {
     /// The credentials, or which field is wrong.
     pub(crate) fn into_credentials(self) -> Result<Credentials, &'static str> {
         let access_key_secret = self.access_key_secret.ok_or("AccessKeySecret is missing")?;
-        let expiration = match self.expiration.as_deref() {
-            None | Some("") => None,
-            Some(text) => {
-                let time: Timestamp =
-                    text.parse().map_err(|_| "Expiration is not a time like 2026-01-02T09:04:05Z")?;
-                Some(SystemTime::from(time))
-            }
-        };
+        let expiration = parse_expiration(&self.expiration.unwrap_or_default())?;
         let security_token = self.security_token.filter(|token| !token.expose().is_empty());
         Ok(Credentials { access_key_id: self.access_key_id, access_key_secret, security_token, expiration })
     }
+}
+
+/// None for an empty text.
+fn parse_expiration(text: &str) -> Result<Option<SystemTime>, &'static str> {
+    (!text.is_empty())
+        .then(|| parse_time(text).ok_or("Expiration is not a time like 2026-01-02T09:04:05Z"))
+        .transpose()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use nix::errno::Errno;
 
 pub use self::service::ServiceError;
 pub(super) use self::service::{ErrorResponse, REGION_HEADER, sanitize_for_log};
+use crate::provider::Reaction;
 use ossc_base::ETag;
 use ossc_http::proxy;
 
@@ -110,22 +111,20 @@ impl Error {
     /// bodies, status 401, 408, 429 and 5xx, and a few codes.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
+        matches!(self.reaction(), Reaction::Retry | Reaction::SlowDown | Reaction::SetClock)
+    }
+
+    /// What the client does about the error.
+    pub(crate) fn reaction(&self) -> Reaction {
         match self {
-            Self::Service(error) => error.is_retryable(),
-            Self::Credentials(error) => error.is_retryable(),
-            Self::Transport { source, .. } => !proxy::is_permanent(source),
+            Self::Service(error) => error.reaction(),
+            Self::Credentials(error) => error.reaction,
+            Self::Transport { source, .. } if !proxy::is_permanent(source) => Reaction::Retry,
             Self::Stalled { .. } | Self::ShortBody { .. } | Self::Protocol { .. } | Self::NoRanges { .. } => {
-                true
+                Reaction::Retry
             }
-            Self::Setting { .. }
-            | Self::File { .. }
-            | Self::Tls(_)
-            | Self::Signing { .. }
-            | Self::Unpacked { .. }
-            | Self::Changed { .. }
-            | Self::Range { .. }
-            | Self::Listing { .. }
-            | Self::NoObject { .. } => false,
+            Self::Changed { .. } => Reaction::Changed,
+            _ => Reaction::Refuse,
         }
     }
 
@@ -134,7 +133,7 @@ impl Error {
     pub fn is_outage(&self) -> bool {
         let is_refusal = |error: &ServiceError| {
             !(error.is_outage
-                || error.is_throttled()
+                || self.is_throttled()
                 || matches!(error.status, 408 | 500..)
                 || error.code == "RequestTimeout")
         };
@@ -145,26 +144,19 @@ impl Error {
     /// fewer connections.
     #[must_use]
     pub fn is_throttled(&self) -> bool {
-        match self {
-            Self::Credentials(error) => error.is_throttled(),
-            _ => self.service().is_some_and(ServiceError::is_throttled),
-        }
+        self.reaction() == Reaction::SlowDown
     }
 
     /// Whether new credentials may help; `Connection::get`, `list` and `head` already tried once.
     #[must_use]
     pub fn is_expired_credentials(&self) -> bool {
-        self.service().is_some_and(ServiceError::is_expired_credentials)
+        self.reaction() == Reaction::RenewKeys
     }
 
     /// Whether the listed version of the object is gone (replaced or deleted), so that no retry can help.
     #[must_use]
     pub fn is_changed(&self) -> bool {
-        match self {
-            Self::Changed { .. } => true,
-            Self::Service(error) => error.is_changed(),
-            _ => false,
-        }
+        self.reaction() == Reaction::Changed
     }
 
     /// The errno for readers of the object: ESTALE for a replaced object, EACCES and ENOENT as the store says, else EIO.
@@ -213,35 +205,41 @@ fn hint(target: &str) -> &'static str {
 pub struct CredentialsError {
     origin: String,
     reason: String,
-    retryable: bool,
-    throttled: bool,
+    reaction: Reaction,
 }
 
 impl CredentialsError {
+    /// `reaction` is `Refuse`, `Retry` or `SlowDown`. [`Self::of`] adds the source.
+    pub(crate) fn new(reaction: Reaction, reason: impl Into<String>) -> Self {
+        Self { origin: String::new(), reason: reason.into(), reaction }
+    }
+
     /// A failure that only a person can fix.
-    pub(crate) fn permanent(origin: String, reason: impl Into<String>) -> Self {
-        Self { origin, reason: reason.into(), retryable: false, throttled: false }
+    pub(crate) fn permanent(reason: impl Into<String>) -> Self {
+        Self::new(Reaction::Refuse, reason)
     }
 
-    /// A failure that may be temporary.
-    pub(crate) fn transient(origin: String, reason: impl Into<String>) -> Self {
-        Self { origin, reason: reason.into(), retryable: true, throttled: false }
+    /// Names the source, unless one that it depends on is named already.
+    pub(crate) fn of(self, origin: String) -> Self {
+        if self.origin.is_empty() { Self { origin, ..self } } else { self }
     }
 
-    /// The source limits requests, from this machine or from others of the same account.
-    pub(crate) fn throttled(origin: String, reason: impl Into<String>) -> Self {
-        Self { origin, reason: reason.into(), retryable: true, throttled: true }
+    /// Says what to do if the failure is permanent.
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        if self.is_retryable() { self } else { Self { reason: format!("{}; {advice}", self.reason), ..self } }
     }
 
     /// Whether a retry may help.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        self.retryable
+        self.reaction != Reaction::Refuse
     }
+}
 
-    /// Whether the source asks for fewer requests.
-    fn is_throttled(&self) -> bool {
-        self.throttled
+/// A reason alone is a failure that may be temporary.
+impl<T: Into<String>> From<T> for CredentialsError {
+    fn from(reason: T) -> Self {
+        Self::new(Reaction::Retry, reason)
     }
 }
 

@@ -4,19 +4,36 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::future::ready;
 use std::sync::Arc;
+
+use async_trait::async_trait;
 
 use super::error::Error;
 use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
 use super::route::Route;
 use super::session::{Headers, Session};
-use ossc_base::{Digest, Object};
-use ossc_http::BoxFuture;
+use ossc_base::{Digest, Object, Polynomial};
+
+/// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
+/// copied objects. The second one is that of COS (tencentcloud.com "CRC64 Check").
+const CRC64_HEADERS: [&str; 2] = ["x-oss-hash-crc64ecma", "x-cos-hash-crc64ecma"];
+/// Header with the type of the object; `Symlink` for a symbolic link.
+pub(crate) const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
+/// Type of a symbolic link. Size, version and storage class in the response are then those of the link's target, and
+/// all other headers the link's own (help.aliyun.com "HeadObject"), so its checksum proves nothing.
+pub(crate) const SYMLINK: &str = "Symlink";
 
 /// Finds the value of a response header by its name in lower case.
 pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
+
+/// The parts of a multipart upload to ask for. Each takes a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ask {
+    /// And the others, if these two show that the parts are unequal.
+    FirstAndLast,
+    All,
+}
 
 /// A tar archive with files that have no digests of their own.
 #[derive(Debug)]
@@ -32,27 +49,23 @@ pub struct Archive {
 }
 
 /// A bucket or a repository. Only `session` and `list` are required; the defaults are those of a server that sends each object
-/// from its endpoint, and has no checksums beside those in its listing.
+/// from its endpoint, and has no checksums beside those in its listing and the CRC-64 of OSS.
+#[async_trait]
 pub(crate) trait HttpSource: Debug + Send + Sync {
     /// Signs and sends its requests.
     fn session(&self) -> &Session;
 
     /// The objects at the prefix of the session, in key order.
-    fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>>;
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error>;
 
     /// Finds out what the settings do not say, such as the region. False if it has to be tried again.
-    fn locate(&self) -> BoxFuture<'_, bool> {
-        Box::pin(ready(true))
+    async fn locate(&self) -> bool {
+        true
     }
 
     /// Current metadata of a listed object, with its digest.
-    fn head<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        Box::pin(ready(Ok(object.clone())))
-    }
-
-    /// The same without a digest whose parts are inferred, which may take a request for each part.
-    fn head_exactly<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        self.head(object)
+    async fn head(&self, object: &Object, _: Ask) -> Result<Object, Error> {
+        Ok(object.clone())
     }
 
     /// Headers of a GET. `is_whole`: it has no range.
@@ -69,8 +82,8 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     }
 
     /// The digest in the response to a GET, and whether a HEAD would tell nothing more.
-    fn digest_in(&self, _header: HeaderLookup<'_>, _is_whole: bool) -> (Option<Digest>, bool) {
-        (None, true)
+    fn digest_in(&self, header: HeaderLookup<'_>, _is_whole: bool) -> (Option<Digest>, bool) {
+        (crc64_xz(header), true)
     }
 
     /// The offset of an object that is a part of a larger blob, and the size of this blob.
@@ -84,18 +97,13 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     }
 
     /// Where to request an object; None = at the endpoint, by its key.
-    fn route<'a>(&'a self, _: &'a Object) -> BoxFuture<'a, Result<Option<Arc<Route>>, Error>> {
-        Box::pin(ready(Ok(None)))
-    }
-
-    /// Replaces the route of an object by the address in a redirect. Without one, the next request asks for a new route.
-    fn reroute(&self, _: &Object, _from: &Arc<Route>, _location: Option<&str>) -> Result<(), Error> {
-        Ok(())
+    async fn route(&self, _: &Object) -> Result<Option<Arc<Route>>, Error> {
+        Ok(None)
     }
 
     /// The commit that the load is pinned to, if the source has commits. Sends no request after a listing.
-    fn commit(&self) -> BoxFuture<'_, Result<Option<String>, Error>> {
-        Box::pin(ready(Ok(None)))
+    async fn commit(&self) -> Result<Option<String>, Error> {
+        Ok(None)
     }
 
     /// The commit that changed each file last, by its path, if the last listing names these.
@@ -104,7 +112,13 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     }
 
     /// Sends one request whose error shows a rate limit, for which a listing would wait.
-    fn probe_rate_limit(&self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(ready(Ok(())))
+    async fn probe_rate_limit(&self) -> Result<(), Error> {
+        Ok(())
     }
+}
+
+/// The CRC-64/XZ in a response; None for a symbolic link, whose checksum is not that of the bytes.
+pub(crate) fn crc64_xz(header: HeaderLookup<'_>) -> Option<Digest> {
+    let crc64 = CRC64_HEADERS.into_iter().find_map(header)?.parse().ok()?;
+    (header(OBJECT_TYPE_HEADER) != Some(SYMLINK)).then(|| Digest::from_crc64(Polynomial::Xz, crc64))
 }

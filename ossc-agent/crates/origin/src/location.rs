@@ -1,8 +1,7 @@
 //! The location that a model's URL names, and the parts of a web address.
 
-use percent_encoding::percent_decode_str;
-
 use ossc_http::secret::Secret;
+use ossc_http::uri;
 
 /// Location of a model in its store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -80,6 +79,5 @@ impl<'a> WebAddress<'a> {
 
 /// Decodes a part of a URL.
 pub(crate) fn decode(text: &str) -> Result<String, &'static str> {
-    let decoded = percent_decode_str(text).decode_utf8();
-    decoded.map(|text| text.into_owned()).map_err(|_| "the path in the URL is not UTF-8")
+    uri::decode(text).map(String::from).ok_or("the path in the URL is not UTF-8")
 }

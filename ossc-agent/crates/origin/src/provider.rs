@@ -21,6 +21,8 @@ pub(crate) struct Provider {
     pub(crate) finer_codes: &'static [(&'static str, &'static str)],
     /// The code that a status stands for in a response without an error document.
     pub(crate) status_codes: &'static [(u16, &'static str)],
+    /// What to set if it refuses an anonymous request, unless the advice for its codes says that.
+    pub(crate) keys: Option<&'static str>,
     /// Errors have their code in a header, and a 429 says for how long all requests must wait.
     pub(crate) is_web_api: bool,
 }

@@ -1,9 +1,13 @@
 //! Address of a file: at the hub itself, or a signed one in its storage.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use ossc_base::ETag;
+use tokio::task::JoinHandle;
+
+use super::error::Error;
+use ossc_base::{ETag, lock};
 use ossc_http::authority::Authority;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
@@ -57,11 +61,9 @@ impl Route {
         if from.tls && !server.tls {
             return Err("it leads from https to http");
         }
-        if server == *hub {
-            return Ok(Self::at_hub(server, target));
-        }
-        let until = Some(Instant::now() + lifetime(target, now));
-        Ok(Self { server, target: Secret::new(target), is_at_hub: false, until, pin: Arc::default() })
+        let is_at_hub = server == *hub;
+        let until = (!is_at_hub).then(|| Instant::now() + lifetime(target, now));
+        Ok(Self { is_at_hub, until, ..Self::at_hub(server, target) })
     }
 
     /// Path and query.
@@ -83,6 +85,49 @@ impl Route {
             text.replace(query, "***").replace(&query.replace('&', "&amp;"), "***")
         }
         .into_bytes()
+    }
+}
+
+/// The routes of the files of a repository, which all connections share.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    /// The server reads only branches and tags, so that a file may change during the load.
+    pub(crate) is_mutable: bool,
+    /// By path of the file.
+    files: Mutex<HashMap<String, Arc<FileRoute>>>,
+}
+
+/// Where a file is, as far as it is known.
+#[derive(Debug, Default)]
+pub(crate) struct FileRoute {
+    current: Mutex<Option<Arc<Route>>>,
+    /// The request to the hub, which continues if the load gives up waiting: the next try then gets its result.
+    pub(crate) search: tokio::sync::Mutex<Option<JoinHandle<Result<Route, Error>>>>,
+    /// ETag of the first response for a file that may change. All its addresses must have that version.
+    pub(crate) pin: Option<Arc<OnceLock<ETag>>>,
+}
+
+impl Routes {
+    pub(crate) fn of(&self, path: &str) -> Arc<FileRoute> {
+        let new = || Arc::new(FileRoute { pin: self.is_mutable.then(Arc::default), ..FileRoute::default() });
+        Arc::clone(lock(&self.files).entry(path.to_owned()).or_insert_with(new))
+    }
+}
+
+impl FileRoute {
+    /// None if the address is unknown or has expired.
+    pub(crate) fn get(&self) -> Option<Arc<Route>> {
+        lock(&self.current).clone().filter(|route| !route.has_expired())
+    }
+
+    pub(crate) fn set(&self, route: Route) -> Arc<Route> {
+        let route = Route { pin: self.pin.clone().unwrap_or_default(), ..route };
+        Arc::clone(lock(&self.current).insert(route.into()))
+    }
+
+    /// Has the next request ask for a new address, unless another connection has replaced this one already.
+    pub(crate) fn forget(&self, refused: &Arc<Route>) {
+        lock(&self.current).take_if(|current| Arc::ptr_eq(current, refused));
     }
 }
 

@@ -16,10 +16,11 @@ use super::credentials::Credentials;
 use super::credentials::cache::CredentialCache;
 use super::endpoint::Endpoint;
 use super::error::{Error, ErrorResponse, ServiceError, sanitize_for_log};
+use super::provider::Reaction;
 use super::response::is_same_second;
-use super::route::Route;
+use super::route::{Route, Routes};
 use super::sign::{self, Header};
-use ossc_base::{Backoff, Digest, Object, ThrottleBackoff, error_chain, lock, millis};
+use ossc_base::{Backoff, Object, ThrottleBackoff, error_chain, lock, millis};
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 use ossc_http::exchange::{self, Limits, Response};
@@ -75,6 +76,7 @@ pub(crate) struct Session {
     pub(crate) clock: ServerClock,
     pub(crate) credentials: CredentialCache,
     pub(crate) dialer: Dialer,
+    pub(crate) routes: Routes,
     /// Silence of the server after which a request fails.
     pub(crate) request_timeout: Duration,
     /// When the server takes requests again, after it has refused one because of its limit.
@@ -99,6 +101,7 @@ impl Session {
         let request = exchange::Request {
             method: Method::HEAD,
             authority,
+            hub: None,
             target,
             headers: &[],
             body: Bytes::new(),
@@ -155,11 +158,17 @@ impl Session {
     ) -> ServiceError {
         let mut error = ServiceError::new(operation, target, response);
         error.wrong_settings = self.signer.wrong_settings(&self.endpoint, &error, is_signed);
-        if is_signed && (error.is_about_keys() || error.status == 401) && !error.is_from_proxy() {
-            error
-                .wrong_settings
-                .push(format!("the credentials come from {}", self.credentials.source.name()));
-        }
+        // The last two are refusals of Azure.
+        let is_private = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
+        let advice = match self.endpoint.provider.keys {
+            _ if error.is_from_proxy() => return error,
+            Some(keys) if !is_signed && is_private => format!("the request was anonymous: set {keys}"),
+            _ if is_signed && (error.is_about_keys() || error.status == 401) => {
+                format!("the credentials come from {}", self.credentials.source.name())
+            }
+            _ => return error,
+        };
+        error.wrong_settings.push(advice);
         error
     }
 
@@ -167,15 +176,6 @@ impl Session {
     pub(crate) fn changed(&self, listed: &Object, current: &Object) -> Error {
         let looks_same = listed.size == current.size && is_same_second(listed.modified, current.modified);
         Error::changed(&self.object_url(&listed.key), &listed.etag, &current.etag, looks_same)
-    }
-
-    /// The digest of the `current` version, if that is the listed one.
-    pub(crate) fn digest_if_unchanged(
-        &self,
-        listed: &Object,
-        current: Object,
-    ) -> Result<Option<Digest>, Error> {
-        if current.etag == listed.etag { Ok(current.digest) } else { Err(self.changed(listed, &current)) }
     }
 
     /// Name of an object below the prefix. If the prefix is the key of the object itself: the last part of the key.
@@ -187,11 +187,9 @@ impl Session {
         name.unwrap_or_else(|| key.rsplit('/').next().unwrap_or(key))
     }
 
-    /// The address in a redirect of the server `from`. `key` is for messages.
-    pub(crate) fn follow(&self, location: &str, from: &Authority, key: &str) -> Result<Route, Error> {
-        let unusable = |reason| {
-            Error::protocol(&self.object_url(key), format!("a redirect to an unusable address: {reason}"))
-        };
+    /// The address in a redirect of the server `from`, or what is wrong with it.
+    pub(crate) fn follow(&self, location: &str, from: &Authority) -> Result<Route, String> {
+        let unusable = |reason| format!("it redirects to an unusable address: {reason}");
         let mut route =
             Route::parse(location, from, self.endpoint.authority(), self.clock.now()).map_err(unusable)?;
         if self.proxy.is_none() && !route.is_at_hub {
@@ -272,7 +270,8 @@ impl Session {
         self.wait_for_pause().await;
         let credentials = self.credentials.get(&self.dialer).await?;
         recovery.last_credentials.clone_from(&credentials);
-        let credentials = credentials.filter(|_| route.is_none_or(|route| route.is_at_hub));
+        let in_storage = route.filter(|route| !route.is_at_hub);
+        let credentials = credentials.filter(|_| in_storage.is_none());
         let operation = if *method == Method::HEAD { "HEAD" } else { "GET" };
         let headers = self.signed_headers(operation, key, query, headers, credentials.as_deref())?;
         let headers: Vec<(&str, &str)> =
@@ -286,6 +285,7 @@ impl Session {
         let request = exchange::Request {
             method: method.clone(),
             authority: route.map_or_else(|| self.endpoint.authority(), |route| &route.server),
+            hub: in_storage.and(Some(self.endpoint.authority())),
             target: &target,
             headers: &headers,
             body: Bytes::new(),
@@ -302,7 +302,7 @@ impl Session {
         if matches!(response.status, 200 | 206) || is_redirect {
             return Ok(response);
         }
-        if let Some(route) = route.filter(|route| !route.is_at_hub) {
+        if let Some(route) = in_storage {
             *response.body = route.redact(&response.body);
         }
         let (provider, proxy) = (self.endpoint.provider, self.endpoint.authority().forward_proxy());
@@ -320,7 +320,7 @@ impl Session {
 }
 
 /// A small request: for a listing, for metadata, or for the address of a file.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ControlRequest<'a> {
     pub(crate) method: Method,
     /// Key of the object; "" for the bucket.
@@ -364,14 +364,15 @@ impl AuthRecovery {
         }
         // The response to a HEAD does not say why.
         let is_clock_wrong = || {
-            service.is_unexplained_refusal()
+            service.operation == "HEAD"
+                && service.status == 403
                 && service.date.as_deref().is_some_and(|date| client.clock.is_skewed_from(date))
         };
-        if !self.has_corrected_clock && (service.is_clock_skewed() || is_clock_wrong()) {
+        if !self.has_corrected_clock && (error.reaction() == Reaction::SetClock || is_clock_wrong()) {
             self.has_corrected_clock = true;
             return service.date.as_deref().is_some_and(|date| client.clock.sync_to_date_header(date));
         }
-        if service.is_wrong_region() && !self.has_corrected_region {
+        if error.reaction() == Reaction::SetRegion && !self.has_corrected_region {
             self.has_corrected_region = true;
             let Some(region) = service.region.as_deref() else { return false };
             tracing::info!(

@@ -130,10 +130,11 @@ impl<'a> Settings<'a> {
         self.credentials_file.map(|path| self.env.path("credentials file", path)).transpose()
     }
 
-    /// The file that systemd passes, if there is one.
-    pub(crate) fn unit_file(&self) -> Option<PathBuf> {
-        let file = Path::new(self.env.get("CREDENTIALS_DIRECTORY")?).join(SYSTEMD_CREDENTIAL);
-        file.is_file().then_some(file)
+    /// The same, or else the file that systemd passes.
+    pub(crate) fn given_file(&self) -> Result<Option<PathBuf>, SettingError> {
+        let of_unit =
+            self.env.get("CREDENTIALS_DIRECTORY").map(|folder| Path::new(folder).join(SYSTEMD_CREDENTIAL));
+        Ok(self.named_file()?.or(of_unit.filter(|file| file.is_file())))
     }
 
     /// Whether the variable is set and empty, which asks for anonymous access, as with the OSS Connector.
@@ -154,10 +155,8 @@ impl<'a> Settings<'a> {
         match (self.first_word(id), self.first_word(secret)) {
             (Some(key), Some(value)) => {
                 let keys = Credentials {
-                    access_key_id: key.to_owned(),
-                    access_key_secret: Secret::new(value),
                     security_token: self.first_word(token).map(Secret::new),
-                    expiration: None,
+                    ..Credentials::new(key, value)
                 };
                 Ok(Some(CredentialSource::Static(keys, [id, secret])))
             }

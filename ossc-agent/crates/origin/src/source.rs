@@ -1,7 +1,7 @@
 //! A source of objects: a server that speaks HTTP, or a directory.
 
 use super::error::Error;
-use super::http_source::HttpSource;
+use super::http_source::{Ask, HttpSource};
 use super::list::choose::Selection;
 use super::list::patterns::ObjectFilter;
 use super::sources::directory::Directory;
@@ -42,7 +42,7 @@ impl Source {
     /// Current metadata of a listed object, with its exact digest.
     pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
         match self {
-            Self::Http(source) => source.head_exactly(object).await,
+            Self::Http(source) => source.head(object, Ask::All).await,
             Self::Directory(directory) => directory.head(object).await,
         }
     }

@@ -29,12 +29,14 @@ mkdir "$HOME/read"
 cp -L "$model"/* "$HOME/read"
 "#;
 
-/// A user's machine, and one model on a hub, on S3 and on OSS.
+/// A user's machine, and one model in each kind of store.
 struct Machine {
     disk: Scratch,
     hub: Origin,
     s3: Origin,
     oss: Origin,
+    azure: Origin,
+    registry: Origin,
     /// The `export` lines so far.
     exports: String,
 }
@@ -51,6 +53,8 @@ impl Machine {
             hub: origin(Dialect::HuggingFace)?,
             s3: origin(Dialect::S3)?,
             oss: origin(Dialect::Oss)?,
+            azure: origin(Dialect::Azure)?,
+            registry: origin(Dialect::Registry)?,
             exports: String::new(),
         };
         fs::create_dir(machine.home())?;
@@ -81,7 +85,11 @@ impl Machine {
         line = line.replace("oss://my-bucket/qwen3/", &self.oss.path());
         line = line.replace("http://minio.example:9000", &self.s3.server().endpoint());
         line = line.replace("oss-cn-hangzhou-internal.aliyuncs.com", &self.oss.server().endpoint());
-        for (name, value) in self.s3.environment().into_iter().chain(self.oss.environment()) {
+        let at = |store: &Origin| format!("{} --endpoint {}", store.path(), store.server().endpoint());
+        line = line.replace("az://my-container/qwen3/", &at(&self.azure));
+        line = line.replace("gs://my-bucket/qwen3/", &at(&self.s3).replace("s3://", "gs://"));
+        line = line.replace("oci://registry.example/org/qwen3:v1", &self.registry.path());
+        for (name, value) in [&self.s3, &self.oss, &self.azure].into_iter().flat_map(Origin::environment) {
             line = line.replace(&format!("{name}=..."), &format!("{name}={value}"));
         }
         for model in ["Qwen/Qwen3-8B", "openai-community/gpt2"] {
@@ -128,6 +136,7 @@ impl Machine {
         shell.env("PATH", format!("{}:/usr/bin:/bin", self.programs().display()));
         shell.env("PYTHON", python::interpreter()?).env("REPOSITORY", REPOSITORY);
         shell.envs(self.hub.environment().into_iter().filter(|(name, _)| name.starts_with("HF_")));
+        shell.envs(self.registry.environment().into_iter().filter(|(name, _)| name.starts_with("DOCKER_")));
         shell.env("HF_HUB_DISABLE_XET", "1").env("AWS_EC2_METADATA_DISABLED", "true");
         // A page that sets no endpoint must not reach AWS.
         shell.env("AWS_ENDPOINT_URL", "http://127.0.0.1:9");
@@ -156,7 +165,7 @@ fn the_commands_of_the_first_model_page_work_slow() -> anyhow::Result<()> {
 fn the_commands_of_the_guides_work_slow() -> anyhow::Result<()> {
     let mut machine = Machine::new()?;
     // The first page sets the keys, and loads the model that the last ones need.
-    for guide in ["buckets", "download", "hubs", "engines", "shares", "peers", "tuning"] {
+    for guide in ["buckets", "registries", "download", "hubs", "engines", "shares", "peers", "tuning"] {
         ensure!(machine.follow(&format!("docs/guides/{guide}.md"))? > 0, "{guide} has no commands");
     }
     Ok(())

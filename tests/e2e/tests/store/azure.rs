@@ -1,4 +1,4 @@
-//! Tests with a container of Azure Blob Storage: its credentials, checksums and folders, and tests of other modules.
+//! Tests with Azure Blob Storage: credentials, checksums, folders and peers.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -105,6 +105,20 @@ fn a_changed_bit_in_a_small_tar_or_a_raw_layer_is_fetched_again() -> anyhow::Res
 }
 
 #[test]
+fn the_layers_of_ollama_get_the_names_of_their_roles() -> anyhow::Result<()> {
+    let site = site(Config { public: true, ..Config::default() })?;
+    let layers = [("model", "model.gguf", 2_000_000), ("params", "params.json", 9)];
+    for (role, _, size) in layers {
+        site.server.put(&format!("ollama.image.{role}"), Object::bytes(contents(size)));
+    }
+    site.of(&format!("ollama://{}/org/name", site.server.address())).run()?.expect_status(exit::OK)?;
+    for (_, name, size) in layers {
+        ensure!(fs::read(site.path("model").join(name))? == contents(size), "{name} differs");
+    }
+    Ok(())
+}
+
+#[test]
 fn names_of_a_publisher_stay_in_the_directory_and_compressed_layers_are_refused() -> anyhow::Result<()> {
     let site = site(Config::default())?;
     for (key, object, words) in [

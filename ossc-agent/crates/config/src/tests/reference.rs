@@ -15,8 +15,11 @@ use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
-const READERS: [&str; 9] = [
-    include_str!("../../../origin/src/sources/oss.rs"),
+const READERS: [&str; 12] = [
+    include_str!("../../../origin/src/sources/azure/identity.rs"),
+    include_str!("../../../origin/src/sources/azure/settings.rs"),
+    include_str!("../../../origin/src/sources/oci.rs"),
+    include_str!("../../../origin/src/sources/s3/google.rs"),
     include_str!("../../../origin/src/sources/oss.rs"),
     include_str!("../../../origin/src/sources/s3.rs"),
     include_str!("../../../origin/src/sources/s3/settings.rs"),
@@ -26,6 +29,8 @@ const READERS: [&str; 9] = [
     include_str!("../source.rs"),
     include_str!("../peers.rs"),
 ];
+/// Beginnings of the variables that these files read.
+const PREFIXES: &str = "OSS_ OSSC_ ALIBABA_ AWS_ AZURE_ CLOUDSDK_ DOCKER_ GCE_ GOOGLE_ IDENTITY_ REGISTRY_ XDG_RUNTIME HTTP_SOURCE MODEL_";
 /// Variables of the shell, and of the OSS Connector, which only cause warnings.
 const NOT_SETTINGS: [&str; 3] = ["HOME", "LD_PRELOAD", "ENABLE_CONNECTOR"];
 
@@ -150,11 +155,7 @@ fn documented_variables_match_the_code() {
     let code = CONFIGURATION.split('`').skip(1).step_by(2);
     let words = code.flat_map(|code| code.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')));
     let named: BTreeSet<&str> = words
-        .filter(|word| {
-            ["OSS_", "OSSC_", "ALIBABA_", "AWS_", "GCE_", "HTTP_SOURCE", "MODEL_"]
-                .iter()
-                .any(|start| word.starts_with(start))
-        })
+        .filter(|word| PREFIXES.split(' ').any(|start| word.starts_with(start)))
         .filter(is_variable)
         .collect();
     let unknown: Vec<_> = named.difference(&read).collect();

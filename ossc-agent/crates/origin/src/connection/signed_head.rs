@@ -1,6 +1,5 @@
 //! Signed head of a GET, which `connection` reuses for the ranges of an object.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -56,14 +55,14 @@ impl SignedHead {
         let signing = credentials.as_deref().filter(|_| route.as_ref().is_none_or(|route| route.is_at_hub));
         let headers = client.signed_headers("GET", &object.key, &[], form.headers, signing)?;
         let (to, path) = match &route {
-            Some(route) => (&route.server, Cow::Borrowed(route.target())),
-            None => (client.endpoint.authority(), client.target(&object.key, &[], signing)?.into()),
+            Some(route) => (&route.server, route.target()),
+            None => (client.endpoint.authority(), &*client.target(&object.key, &[], signing)?),
         };
         // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file. The
         // ETag of the response is checked in any case.
         let if_match =
             if route.is_some() || etag.is_weak() { String::new() } else { format!("if-match: {etag}\r\n") };
-        let (path, host) = (to.request_target(&path), to.host_header());
+        let (path, host) = (to.request_target(path), to.host_header());
         let mut text = Zeroizing::new(format!(
             "GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: {AGENT}\r\naccept-encoding: identity\r\n{if_match}"
         ));
@@ -102,10 +101,7 @@ impl SignedHead {
         clock_offset: i64,
         route: Option<&Arc<Route>>,
     ) -> bool {
-        let same_key = match (&self.credentials, credentials) {
-            (Some(own), Some(current)) => Arc::ptr_eq(own, current),
-            (own, current) => own.is_none() && current.is_none(),
-        };
+        let same_key = self.credentials.as_ref().map(Arc::as_ptr) == credentials.map(Arc::as_ptr);
         let same_route = self.route.as_ref().map(Arc::as_ptr) == route.map(Arc::as_ptr);
         same_key
             && same_route

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::Credentials;
 use super::source::CredentialSource;
+use super::token_client::TokenClient;
 use crate::clock::ServerClock;
 use crate::error::CredentialsError;
 use ossc_base::ignore_poison;
@@ -51,14 +52,6 @@ struct LastAttempt {
     failure: Option<CredentialsError>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum Freshness {
-    Fresh,
-    /// Still valid, but due for renewal.
-    RenewalDue,
-    Expired,
-}
-
 impl CredentialCache {
     pub(crate) fn new(source: CredentialSource, clock: ServerClock) -> Self {
         Self {
@@ -81,24 +74,24 @@ impl CredentialCache {
             return Ok(None);
         }
         let started_at = Instant::now();
-        let cached = self.cached();
-        match cached.as_ref().map(|cached| cached.freshness(self.clock.now())) {
-            Some(Freshness::Fresh) => return Ok(cached.and_then(|cached| cached.credentials)),
-            Some(Freshness::RenewalDue) => match self.last_attempt.try_lock() {
-                // Another caller is renewing them.
-                Err(_) => return Ok(cached.and_then(|cached| cached.credentials)),
-                Ok(mut last) => return self.renew(&mut last, dialer).await,
-            },
-            Some(Freshness::Expired) | None => {}
-        }
-        let mut last = self.last_attempt.lock().await;
-        if let Some(cached) = self.cached()
-            && cached.freshness(self.clock.now()) != Freshness::Expired
-        {
+        let usable = || {
+            self.cached().filter(|cached| !self.has_come(cached.renew_at) || !self.has_come(cached.expires))
+        };
+        if let Some(cached) = usable() {
+            // Without the lock, another caller is renewing them.
+            if self.has_come(cached.renew_at)
+                && let Ok(mut last) = self.last_attempt.try_lock()
+            {
+                return self.renew(&mut last, dialer).await;
+            }
             return Ok(cached.credentials);
         }
-        if let (Some(ended), Some(failure)) = (last.ended, &last.failure)
-            && ended >= started_at
+        let mut last = self.last_attempt.lock().await;
+        if let Some(cached) = usable() {
+            return Ok(cached.credentials);
+        }
+        if let Some(failure) = &last.failure
+            && last.ended >= Some(started_at)
         {
             return Err(failure.clone());
         }
@@ -109,13 +102,12 @@ impl CredentialCache {
     pub(crate) async fn renew_rejected(&self, rejected: &Arc<Credentials>, dialer: &Dialer) -> bool {
         let started_at = Instant::now();
         let mut last = self.last_attempt.lock().await;
-        let replaced = |cached: Option<CachedCredentials>| {
-            cached.and_then(|cached| cached.credentials).is_some_and(|key| key.as_ref() != rejected.as_ref())
-        };
-        if replaced(self.cached()) {
+        let replaced =
+            || self.cached().and_then(|cached| cached.credentials).is_some_and(|key| key != *rejected);
+        if replaced() {
             return true;
         }
-        if last.ended.is_some_and(|ended| ended >= started_at) {
+        if last.ended >= Some(started_at) {
             return false;
         }
         tracing::info!(
@@ -123,7 +115,7 @@ impl CredentialCache {
             source = self.source.name(),
             "the store rejected the credentials; requesting new ones from their source"
         );
-        self.renew(&mut last, dialer).await.is_ok() && replaced(self.cached())
+        self.renew(&mut last, dialer).await.is_ok() && replaced()
     }
 
     /// Queries the source and caches the keys. If that fails, the old keys stay in use while they are valid.
@@ -132,7 +124,7 @@ impl CredentialCache {
         last: &mut LastAttempt,
         dialer: &Dialer,
     ) -> Result<ActiveCredentials, CredentialsError> {
-        let result = self.source.fetch(dialer, &self.clock).await;
+        let result = self.source.fetch(TokenClient::new(dialer, &self.clock)).await;
         last.ended = Some(Instant::now());
         last.failure = result.as_ref().err().cloned();
         let now = self.clock.now();
@@ -147,7 +139,7 @@ impl CredentialCache {
         }
         let next = match (result, old) {
             (Ok(credentials), _) => CachedCredentials::new(credentials, now),
-            (Err(error), Some(old)) if old.expires.is_none_or(|expires| now < expires) => {
+            (Err(error), Some(old)) if !self.has_come(old.expires) => {
                 tracing::warn!(
                     event = "credentials_renewal_failed",
                     %error,
@@ -159,6 +151,10 @@ impl CredentialCache {
         };
         *ignore_poison(self.cached.write()) = Some(next.clone());
         Ok(next.credentials)
+    }
+
+    fn has_come(&self, time: Option<SystemTime>) -> bool {
+        time.is_some_and(|time| time <= self.clock.now())
     }
 
     fn cached(&self) -> Option<CachedCredentials> {
@@ -178,14 +174,5 @@ impl CachedCredentials {
             now + early.max(MIN_RENEWAL_INTERVAL)
         });
         Self { credentials: credentials.map(Arc::new), expires, renew_at }
-    }
-
-    fn freshness(&self, now: SystemTime) -> Freshness {
-        match (self.renew_at, self.expires) {
-            (Some(renew_at), _) if now < renew_at => Freshness::Fresh,
-            (Some(_), Some(expires)) if now >= expires => Freshness::Expired,
-            (Some(_), _) => Freshness::RenewalDue,
-            (None, _) => Freshness::Fresh,
-        }
     }
 }

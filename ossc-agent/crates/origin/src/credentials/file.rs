@@ -10,11 +10,10 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
-use jiff::Timestamp;
 use zeroize::Zeroizing;
 
-use super::Credentials;
-use crate::error::{CredentialsError, sanitize_for_log};
+use super::{Credentials, parse_expiration};
+use crate::error::sanitize_for_log;
 use ossc_base::Json;
 use ossc_base::text::{normalize_key, unquote};
 use ossc_http::secret::Secret;
@@ -30,18 +29,14 @@ const KEY_NAME_PREFIXES: [&str; 4] = ["alibabacloud", "oss", "aliyun", "aws"];
 /// Values of `type` and `mode` in the tools' files that mean an access key.
 const ACCESS_KEY_TYPES: [&str; 5] = ["", "accesskey", "ak", "sts", "ststoken"];
 
-pub(crate) async fn read(path: &Path) -> Result<Credentials, CredentialsError> {
-    parse(&read_text(path, |path| File::open(path)).await?)
-        .map_err(|reason| CredentialsError::transient(format!("file {}", path.display()), reason))
-}
-
 /// The text of a file that may contain secrets.
 pub(crate) async fn read_text(
     path: &Path,
     open: fn(&Path) -> io::Result<File>,
-) -> Result<Zeroizing<String>, CredentialsError> {
-    let text = read_in_background(path, open).await;
-    text.map_err(|error| CredentialsError::transient(format!("file {}", path.display()), error.to_string()))
+) -> Result<Zeroizing<String>, String> {
+    let path = path.to_owned();
+    let read = tokio::task::spawn_blocking(move || small_file::read_text(&open(&path)?, MAX_FILE_BYTES));
+    async { read.await? }.await.map_err(|error| error.to_string())
 }
 
 /// Detects the format and parses it. The error never quotes a value that may be secret.
@@ -75,12 +70,7 @@ impl ParsedKeys {
             "accesskeyid" => self.id = (!value.is_empty()).then(|| value.to_owned()),
             "accesskeysecret" | "secretaccesskey" => self.secret = secret(),
             "securitytoken" | "ststoken" | "sessiontoken" => self.token = secret(),
-            "expiration" if !value.is_empty() => {
-                let time: Result<Timestamp, _> = value.parse();
-                let time = time.map_err(|_| "Expiration is not a time like 2026-01-02T09:04:05Z")?;
-                self.expiration = Some(time.into());
-            }
-            "expiration" => {}
+            "expiration" => self.expiration = parse_expiration(value)?,
             _ => return Ok(false),
         }
         Ok(true)
@@ -206,17 +196,10 @@ pub(crate) fn strip_comment(value: &str) -> &str {
 
 /// The text of a file with a token, or why it cannot be read.
 pub(crate) async fn read_token(path: &Path) -> Result<Zeroizing<String>, String> {
-    let text = read_in_background(path, |path| File::open(path)).await;
+    let text = read_text(path, |path| File::open(path)).await;
     text.map_err(|error| format!("cannot read the token file {}: {error}", path.display()))
 }
 
-async fn read_in_background(
-    path: &Path,
-    open: fn(&Path) -> io::Result<File>,
-) -> io::Result<Zeroizing<String>> {
-    let path = path.to_owned();
-    tokio::task::spawn_blocking(move || small_file::read_text(&open(&path)?, MAX_FILE_BYTES)).await?
-}
 #[cfg(test)]
 mod tests {
     use super::*;

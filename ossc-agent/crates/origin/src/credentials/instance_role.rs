@@ -7,16 +7,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::Method;
 use zeroize::Zeroizing;
 
+use super::token_client::TokenClient;
 use super::{Credentials, CredentialsDocument};
 use crate::error::{CredentialsError, sanitize_for_log};
-use ossc_http::authority::Authority;
-use ossc_http::dial::Dialer;
-use ossc_http::exchange::{self, Limits, Response};
-use ossc_http::request_observer::{Operation, RequestInfo};
 use ossc_http::uri;
 
 /// The metadata service of a cloud.
@@ -49,7 +45,7 @@ const REGION_PATH: &str = "/latest/meta-data/region-id";
 const TOKEN_PATH: &str = "/latest/api/token";
 const TOKEN_TTL_SECONDS: &str = "21600";
 /// The service is on the same host and answers in milliseconds; outside of ECS, nothing answers.
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(3), max_body_bytes: 64 << 10 };
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The role of this instance.
 #[derive(Debug, Clone)]
@@ -78,80 +74,65 @@ impl InstanceRole {
         }
     }
 
-    pub(crate) async fn fetch(&self, dialer: &Dialer) -> Result<Credentials, CredentialsError> {
-        let (service, token) = self.connect(dialer).await?;
+    pub(crate) async fn fetch(&self, client: TokenClient<'_>) -> Result<Credentials, CredentialsError> {
+        let token = self.session_token(client).await?;
         let MetadataService { roles_path, token_header, .. } = self.service;
-        let headers: Vec<(&str, &str)> = token.iter().map(|token| (*token_header, token.as_str())).collect();
-        let role = match &self.role {
-            Some(role) => role.clone(),
-            None => {
-                let response = self.request(dialer, &service, Method::GET, roles_path, &headers).await?;
-                body_text(&response).lines().next().unwrap_or_default().to_owned()
-            }
+        let header = token.as_ref().map(|token| (*token_header, token.as_str()));
+        let roles = match &self.role {
+            Some(role) => role,
+            None => &*self.request(client, Method::GET, roles_path, header).await?,
         };
-        if role.is_empty() {
-            return Err(CredentialsError::permanent(self.name(), "the instance has no role; bind one to it"));
-        }
-        let path = format!("{roles_path}{}", uri::component(&role));
-        let response = self.request(dialer, &service, Method::GET, &path, &headers).await?;
-        parse_credentials(&response.body).map_err(|reason| CredentialsError::transient(self.name(), reason))
+        let role = roles
+            .lines()
+            .next()
+            .ok_or(CredentialsError::permanent("the instance has no role; bind one to it"))?;
+        let path = format!("{roles_path}{}", uri::component(role));
+        Ok(parse_credentials(self.request(client, Method::GET, &path, header).await?.as_bytes())?)
     }
 
     /// The region of this instance.
-    pub(crate) async fn region(&self, dialer: &Dialer) -> Result<String, CredentialsError> {
-        let (service, token) = self.connect(dialer).await?;
+    pub(crate) async fn region(&self, client: TokenClient<'_>) -> Result<String, CredentialsError> {
+        let token = self.session_token(client).await?;
         let header = token.as_ref().map(|token| (self.service.token_header, token.as_str()));
-        let response = self.request(dialer, &service, Method::GET, REGION_PATH, header.as_slice()).await?;
-        Ok(body_text(&response).to_string())
+        Ok(self.request(client, Method::GET, REGION_PATH, header).await?.to_string())
     }
 
-    /// The address of the service, and the session token that version 2 returns.
-    async fn connect(
+    /// The token that version 2 of the service returns.
+    async fn session_token(
         &self,
-        dialer: &Dialer,
-    ) -> Result<(Authority, Option<Zeroizing<String>>), CredentialsError> {
-        let service = Authority::parse(&self.base_url)
-            .map_err(|reason| CredentialsError::permanent(self.name(), reason))?;
-        let ttl_header = format!("{}-ttl-seconds", self.service.token_header);
-        let ttl = [(ttl_header.as_str(), TOKEN_TTL_SECONDS)];
-        match self.request(dialer, &service, Method::PUT, TOKEN_PATH, &ttl).await {
-            Ok(response) => Ok((service, Some(body_text(&response)))),
+        client: TokenClient<'_>,
+    ) -> Result<Option<Zeroizing<String>>, CredentialsError> {
+        let ttl = format!("{}-ttl-seconds", self.service.token_header);
+        match self.request(client, Method::PUT, TOKEN_PATH, Some((&ttl, TOKEN_TTL_SECONDS))).await {
             Err(error) if self.allow_v1 => {
                 tracing::debug!(
                     event = "metadata_token_refused",
-                    %error,
+                    error = %error.of(self.name()),
                     "the metadata service returned no session token; using version 1, which needs none"
                 );
-                Ok((service, None))
+                Ok(None)
             }
-            Err(error) => Err(error),
+            token => token.map(Some),
         }
     }
 
+    /// The text at a path.
     async fn request(
         &self,
-        dialer: &Dialer,
-        service: &Authority,
+        client: TokenClient<'_>,
         method: Method,
-        target: &str,
-        headers: &[(&str, &str)],
-    ) -> Result<Response, CredentialsError> {
-        let info = RequestInfo::control(Operation::Credentials, target, 1);
-        let request =
-            exchange::Request { method, authority: service, target, headers, body: Bytes::new(), info };
-        let response = exchange::send(dialer, request, LIMITS).await.map_err(|error| {
-            let reason = format!("metadata service {} does not answer: {error}", self.base_url);
-            CredentialsError::transient(self.name(), reason)
-        })?;
+        path: &str,
+        header: Option<(&str, &str)>,
+    ) -> Result<Zeroizing<String>, CredentialsError> {
+        let url = format!("{}{path}", self.base_url.trim_end_matches('/'));
+        let client = TokenClient { timeout: TIMEOUT, ..client.local() };
+        let response = client.send(method, &url, header.as_slice(), "").await?;
         match response.status {
-            200 => Ok(response),
+            200 => Ok(String::from_utf8_lossy(&response.body).trim().to_owned().into()),
             404 => Err(CredentialsError::permanent(
-                self.name(),
                 "the metadata service knows no such role; bind the role to the instance",
             )),
-            status => {
-                Err(CredentialsError::transient(self.name(), format!("metadata service answered {status}")))
-            }
+            status => Err(format!("metadata service answered {status}").into()),
         }
     }
 }
@@ -164,9 +145,4 @@ pub(crate) fn parse_credentials(body: &[u8]) -> Result<Credentials, String> {
         None | Some("Success") => Ok(document.into_credentials()?),
         Some(code) => Err(format!("metadata service answered {}", sanitize_for_log(code))),
     }
-}
-
-/// A response that is one short text.
-fn body_text(response: &Response) -> Zeroizing<String> {
-    Zeroizing::new(String::from_utf8_lossy(&response.body).trim().to_owned())
 }

@@ -1,33 +1,30 @@
 //! Sources of credentials. Those of a single cloud are in its folder, behind [`CredentialProvider`].
 
 use std::fmt::Debug;
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use async_trait::async_trait;
+
 use super::instance_role::InstanceRole;
 use super::oidc::Oidc;
+use super::token_client::TokenClient;
 use super::{Credentials, file};
-use crate::clock::ServerClock;
 use crate::error::CredentialsError;
-use ossc_http::BoxFuture;
-use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
 
 /// Keys to sign with; None = requests are anonymous.
 pub(crate) type Fetched = Result<Option<Credentials>, CredentialsError>;
 
 /// A source of credentials that only one kind of store has.
+#[async_trait]
 pub(crate) trait CredentialProvider: Debug + Send + Sync {
     /// Name in messages.
     fn name(&self) -> String;
 
     /// Gets the keys.
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched>;
-
-    /// Whether it issues bearer tokens instead of access keys.
-    fn is_bearer(&self) -> bool {
-        false
-    }
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched;
 }
 
 /// A shared `CredentialProvider`.
@@ -61,27 +58,28 @@ impl CredentialSource {
     }
 
     /// Gets keys from the source.
-    pub(crate) async fn fetch(&self, dialer: &Dialer, clock: &ServerClock) -> Fetched {
-        let (credentials, is_bearer) = match self {
-            Self::Anonymous => (None, false),
-            Self::Static(credentials, _) => (Some(credentials.clone()), false),
-            Self::File(path) => (Some(file::read(path).await?), false),
-            Self::Token(token, _) => (Some(Credentials::bearer(token.clone(), None)), true),
-            Self::TokenFile(path) => match file::read_text(path, ossc_sys::user_path::open).await {
-                // As its clients do.
-                Ok(token) if token.trim().is_empty() => (None, true),
-                Ok(token) => (Some(Credentials::bearer(Secret::new(token.trim()), None)), true),
-                Err(_) if !path.exists() => (None, true),
-                Err(error) => return Err(error),
-            },
-            Self::InstanceRole(role) => (Some(role.fetch(dialer).await?), false),
-            Self::Oidc(oidc) => (Some(oidc.fetch(dialer, clock).await?), false),
-            Self::Provider(SharedProvider(provider)) => {
-                (provider.fetch(dialer, clock).await?, provider.is_bearer())
-            }
+    pub(crate) async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        let fetch = async {
+            let credentials = match self {
+                Self::Anonymous => return Ok(None),
+                Self::Static(credentials, _) => credentials.clone(),
+                Self::File(path) => file::parse(&file::read_text(path, |path| File::open(path)).await?)?,
+                Self::Token(token, _) => Credentials::bearer(token.expose()),
+                Self::TokenFile(path) => match file::read_text(path, ossc_sys::user_path::open).await {
+                    // As its clients do.
+                    Ok(token) if token.trim().is_empty() => return Ok(None),
+                    Err(_) if !path.exists() => return Ok(None),
+                    token => Credentials::bearer(token?.trim()),
+                },
+                Self::InstanceRole(role) => role.fetch(client).await?,
+                Self::Oidc(oidc) => oidc.fetch(client).await?,
+                Self::Provider(provider) => return provider.0.fetch(client).await,
+            };
+            Ok(Some(credentials))
         };
-        let checked = credentials.iter().try_for_each(|credentials| credentials.check(is_bearer));
-        checked.map_err(|reason| CredentialsError::permanent(self.name(), reason))?;
+        let credentials = fetch.await.map_err(|error| error.of(self.name()))?;
+        let checked = credentials.iter().try_for_each(Credentials::check);
+        checked.map_err(|reason| CredentialsError::permanent(reason).of(self.name()))?;
         Ok(credentials)
     }
 
@@ -94,7 +92,7 @@ impl CredentialSource {
             Self::Token(_, variable) => (*variable).to_owned(),
             Self::File(path) | Self::TokenFile(path) => format!("file {}", path.display()),
             Self::InstanceRole(role) => role.name(),
-            Self::Oidc(oidc) => oidc.name(),
+            Self::Oidc(oidc) => format!("OIDC role {}", oidc.role_arn),
             Self::Provider(provider) => provider.0.name(),
         }
     }

@@ -9,10 +9,12 @@ use std::time::{Duration, SystemTime};
 use super::cache::CredentialCache;
 use super::{file, instance_role};
 use crate::clock::ServerClock;
+use crate::credentials::token_client::TokenClient;
 use crate::sources::s3::container::ContainerRole;
 use crate::sources::s3::profile::AwsProfile;
 use crate::tests::server::{MockResponse, MockServer, ReceivedRequest};
 use crate::{CredentialSource, Credentials, CredentialsError, InstanceRole, Oidc, Secret};
+use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 
 fn ok(body: &str) -> MockResponse {
@@ -46,7 +48,7 @@ fn ecs(server: &MockServer) -> InstanceRole {
 
 async fn fetch(source: CredentialSource) -> Result<Credentials, CredentialsError> {
     let dialer = Dialer::new(None, Vec::new(), Arc::default());
-    source.fetch(&dialer, &ServerClock::default()).await.map(Option::unwrap)
+    source.fetch(TokenClient::new(&dialer, &ServerClock::default())).await.map(Option::unwrap)
 }
 
 fn request_line(seen: &ReceivedRequest) -> &str {
@@ -479,4 +481,18 @@ async fn credential_cache_renews_rejected_keys_once() {
         tokio::join!(cache.renew_rejected(&old, &dialer), cache.renew_rejected(&old, &dialer));
     assert!(first && second);
     assert_eq!(current_key_id(&cache).await.unwrap(), "STS.1");
+}
+
+/// The address of the distant registry is only compared: nothing is sent to it.
+#[tokio::test]
+async fn only_a_registry_on_this_machine_may_name_a_server_on_it() {
+    let server =
+        MockServer::start(|_| MockResponse::Send(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec()));
+    let (dialer, clock) = (Dialer::default(), ServerClock::default());
+    for (registry, requests) in [("192.0.2.1", 0), ("127.0.0.1", 1)] {
+        let registry = Authority::parse(registry).unwrap();
+        let client = TokenClient { named_by: Some(&registry), ..TokenClient::new(&dialer, &clock) };
+        let is_sent = client.get(&server.url, &[]).await.is_ok();
+        assert_eq!((is_sent, server.requests().len()), (requests > 0, requests));
+    }
 }

@@ -55,19 +55,16 @@ impl UserShell {
             Ok(printed)
         };
         let mut running = tokio::task::spawn_blocking(run);
-        let ended = match tokio::time::timeout(REPORT_AFTER, &mut running).await {
-            Ok(ended) => ended,
-            Err(_) => {
-                // Without the command, whose arguments may be secrets.
-                tracing::warn!(
-                    event = "credential_process_waiting",
-                    "waiting for the program that prints credentials, such as a credential_process, `aws` or `az`; it may be asking \
-                     for a login or a password"
-                );
-                running.await
-            }
-        };
-        ended?
+        if let Ok(ended) = tokio::time::timeout(REPORT_AFTER, &mut running).await {
+            return ended?;
+        }
+        // Without the command, whose arguments may be secrets.
+        tracing::warn!(
+            event = "credential_process_waiting",
+            "waiting for the program that prints credentials, such as a credential_process, `aws` or `az`; it may be asking \
+             for a login or a password"
+        );
+        running.await?
     }
 }
 

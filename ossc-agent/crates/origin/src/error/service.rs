@@ -186,7 +186,7 @@ impl ServiceError {
     }
 
     /// What the client does about the error.
-    fn reaction(&self) -> Reaction {
+    pub(super) fn reaction(&self) -> Reaction {
         match (self.provider.reaction(&self.code).0, self.status) {
             _ if self.is_outage => Reaction::Retry,
             (Reaction::ByStatus, 429) => Reaction::SlowDown,
@@ -195,32 +195,6 @@ impl ServiceError {
             (Reaction::ByStatus, _) => Reaction::Refuse,
             (reaction, _) => reaction,
         }
-    }
-
-    pub(super) fn is_retryable(&self) -> bool {
-        matches!(self.reaction(), Reaction::Retry | Reaction::SlowDown | Reaction::SetClock)
-    }
-
-    pub(super) fn is_throttled(&self) -> bool {
-        self.reaction() == Reaction::SlowDown
-    }
-
-    pub(super) fn is_expired_credentials(&self) -> bool {
-        self.reaction() == Reaction::RenewKeys
-    }
-
-    pub(super) fn is_changed(&self) -> bool {
-        self.reaction() == Reaction::Changed
-    }
-
-    /// Whether the store refused the request because of clock skew.
-    pub(crate) fn is_clock_skewed(&self) -> bool {
-        self.reaction() == Reaction::SetClock
-    }
-
-    /// Whether the store refused a HEAD, whose response has no error code.
-    pub(crate) fn is_unexplained_refusal(&self) -> bool {
-        self.operation == "HEAD" && self.status == 403
     }
 
     /// Whether the store does not accept the access key or its signature.
@@ -233,11 +207,6 @@ impl ServiceError {
     /// Whether a signed address may have ended.
     pub(crate) fn is_refused_address(&self) -> bool {
         matches!(self.status, 300..400 | 400 | 401 | 403 | 410)
-    }
-
-    /// Whether the store refused the request because it was signed for another region.
-    pub(crate) fn is_wrong_region(&self) -> bool {
-        self.reaction() == Reaction::SetRegion
     }
 
     pub(super) fn errno(&self) -> Errno {

@@ -92,15 +92,15 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
 
 /// Selects the objects of the model. Also returns those that patterns leave out. `listed` is in key order.
 fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Selection {
-    let are_parents: Vec<bool> = listed.iter().map(|one| has_children(&listed, &one.object.name)).collect();
-    let are_hadoop_markers: Vec<bool> = listed.iter().map(|one| is_hadoop_marker(&listed, one)).collect();
+    let roles: Vec<_> = listed
+        .iter()
+        .map(|one| (has_children(&listed, &one.object.name), is_hadoop_marker(&listed, one)))
+        .collect();
     let (mut tool_files, mut excluded) = (SkippedObjects::default(), SkippedObjects::default());
     let (mut folders, mut invalid) = (SkippedObjects::default(), SkippedObjects::default());
     let mut used = patterns.no_matches();
     let (mut chosen, mut left_out) = (Vec::with_capacity(listed.len()), Vec::new());
-    for ((mut one, is_parent), is_hadoop_marker) in
-        listed.into_iter().zip(are_parents).zip(are_hadoop_markers)
-    {
+    for (mut one, (is_parent, is_hadoop_marker)) in listed.into_iter().zip(roles) {
         if is_hadoop_marker {
             continue;
         }

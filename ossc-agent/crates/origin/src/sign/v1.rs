@@ -56,8 +56,7 @@ pub(super) fn string_to_sign(request: &Request<'_>, date: &str) -> Zeroizing<Str
 
 /// Base64 of the HMAC-SHA1.
 pub(super) fn signature(secret: &Secret, string_to_sign: &str) -> Result<String, Error> {
-    let mac = mac::<Hmac<Sha1>>(secret.expose().as_bytes(), string_to_sign.as_bytes())?;
-    Ok(STANDARD.encode(&*mac))
+    Ok(STANDARD.encode(mac::<Hmac<Sha1>>(secret.expose().as_bytes(), string_to_sign.as_bytes())?))
 }
 
 /// `?k=v&k` of the signed parameters, sorted, raw; empty when there are none.

@@ -178,8 +178,7 @@ pub(super) fn string_to_sign(scope: &Scope<'_>, canonical: &str) -> String {
 /// Lower-case hex of the string to sign under the key derived for the scope.
 pub(super) fn signature(scope: &Scope<'_>, secret: &Secret, string_to_sign: &str) -> Result<String, Error> {
     let Scheme { key_prefix, service, scope_end, .. } = scope.scheme;
-    let root = Zeroizing::new(format!("{key_prefix}{}", secret.expose()));
-    let mut key = Zeroizing::new(root.as_bytes().to_vec());
+    let mut key = Zeroizing::new([key_prefix, secret.expose()].concat().into_bytes());
     for part in [scope.date.as_str(), &scope.region, service, scope_end] {
         key = mac::<Hmac<Sha256>>(&key, part.as_bytes())?;
     }

@@ -93,6 +93,7 @@ static PROVIDER: Provider = Provider {
         (409, "Conflict"),
         (503, "ServerBusy"),
     ],
+    keys: Some("AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_KEY, or run `az login`"),
     is_web_api: false,
 };
 

@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::credentials::source::CredentialSource;
 use crate::error::Error;
 use crate::location::{Location, Parsed};
+use crate::provider::Reaction;
 
 /// `permission` is the one that the request needs, and `keys` says how to give keys.
 pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &str) -> Option<String> {
@@ -16,7 +17,7 @@ pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &st
         _ if service.is_some_and(|service| service.is_about_keys()) => {
             "check the access key id and its secret, and that they belong to this store".to_owned()
         }
-        _ if service.is_some_and(|service| service.is_wrong_region()) => {
+        _ if error.reaction() == Reaction::SetRegion => {
             "the bucket is in another region: correct --region and --endpoint".to_owned()
         }
         _ if error.is_foreign() => {

@@ -2,7 +2,7 @@
 
 pub(crate) mod formats;
 pub(crate) mod repository;
-pub(crate) mod routing;
+mod routing;
 pub(crate) mod url;
 
 use std::path::{Path, PathBuf};
@@ -48,6 +48,7 @@ pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix
         codes: CODES,
         finer_codes: &[],
         status_codes,
+        keys: None,
         is_web_api: true,
     }
 }

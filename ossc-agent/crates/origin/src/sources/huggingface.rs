@@ -4,12 +4,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use jiff::Timestamp;
+use async_trait::async_trait;
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
 use super::hub::repository::{HubHeaders, Repository, file, parse_json};
-use super::hub::routing::{Api, Hub};
+use crate::clock::parse_time;
+use crate::list::choose::Selection;
+use crate::list::patterns::ObjectFilter;
+use crate::route::Route;
+use crate::session::Session;
+
 use super::hub::{self, expand, url};
 use crate::config::{ClientCache, Config, Kind};
 use crate::credentials::source::CredentialSource;
@@ -50,7 +55,7 @@ pub static HUGGING_FACE: Kind = Kind {
         url::parse(text, &["hf", "huggingface"], &hosts)
     },
     provider: |_| &PROVIDER,
-    open: |config, observer| open(config, observer).map(Source::Http),
+    open,
 };
 
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
@@ -85,7 +90,7 @@ const MAX_PAGES: usize = 200;
 /// Protocol: huggingface.co/docs/hub/api, and `file_download.py` of huggingface_hub.
 #[derive(Debug)]
 struct HuggingFace {
-    repository: Repository,
+    repository: Arc<Repository>,
     commit: OnceCell<Commit>,
 }
 
@@ -126,13 +131,19 @@ struct LargeFile {
     oid: String,
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
+fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
     let repository = Repository::open(config, HubHeaders::default(), observer)?;
-    Ok(Hub::boxed(HuggingFace { repository, commit: OnceCell::new() }))
+    Ok(Source::Http(Box::new(HuggingFace { repository: repository.into(), commit: OnceCell::new() })))
 }
 
 impl HuggingFace {
-    async fn commit(&self) -> Result<&Commit, Error> {
+    /// Path and query of the request for the commit.
+    fn first_target(&self) -> String {
+        let Repository { name, revision, .. } = &*self.repository;
+        format!("{}/api/models/{name}/revision/{revision}", self.repository.base())
+    }
+
+    async fn pinned(&self) -> Result<&Commit, Error> {
         let find = || async {
             let response = self.ask_for_commit().await?;
             parse_commit(&response.body, &self.repository.name)
@@ -143,7 +154,8 @@ impl HuggingFace {
 
     /// Sends the first request. The stored token of `hf auth login` expires unless the client renews it, and a public model needs none.
     async fn ask_for_commit(&self) -> Result<Response, Error> {
-        let ask = || self.repository.get_document(self.first_target());
+        let target = self.first_target();
+        let ask = || self.repository.get(&target, &[]);
         let credentials = &self.repository.session.credentials;
         let is_stored = matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
         let mut refusal = match ask().await {
@@ -181,43 +193,45 @@ impl HuggingFace {
     }
 }
 
-impl Api for HuggingFace {
-    const IS_MUTABLE: bool = false;
-
-    fn repository(&self) -> &Repository {
-        &self.repository
+#[async_trait]
+impl HttpSource for HuggingFace {
+    fn session(&self) -> &Session {
+        &self.repository.session
     }
 
-    async fn files(&self) -> Result<Vec<Object>, Error> {
-        let Commit { repository, id, time } = self.commit().await?;
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        let Commit { repository, id, time } = self.pinned().await?;
         let first = format!("{}/api/models/{repository}/tree/{id}?recursive=true", self.repository.base());
         let (mut target, mut files) = (first.clone(), Vec::new());
         for _ in 0..MAX_PAGES {
-            let response = self.repository.get_document(target).await?;
+            let response = self.repository.get(&target, &[]).await?;
             let page =
                 parse_page(&response.body, *time).map_err(|reason| self.repository.bad_listing(&reason))?;
             if page.iter().any(|file| file.etag.as_str().starts_with("\"****")) {
                 return Err(self.gated());
             }
             files.extend(page);
-            let Some(cursor) = response.header("link").and_then(next_cursor) else { return Ok(files) };
+            let Some(cursor) = response.header("link").and_then(next_cursor) else {
+                return self.repository.select(files, filter);
+            };
             target = format!("{first}&cursor={cursor}");
         }
         Err(self.repository.bad_listing(&format!("it has more than {MAX_PAGES} pages")))
     }
 
-    async fn file_target(&self, path: &str) -> Result<String, Error> {
-        let Commit { repository, id, .. } = self.commit().await?;
-        Ok(format!("{}/{repository}/resolve/{id}/{}", self.repository.base(), uri::path(path)))
+    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>, Error> {
+        let Commit { repository, id, .. } = self.pinned().await?;
+        let target =
+            format!("{}/{repository}/resolve/{id}/{}", self.repository.base(), uri::path(&object.key));
+        self.repository.route(object, &target).await.map(Some)
     }
 
-    fn first_target(&self) -> String {
-        let Repository { name, revision, .. } = &self.repository;
-        format!("{}/api/models/{name}/revision/{revision}", self.repository.base())
+    async fn probe_rate_limit(&self) -> Result<(), Error> {
+        self.repository.ask_once(&self.first_target()).await
     }
 
-    async fn commit_id(&self) -> Result<Option<String>, Error> {
-        Ok(Some(self.commit().await?.id.clone()))
+    async fn commit(&self) -> Result<Option<String>, Error> {
+        Ok(Some(self.pinned().await?.id.clone()))
     }
 }
 
@@ -227,12 +241,12 @@ fn parse_commit(body: &[u8], repository: &str) -> Result<Commit, String> {
     if info.sha.is_empty() || !info.sha.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err("the response names no commit".to_owned());
     }
-    let time = info.last_modified.and_then(|time| time.parse::<Timestamp>().ok());
+
     Ok(Commit {
         // It becomes part of requests.
         repository: uri::path(info.id.as_deref().unwrap_or(repository)),
         id: info.sha,
-        time: time.map_or(SystemTime::UNIX_EPOCH, SystemTime::from),
+        time: info.last_modified.as_deref().and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH),
     })
 }
 

@@ -5,10 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
 use serde::Deserialize;
 
 use super::hub::repository::{HubHeaders, Repository, file, parse_json};
-use super::hub::routing::{Api, Hub};
+use crate::credentials::token_client::TokenClient;
+use crate::list::choose::Selection;
+use crate::list::patterns::ObjectFilter;
+use crate::route::Route;
+use crate::session::Session;
+
 use super::hub::{self, expand, url};
 use crate::config::{ClientCache, Config, Kind};
 use crate::credentials::instance_role::{ALIBABA_CLOUD, InstanceRole};
@@ -48,7 +54,7 @@ pub static MODELSCOPE: Kind = Kind {
     advice: |error, config, _| hub::advice(error, config, "MODELSCOPE_API_TOKEN", "MODELSCOPE_ENDPOINT"),
     parse_url,
     provider: |_| &PROVIDER,
-    open: |config, observer| open(config, observer).map(Source::Http),
+    open,
 };
 
 fn parse_url(text: &str) -> Option<Parsed> {
@@ -125,7 +131,7 @@ const HEADERS: HubHeaders = HubHeaders { cookie: Some("m_session_id"), region: S
 /// Protocol: `_legacy_api.py` of modelscope-hub.
 #[derive(Debug)]
 struct ModelScope {
-    repository: Repository,
+    repository: Arc<Repository>,
     /// Names the region of this machine.
     metadata_service: Option<InstanceRole>,
     last_commits: Mutex<BTreeMap<String, String>>,
@@ -158,57 +164,58 @@ struct Entry {
     committed_date: Option<u64>,
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
-    let repository = Repository::open(config, HEADERS, observer)?;
-    Ok(Hub::boxed(ModelScope {
-        repository,
+fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
+    let mut repository = Repository::open(config, HEADERS, observer)?;
+    repository.session.routes.is_mutable = true;
+    Ok(Source::Http(Box::new(ModelScope {
+        repository: repository.into(),
         metadata_service: config.metadata_service.clone(),
         last_commits: Mutex::default(),
-    }))
+    })))
 }
 
 impl ModelScope {
     fn target(&self, path: &str) -> String {
-        let Repository { name, revision, .. } = &self.repository;
+        let Repository { name, revision, .. } = &*self.repository;
         format!("{}/api/v1/models/{name}/{path}?Revision={revision}", self.repository.base())
     }
 }
 
-impl Api for ModelScope {
-    const IS_MUTABLE: bool = true;
-
-    fn repository(&self) -> &Repository {
-        &self.repository
+#[async_trait]
+impl HttpSource for ModelScope {
+    fn session(&self) -> &Session {
+        &self.repository.session
     }
 
-    async fn files(&self) -> Result<Vec<Object>, Error> {
-        let response =
-            self.repository.get_document(format!("{}&Recursive=True", self.first_target())).await?;
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        let response = self.repository.get(&(self.target("repo/files") + "&Recursive=True"), &[]).await?;
         let entries = parse_json::<Page>(&response.body).map(|page| page.data.files).unwrap_or_default();
         *lock(&self.last_commits) =
             entries.into_iter().filter_map(|it| Some((it.path, it.revision?))).collect();
-        parse_page(&response.body).map_err(|reason| self.repository.bad_listing(&reason))
+        let files = parse_page(&response.body).map_err(|reason| self.repository.bad_listing(&reason))?;
+        self.repository.select(files, filter)
     }
 
     fn last_commits(&self) -> BTreeMap<String, String> {
         lock(&self.last_commits).clone()
     }
 
-    async fn file_target(&self, path: &str) -> Result<String, Error> {
-        Ok(format!("{}&FilePath={}", self.target("repo"), uri::component(path)))
+    async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>, Error> {
+        let target = format!("{}&FilePath={}", self.target("repo"), uri::component(&object.key));
+        self.repository.route(object, &target).await.map(Some)
     }
 
-    fn first_target(&self) -> String {
-        self.target("repo/files")
+    async fn probe_rate_limit(&self) -> Result<(), Error> {
+        self.repository.ask_once(&self.target("repo/files")).await
     }
 
-    async fn discover(&self) {
+    async fn locate(&self) -> bool {
         let session = &self.repository.session;
         let Some(service) = self.metadata_service.as_ref().filter(|_| session.endpoint.region().is_none())
         else {
-            return;
+            return true;
         };
-        match service.region(&session.dialer).await {
+        match service.region(TokenClient::new(&session.dialer, &session.clock)).await {
             Ok(region) if session.endpoint.set_region(&region) => {
                 tracing::info!(
                     event = "region_discovered",
@@ -218,9 +225,10 @@ impl Api for ModelScope {
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!(event = "region_unknown", %error, "reading from the public storage")
+                tracing::debug!(event = "region_unknown", error = %error.of(service.name()), "reading from the public storage")
             }
         }
+        true
     }
 }
 

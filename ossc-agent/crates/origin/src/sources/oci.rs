@@ -17,7 +17,6 @@ use crate::credentials::source::CredentialSource;
 use crate::error::Error;
 use crate::provider::{Provider, Reaction};
 use crate::settings::{SettingError, Settings};
-use crate::source::Source;
 use ossc_http::secret::Secret;
 
 /// The text of a `config.json`, as Docker and GitLab's runners take it, and the entry of a pod's pull secret.
@@ -61,7 +60,7 @@ pub(crate) static OCI: Kind = Kind {
     },
     parse_url: reference::parse,
     provider: |_| &PROVIDER,
-    open: |config, observer| registry::open(config, observer).map(Source::Http),
+    open: registry::open,
 };
 
 /// Chooses the place of the keys, in the order of Docker, and then that of Podman (containers-auth.json(5)).

@@ -16,7 +16,6 @@ use crate::credentials::oidc::Oidc;
 use crate::credentials::source::CredentialSource;
 use crate::location::{Location, Parsed, WebAddress};
 use crate::settings::{SettingError, Settings, Variables};
-use crate::source::Source;
 
 /// `oss://BUCKET/PREFIX/`.
 pub static OSS: Kind = Kind {
@@ -55,7 +54,7 @@ pub static OSS: Kind = Kind {
     },
     parse_url: parse,
     provider: |_| &codes::PROVIDER,
-    open: |config, observer| bucket::open(config, observer).map(Source::Http),
+    open: bucket::open,
 };
 
 /// None if the URL is not one of OSS.
@@ -104,7 +103,7 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
         "env" => key_pair(settings)?
             .ok_or(SettingError::no_credentials("access key", "OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET")),
         "file" => {
-            let file = settings.named_file()?.or_else(|| settings.unit_file()).or(in_home);
+            let file = settings.given_file()?.or(in_home);
             file.map(CredentialSource::File).ok_or(SettingError::Missing {
                 what: "credentials file",
                 flag: "--credentials-file",
@@ -113,19 +112,16 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
             })
         }
         "ecs" | "instance" => Ok(ecs(settings.ecs_role, env)),
-        "oidc" => oidc(env).map(CredentialSource::Oidc).ok_or(SettingError::no_credentials(
+        "oidc" => oidc(env).ok_or(SettingError::no_credentials(
             "OIDC role",
             "ALIBABA_CLOUD_ROLE_ARN, ALIBABA_CLOUD_OIDC_PROVIDER_ARN and ALIBABA_CLOUD_OIDC_TOKEN_FILE",
         )),
         "auto" if settings.is_set_empty("OSS_ACCESS_KEY_ID") => Ok(CredentialSource::Anonymous),
         "auto" => {
-            if let Some(found) = key_pair(settings)?.or_else(|| oidc(env).map(CredentialSource::Oidc)) {
+            if let Some(found) = key_pair(settings)?.or_else(|| oidc(env)) {
                 return Ok(found);
             }
-            let file = settings
-                .named_file()?
-                .or_else(|| settings.unit_file())
-                .or(in_home.filter(|path| path.is_file()));
+            let file = settings.given_file()?.or(in_home.filter(|path| path.is_file()));
             let role = || settings.ecs_role.map(|role| ecs(Some(role), env));
             Ok(file.map(CredentialSource::File).or_else(role).unwrap_or(CredentialSource::Anonymous))
         }
@@ -156,18 +152,11 @@ fn ecs(role: Option<&str>, env: &dyn Variables) -> CredentialSource {
     CredentialSource::InstanceRole(source)
 }
 
-fn oidc(env: &dyn Variables) -> Option<Oidc> {
-    let (Some(role_arn), Some(provider_arn), Some(token_file)) = (
-        env.get("ALIBABA_CLOUD_ROLE_ARN"),
-        env.get("ALIBABA_CLOUD_OIDC_PROVIDER_ARN"),
-        env.get("ALIBABA_CLOUD_OIDC_TOKEN_FILE"),
-    ) else {
-        return None;
-    };
+fn oidc(env: &dyn Variables) -> Option<CredentialSource> {
     let mut role = Oidc {
-        role_arn: role_arn.to_owned(),
-        provider_arn: provider_arn.to_owned(),
-        token_file: token_file.into(),
+        role_arn: env.get("ALIBABA_CLOUD_ROLE_ARN")?.to_owned(),
+        provider_arn: env.get("ALIBABA_CLOUD_OIDC_PROVIDER_ARN")?.to_owned(),
+        token_file: env.get("ALIBABA_CLOUD_OIDC_TOKEN_FILE")?.into(),
         ..Oidc::default()
     };
     if let Some(name) = env.get("ALIBABA_CLOUD_ROLE_SESSION_NAME") {
@@ -180,5 +169,5 @@ fn oidc(env: &dyn Variables) -> Option<Oidc> {
         (None, Some(region)) => role.sts_url = format!("https://sts.{region}.aliyuncs.com"),
         (None, None) => {}
     }
-    Some(role)
+    Some(CredentialSource::Oidc(role))
 }

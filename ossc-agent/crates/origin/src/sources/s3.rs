@@ -19,7 +19,6 @@ use super::bucket::{advice, after_scheme, checked};
 use crate::aws_domains::strip_aws_domain;
 use crate::config::Kind;
 use crate::location::{Location, Parsed, WebAddress};
-use crate::source::Source;
 
 /// `s3://BUCKET/PREFIX/` and `gs://BUCKET/PREFIX/`.
 pub static S3: Kind = Kind {
@@ -50,14 +49,14 @@ pub static S3: Kind = Kind {
     configure: settings::configure,
     advice: |error, config, is_listing| {
         if google::is_at(&config.endpoint) {
-            return advice(error, config, "the role Storage Object Viewer", google::KEYS);
+            return advice(error, config, "the role Storage Object Viewer", stores::GOOGLE.keys?);
         }
         let permission = if is_listing { "s3:ListBucket" } else { "s3:GetObject" };
         advice(error, config, permission, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or --profile")
     },
     parse_url,
     provider: |endpoint| &Store::at(endpoint).provider,
-    open: |config, observer| bucket::open(config, observer).map(Source::Http),
+    open: bucket::open,
 };
 
 /// None if the URL is not one of S3 or Google Cloud Storage.

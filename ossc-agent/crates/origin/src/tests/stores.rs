@@ -47,8 +47,7 @@ fn client(config: Config, host: Option<&str>) -> Client {
     let source =
         crate::sources::s3::bucket::at(endpoint, &config, RequestObserver::new(Observers::default(), &[]));
     let mut client = Client::new(config).unwrap();
-    Arc::get_mut(&mut Arc::get_mut(&mut client.sources).unwrap()[0]).unwrap().source =
-        source::Source::Http(source.unwrap());
+    Arc::get_mut(&mut Arc::get_mut(&mut client.sources).unwrap()[0]).unwrap().source = source.unwrap();
     client
 }
 

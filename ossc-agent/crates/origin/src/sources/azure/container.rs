@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use hyper::Method;
 
+use super::page;
 use super::signer::AzureSigner;
-use super::{PROVIDER, page};
 use crate::config::Config;
-use crate::endpoint::{AddressingStyle, Endpoint};
 use crate::error::Error;
-use crate::http_source::HttpSource;
+use crate::http_source::{Ask, HttpSource};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
@@ -19,34 +19,32 @@ use crate::sources::bucket::head;
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::{Cursor, Page, Paging};
 use ossc_base::Object;
-use ossc_http::authority::Authority;
 use ossc_http::request_observer::RequestObserver;
-use ossc_http::{BoxFuture, uri};
+use ossc_http::uri;
 
-#[derive(Debug, Clone)]
-struct Container(Arc<Session>);
+#[derive(Debug)]
+struct Container(Session);
 
 pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
-    let (server, base) = uri::split_address(&config.endpoint);
-    let server = Authority::parse(server).map_err(|reason| Error::setting("endpoint", server, reason))?;
     let name = config.bucket.split('@').next().unwrap_or_default();
-    let mut endpoint = Endpoint::new(&PROVIDER, server, &config.bucket, AddressingStyle::Cname, None);
-    endpoint.base = format!("{}/{name}", uri::path(base));
+    let mut endpoint = config.plain_endpoint()?;
+    endpoint.base = format!("{}/{name}", uri::path(&endpoint.base));
     let session = config.session(endpoint, AzureSigner(name.to_owned()), observer)?;
-    Ok(Source::Http(Box::new(Container(session.into()))))
+    Ok(Source::Http(Box::new(Container(session))))
 }
 
+#[async_trait]
 impl HttpSource for Container {
     fn session(&self) -> &Session {
         &self.0
     }
 
-    fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>> {
-        Box::pin(listing::list(self, filter))
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        listing::list(self, filter).await
     }
 
-    fn head<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        Box::pin(async { Ok(self.stat(&object.key).await?.object) })
+    async fn head(&self, object: &Object, _: Ask) -> Result<Object, Error> {
+        Ok(self.stat(&object.key).await?.object)
     }
 }
 

@@ -5,22 +5,22 @@
 
 use std::path::PathBuf;
 
+use async_trait::async_trait;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use nix::unistd::Uid;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;
 use sha1::{Digest as _, Sha1};
 
-use crate::clock::ServerClock;
 use crate::credentials::file::read_token;
-use crate::credentials::oauth::{TokenClient, parse_token};
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::credentials::token_client::{TokenClient, parse_token};
 use crate::credentials::user_file::UserFile;
 use crate::credentials::user_shell::UserShell;
+use crate::error::CredentialsError;
 use crate::settings::{SettingError, Settings, has_firmware_entry};
-use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
-use ossc_http::{BoxFuture, uri};
+use ossc_http::uri;
 
 const RESOURCE: &str = "https://storage.azure.com";
 const CLIENT_ID: &str = "AZURE_CLIENT_ID";
@@ -104,42 +104,37 @@ pub(super) fn of_machine(settings: &Settings<'_>, is_named: bool) -> CredentialS
     }
 }
 
+#[async_trait]
 impl CredentialProvider for Principal {
     fn name(&self) -> String {
         format!("{CLIENT_ID} and {}", self.variable)
     }
 
-    fn is_bearer(&self) -> bool {
-        true
-    }
-
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        Box::pin(async move {
-            let (client, proof, scope) =
-                (TokenClient::new(self, dialer, clock), self.proof.expose(), format!("{RESOURCE}/.default"));
-            let mut form =
-                vec![("grant_type", "client_credentials"), ("client_id", &self.client_id), ("scope", &scope)];
-            let mut assertion;
-            if self.variable == SECRET {
-                form.push(("client_secret", proof));
-            } else {
-                assertion = read_token(proof.as_ref()).await.map_err(|reason| client.fail(reason))?;
-                if self.variable == CERTIFICATE {
-                    let certificate = CertificateDer::from_pem_slice(assertion.as_bytes())
-                        .map_err(|_| client.refuse("the file has no certificate in PEM format"))?;
-                    let header = json!({"x5t": BASE64_URL_SAFE_NO_PAD.encode(Sha1::digest(certificate))});
-                    let (id, unique) = (&self.client_id, fastrand::u128(..).to_string());
-                    let claims = json!({"aud": self.token_url, "iss": id, "sub": id, "jti": unique});
-                    assertion = client.sign_jwt(header, claims, &assertion)?.into();
-                }
-                let kind = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
-                form.extend([("client_assertion", assertion.trim()), ("client_assertion_type", kind)]);
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        let (proof, scope) = (self.proof.expose(), format!("{RESOURCE}/.default"));
+        let mut form =
+            vec![("grant_type", "client_credentials"), ("client_id", &self.client_id), ("scope", &scope)];
+        let mut assertion;
+        if self.variable == SECRET {
+            form.push(("client_secret", proof));
+        } else {
+            assertion = read_token(proof.as_ref()).await?;
+            if self.variable == CERTIFICATE {
+                let certificate = CertificateDer::from_pem_slice(assertion.as_bytes())
+                    .map_err(|_| CredentialsError::permanent("the file has no certificate in PEM format"))?;
+                let header = json!({"x5t": BASE64_URL_SAFE_NO_PAD.encode(Sha1::digest(certificate))});
+                let (id, unique) = (&self.client_id, fastrand::u128(..).to_string());
+                let claims = json!({"aud": self.token_url, "iss": id, "sub": id, "jti": unique});
+                assertion = client.sign_jwt(header, claims, &assertion)?.into();
             }
-            client.post_form(&self.token_url, None, &form).await.map(Some)
-        })
+            let kind = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
+            form.extend([("client_assertion", assertion.trim()), ("client_assertion_type", kind)]);
+        }
+        client.post_form(&self.token_url, &form).await.map(Some)
     }
 }
 
+#[async_trait]
 impl CredentialProvider for Machine {
     fn name(&self) -> String {
         let names =
@@ -147,32 +142,25 @@ impl CredentialProvider for Machine {
         names.into_iter().flatten().collect::<Vec<_>>().join(" or ")
     }
 
-    fn is_bearer(&self) -> bool {
-        true
-    }
-
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        Box::pin(async move {
-            let client = TokenClient::new(self, dialer, clock);
-            if let Some(url) = &self.url {
-                let header = self
-                    .secret
-                    .as_ref()
-                    .map_or(("metadata", "true"), |secret| ("x-identity-header", secret.expose()));
-                let response = client.get_from_machine(url, header).await?;
-                // Status 400 says that the machine has no such identity, which is an error only if one was named.
-                if response.status != 400 || url.contains("client_id=") {
-                    return client.token(&response).map(Some);
-                }
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        if let Some(url) = &self.url {
+            let header = self
+                .secret
+                .as_ref()
+                .map_or(("metadata", "true"), |secret| ("x-identity-header", secret.expose()));
+            let response = client.local().get(url, &[header]).await?;
+            // Status 400 says that the machine has no such identity, which is an error only if one was named.
+            if response.status != 400 || url.contains("client_id=") {
+                return client.token(&response).map(Some);
             }
-            let Some(user) = self.login else { return Ok(None) };
-            let command = format!("az account get-access-token --output json --resource {RESOURCE}");
-            let (output, status) =
-                self.shell.output(&command, user).await.map_err(|error| client.fail(error.to_string()))?;
-            let advice = "run `az login`, or set --credentials anonymous for a public container";
-            let refuse =
-                |_| client.refuse(format!("`az` printed no token (exit status: {status}): {advice}"));
-            parse_token(&output, clock.now()).map(Some).map_err(refuse)
-        })
+        }
+        let Some(user) = self.login else { return Ok(None) };
+        let command = format!("az account get-access-token --output json --resource {RESOURCE}");
+        let (output, status) = self.shell.output(&command, user).await.map_err(|error| error.to_string())?;
+        let advice = "run `az login`, or set --credentials anonymous for a public container";
+        let refuse = |_| {
+            CredentialsError::permanent(format!("`az` printed no token (exit status: {status}): {advice}"))
+        };
+        parse_token(&output, client.clock.now()).map(Some).map_err(refuse)
     }
 }

@@ -137,7 +137,6 @@ fn keys(
     };
     let Some((key, name)) = key else { return Ok(None) };
     let account = account.ok_or(SettingError::IncompleteKeyPair { given: name, missing: ACCOUNT[0] })?;
-    let keys =
-        Credentials { access_key_id: account.to_owned(), ..Credentials::bearer(Secret::new(key), None) };
+    let keys = Credentials::new(account, key);
     Ok(Some(CredentialSource::Static(keys, ["the name of the account", name])))
 }

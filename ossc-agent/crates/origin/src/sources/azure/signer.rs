@@ -8,14 +8,13 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hmac::Hmac;
-use jiff::Timestamp;
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use super::url::is_sas;
+use crate::clock::format_time;
 use crate::credentials::Credentials;
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ServiceError};
+use crate::error::Error;
 use crate::session::{Headers, Signer};
 use crate::sign::{Header, Request, mac};
 use ossc_http::uri;
@@ -36,21 +35,13 @@ impl AzureSigner {
         let key = key.map_err(|_| Error::Signing {
             reason: "the key of the storage account is not base64: copy it again",
         })?;
-        let [start, end] = [now - VALIDITY, now + VALIDITY].map(|time| {
-            Timestamp::try_from(time).unwrap_or_default().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
-        });
+        let [start, end] = [now - VALIDITY, now + VALIDITY].map(format_time);
         let (account, container) = (&keys.access_key_id, &self.0);
         let text =
             format!("rl\n{start}\n{end}\n/blob/{account}/{container}\n\n\n\n{VERSION}\nc\n\n\n\n\n\n\n");
         let signature = STANDARD.encode(mac::<Hmac<Sha256>>(&key, text.as_bytes())?);
-        Ok(uri::query(&[
-            ("sp", "rl"),
-            ("st", &start),
-            ("se", &end),
-            ("sv", VERSION),
-            ("sr", "c"),
-            ("sig", &signature),
-        ]))
+        let [start, end, signature] = [start, end, signature].map(|value| uri::component(&value));
+        Ok(format!("sp=rl&st={start}&se={end}&sv={VERSION}&sr=c&sig={signature}"))
     }
 }
 
@@ -67,7 +58,7 @@ impl Signer for AzureSigner {
         _: SystemTime,
     ) -> Result<Vec<Header>, Error> {
         let token = keys.bearer_token().filter(|token| !is_sas(token));
-        Ok(token.map(|token| ("authorization", format!("Bearer {token}").into())).into_iter().collect())
+        Ok(Vec::from_iter(token.map(|_| keys.authorization())))
     }
 
     fn sign_target(
@@ -84,12 +75,5 @@ impl Signer for AzureSigner {
             _ => return Ok(target),
         };
         Ok(format!("{target}{}{sas}", if target.contains('?') { '&' } else { '?' }))
-    }
-
-    fn wrong_settings(&self, _: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
-        let is_private = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
-        let advice =
-            "the request was anonymous: set AZURE_STORAGE_SAS_TOKEN or AZURE_STORAGE_KEY, or run `az login`";
-        (is_private && !is_signed && !error.is_from_proxy()).then(|| advice.to_owned()).into_iter().collect()
     }
 }

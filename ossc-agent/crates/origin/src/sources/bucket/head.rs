@@ -5,21 +5,12 @@
 use std::time::SystemTime;
 
 use crate::error::Error;
-use crate::http_source::HeaderLookup;
+use crate::http_source::{OBJECT_TYPE_HEADER, SYMLINK};
 use crate::list::listed::ListedObject;
 use crate::response::parse_etag;
 use crate::session::Session;
-use ossc_base::{Digest, Object, Polynomial, SourceId};
+use ossc_base::{Object, SourceId};
 use ossc_http::exchange::Response;
-
-/// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
-/// copied objects. The second one is that of COS (tencentcloud.com "CRC64 Check").
-const CRC64_HEADERS: [&str; 2] = ["x-oss-hash-crc64ecma", "x-cos-hash-crc64ecma"];
-/// Header with the type of the object; `Symlink` for a symbolic link.
-const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
-/// Type of a symbolic link. Size, version and storage class in the response are then those of the link's target, and
-/// all other headers the link's own (help.aliyun.com "HeadObject"), so its checksum proves nothing.
-pub(crate) const SYMLINK: &str = "Symlink";
 
 /// What a server has sent that is not a store.
 pub(super) const WEB_PAGE: &str = "a web page: the endpoint may be that of a web console. Set it to host and port of the store's API \
@@ -32,12 +23,6 @@ pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
     let is_archive =
         storage_class.ends_with("Archive") || matches!(storage_class, "GLACIER" | "DEEP_ARCHIVE");
     is_archive && !is_restored
-}
-
-/// The CRC-64/XZ in a response; None for a symbolic link, whose checksum is not that of the bytes.
-pub(crate) fn crc64_xz(header: HeaderLookup<'_>) -> Option<Digest> {
-    let crc64 = CRC64_HEADERS.into_iter().find_map(header)?.parse().ok()?;
-    (header(OBJECT_TYPE_HEADER) != Some(SYMLINK)).then(|| Digest::from_crc64(Polynomial::Xz, crc64))
 }
 
 /// The object that a response describes, without a digest. For a symbolic link: its target.

@@ -1,10 +1,9 @@
 //! Lists the objects of a model in a bucket, and resolves symbolic links among them.
 
 use std::collections::HashSet;
-use std::io;
 
+use futures_util::{StreamExt as _, stream};
 use hyper::Method;
-use tokio::task::JoinSet;
 
 use super::page::{Cursor, Page, Paging, parse};
 use crate::error::Error;
@@ -22,8 +21,8 @@ const MAX_PAGES: usize = 10_000;
 /// Symbolic links that are resolved at the same time.
 const SYMLINK_CONCURRENCY: usize = 32;
 
-/// A bucket that can be listed. Clones share their state.
-pub(crate) trait Bucket: HttpSource + Clone + 'static {
+/// A bucket that can be listed.
+pub(crate) trait Bucket: HttpSource {
     const PAGING: Paging;
 
     /// Metadata of one object, with its digest. For a symbolic link: those of its target.
@@ -103,7 +102,7 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
 }
 
 /// The object with this key, if a listing shows it. It comes before all others whose keys begin so.
-async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
+pub(crate) async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
     let session = bucket.session();
     let query = [("list-type", "2"), ("max-keys", "1"), ("prefix", key)];
     let response = session.request(Method::GET, "", &query, &[]).await.ok()?;
@@ -167,26 +166,11 @@ async fn resolve_symlinks<B: Bucket>(
     listed: Vec<ListedObject>,
 ) -> Result<Vec<ListedObject>, Error> {
     let needs_head = |one: &ListedObject| one.is_symlink || one.is_archived && B::PAGING == Paging::Plain;
-    let keys: Vec<String> =
-        listed.iter().filter(|one| needs_head(one)).map(|one| one.object.key.clone()).collect();
-    if keys.is_empty() {
-        return Ok(listed);
-    }
-    let (mut keys, mut tasks, mut found) = (keys.into_iter(), JoinSet::new(), Vec::new());
-    loop {
-        for key in keys.by_ref().take(SYMLINK_CONCURRENCY - tasks.len()) {
-            let bucket = bucket.clone();
-            tasks.spawn(async move { (bucket.stat(&key).await, key) });
-        }
-        let Some(done) = tasks.join_next().await else { break };
-        let join_error = |error| {
-            Error::transport(
-                &bucket.session().object_url(""),
-                "resolving a symbolic link",
-                io::Error::other(error),
-            )
-        };
-        match done.map_err(join_error)? {
+    let (links, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
+    let stat = |link: ListedObject| async move { (bucket.stat(&link.object.key).await, link.object.key) };
+    let mut requests = stream::iter(links).map(stat).buffer_unordered(SYMLINK_CONCURRENCY);
+    while let Some(done) = requests.next().await {
+        match done {
             (Ok(one), _) => found.push(one),
             (Err(Error::Service(error)), key) if (400..500).contains(&error.status) && !is_weight(&key) => {
                 tracing::warn!(
@@ -198,7 +182,7 @@ async fn resolve_symlinks<B: Bucket>(
             (Err(error), _) => return Err(error),
         }
     }
-    found.extend(listed.into_iter().filter(|one| !needs_head(one)));
+
     found.sort_by(|a, b| a.object.key.cmp(&b.object.key));
     Ok(found)
 }

@@ -7,11 +7,12 @@
 use std::borrow::Cow;
 use std::time::SystemTime;
 
-use jiff::Timestamp;
 use serde::Deserialize;
 
 use super::head::{self, WEB_PAGE};
+use crate::clock::parse_time;
 use crate::error::sanitize_for_log;
+use crate::http_source::SYMLINK;
 use crate::list::listed::ListedObject;
 use crate::response::parse_etag;
 use ossc_base::{Object, Polynomial, SourceId};
@@ -104,10 +105,10 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
     };
     let mut objects = Vec::with_capacity(document.contents.len());
     for entry in &document.contents {
-        let modified = entry.last_modified.parse::<Timestamp>().ok().map(SystemTime::from);
+        let modified = parse_time(&entry.last_modified);
         let object =
             checked_object(decode(&entry.key)?, base, entry.size, &entry.etag, modified, polynomial)?;
-        let is_symlink = entry.kind == head::SYMLINK;
+        let is_symlink = entry.kind == SYMLINK;
         let is_archived = head::is_archived(&entry.storage_class, entry.restore_info.as_deref());
         objects.extend((!object.name.is_empty()).then_some(ListedObject { object, is_symlink, is_archived }));
     }

@@ -46,6 +46,7 @@ pub(super) static PROVIDER: Provider = Provider {
     codes: &[],
     finer_codes: &[],
     status_codes: &[],
+    keys: None,
     is_web_api: false,
 };
 

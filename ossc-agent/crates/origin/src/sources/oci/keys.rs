@@ -6,31 +6,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
+use crate::credentials::Credentials;
 use crate::credentials::source::CredentialSource;
 use crate::credentials::user_file::UserFile;
 use crate::credentials::user_shell::UserShell;
 use ossc_base::Json;
 use ossc_http::address::is_host_name;
-use ossc_http::secret::Secret;
 
 /// The name under which Docker stores the keys of its own registry.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
-/// What proves a user to a registry.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Keys {
-    /// `USER:PASSWORD` in Base64.
-    Basic(Secret),
-    /// A refresh token of OAuth 2.0.
-    Identity(Secret),
-}
+/// The user whose password is a refresh token of OAuth 2.0.
+pub(super) const REFRESH_TOKEN: &str = "<token>";
 
-impl Keys {
-    fn new(user: &str, secret: &str) -> Self {
-        match user {
-            "<token>" => Self::Identity(Secret::new(secret)),
-            _ => Self::Basic(Secret::new(&STANDARD.encode(format!("{user}:{secret}")))),
-        }
+/// A refresh token, or credentials of the scheme `Basic`.
+fn of_user(user: &str, secret: &str) -> Credentials {
+    match user {
+        REFRESH_TOKEN => Credentials::new(user, secret),
+        _ => Credentials::new("Basic", &STANDARD.encode(format!("{user}:{secret}"))),
     }
 }
 
@@ -39,7 +32,7 @@ pub(super) async fn find(
     source: &CredentialSource,
     host: &str,
     shell: &UserShell,
-) -> Result<Option<Keys>, String> {
+) -> Result<Option<Credentials>, String> {
     let file = match source {
         CredentialSource::Token(text, _) => return Ok(parse(text.expose(), host)?.0),
         CredentialSource::File(path) => UserFile::read(path).map_err(|error| error.to_string())?,
@@ -52,15 +45,16 @@ pub(super) async fn find(
     let (output, status) = shell.output(&command, file.user()?).await.map_err(|error| error.to_string())?;
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
     match (answer["Username"].as_str(), answer["Secret"].as_str()) {
-        (Some(user), Some(secret)) if !secret.is_empty() => Ok(Some(Keys::new(user, secret))),
+        (Some(user), Some(secret)) if !secret.is_empty() => Ok(Some(of_user(user, secret))),
         _ if status == "0" || output.starts_with(b"credentials not found") => Ok(stored),
         _ => Err(format!("docker-credential-{helper} has failed with status {status}")),
     }
 }
 
 /// The keys for a host in the text of a configuration, and its helper.
-pub(crate) fn parse(text: &str, host: &str) -> Result<(Option<Keys>, Option<String>), String> {
-    let config = Json::parse(text.trim_start_matches('\u{feff}'))
+pub(crate) fn parse(text: &str, host: &str) -> Result<(Option<Credentials>, Option<String>), String> {
+    // Docker takes an empty file, too.
+    let config = Json::parse(if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') })
         .map_err(|error| format!("it is not valid JSON: {error}"))?;
     let of_host = |section| match config.get(section)? {
         Json::Object(entries) => {
@@ -79,9 +73,9 @@ pub(crate) fn parse(text: &str, host: &str) -> Result<(Option<Keys>, Option<Stri
         );
     }
     let field = |name| of_host("auths")?.get(name)?.as_str().filter(|value| !value.is_empty());
-    let keys = (field("identitytoken").map(|token| Keys::new("<token>", token)))
-        .or_else(|| Some(Keys::Basic(Secret::new(field("auth")?))))
-        .or_else(|| Some(Keys::new(field("username")?, field("password")?)));
+    let keys = (field("identitytoken").map(|token| of_user(REFRESH_TOKEN, token)))
+        .or_else(|| Some(Credentials::new("Basic", field("auth")?)))
+        .or_else(|| Some(of_user(field("username")?, field("password")?)));
     Ok((keys, helper.map(str::to_owned)))
 }
 
@@ -102,17 +96,18 @@ mod tests {
         let text = "\u{feff}{\"credsStore\": \"pass\", \"credHelpers\": {\"gcr.io\": \"gcloud\"}, \"auths\": {\r\n
             \"https://index.docker.io/v1/\": {\"auth\": \"dTpw\"}, \"r.io:5000\": {\"username\": \"u\", \"password\": \"p\"},
             \"m.azurecr.io\": {\"auth\": \"MDA6\", \"identitytoken\": \"t\"}, \"ghcr.io\": {}}}";
-        let basic = || Some(Keys::Basic(Secret::new("dTpw")));
+        let basic = || Some(Credentials::new("Basic", "dTpw"));
         for (host, keys, helper) in [
             ("registry-1.docker.io", basic(), "pass"),
             ("r.io:5000", basic(), "pass"),
             ("r.io", None, "pass"),
-            ("m.azurecr.io", Some(Keys::Identity(Secret::new("t"))), "pass"),
+            ("m.azurecr.io", Some(Credentials::new("<token>", "t")), "pass"),
             ("ghcr.io", None, "pass"),
             ("gcr.io", None, "gcloud"),
         ] {
             assert_eq!(parse(text, host), Ok((keys, Some(helper.to_owned()))), "{host}");
         }
+        assert_eq!(parse("\n", "r.io"), Ok((None, None)));
         assert!(parse(r#"{"credsStore": "a; b"}"#, "r.io").is_err());
         assert!(!parse(r#"{"auths": {"r.io": {"auth": HUSH}}}"#, "r.io").unwrap_err().contains("HUSH"));
     }

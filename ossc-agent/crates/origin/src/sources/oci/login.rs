@@ -2,30 +2,17 @@
 //!
 //! Protocol: "Token Authentication Specification" and "Oauth2 Token Authentication" at distribution.github.io.
 
-use std::time::{Duration, SystemTime};
-
-use bytes::Bytes;
+use async_trait::async_trait;
 use hyper::Method;
-use zeroize::Zeroizing;
 
-use super::keys::{self, Keys};
+use super::keys::{self, REFRESH_TOKEN};
 use super::manifest::MEDIA_TYPES;
-use crate::clock::ServerClock;
-use crate::credentials::Credentials;
-use crate::credentials::oauth::TokenClient;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::credentials::token_client::TokenClient;
 use crate::credentials::user_shell::UserShell;
-use crate::error::{CredentialsError, Error};
-use crate::session::Signer;
-use crate::sign::{Header, Request};
+use crate::error::CredentialsError;
 use ossc_http::authority::Authority;
-use ossc_http::dial::Dialer;
-use ossc_http::exchange::{self, Limits};
-use ossc_http::request_observer::{Operation, RequestInfo};
-use ossc_http::{BoxFuture, uri};
-
-/// The id of credentials that are a user and a password.
-const BASIC: &str = "Basic";
+use ossc_http::uri;
 
 /// The source of the authorization for one repository.
 #[derive(Debug)]
@@ -35,41 +22,21 @@ pub(super) struct Login {
     pub(super) server: Authority,
     /// Name of the repository.
     pub(super) name: String,
-    /// Path of its manifest.
+    /// URL of its manifest.
     pub(super) manifest: String,
-    pub(super) timeout: Duration,
+
     pub(super) shell: UserShell,
 }
 
-/// Sends what [`Login`] has got.
-#[derive(Debug)]
-pub(super) struct Authorization;
-
-impl Signer for Authorization {
-    fn sign(
-        &self,
-        _: &Request<'_>,
-        _: Option<&str>,
-        keys: &Credentials,
-        _: SystemTime,
-    ) -> Result<Vec<Header>, Error> {
-        let scheme = if keys.access_key_id == BASIC { BASIC } else { "Bearer" };
-        Ok(vec![("authorization", Zeroizing::new(format!("{scheme} {}", keys.access_key_secret.expose())))])
-    }
-}
-
+#[async_trait]
 impl CredentialProvider for Login {
     fn name(&self) -> String {
         self.keys.name()
     }
 
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        let advice = "; check the keys with `docker login` or `oras login`";
-        Box::pin(self.log_in(TokenClient { advice, ..TokenClient::new(self, dialer, clock) }))
-    }
-
-    fn is_bearer(&self) -> bool {
-        true
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        let advice = "check the keys with `docker login` or `oras login`; a public model loads with --credentials anonymous";
+        self.log_in(client).await.map_err(|error| error.with_advice(advice))
     }
 }
 
@@ -77,55 +44,39 @@ impl Login {
     /// Asks for the manifest without keys, and answers the challenge. A HEAD does not count as a pull at Docker Hub.
     async fn log_in(&self, client: TokenClient<'_>) -> Fetched {
         let host = self.server.host_header();
-        let request = exchange::Request {
-            method: Method::HEAD,
-            authority: &self.server,
-            target: &self.manifest,
-            headers: &[("accept", MEDIA_TYPES)],
-            body: Bytes::new(),
-            info: RequestInfo::control(Operation::Credentials, "challenge", 1),
-        };
-        let response =
-            exchange::send(client.dialer, request, Limits { timeout: self.timeout, max_body_bytes: 0 }).await;
-        let fail = |reason| CredentialsError::transient(self.server.origin(), reason);
-        let hint = if self.server.tls { "; a registry without TLS needs --endpoint http://HOST" } else { "" };
-        let response = response.map_err(|error| fail(format!("it does not answer: {error}{hint}")))?;
+        let response = client.send(Method::HEAD, &self.manifest, &[("accept", MEDIA_TYPES)], "").await;
+        let hint = if self.server.tls { " (without TLS, it needs --endpoint http://HOST)" } else { "" };
+        let response = response.map_err(|error| error.of(format!("the registry{hint}")))?;
         let challenge = match response.status {
             401 => response.header("www-authenticate").unwrap_or_default(),
-            status @ (429 | 500..) => return Err(fail(format!("it answered {status}"))),
+            status @ (429 | 500..) => {
+                return Err(CredentialsError::from(format!("it answered {status}")).of(host));
+            }
             _ => return Ok(None),
         };
-        let keys =
-            keys::find(&self.keys, &host, &self.shell).await.map_err(|reason| client.refuse(reason))?;
+        let keys = keys::find(&self.keys, &host, &self.shell).await.map_err(CredentialsError::permanent)?;
         let parameter = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();
         let is_bearer = challenge.to_ascii_lowercase().starts_with("bearer");
         let (Some(realm), true) = (parameter("realm"), is_bearer) else {
-            let Some(Keys::Basic(secret)) = keys else { return Ok(None) };
-            return Ok(Some(Credentials {
-                access_key_id: BASIC.to_owned(),
-                ..Credentials::bearer(secret, None)
-            }));
+            return Ok(keys.filter(|keys| keys.access_key_id != REFRESH_TOKEN));
         };
         if self.server.tls && !realm.starts_with("https://") {
-            return Err(client.refuse(format!("{host} names a token service without TLS")));
+            return Err(CredentialsError::permanent(format!("{host} names a token service without TLS")));
         }
+        let client = TokenClient { named_by: Some(&self.server), ..client };
         let scope = format!("repository:{}:pull", self.name);
         let mut form = vec![("scope", scope.as_str())];
         form.extend(parameter("service").map(|service| ("service", service)));
-        let basic = match &keys {
-            Some(Keys::Identity(token)) => {
-                form.extend([
-                    ("grant_type", "refresh_token"),
-                    ("refresh_token", token.expose()),
-                    ("client_id", "ossc"),
-                ]);
-                return client.post_form(realm, None, &form).await.map(Some);
-            }
-            Some(Keys::Basic(secret)) => Some(Zeroizing::new(format!("{BASIC} {}", secret.expose()))),
-            None => None,
-        };
-        let header = basic.as_ref().map(|value| ("authorization", value.as_str()));
+        if let Some(keys) = &keys
+            && keys.access_key_id == REFRESH_TOKEN
+        {
+            let token = keys.access_key_secret.expose();
+            form.extend([("grant_type", "refresh_token"), ("refresh_token", token), ("client_id", "ossc")]);
+            return client.post_form(realm, &form).await.map(Some);
+        }
+        let basic = keys.as_ref().map(|keys| keys.authorization());
+        let header = basic.as_ref().map(|(name, value)| (*name, value.as_str()));
         let url = format!("{realm}{}{}", if realm.contains('?') { '&' } else { '?' }, uri::query(&form));
-        client.token(&client.send(&url, header.as_slice(), String::new()).await?).map(Some)
+        client.token(&client.get(&url, header.as_slice()).await?).map(Some)
     }
 }

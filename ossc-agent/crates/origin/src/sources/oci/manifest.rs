@@ -1,14 +1,15 @@
 //! Finds the layers of a model in a manifest, and how each is packed. Pure.
 //!
-//! Sources: the OCI Image Specification 1.1, ModelPack's `docs/spec.md`, Docker Model Runner's `pkg/distribution/types`, and Ollama's
+//! Sources: the OCI Image Specification 1.1, that of ModelPack, Docker Model Runner's `pkg/distribution/types`, and Ollama's
 //! `server/images.go`.
 
-use std::collections::HashMap;
 use std::time::SystemTime;
 
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::reference::sha256;
+use crate::clock::parse_time;
 use ossc_base::{ByteSize, Digest, Object};
 
 /// The `Accept` of a request for a manifest. A registry answers 404 if the type is not among them.
@@ -44,7 +45,7 @@ pub(crate) struct Manifest {
     artifact_type: Option<String>,
     config: Descriptor,
     layers: Vec<Descriptor>,
-    annotations: Option<HashMap<String, String>>,
+    annotations: Value,
 }
 
 #[derive(Deserialize, Default)]
@@ -53,8 +54,8 @@ struct Descriptor {
     media_type: String,
     digest: String,
     size: u64,
-    annotations: Option<HashMap<String, String>>,
-    platform: serde_json::Value,
+    annotations: Value,
+    platform: Value,
 }
 
 /// A layer with files of the model.
@@ -75,10 +76,6 @@ pub(crate) enum Packing {
 }
 
 impl Descriptor {
-    fn annotation(&self, key: &str) -> Option<&str> {
-        self.annotations.as_ref()?.get(key).map(String::as_str)
-    }
-
     fn is_compressed(&self) -> bool {
         [".tar+", ".tar.gzip", ".tar.zstd"].iter().any(|mark| self.media_type.contains(mark))
     }
@@ -98,14 +95,8 @@ impl Manifest {
 
     /// The time of its files. Layers have none.
     pub(crate) fn created(&self) -> SystemTime {
-        let time = || {
-            self.annotations
-                .as_ref()?
-                .get("org.opencontainers.image.created")?
-                .parse::<jiff::Timestamp>()
-                .ok()
-        };
-        time().map_or(SystemTime::UNIX_EPOCH, SystemTime::from)
+        let time = self.annotations["org.opencontainers.image.created"].as_str();
+        time.and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// The layers of the model. A container image has it in `/models`, as KServe's modelcars do, above a compressed base image.
@@ -122,7 +113,7 @@ impl Manifest {
         let is_base = |layer: &&Descriptor| is_image && layer.is_compressed() && layer.size <= MAX_BASE_BYTES;
         let base = self.layers.iter().take_while(is_base).count();
         let is_card =
-            |layer: &Descriptor| layer.annotation("io.opendatahub.modelcar.layer.type") == Some("modelcard");
+            |layer: &Descriptor| layer.annotations["io.opendatahub.modelcar.layer.type"] == "modelcard";
         // Without a layer above them, the last one is taken for the model, and refused.
         let own = self.layers.iter().enumerate().skip(base.min(self.layers.len() - 1));
         let layer = |(index, layer): (usize, &Descriptor)| {
@@ -141,7 +132,8 @@ impl Manifest {
     }
 
     fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, &'static str> {
-        let (kind, name) = (&layer.media_type, NAME_KEYS.iter().find_map(|key| layer.annotation(key)));
+        let (kind, name) =
+            (&layer.media_type, NAME_KEYS.iter().find_map(|key| layer.annotations[key].as_str()));
         // oras labels each file as a tar.
         let is_of_oras = !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
         if layer.is_compressed() {
@@ -150,7 +142,7 @@ impl Manifest {
                  with olot, or with `kit pack --compression none`",
             )
         } else if kind.ends_with(".tar") && !is_of_oras {
-            let of_file = layer.annotation("olot.layer.content.digest").and_then(sha256);
+            let of_file = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
             Ok(Packing::Tar { folder: if is_image || of_file.is_some() { "models/" } else { "" }, of_file })
         } else if let Some(name) = name {
             Ok(Packing::Raw(name.to_owned()))

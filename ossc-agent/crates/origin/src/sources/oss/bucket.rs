@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use async_trait::async_trait;
 use hyper::Method;
 use serde::Deserialize;
 
@@ -14,19 +15,20 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ServiceError};
-use crate::http_source::{HeaderLookup, HttpSource};
+use crate::http_source::{Ask, HttpSource, crc64_xz};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::session::{AuthRecovery, ControlRequest, Headers, Session, Signer};
 use crate::sign::{Header, Request, v1, v4};
-use crate::sources::bucket::head::{self, crc64_xz};
+use crate::source::Source;
+use crate::sources::bucket::head;
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
 use ossc_base::{Digest, Object, error_chain};
 use ossc_http::authority::Authority;
 use ossc_http::request_observer::RequestObserver;
-use ossc_http::{BoxFuture, uri, with_timeout};
+use ossc_http::{uri, with_timeout};
 
 #[derive(Debug, Clone, Copy)]
 struct OssSigner {
@@ -35,9 +37,9 @@ struct OssSigner {
     is_requester_pays: bool,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct OssBucket {
-    session: Arc<Session>,
+    session: Session,
     signer: OssSigner,
 }
 
@@ -49,10 +51,10 @@ struct LocationConstraint {
     region: String,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
     let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
     let signer = OssSigner { is_v1: config.signature_v1, is_requester_pays: config.request_payer };
-    Ok(Box::new(OssBucket { session: config.session(endpoint, signer, observer)?.into(), signer }))
+    Ok(Source::Http(Box::new(OssBucket { session: config.session(endpoint, signer, observer)?, signer })))
 }
 
 impl Signer for OssSigner {
@@ -86,35 +88,30 @@ impl Signer for OssSigner {
     }
 }
 
+#[async_trait]
 impl HttpSource for OssBucket {
     fn session(&self) -> &Session {
         &self.session
     }
 
-    fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>> {
-        Box::pin(listing::list(self, filter))
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        listing::list(self, filter).await
     }
 
-    fn locate(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async {
-            let session = &*self.session;
-            discover_style(session).await;
-            let needs_region = session.endpoint.region().is_none() && !self.signer.is_v1;
-            let is_signed = async { matches!(session.credentials.get(&session.dialer).await, Ok(Some(_))) };
-            !needs_region || !is_signed.await || discover_region(session).await
-        })
+    async fn locate(&self) -> bool {
+        let session = &self.session;
+        discover_style(session).await;
+        let needs_region = session.endpoint.region().is_none() && !self.signer.is_v1;
+        let is_signed = async { matches!(session.credentials.get(&session.dialer).await, Ok(Some(_))) };
+        !needs_region || !is_signed.await || discover_region(session).await
     }
 
-    fn head<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        Box::pin(async { Ok(self.stat(&object.key).await?.object) })
+    async fn head(&self, object: &Object, _: Ask) -> Result<Object, Error> {
+        Ok(self.stat(&object.key).await?.object)
     }
 
     fn get_headers(&self, _: bool) -> Headers {
         &[("x-oss-range-behavior", "standard")]
-    }
-
-    fn digest_in(&self, header: HeaderLookup<'_>, _: bool) -> (Option<Digest>, bool) {
-        (crc64_xz(header), true)
     }
 }
 
@@ -176,8 +173,7 @@ async fn resolves(session: &Session, authority: &Authority) -> bool {
 /// False if the store could not be reached.
 async fn discover_region(session: &Session) -> bool {
     let mut recovery = AuthRecovery::default();
-    let query = &[("location", "")];
-    let request = ControlRequest { method: Method::GET, key: "", query, headers: &[], route: None };
+    let request = ControlRequest { query: &[("location", "")], ..Default::default() };
     let outcome = loop {
         match session.attempt(&request, 1, &mut recovery).await {
             Err(error) if recovery.recover(session, &error).await => {}
@@ -186,8 +182,8 @@ async fn discover_region(session: &Session) -> bool {
     };
     let why = match outcome {
         Ok(response) => {
-            let text = String::from_utf8_lossy(&response.body);
-            let location = quick_xml::de::from_str(&text).map(|location: LocationConstraint| location.region);
+            let location = quick_xml::de::from_reader(&response.body[..])
+                .map(|location: LocationConstraint| location.region);
             match location.ok().as_deref().and_then(region_id) {
                 Some(region) => {
                     tracing::info!(event = "region_discovered", region, "OSS returned the bucket's region");

@@ -12,6 +12,7 @@ pub(crate) static PROVIDER: Provider = Provider {
     codes: CODES,
     finer_codes: FINER_CODES,
     status_codes: &[],
+    keys: None,
     is_web_api: false,
 };
 

@@ -3,28 +3,21 @@
 //! A profile of AWS's clients describes it by `role_arn` and `source_profile`. The request to STS is signed with the other
 //! keys. It is a POST with a form, as the `aws` command sends it: MinIO takes no other. Protocol: docs.aws.amazon.com "AssumeRole".
 
-use std::time::SystemTime;
-
-use bytes::Bytes;
-use hyper::Method;
 use sha2::{Digest as _, Sha256};
-use zeroize::Zeroizing;
 
 use super::stores::DEFAULT_REGION;
 use crate::aws_domains::AWS_DOMAINS;
-use crate::clock::ServerClock;
 use crate::credentials::Credentials;
-use crate::credentials::oidc::{DURATION_SECONDS, Sts, StsRequest};
+use crate::credentials::oidc::{AWS_VERSION, DURATION, request_keys};
+use crate::credentials::token_client::{FORM, TokenClient};
 use crate::error::CredentialsError;
 use crate::sign::{self, v4};
 use crate::sources::oss::domain::region_id;
 use ossc_base::text::hex;
 use ossc_http::authority::Authority;
-use ossc_http::dial::Dialer;
 use ossc_http::uri;
 
 const ACTION: &str = "AssumeRole";
-const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 
 /// A role to assume.
 #[derive(Debug, Clone)]
@@ -46,19 +39,20 @@ impl AssumedRole {
     pub(super) async fn fetch(
         &self,
         keys: &Credentials,
-        dialer: &Dialer,
-        clock: &ServerClock,
+        client: TokenClient<'_>,
     ) -> Result<Credentials, CredentialsError> {
         let mut query = vec![
             ("Action", ACTION),
-            ("Version", "2011-06-15"),
+            AWS_VERSION,
             ("RoleArn", &self.role_arn),
             ("RoleSessionName", &self.session_name),
-            ("DurationSeconds", DURATION_SECONDS),
+            DURATION,
         ];
         query.extend(self.external_id.as_deref().map(|id| ("ExternalId", id)));
-        let body = Bytes::from(uri::query(&query));
-        let build = |sts: &Authority, path: &str, now: SystemTime| {
+        let body = uri::query(&query);
+        let build = |now| {
+            let (server, path) = uri::split_address(&self.sts_url);
+            let (sts, path) = (Authority::parse(server)?, if path.is_empty() { "/" } else { path });
             let (host, region) = (&sts.host_header(), &self.signing_region(&sts.host));
             let request = sign::Request {
                 method: "POST",
@@ -70,12 +64,10 @@ impl AssumedRole {
                 headers: &[FORM],
             };
             let signed = v4::sign(&v4::sts(&hex(&Sha256::digest(&body))), &request, region, keys, now);
-            let mut headers = signed.map_err(|error| error.to_string())?;
-            headers.push((FORM.0, Zeroizing::new(FORM.1.to_owned())));
-            Ok(StsRequest { method: Method::POST, target: path.to_owned(), headers, body: body.clone() })
+            Ok((self.sts_url.clone(), signed.map_err(|error| error.to_string())?))
         };
-        let sts = Sts { name: &format!("role {}", self.role_arn), url: &self.sts_url, action: ACTION };
-        sts.request_keys(dialer, clock, build).await
+        let keys = request_keys(client, ACTION, &body, build).await;
+        keys.map_err(|error| error.of(format!("role {}", self.role_arn)))
     }
 
     /// The region to sign for: that of the address if it is one of AWS, which accepts no other, else that of the profile.

@@ -4,29 +4,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
+use async_trait::async_trait;
 use hyper::Method;
-use zeroize::Zeroizing;
 
 use super::checksums::{Offered, md5_of_rclone, offered};
 use super::endpoint::resolve;
-use super::google;
-use super::parts::{self, Ask, PartRequests};
-use super::stores::{DEFAULT_REGION, GOOGLE};
+use super::parts::{self, PartRequests};
+use super::stores::DEFAULT_REGION;
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, REGION_HEADER, ServiceError};
-use crate::http_source::{HeaderLookup, HttpSource};
+use crate::error::{Error, REGION_HEADER};
+use crate::http_source::{Ask, HeaderLookup, HttpSource, crc64_xz};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::session::{Headers, Session, Signer};
 use crate::sign::{Header, Request, v4};
-use crate::sources::bucket::head::{self, crc64_xz};
+use crate::source::Source;
+use crate::sources::bucket::head;
 use crate::sources::bucket::listing::{self, Bucket};
 use crate::sources::bucket::page::Paging;
 use ossc_base::{Digest, Object, Polynomial};
-use ossc_http::BoxFuture;
 use ossc_http::address::is_host_name;
 use ossc_http::request_observer::RequestObserver;
 
@@ -38,15 +37,15 @@ struct S3Signer {
     is_requester_pays: bool,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct S3Bucket {
     session: Arc<Session>,
     /// The store has not refused `CHECKSUM_MODE`.
-    asks_for_checksum: Arc<AtomicBool>,
+    asks_for_checksum: AtomicBool,
     parts: PartRequests,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Box<dyn HttpSource>, Error> {
+pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source, Error> {
     at(
         resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?,
         config,
@@ -59,11 +58,15 @@ pub(crate) fn at(
     endpoint: Endpoint,
     config: &Config,
     observer: Arc<RequestObserver>,
-) -> Result<Box<dyn HttpSource>, Error> {
-    let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme).into();
+) -> Result<Source, Error> {
+    let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme);
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
     let session = Arc::new(session);
-    Ok(Box::new(S3Bucket { parts: PartRequests::new(Arc::clone(&session)), session, asks_for_checksum }))
+    Ok(Source::Http(Box::new(S3Bucket {
+        parts: PartRequests::new(Arc::clone(&session)),
+        session,
+        asks_for_checksum,
+    })))
 }
 
 impl Signer for S3Signer {
@@ -79,38 +82,28 @@ impl Signer for S3Signer {
         now: SystemTime,
     ) -> Result<Vec<Header>, Error> {
         match credentials.bearer_token() {
-            Some(token) => Ok(vec![("authorization", Zeroizing::new(format!("Bearer {token}")))]),
+            Some(_) => Ok(vec![credentials.authorization()]),
             None => v4::sign(&v4::S3, request, region.unwrap_or(DEFAULT_REGION), credentials, now),
         }
     }
-
-    fn wrong_settings(&self, endpoint: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
-        let is_refused = !is_signed && matches!(error.status, 401 | 403) && !error.is_from_proxy();
-        let of_aws = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE";
-        let keys = if endpoint.provider.scheme == GOOGLE.scheme { google::KEYS } else { of_aws };
-        is_refused.then(|| format!("the request was anonymous: set {keys}")).into_iter().collect()
-    }
 }
 
+#[async_trait]
 impl HttpSource for S3Bucket {
     fn session(&self) -> &Session {
         &self.session
     }
 
-    fn list<'a>(&'a self, filter: &'a ObjectFilter) -> BoxFuture<'a, Result<Selection, Error>> {
-        Box::pin(listing::list(self, filter))
+    async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
+        listing::list(self, filter).await
     }
 
-    fn locate(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { self.session.endpoint.region().is_some() || discover_region(&self.session).await })
+    async fn locate(&self) -> bool {
+        self.session.endpoint.region().is_some() || discover_region(&self.session).await
     }
 
-    fn head<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        Box::pin(async { Ok(self.stat(&object.key).await?.object) })
-    }
-
-    fn head_exactly<'a>(&'a self, object: &'a Object) -> BoxFuture<'a, Result<Object, Error>> {
-        Box::pin(async { Ok(self.describe(&object.key, Ask::All).await?.object) })
+    async fn head(&self, object: &Object, ask: Ask) -> Result<Object, Error> {
+        Ok(self.describe(&object.key, ask).await?.object)
     }
 
     fn get_headers(&self, is_whole: bool) -> Headers {
@@ -151,10 +144,7 @@ impl Bucket for S3Bucket {
             return found;
         }
         // The response to a HEAD has no error code. That to a GET corrects clock and region, if one of them is wrong.
-        self.session
-            .request(Method::GET, "", &[("list-type", "2"), ("max-keys", "1"), ("prefix", key)], &[])
-            .await
-            .ok();
+        listing::list_one(self, key).await;
         self.stat(key).await
     }
 }

@@ -6,17 +6,16 @@
 
 use std::path::PathBuf;
 
-use zeroize::Zeroizing;
+use async_trait::async_trait;
 
-use crate::clock::ServerClock;
 use crate::credentials::file::read_token;
+use crate::credentials::instance_role;
 use crate::credentials::source::{CredentialProvider, Fetched};
-use crate::credentials::{Credentials, instance_role};
+use crate::credentials::token_client::TokenClient;
 use crate::error::CredentialsError;
 use ossc_http::authority::Authority;
-use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
-use ossc_http::{BoxFuture, exchange, uri};
+use ossc_http::uri;
 
 /// Address of the agent on ECS, for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
 pub(crate) const ECS_URL: &str = "http://169.254.170.2";
@@ -35,40 +34,28 @@ pub(crate) struct ContainerRole {
     pub(crate) token_file: Option<PathBuf>,
 }
 
+#[async_trait]
 impl CredentialProvider for ContainerRole {
     fn name(&self) -> String {
         "the container's role".to_owned()
     }
 
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, _: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        Box::pin(async { self.request_keys(dialer, self.name()).await.map(Some) })
-    }
-}
-
-impl ContainerRole {
-    async fn request_keys(&self, dialer: &Dialer, name: String) -> Result<Credentials, CredentialsError> {
-        let (server, path) = uri::split_address(&self.url);
-        let agent = Authority::parse(server)
-            .map_err(|reason| CredentialsError::permanent(name.clone(), format!("{server}: {reason}")))?;
-        if !agent.tls && !PLAIN_HOSTS.contains(&agent.host.as_str()) {
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        let server = uri::split_address(&self.url).0;
+        if Authority::parse(server).is_ok_and(|agent| !agent.tls && !PLAIN_HOSTS.contains(&&*agent.host)) {
             let reason =
                 format!("{server} could be any server: AWS_CONTAINER_CREDENTIALS_FULL_URI needs https");
-            return Err(CredentialsError::permanent(name, reason));
+            return Err(CredentialsError::permanent(reason));
         }
-        let transient = |reason: String| CredentialsError::transient(name.clone(), reason);
         let token = match &self.token_file {
-            Some(path) => Some(Zeroizing::new(read_token(path).await.map_err(transient)?.trim().to_owned())),
-            None => self.token.as_ref().map(|token| Zeroizing::new(token.expose().to_owned())),
+            Some(path) => Some(Secret::new(read_token(path).await?.trim())),
+            None => self.token.clone(),
         };
-        let headers: Vec<(&str, &str)> =
-            token.iter().map(|token| ("authorization", token.as_str())).collect();
-        let response =
-            exchange::get_credentials(dialer, &agent, if path.is_empty() { "/" } else { path }, &headers)
-                .await
-                .map_err(|error| transient(format!("{server} does not answer: {error}")))?;
+        let header = token.as_ref().map(|token| ("authorization", token.expose()));
+        let response = client.local().get(&self.url, header.as_slice()).await?;
         match response.status {
-            200 => instance_role::parse_credentials(&response.body).map_err(transient),
-            status => Err(transient(format!("{server} answered {status}"))),
+            200 => Ok(Some(instance_role::parse_credentials(&response.body)?)),
+            status => Err(format!("{server} answered {status}").into()),
         }
     }
 }

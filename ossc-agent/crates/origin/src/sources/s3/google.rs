@@ -7,16 +7,15 @@ pub(crate) mod key;
 
 use std::path::PathBuf;
 
+use async_trait::async_trait;
+
 use self::key::Key;
 use super::stores::{GOOGLE, GOOGLE_ENDPOINT, Store};
-use crate::clock::ServerClock;
 use crate::config::Config;
-use crate::credentials::oauth::TokenClient;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::credentials::token_client::TokenClient;
 use crate::location::{Location, Parsed};
 use crate::settings::{SettingError, Settings};
-use ossc_http::BoxFuture;
-use ossc_http::dial::Dialer;
 
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
 /// Variable with the path of a key file.
@@ -25,9 +24,6 @@ const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
 pub(super) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 /// Digits of a generation, which is a time in microseconds. A shorter number after a `#` is part of a name.
 const GENERATION_DIGITS: usize = 16;
-/// How to give credentials.
-pub(super) const KEYS: &str =
-    "GOOGLE_APPLICATION_CREDENTIALS, or run `gcloud auth application-default login`";
 
 /// Whether Google runs the server at this endpoint.
 pub(super) fn is_at(endpoint: &str) -> bool {
@@ -74,7 +70,7 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     // The ids of AWS's own keys begin so (docs.aws.amazon.com "IAM identifiers").
     let is_of_aws = |id: &str| id.starts_with("AKIA") || id.starts_with("ASIA");
     let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_of_aws(id));
-    let named = settings.named_file()?.or_else(|| settings.unit_file());
+    let named = settings.given_file()?;
     let is_auto = choice == "auto" && !has_hmac_key;
     if let Some(path) = named.as_ref().filter(|_| is_auto || choice == "file") {
         // A file of another format has an HMAC key.
@@ -111,22 +107,16 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
 #[derive(Debug)]
 pub(super) struct ServiceAccount(pub(super) String);
 
+#[async_trait]
 impl CredentialProvider for ServiceAccount {
     fn name(&self) -> String {
         "the service account of this machine".to_owned()
     }
 
-    fn is_bearer(&self) -> bool {
-        true
-    }
-
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        Box::pin(async move {
-            let (client, url) =
-                (TokenClient::new(self, dialer, clock), format!("http://{}{TOKEN_PATH}", self.0));
-            let response = client.get_from_machine(&url, ("metadata-flavor", "Google")).await?;
-            // The machine has no service account, and can still read public buckets.
-            (response.status != 404).then(|| client.token(&response)).transpose()
-        })
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        let url = format!("http://{}{TOKEN_PATH}", self.0);
+        let response = client.local().get(&url, &[("metadata-flavor", "Google")]).await?;
+        // The machine has no service account, and can still read public buckets.
+        (response.status != 404).then(|| client.token(&response)).transpose()
     }
 }

@@ -7,10 +7,11 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
+use crate::http_source::Ask;
 use crate::session::Session;
 use ossc_base::{Algorithm, Certainty, Digest, Object};
 
@@ -23,24 +24,16 @@ const MEGABYTE: u64 = 1_000_000;
 /// Default part sizes of the `aws` command and boto3, mc, s5cmd, s3cmd, and rclone.
 const USUAL_SIZES: [u64; 5] = [8 * MIB, 16 * MIB, 50 * MIB, 15 * MIB, 5 * MIB];
 
-/// The parts to ask for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ask {
-    /// And the others, if these two show that the parts are unequal.
-    FirstAndLast,
-    All,
-}
-
 /// Asks a bucket for the sizes of parts.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct PartRequests {
     session: Arc<Session>,
-    permits: Arc<Semaphore>,
+    permits: Semaphore,
 }
 
 impl PartRequests {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        Self { session, permits: Arc::new(Semaphore::new(MAX_REQUESTS)) }
+        Self { session, permits: Semaphore::new(MAX_REQUESTS) }
     }
 
     /// The composite checksum `digest` with the sizes of its `count` parts. None if the store does not tell them.
@@ -69,23 +62,11 @@ impl PartRequests {
 
     /// The sizes of all parts but the first and the last one.
     async fn sizes_between(&self, key: &str, count: u32) -> Option<Vec<u64>> {
-        let (mut requests, mut sizes) = (JoinSet::new(), Vec::new());
-        for number in 2..count {
-            let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
-            while let Some(size) = requests.try_join_next() {
-                sizes.push(size.ok()??);
-            }
-            let (this, key) = (self.clone(), key.to_owned());
-            requests.spawn(async move {
-                let _permit = permit;
-                Some((number, this.size_of(&key, number).await?))
-            });
-        }
-        while let Some(size) = requests.join_next().await {
-            sizes.push(size.ok()??);
-        }
-        sizes.sort_unstable();
-        Some(sizes.into_iter().map(|(_, size)| size).collect())
+        let ask = |number| async move {
+            let _permit = self.permits.acquire().await;
+            self.size_of(key, number).await.ok_or(())
+        };
+        stream::iter(2..count).map(ask).buffered(MAX_REQUESTS).try_collect().await.ok()
     }
 
     async fn size_of(&self, key: &str, number: u32) -> Option<u64> {

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use async_trait::async_trait;
 use nix::unistd::{Uid, geteuid};
 use zeroize::Zeroizing;
 
@@ -13,15 +14,12 @@ use super::assumed_role::AssumedRole;
 use super::endpoint::aws_host;
 use super::ini;
 use super::sso::SsoRole;
-use crate::clock::ServerClock;
 use crate::credentials::Credentials;
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
+use crate::credentials::token_client::TokenClient;
 use crate::credentials::user_file::UserFile;
 use crate::credentials::user_shell::UserShell;
-use crate::error::CredentialsError;
-use ossc_http::BoxFuture;
-use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
 
 /// Most roles that are assumed one after another; a profile may lead back to itself.
@@ -123,6 +121,7 @@ impl Section<'_> {
     }
 }
 
+#[async_trait]
 impl CredentialProvider for AwsProfile {
     fn name(&self) -> String {
         format!(
@@ -133,42 +132,33 @@ impl CredentialProvider for AwsProfile {
         )
     }
 
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        Box::pin(async {
-            let fail = |reason| CredentialsError::transient(self.name(), reason);
-            let profile = self.clone();
-            let read = tokio::task::spawn_blocking(move || profile.read()).await;
-            let (source, roles) = read.unwrap_or_else(|error| Err(error.to_string())).map_err(fail)?;
-            let mut keys = match source {
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        let profile = self.clone();
+        let read = tokio::task::spawn_blocking(move || profile.read()).await;
+        let (source, roles) = read.map_err(|error| error.to_string())??;
+        let mut keys =
+            match source {
                 ProfileKeys::Keys(keys) => keys,
-                ProfileKeys::Source(source) => source
-                    .fetch(dialer, clock)
-                    .await?
-                    .ok_or_else(|| fail("its source has no keys".to_owned()))?,
-                ProfileKeys::Process(command, user) => self.shell.run(&command, user).await.map_err(fail)?,
-                ProfileKeys::Login(command, user) => self.shell.run(&command, user).await.map_err(|_| {
-                    fail(
-                        "the login has expired, or the `aws` command is not in the PATH: run `aws login`"
-                            .to_owned(),
-                    )
-                })?,
+                ProfileKeys::Source(source) => source.fetch(client).await?.ok_or("its source has no keys")?,
+                ProfileKeys::Process(command, user) => self.shell.run(&command, user).await?,
+                ProfileKeys::Login(command, user) => self.shell.run(&command, user).await.or(Err(
+                    "the login has expired, or the `aws` command is not in the PATH: run `aws login`",
+                ))?,
                 ProfileKeys::Sso(role, renewal) => {
-                    let expired =
-                        || fail("the login is missing or has expired: run `aws sso login`".to_owned());
-                    match role.cached_token(&self.home, clock.now()).await {
-                        Some(token) => role.fetch(&token, dialer).await.map_err(fail)?,
+                    match role.cached_token(&self.home, client.clock.now()).await {
+                        Some(token) => role.fetch(&token, client).await?,
                         None => {
-                            let (command, user) = renewal.ok_or_else(expired)?;
-                            self.shell.run(&command, user).await.map_err(|_| expired())?
+                            let expired = "the login is missing or has expired: run `aws sso login`";
+                            let (command, user) = renewal.ok_or(expired)?;
+                            self.shell.run(&command, user).await.or(Err(expired))?
                         }
                     }
                 }
             };
-            for role in roles {
-                keys = role.fetch(&keys, dialer, clock).await?;
-            }
-            Ok(Some(keys))
-        })
+        for role in roles {
+            keys = role.fetch(&keys, client).await?;
+        }
+        Ok(Some(keys))
     }
 }
 

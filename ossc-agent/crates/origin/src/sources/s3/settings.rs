@@ -171,7 +171,7 @@ fn is_json(path: &Path) -> bool {
 /// The profile, and the files that it may be in.
 fn profile(settings: &Settings<'_>, region: Option<String>) -> Result<AwsProfile, SettingError> {
     let (env, home) = (settings.env, settings.home.clone().unwrap_or_default());
-    let credentials_file = settings.named_file()?.or_else(|| settings.unit_file());
+    let credentials_file = settings.given_file()?;
     let config_file =
         env.get("AWS_CONFIG_FILE").map(|path| env.path("AWS_CONFIG_FILE", path.as_ref())).transpose()?;
     Ok(AwsProfile {

@@ -6,17 +6,17 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use jiff::Timestamp;
 use serde::Deserialize;
 use sha1::{Digest as _, Sha1};
 
+use crate::clock::parse_time;
 use crate::credentials::Credentials;
 use crate::credentials::file::read_text;
+use crate::credentials::token_client::TokenClient;
+use crate::error::CredentialsError;
 use ossc_base::text::hex;
-use ossc_http::authority::Authority;
-use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
-use ossc_http::{exchange, uri};
+use ossc_http::uri;
 
 /// A role that a login gives access to.
 #[derive(Debug)]
@@ -58,24 +58,22 @@ impl SsoRole {
         let cached: CachedToken =
             serde_json::from_str(&read_text(&path, ossc_sys::user_path::open).await.ok()?).ok()?;
         // Old versions of the command write `UTC` for `Z`.
-        let expires: Timestamp = cached.expires_at.replace("UTC", "Z").parse().ok()?;
-        (SystemTime::from(expires) > now).then_some(cached.access_token)
+        (parse_time(&cached.expires_at.replace("UTC", "Z"))? > now).then_some(cached.access_token)
     }
 
     /// Exchanges the access token for keys.
-    pub(super) async fn fetch(&self, token: &Secret, dialer: &Dialer) -> Result<Credentials, String> {
-        let portal = dialer.proxies.apply(Authority::parse(&self.portal_url)?);
+    pub(super) async fn fetch(
+        &self,
+        token: &Secret,
+        client: TokenClient<'_>,
+    ) -> Result<Credentials, CredentialsError> {
+        let portal = self.portal_url.trim_end_matches('/');
         let query = uri::query(&[("account_id", &self.account_id), ("role_name", &self.role_name)]);
-        let (target, headers) =
-            (format!("/federation/credentials?{query}"), [("x-amz-sso_bearer_token", token.expose())]);
-        let response = exchange::get_credentials(dialer, &portal, &target, &headers).await;
-        let response = response.map_err(|error| format!("{} does not answer: {error}", self.portal_url))?;
-        let Ok(Reply { role_credentials: keys }) = serde_json::from_slice(&response.body) else {
-            return Err(format!(
-                "{} answered {}: run `aws sso login`, and check account and role",
-                self.portal_url, response.status
-            ));
-        };
+        let url = format!("{portal}/federation/credentials?{query}");
+        let response = client.get(&url, &[("x-amz-sso_bearer_token", token.expose())]).await?;
+        let Reply { role_credentials: keys } = serde_json::from_slice(&response.body).map_err(|_| {
+            format!("{portal} answered {}: run `aws sso login`, and check account and role", response.status)
+        })?;
         Ok(Credentials {
             access_key_id: keys.access_key_id,
             access_key_secret: keys.secret_access_key,

@@ -41,6 +41,7 @@ const PROVIDER: Provider = Provider {
         (412, "PreconditionFailed"),
         (503, "SlowDown"),
     ],
+    keys: Some("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"),
     is_web_api: false,
 };
 /// A provider that sends a CRC-64/XZ with each response, as OSS does.
@@ -140,6 +141,7 @@ const CODES: &[Row] = &[
 pub(super) const GOOGLE: Provider = Provider {
     name: "Google Cloud Storage",
     scheme: "gs",
+    keys: Some("GOOGLE_APPLICATION_CREDENTIALS, or run `gcloud auth application-default login`"),
     codes: &[
         (
             "AccessDenied",

@@ -5,23 +5,25 @@
 
 use std::path::Path;
 
+use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::clock::ServerClock;
 use crate::credentials::Credentials;
 use crate::credentials::file::read_token;
-use crate::credentials::oauth::TokenClient;
 use crate::credentials::source::{CredentialProvider, Fetched};
+use crate::credentials::token_client::{FORM, TokenClient};
 use crate::credentials::user_file::UserFile;
 use crate::error::CredentialsError;
-use ossc_http::dial::Dialer;
 use ossc_http::secret::Secret;
-use ossc_http::{BoxFuture, uri};
+use ossc_http::uri;
 
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
 const IMPERSONATION_URL: &str = "service_account_impersonation_url";
+const LOGIN_ADVICE: &str =
+    "run `gcloud auth application-default login`, or set --credentials anonymous for a public bucket";
 /// Values of `type`. The first two need no URL, path or program.
 const TYPES: [&str; 5] = [
     "service_account",
@@ -77,15 +79,13 @@ impl Key {
 
     /// The token of the key itself, before any impersonation.
     async fn own_token(
-        &self,
-        client: &TokenClient<'_>,
+        client: TokenClient<'_>,
         key: &Value,
         scope: &str,
     ) -> Result<Credentials, CredentialsError> {
-        let field = |name| required(client, key, name);
+        let field = |name| required(key, name);
         let url = key["token_uri"].as_str().or(key["token_url"].as_str()).unwrap_or(TOKEN_URL);
-        let refresh =
-            || Ok(vec![("grant_type", "refresh_token"), ("refresh_token", field("refresh_token")?)]);
+
         match field("type")? {
             "service_account" => {
                 let claims = json!({"iss": field("client_email")?, "scope": scope, "aud": TOKEN_URL});
@@ -96,7 +96,7 @@ impl Key {
                 )?;
                 let form =
                     [("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"), ("assertion", &jwt)];
-                client.post_form(url, None, &form).await
+                client.post_form(url, &form).await
             }
             "external_account" => {
                 let subject = subject_token(client, &key["credential_source"]).await?;
@@ -111,75 +111,74 @@ impl Key {
                 let project = field("workforce_pool_user_project")
                     .map(|id| uri::component(&json!({"userProject": id}).to_string()));
                 form.extend(project.as_deref().map(|options| ("options", options)));
-                client.post_form(url, None, &form).await
+                client.post_form(url, &form).await
             }
-            "authorized_user" => {
-                let mut form: Vec<_> = refresh()?;
-                form.extend([("client_id", field("client_id")?), ("client_secret", field("client_secret")?)]);
-                let advice = "; run `gcloud auth application-default login`, or set --credentials anonymous for a public bucket";
-                TokenClient { advice, ..client.clone() }.post_form(url, None, &form).await
-            }
-            _ => {
-                let basic = STANDARD.encode(format!("{}:{}", field("client_id")?, field("client_secret")?));
-                client.post_form(url, Some(&format!("Basic {basic}")), &refresh()?).await
+            // A login of `gcloud`. RFC 6749, 2.3.1 has both ways to name the client.
+            kind => {
+                let (id, secret) = (field("client_id")?, field("client_secret")?);
+                let mut form =
+                    vec![("grant_type", "refresh_token"), ("refresh_token", field("refresh_token")?)];
+                let basic = format!("Basic {}", STANDARD.encode(format!("{id}:{secret}")));
+                let mut headers = vec![FORM];
+                match kind {
+                    "authorized_user" => form.extend([("client_id", id), ("client_secret", secret)]),
+                    _ => headers.push(("authorization", &basic)),
+                }
+                let response = client.send(Method::POST, url, &headers, &uri::query(&form)).await?;
+                client.token(&response).map_err(|error| error.with_advice(LOGIN_ADVICE))
             }
         }
     }
 }
 
+#[async_trait]
 impl CredentialProvider for Key {
     fn name(&self) -> String {
         self.name.clone()
     }
 
-    fn is_bearer(&self) -> bool {
-        true
-    }
-
-    fn fetch<'a>(&'a self, dialer: &'a Dialer, clock: &'a ServerClock) -> BoxFuture<'a, Fetched> {
-        Box::pin(async move {
-            let (client, key) = (TokenClient::new(self, dialer, clock), self.document());
-            let source = &key["source_credentials"];
-            let scope =
-                if key[IMPERSONATION_URL].is_string() { "cloud-platform" } else { "devstorage.read_only" };
-            let scope = format!("https://www.googleapis.com/auth/{scope}");
-            let mut token =
-                self.own_token(&client, if source.is_object() { source } else { &key }, &scope).await?;
-            for key in [source, &key] {
-                let Some(url) = key[IMPERSONATION_URL].as_str() else { continue };
-                let bearer = format!("Bearer {}", token.access_key_secret.expose());
-                let headers = [("authorization", &*bearer), ("content-type", "application/json")];
-                let body = json!({"scope": [scope], "delegates": key["delegates"]});
-                token = client.token(&client.send(url, &headers, body.to_string()).await?)?;
-            }
-            Ok(Some(token))
-        })
+    async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
+        let key = self.document();
+        let source = &key["source_credentials"];
+        let scope =
+            if key[IMPERSONATION_URL].is_string() { "cloud-platform" } else { "devstorage.read_only" };
+        let scope = format!("https://www.googleapis.com/auth/{scope}");
+        let mut token =
+            Self::own_token(client, if source.is_object() { source } else { &key }, &scope).await?;
+        for key in [source, &key] {
+            let Some(url) = key[IMPERSONATION_URL].as_str() else { continue };
+            let bearer = format!("Bearer {}", token.access_key_secret.expose());
+            let headers = [("authorization", &*bearer), ("content-type", "application/json")];
+            let body = json!({"scope": [scope], "delegates": key["delegates"]});
+            token = client.token(&client.send(Method::POST, url, &headers, &body.to_string()).await?)?;
+        }
+        Ok(Some(token))
     }
 }
 
 /// The token of another provider that an external account exchanges.
-async fn subject_token(client: &TokenClient<'_>, source: &Value) -> Result<String, CredentialsError> {
+async fn subject_token(client: TokenClient<'_>, source: &Value) -> Result<String, CredentialsError> {
     let text = match (source["file"].as_str(), source["url"].as_str()) {
-        (Some(path), _) => read_token(path.as_ref()).await.map_err(|reason| client.fail(reason))?.to_string(),
+        (Some(path), _) => read_token(path.as_ref()).await?.to_string(),
         // The URL of an environment is that of AWS's metadata service.
         (_, Some(url)) if source["environment_id"].is_null() => {
             let headers = source["headers"].as_object().into_iter().flatten();
             let headers: Vec<_> =
                 headers.filter_map(|(name, value)| Some((&**name, value.as_str()?))).collect();
-            let response = client.send(url, &headers, String::new()).await?;
+            let response = client.get(url, &headers).await?;
             if response.status != 200 {
-                return Err(client.fail(format!("its credential_source answered {}", response.status)));
+                return Err(format!("its credential_source answered {}", response.status).into());
             }
             String::from_utf8_lossy(&response.body).into_owned()
         }
         _ => {
-            return Err(
-                client.refuse("only a file or a URL is supported as credential_source, not AWS or a program")
-            );
+            return Err(CredentialsError::permanent(
+                "only a file or a URL is supported as credential_source, not AWS or a program",
+            ));
         }
     };
     let Some(name) = source["format"]["subject_token_field_name"].as_str() else { return Ok(text) };
-    required(client, &serde_json::from_str(&text).unwrap_or_default(), name).map(str::to_owned)
+    required(&serde_json::from_str(&text).unwrap_or_default(), name).map(str::to_owned)
 }
 
 /// The document, if it has one of these types.
@@ -191,10 +190,6 @@ fn parse(text: &str, types: &[&str]) -> Result<Value, String> {
     is_known.then_some(document).ok_or_else(|| format!("its \"type\" must be one of {}", types.join(", ")))
 }
 
-fn required<'a>(
-    client: &TokenClient<'_>,
-    document: &'a Value,
-    name: &str,
-) -> Result<&'a str, CredentialsError> {
-    document[name].as_str().ok_or_else(|| client.refuse(format!("it has no \"{name}\"")))
+fn required<'a>(document: &'a Value, name: &str) -> Result<&'a str, CredentialsError> {
+    document[name].as_str().ok_or_else(|| CredentialsError::permanent(format!("it has no \"{name}\"")))
 }

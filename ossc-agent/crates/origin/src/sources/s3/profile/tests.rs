@@ -1,6 +1,8 @@
 //! Tests of profiles: their settings, their roles, their programs and their logins.
 
 use super::*;
+use crate::clock::ServerClock;
+use ossc_http::dial::Dialer;
 
 fn profile(name: &str, credentials: &str, config: &str) -> (tempfile::TempDir, AwsProfile) {
     let folder = tempfile::tempdir().unwrap();
@@ -17,7 +19,9 @@ fn id(profile: &AwsProfile) -> Result<String, String> {
         Vec::new(),
         ossc_http::request_observer::RequestObserver::new(Default::default(), &[]),
     );
-    let keys = runtime.block_on(profile.fetch(&dialer, &ServerClock::default()));
+    let keys = runtime.block_on(
+        CredentialSource::provider(profile.clone()).fetch(TokenClient::new(&dialer, &ServerClock::default())),
+    );
     Ok(keys.map_err(|error| error.to_string())?.unwrap().access_key_id)
 }
 
@@ -191,7 +195,7 @@ fn a_login_or_a_named_source_gives_keys() {
     assert!(id(&profile).unwrap_err().contains("aws sso login"));
     profile.name = "role".to_owned();
     assert!(id(&profile).unwrap_err().contains("credential_source Environment"));
-    let keys = Credentials { access_key_id: "ENV".to_owned(), ..Credentials::bearer(Secret::new("s"), None) };
+    let keys = Credentials::new("ENV", "s");
     profile.named_sources.push(("Environment", CredentialSource::Static(keys, ["ID", "SECRET"])));
     assert_eq!(id(&profile).unwrap(), "ROLE");
 }

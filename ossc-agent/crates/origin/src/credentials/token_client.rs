@@ -1,6 +1,6 @@
-//! Requests OAuth 2.0 access tokens, and signs the JWTs that buy them.
+//! Sends the requests of all sources of credentials, and signs JWTs.
 //!
-//! Google and Azure choose the addresses and parameters. Protocols: RFC 6749 and RFC 7523. No redirect is followed, and no error
+//! Each source chooses its addresses and parameters. Protocols: RFC 6749 and RFC 7523. No redirect is followed, and no error
 //! quotes a request.
 
 use std::time::{Duration, SystemTime};
@@ -14,100 +14,85 @@ use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;
 
 use super::Credentials;
-use super::source::CredentialProvider;
-use crate::clock::ServerClock;
+use crate::clock::{ServerClock, parse_time};
 use crate::error::{CredentialsError, sanitize_for_log};
+use crate::provider::Reaction;
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 use ossc_http::exchange::{self, Limits, Response};
-use ossc_http::proxy_variables::ProxyVariables;
 use ossc_http::request_observer::{Operation, RequestInfo};
-use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), max_body_bytes: 64 << 10 };
+/// The header of a request with a form.
+pub(crate) const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// Lifetime of a token whose end is not told, seconds. `az` before 2.54 tells it only in local time, and renews a token 5 minutes
 /// before its end.
 const DEFAULT_LIFETIME_SECONDS: u64 = 300;
 
-/// Requests the tokens of one source of credentials.
-#[derive(Clone)]
+/// Client of the services that issue keys and tokens.
+#[derive(Clone, Copy)]
 pub(crate) struct TokenClient<'a> {
-    /// Name of the source, for messages.
-    pub(crate) name: String,
-    /// The end of the message about a refusal.
-    pub(crate) advice: &'static str,
     pub(crate) dialer: &'a Dialer,
     pub(crate) clock: &'a ServerClock,
+    pub(crate) timeout: Duration,
+    /// The service belongs to this machine, so no proxy can reach it.
+    pub(crate) is_local: bool,
+    /// The registry that has named the service.
+    pub(crate) named_by: Option<&'a Authority>,
+    /// What the audit log says of a request; None = its path.
+    pub(crate) info: Option<RequestInfo<'a>>,
 }
 
 impl<'a> TokenClient<'a> {
-    pub(crate) fn new(source: &dyn CredentialProvider, dialer: &'a Dialer, clock: &'a ServerClock) -> Self {
-        Self { name: source.name(), advice: "", dialer, clock }
+    pub(crate) fn new(dialer: &'a Dialer, clock: &'a ServerClock) -> Self {
+        Self { dialer, clock, timeout: Duration::from_secs(10), is_local: false, named_by: None, info: None }
     }
 
-    /// A failure that only a person can fix.
-    pub(crate) fn refuse(&self, reason: impl Into<String>) -> CredentialsError {
-        CredentialsError::permanent(self.name.clone(), reason.into() + self.advice)
+    /// The client for a service of this machine.
+    pub(crate) fn local(self) -> Self {
+        Self { is_local: true, ..self }
     }
 
-    /// A failure that may be temporary.
-    pub(crate) fn fail(&self, reason: String) -> CredentialsError {
-        CredentialsError::transient(self.name.clone(), reason)
+    pub(crate) async fn get(self, url: &str, headers: &[(&str, &str)]) -> Result<Response, CredentialsError> {
+        self.send(Method::GET, url, headers, "").await
     }
 
-    /// Sends a POST, or a GET if the body is empty.
     pub(crate) async fn send(
-        &self,
+        self,
+        method: Method,
         url: &str,
         headers: &[(&str, &str)],
-        body: String,
-    ) -> Result<Response, CredentialsError> {
-        self.exchange(&self.dialer.proxies, url, headers, body).await
-    }
-
-    /// Sends a GET to the metadata service of this machine, which no proxy can reach.
-    pub(crate) async fn get_from_machine(
-        &self,
-        url: &str,
-        header: (&str, &str),
-    ) -> Result<Response, CredentialsError> {
-        self.exchange(&ProxyVariables::default(), url, &[header], String::new()).await
-    }
-
-    async fn exchange(
-        &self,
-        proxies: &ProxyVariables,
-        url: &str,
-        headers: &[(&str, &str)],
-        body: String,
+        body: &str,
     ) -> Result<Response, CredentialsError> {
         let (server, target) = uri::split_address(url);
-        let server =
-            Authority::parse(server).map_err(|reason| self.refuse(format!("its address: {reason}")))?;
+        let server = Authority::parse(server)
+            .map_err(|reason| CredentialsError::permanent(format!("its address: {reason}")))?;
+        let authority = &if self.is_local { server } else { self.dialer.proxies.apply(server) };
+        let target = if target.is_empty() { "/" } else { target };
+        let path = target.split('?').next().unwrap_or_default();
+        let info = self.info.unwrap_or(RequestInfo::control(Operation::Credentials, path, 1));
         let request = exchange::Request {
-            method: if body.is_empty() { Method::GET } else { Method::POST },
-            authority: &proxies.apply(server),
-            target: if target.is_empty() { "/" } else { target },
+            method,
+            authority,
+            hub: self.named_by,
+            target,
             headers,
-            body: body.into(),
-            info: RequestInfo::control(Operation::Credentials, "token", 1),
+            body: body.to_owned().into(),
+            info,
         };
-        let server = request.authority.origin();
-        let response = exchange::send(self.dialer, request, LIMITS).await;
-        response.map_err(|error| self.fail(format!("{server} does not answer: {error}")))
+        let limits = Limits { timeout: self.timeout, max_body_bytes: MAX_RESPONSE_BYTES };
+        let response = exchange::send(self.dialer, request, limits).await;
+        Ok(response.map_err(|error| format!("{} does not answer: {error}", authority.origin()))?)
     }
 
     /// The token that a service gives for a form.
     pub(crate) async fn post_form(
-        &self,
+        self,
         url: &str,
-        authorization: Option<&str>,
         form: &[(&str, &str)],
     ) -> Result<Credentials, CredentialsError> {
-        let mut headers = vec![("content-type", "application/x-www-form-urlencoded")];
-        headers.extend(authorization.map(|value| ("authorization", value)));
-        self.token(&self.send(url, &headers, uri::query(form)).await?)
+        self.token(&self.send(Method::POST, url, &[FORM], &uri::query(form)).await?)
     }
 
     /// The token in a response.
@@ -115,10 +100,10 @@ impl<'a> TokenClient<'a> {
         parse_token(&response.body, self.clock.now()).map_err(|text| {
             let reason = format!("the token service answered {}: {text}", response.status);
             match response.status {
-                429 => CredentialsError::throttled(self.name.clone(), reason),
+                429 => CredentialsError::new(Reaction::SlowDown, reason),
                 // Azure's metadata service answers 404 and 410 during its updates ("How to use managed identities", "Error handling").
-                400..=403 => self.refuse(reason),
-                _ => self.fail(reason),
+                400..=403 => CredentialsError::permanent(reason),
+                _ => reason.into(),
             }
         })
     }
@@ -140,7 +125,9 @@ impl<'a> TokenClient<'a> {
             key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256])?.sign(text.as_bytes()).ok()
         };
         let signature = sign().ok_or_else(|| {
-            self.refuse("it has no RSA key of 2048 to 4096 bits in PEM format without a password")
+            CredentialsError::permanent(
+                "it has no RSA key of 2048 to 4096 bits in PEM format without a password",
+            )
         })?;
         Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
@@ -159,7 +146,7 @@ pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, S
     let seconds =
         |name: &str| document[name].to_string().trim_matches('"').parse::<u32>().ok().map(u64::from);
     let end = seconds("expires_on").map(|end| SystemTime::UNIX_EPOCH + Duration::from_secs(end));
-    let end = end.or_else(|| Some(text(&["/expireTime"])?.parse::<jiff::Timestamp>().ok()?.into()));
+    let end = end.or_else(|| parse_time(text(&["/expireTime"])?));
     let lifetime = Duration::from_secs(seconds("expires_in").unwrap_or(DEFAULT_LIFETIME_SECONDS));
-    Ok(Credentials::bearer(Secret::new(token), end.or(now.checked_add(lifetime))))
+    Ok(Credentials { expiration: end.or(now.checked_add(lifetime)), ..Credentials::bearer(token) })
 }
