@@ -28,7 +28,7 @@ def add(kind: str, content: bytes) -> dict[str, object]:
 
 empty_tar = bytes(1024)
 rootfs = {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(empty_tar).hexdigest()}"]}
-config = {"architecture": "amd64", "os": "linux", "rootfs": rootfs}
+config = {"architecture": "amd64", "os": "linux", "rootfs": rootfs, "history": [{"created_by": "base"}]}
 manifest = {
     "schemaVersion": 2,
     "mediaType": "application/vnd.oci.image.manifest.v1+json",

@@ -13,7 +13,7 @@ use super::{POLL, TIMEOUT, free_ports};
 use crate::cmd::{self, ChildGuard};
 
 /// A rate at which the files take some seconds, so that something can happen meanwhile.
-const SLOW: [&str; 2] = ["--bandwidth-limit=4M", "--block-size=1M"];
+const SLOW: [&str; 4] = ["--bandwidth-limit=4M", "--block-size=1M", "--threads=1", "--connections=2"];
 
 /// A model with the files of the folder `files`.
 pub(super) struct Downloads<'a> {
@@ -35,12 +35,8 @@ impl Downloads<'_> {
     pub(super) fn start(&self, to: &str) -> Result<ChildGuard> {
         let log = File::create(self.dir.join(format!("{to}.log")))?;
         let download = ChildGuard::spawn(self.download(to).args(SLOW).stdout(Stdio::null()).stderr(log))?;
-        let (began, mut du) = (Instant::now(), Command::new("du"));
-        du.args(["--summarize", "--block-size=1M"]).arg(self.dir.join(to));
-        let mebibytes = |du: &mut Command| {
-            String::from_utf8(du.output().ok()?.stdout).ok()?.split('\t').next()?.parse::<u32>().ok()
-        };
-        while mebibytes(&mut du) < Some(6) {
+        let began = Instant::now();
+        while written_bytes(&self.dir.join(to)) < 6 << 20 {
             ensure!(began.elapsed() < TIMEOUT, "the download makes no progress");
             std::thread::sleep(POLL);
         }
@@ -73,7 +69,12 @@ impl Downloads<'_> {
         let mut download = self.start("killed")?;
         download.child().kill()?;
         ensure!(download.child().wait()?.code().is_none(), "the download had ended");
-        println!("after a kill: {}", cmd::output(self.download("killed").arg(SLOW[1]))?.trim());
+        let line = cmd::output(self.download("killed").arg(SLOW[1]))?;
+        ensure!(
+            line.contains("23.0 MiB; fetched") && !line.contains("fetched 23."),
+            "nothing was kept: {line}"
+        );
+        println!("after a kill: {}", line.trim());
         self.compare("killed")?;
         Ok(fs::remove_dir_all(self.dir.join("killed"))?)
     }
@@ -84,7 +85,7 @@ impl Downloads<'_> {
         let start = |index: usize, url: &str| {
             let (mut agent, name) = ((self.agent)(), format!("nodes/{index}"));
             agent.args(["--from", url, "--model-dir", &name, "--state-dir", &format!("{name}.state")]);
-            agent.args(["--log-level=warn", "--insecure-peers", "--takeover-deadline=0"]);
+            agent.args(["--log-level=warn", "--insecure-peers", "--peers-linger=0", "--takeover-deadline=0"]);
             agent.env("OSSC_PEERS_LISTEN", &addresses[index]).env("OSSC_PEERS", addresses.join(","));
             agent
         };
@@ -102,5 +103,16 @@ impl Downloads<'_> {
         ensure!(of_peer > 0, "no block came from the peer:\n{audit}");
         println!("two peers: the second sent {of_peer} requests to the first");
         self.compare("nodes/1").map(|()| audit)
+    }
+}
+
+/// About the bytes below a path that are not zeros. A file has its size and its space before it has contents.
+fn written_bytes(path: &Path) -> usize {
+    const STEP: usize = 4096;
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| written_bytes(&entry.path())).sum(),
+        Err(_) => {
+            fs::read(path).unwrap_or_default().iter().step_by(STEP).filter(|byte| **byte != 0).count() * STEP
+        }
     }
 }

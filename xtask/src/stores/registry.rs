@@ -75,7 +75,7 @@ impl Site<'_> {
             downloads.with_changed_bits(proxy)?;
             downloads.with_kill()?;
             let reference = format!("{host}/org/{}", name.split('/').next().unwrap_or(name));
-            let digest = cmd::output(self.oras()?.args(["resolve", &reference]))?;
+            let digest = cmd::output(self.oras()?.args(["resolve", "--plain-http", &reference]))?;
             let by_digest = downloads.url.replacen(&reference, &format!("{reference}@{}", digest.trim()), 1);
             downloads.with_peers(&by_digest)?;
         }
