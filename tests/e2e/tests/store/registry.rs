@@ -87,7 +87,10 @@ fn the_files_of_a_tar_are_fetched_once_and_checked_against_its_digest() -> anyho
     fs::remove_dir_all(site.path("model"))?;
     site.server.faults().add(flip.times(1));
     ensure!(expect_members(&site, &with_keys(&site))?.contains("checksum_mismatched"), "no bit was changed");
-    Ok(())
+    // In the small file, which comes with the headers.
+    fs::remove_dir_all(site.path("model"))?;
+    site.server.faults().add(Rule::new(Fault::Flip { offset: 515 }).key("weights.tar").times(1));
+    expect_members(&site, &with_keys(&site)).map(drop)
 }
 
 #[test]

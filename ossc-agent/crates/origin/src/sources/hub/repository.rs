@@ -1,4 +1,4 @@
-//! Requests to a hub or a registry about a repository, and the files in their responses.
+//! Requests about a repository of a hub or a registry, and its files.
 
 use std::sync::Arc;
 use std::time::SystemTime;

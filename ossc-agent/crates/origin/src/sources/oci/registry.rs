@@ -138,7 +138,13 @@ impl Registry {
         let mut index = TarIndex::default();
         while let Some(range) = index.next_range(size) {
             let header = format!("bytes={}-{}", range.start(), range.end() - 1);
-            let response = self.repository.get(&blob, &[("range", &header)]).await?;
+            let headers = [("range", header.as_str())];
+            // The files are checked against these bytes, so fetching a file again would not mend an error in them.
+            let get = || self.repository.get(&blob, &headers);
+            let (response, again) = tokio::try_join!(get(), get())?;
+            if response.body != again.body {
+                return Err(invalid("two responses for one range differ"));
+            }
             if response.body.len() as u64 != range.len() {
                 return Err(Error::NoRanges { target });
             }

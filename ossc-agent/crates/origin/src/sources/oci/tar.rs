@@ -10,7 +10,7 @@ use tar::EntryType;
 use ossc_base::{Algorithm, ByteRange, Digest};
 
 /// Bytes of a range. The headers of a file must fit into it, and so must the end of the archive.
-const WINDOW_BYTES: u64 = 256 << 10;
+const WINDOW_BYTES: u64 = 128 << 10;
 /// Headers and contents are padded to a multiple of this size (tar(5)).
 const RECORD_BYTES: u64 = 512;
 /// Most entries of a layer, and most bytes of it that stay in memory for the check of its digest.
@@ -143,7 +143,7 @@ pub(crate) mod tests {
     fn kept_bytes_and_unread_files_make_up_the_layer() {
         let long = format!("models/{}/a", "x".repeat(200));
         // The second header begins before, at and after the end of the first range.
-        for first in [0, 1, 260_000, 260_600, 261_100, 261_120, 261_632, 261_633, 900_001] {
+        for first in [0, 1, 128_928, 129_528, 130_028, 130_048, 130_560, 130_561, 900_001] {
             let files = [
                 ("models/first", first),
                 (&long, 3),
