@@ -17,9 +17,10 @@ use nix::sys::stat::fchmod;
 use super::data_file::{Descriptor, File, Parts};
 use super::dir::{all_files, unless_dictated};
 use super::error::Error;
+use super::file_role::is_weights;
 use super::loaded::{self, Location};
 use super::model_dir::ModelDir;
-use super::model_files::{FileCount, ModelFiles, OpenReport, PendingStart};
+use super::model_files::{FileCount, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, PendingStart};
 use super::object_path::{self, ObjectPath, STATE_DIR};
 use super::ready_file::ReadyRecord;
 use super::reclaim::{self, SpaceNeeded};
@@ -249,6 +250,8 @@ pub(super) fn open(
         undo_steps: rollback.disarm(),
         ..PendingStart::default()
     });
+    // Engines obey a further file of a loaded model, such as a chat template, so it must not have zeros after a power loss.
+    let is_addition = report.resumed.files == 0 && (1..report.complete.bytes).contains(&report.new.bytes);
     let model_files = ModelFiles {
         files,
         report,
@@ -260,7 +263,7 @@ pub(super) fn open(
         needs_sync: AtomicBool::new(false),
         owner: start.owner,
     };
-    if !is_offline && !is_staging && (has_earlier || model_files.is_update()) {
+    if !is_offline && !is_staging && (has_earlier || is_addition || model_files.is_update()) {
         model_files.require_sync();
     }
     if let Some(local) = local {
@@ -470,10 +473,11 @@ fn apply_plan(
     match plan {
         FilePlan::Keep { record, .. } => {
             // An equal file from another prefix belongs to both versions until the update is complete. A full disk is reported later.
-            if record.object.key != file.object().key
-                && state_dir::read_note(model, &earlier_name(&name.hash())).is_none()
-            {
-                directories.state.write_earlier(&record).unwrap_or_default();
+            let earlier = earlier_name(&name.hash());
+            if record.object.key != file.object().key && state_dir::read_note(model, &earlier).is_none() {
+                // A power loss must not tear this record while the new one stays, or the next update would not ask for the file.
+                let sync = id.index() < MAX_SINGLE_SYNCS || is_weights(name.as_str(), layout.size());
+                directories.state.write_record_as(&earlier, &record, sync, true).unwrap_or_default();
             }
             file.ensure_owner_mark()?;
             file.restore(&record)?;
