@@ -3,8 +3,6 @@
 import ctypes
 import mmap
 import os
-import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 libc = ctypes.CDLL(None)
@@ -16,7 +14,7 @@ size = tensors.stat().st_size
 
 def from_stream(stream, count):
     buffer = ctypes.create_string_buffer(count)
-    assert libc.fread(buffer, 1, count, ctypes.c_void_p(stream)) == count
+    assert stream and libc.fread(buffer, 1, count, ctypes.c_void_p(stream)) == count
     return buffer.raw
 
 
@@ -59,11 +57,15 @@ for rest in [lambda it: from_stream(it, size - 8), lambda it: by_mapping(libc.fi
     libc.rewind(ctypes.c_void_p(stream))
     calls.append((gguf, from_stream(stream, 8), rest, stream))
 print("headers", flush=True)
-with ThreadPoolExecutor(len(calls)) as pool:
-    for path, header, rest in [(path, header, pool.submit(rest, file)) for path, header, rest, file in calls]:
-        if rest.exception():
-            print("error")
-        elif header + rest.result() == path.read_bytes():
-            print("whole")
+# In processes, because a thread that waits for a mapping holds the GIL.
+for path, header, rest, file in calls:
+    if os.fork() == 0:
+        try:
+            found = header + rest(file)
+        except (OSError, AssertionError):
+            os.write(1, b"error\n")
         else:
-            sys.exit("wrong bytes")
+            os.write(1, b"whole\n" if found == path.read_bytes() else b"wrong\n")
+        os._exit(0)
+for _ in calls:
+    os.wait()

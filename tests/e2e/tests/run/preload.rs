@@ -26,12 +26,7 @@ const LARGE: u64 = 34 * MIB;
 const ENGINE: [&str; 3] = ["vllm", "serve", "/model"];
 
 fn with_library(machine: &Machine) -> AgentCommand {
-    machine
-        .run()
-        .arg("--ld-preload=on")
-        .arg("--no-warm")
-        .arg("--log-level=debug")
-        .env_remove("OSSC_STATE_DIR")
+    machine.run().arg("--ld-preload=on").arg("--no-warm").arg("--log-level=debug").env("OSSC_STATE_DIR", "")
 }
 
 /// The rule by which the store withholds a byte between the header and the end of a large file.

@@ -76,6 +76,8 @@ enum Naming {
 enum Way {
     Download,
     Run,
+    /// `run` with the preloaded library.
+    Preload,
     RunAsRoot,
     Agent,
 }
@@ -207,17 +209,25 @@ impl Sequence<'_> {
         let read_all = r#"find "$0" -name '*ossc*' -prune -o -name '*.*' ! -type d -exec cat {} + >/dev/null 2>&1; true"#;
         let program =
             ["env", "HF_HUB_OFFLINE=1", "sh", "-c", read_all, &dir.to_string_lossy()].map(str::to_owned);
+        let user = if self.place == Place::OfTeam { self.random.pick(&[1, 2]) } else { 0 };
         let start = match way {
             Way::Download if self.place.cache().is_some() => agent.subcommand("download").arg(url),
             Way::Download => self.site.download_from(url),
-            Way::Run | Way::RunAsRoot => {
+            Way::Run | Way::Preload | Way::RunAsRoot => {
+                // Each user has a folder for the library.
+                let cache = self.site.node.scratch_dir().join(user.to_string());
+                let agent = if way == Way::Preload {
+                    agent.arg("--ld-preload=on").env("XDG_CACHE_HOME", cache)
+                } else {
+                    agent
+                };
                 agent.subcommand("run").option("--from", url).arg("--no-warm").command(program)
             }
             Way::Agent => agent.option("--from", url).arg("--exit-when-complete"),
         };
         match self.place {
             _ if way.has_gate() => start.option("--restart-deadline", "0").option("--takeover-deadline", "1"),
-            Place::OfTeam => start.wrapped_by(member(self.random.pick(&[1, 2]))),
+            Place::OfTeam => start.wrapped_by(member(user)),
             Place::OfRoot => start.wrapped_by([""; 0]),
             _ => start.wrapped_by(user::SETPRIV),
         }
@@ -285,7 +295,7 @@ impl Sequence<'_> {
         let before = engine.files();
         let was_whole = engine.versions().contains(&before);
         let way = self.random.pick(match self.place {
-            Place::OfUser | Place::OfTeam => &[Way::Download, Way::Download, Way::Run][..],
+            Place::OfUser | Place::OfTeam => &[Way::Download, Way::Preload, Way::Run][..],
             Place::OfRoot => &[Way::Download, Way::RunAsRoot, Way::Agent],
             _ => &[Way::Download, Way::Run, Way::RunAsRoot, Way::Agent],
         });
@@ -327,12 +337,16 @@ impl Sequence<'_> {
         }
         drop(paused);
         let mut after = engine.files();
-        if loses_power && !before.contains_key(TEMPLATE) && after.contains_key(TEMPLATE) {
+        if (event == Event::PowerLossDuring || loses_power && is_cache)
+            && !before.contains_key(TEMPLATE)
+            && after.contains_key(TEMPLATE)
+        {
             // This was its first load.
             after.extend(version.get_key_value(TEMPLATE).map(|(name, text)| (name.clone(), text.clone())));
         }
         let is_whole = engine.versions().contains(&after);
-        let (is_run, is_kept) = (matches!(way, Way::Run | Way::RunAsRoot), !was_whole || after == before);
+        let (is_run, is_kept) =
+            (matches!(way, Way::Run | Way::Preload | Way::RunAsRoot), !was_whole || after == before);
         // A gate shows an update of ModelScope at once, and has no rollback.
         let is_switched = self.place == Place::ModelScope && way.has_gate();
         // Such a prefix could be that of an adapter, and its upload goes on in the next step.
@@ -358,7 +372,7 @@ impl Sequence<'_> {
                     (status == MISSING || status == exit::OK && is_run) && is_kept
                 }
                 (Event::Overwrite, Some(status)) => {
-                    status == if way == Way::Run { exit::OK } else { MISSING } && is_kept
+                    status == if is_run && !way.has_gate() { exit::OK } else { MISSING } && is_kept
                 }
                 (Event::MovingLink, Some(exit::OK)) => after == version || after == before,
                 // The offline program of `run` reads what a hub's cache has, as it does without ossc.
@@ -373,7 +387,7 @@ impl Sequence<'_> {
                     event != Event::Nothing && is_cache && is_kept
                 }
                 // The program ignores the error of its read.
-                (Event::Denial, Some(exit::OK)) if way == Way::RunAsRoot && after != version => {
+                (Event::Denial, Some(exit::OK)) if is_run && way != Way::Run && after != version => {
                     is_switched || is_kept
                 }
                 (_, Some(exit::OK)) => after == version,
