@@ -19,7 +19,7 @@ use ossc_load::download::{DownloadObserver, Target};
 use ossc_load::{Listing, Load};
 use ossc_sys::{procfs, unix_socket};
 
-pub(super) const UPDATE: &str = "the folder keeps its model until the new files are whole";
+pub(super) const UPDATE: &str = "the folder has earlier files, which stay until the new ones are whole";
 
 /// What the downloader tells its launcher.
 #[derive(serde::Serialize, serde::Deserialize)]

@@ -84,11 +84,15 @@ fn tools_see_regular_files_and_other_programs_get_an_error() -> anyhow::Result<(
         stat -c '%F %s' "$MODEL_DIR"/*.bin; stat -Lc %s link; ls -lL "$MODEL_DIR" >/dev/null; test -r link
         test "$(readlink -f link)" = "$(readlink link)"
         env -u LD_PRELOAD cat link 2>/dev/null || echo error
-        mkdir copy; cp -r "$MODEL_DIR"/* copy & wc -c <link; wait; echo "${LD_PRELOAD%%:*}""#;
-    let output = run_script(&machine, with_library(&machine).env("LD_PRELOAD", "libm.so.6"), script, 2)?;
+        cp -r "$MODEL_DIR" copy & cp -al "$MODEL_DIR" linked &
+        mkdir unpacked; tar --sort=name -chC "$MODEL_DIR" . | tar -xC unpacked & wc -c <link; wait; echo "${LD_PRELOAD%%:*}""#;
+    let output = run_script(&machine, with_library(&machine).env("LD_PRELOAD", "libm.so.6"), script, 4)?;
     let expected = "regular file 300000\nregular file 300000\n300000\nerror\n300000\nlibm.so.6";
     ensure!(output.trim() == expected, "{output}");
-    for target in machine.site.origin().targets(&machine.home().join("copy")) {
+    for target in ["copy", "linked", "unpacked"]
+        .iter()
+        .flat_map(|it| machine.site.origin().targets(&machine.home().join(it)))
+    {
         target.verify_file(WEIGHT_BYTES)?;
     }
     ensure!(!machine.site.model_dir().join(".ossc/readers").exists(), "the socket is left");
@@ -219,7 +223,7 @@ fn other_programs_and_an_update_download_first_and_say_why() -> anyhow::Result<(
         .origin()
         .server()
         .put(&format!("{PREFIX}model-00001-of-00002.bin"), Object::synthetic(7, 1000));
-    expect(machine.run().command(ENGINE), "keeps its model")?;
+    expect(machine.run().command(ENGINE), "earlier files")?;
     for (start, why) in [
         (machine.run().arg("--ld-preload=off").command(ENGINE), "is off"),
         (machine.run().command(["true"]), "--ld-preload on"),

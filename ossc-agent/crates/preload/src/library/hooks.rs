@@ -1,9 +1,9 @@
 //! The functions that take the place of those of the C library.
 //!
-//! Each one first makes the call as it came. All arguments are integers or pointers in registers, so one signature serves them all.
+//! Nearly all first make the call as it came. All arguments are integers or pointers in registers, so one signature serves them all.
 //!
-//! SAFETY, for the whole file: a pointer is an argument of the program for a call that the kernel or the C library has accepted, or
-//! the result of that call. So it has what the manual page of the call says.
+//! SAFETY, for the whole file: a pointer is an argument of the program's call, or the result of that call. So it has what the manual
+//! page of the call says.
 
 #![expect(unsafe_op_in_unsafe_fn, reason = "all operations have the one condition above")]
 #![expect(
@@ -17,7 +17,7 @@ use core::mem::{ManuallyDrop, transmute};
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::lazy_file::{self, SEEK_CUR, is_lazy, readable};
-use crate::placeholder::{WHOLE, hidden_file, wait};
+use crate::placeholder::{WHOLE, hidden_file, is_loading, wait};
 use crate::sys::{self, AT_FDCWD, CPath, EIO, IS_X86, O_CLOEXEC, errno, syscall};
 
 const EBADF: i32 = 9;
@@ -98,6 +98,8 @@ hooks! {
     statx => inspect(1, true, Some((4, 28)));
     access eaccess euidaccess getxattr listxattr statfs statfs64 statvfs statvfs64 => inspect(0, false, None);
     faccessat => inspect(1, true, None);
+    link => link(0, false);
+    linkat => link(1, true);
     readlink => read_link();
     readdir readdir64 => read_directory();
     read __read_chk => read(false);
@@ -197,6 +199,14 @@ impl Call {
         Some(self.run()).filter(|result| !has_failed(*result, ENOENT))
     }
 
+    /// A hard link to a placeholder would never become the file.
+    unsafe fn link(self, path: usize, has_folder: bool) -> isize {
+        let at = self.folder(path, has_folder);
+        let hidden = || hidden_file(at, text(self.words[path]), 0);
+        hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
+        if hidden().is_some() { fail(EIO, -1) } else { self.run() }
+    }
+
     /// A placeholder is no link.
     unsafe fn read_link(self) -> isize {
         let [path, to, length, ..] = self.words;
@@ -207,20 +217,25 @@ impl Call {
         if is_placeholder { fail(EINVAL, -1) } else { result }
     }
 
-    /// A placeholder is a regular file, and so is what has replaced it since the folder was read.
+    /// A placeholder is a regular file, and so is what has replaced it since the folder was read. The state of an incomplete load is
+    /// left out: `cp -aL` would copy a hidden file with its holes, and link the name of the same inode to that copy.
     unsafe fn read_directory(self) -> isize {
         const DT_REG: u8 = 8;
         const DT_LNK: u8 = 10;
         let (entry, cause) = (self.run(), errno().get());
         // The offsets of `d_type` and `d_name` (getdents(2)).
         let (kind, name) = ((entry + 18) as *mut u8, entry + 19);
-        if entry != 0 && *kind == DT_LNK {
+        if entry == 0 {
+            return entry;
+        } else if text(name) == b".ossc" && is_loading(dirfd(self.words[0])) {
+            return self.read_directory();
+        } else if *kind == DT_LNK {
             errno().set(0);
             if hidden_file(dirfd(self.words[0]), text(name), 0).is_some() || errno().get() == EINVAL {
                 *kind = DT_REG;
             }
-            errno().set(cause);
         }
+        errno().set(cause);
         entry
     }
 

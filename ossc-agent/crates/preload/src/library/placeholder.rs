@@ -22,6 +22,13 @@ pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
     None
 }
 
+/// Whether this folder is a model directory that may have placeholders.
+pub(crate) fn is_loading(folder: i32) -> bool {
+    const O_PATH: i32 = 0o10_000_000;
+    CPath::join(&[b".ossc/", SOCKET.as_bytes()])
+        .is_some_and(|socket| Fd::open(folder, &socket, O_PATH).is_some())
+}
+
 /// Waits until the hidden file has these bytes. `None`: it has got its name meanwhile, the load has failed, or a signal has arrived.
 pub(crate) fn wait(at: i32, hidden: &CPath, [offset, length]: [isize; 2]) -> Option<()> {
     const AF_UNIX: u16 = 1;
