@@ -459,6 +459,6 @@ impl RunningDownload {
     }
 
     fn progress(&self) -> LoadProgress {
-        LoadProgress::of(&self.load.fetcher, 0)
+        LoadProgress::of(&self.load.fetcher, self.load.fetcher.progress().waiting_readers as u64)
     }
 }

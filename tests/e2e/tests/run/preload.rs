@@ -109,7 +109,8 @@ fn an_engine_reads_headers_early_and_then_whole_files_or_errors_slow() -> anyhow
         let stall = machine.site.origin().server().faults().add(stall_middle("*"));
         let running = machine.run().arg("--log-level=debug").command(ENGINE).spawn()?;
         expect_way(&running, "preload")?;
-        wait_for_readers(&running, 8)?;
+        // The reader of the stream waits for the withheld byte, and the others for whole files.
+        wait_for_readers(&running, 7)?;
         if result == "error" {
             kill_together(&machine.processes("preload")?)?;
         }
