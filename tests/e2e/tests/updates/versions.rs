@@ -229,6 +229,18 @@ fn an_update_survives_a_power_loss() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_file_that_is_added_to_a_model_survives_a_power_loss() -> anyhow::Result<()> {
+    let (mut site, old) = (Site::new(Dialect::Oss)?, checkpoint("v1", 2));
+    site.upload(&old);
+    site.download().arg("--fsync").run()?.expect_status(exit::OK)?;
+    let new = with(&old, "chat_template.jinja", "t");
+    site.upload(&new);
+    site.download().run()?.expect_status(exit::OK)?;
+    site.lose_power()?;
+    expect_in(&site.node.model_dir(), &new)
+}
+
+#[test]
 fn shards_that_are_overwritten_during_an_update_replace_nothing() -> anyhow::Result<()> {
     let (old, new, first) = (checkpoint("v1", 3), checkpoint("v2", 3), shard(1, 3));
     for way in [0, 2, 3] {
