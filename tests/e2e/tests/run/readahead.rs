@@ -20,6 +20,9 @@ const MODULES: usize = 600;
 /// When the file `go` exists, imports as many modules as `COUNT` says, in a child process.
 const PROGRAM: &str = "
 import importlib, os, time
+if 'EXTENSION' in os.environ:
+    from mmap import *
+    code = mmap(os.open(os.environ['EXTENSION'], os.O_RDONLY), 0, MAP_PRIVATE | MAP_POPULATE, PROT_READ | PROT_EXEC)
 print('started', flush=True)
 while not os.path.exists(os.environ['WAIT_FOR']): time.sleep(0.01)
 if os.fork(): os.wait()
@@ -34,6 +37,16 @@ fn expect_watch(process: Pid, folder: &Path) -> anyhow::Result<()> {
         descriptors.any(|it| fs::read_to_string(it.path()).is_ok_and(|text| text.contains(&watch))),
         "no watch"
     );
+    Ok(())
+}
+
+/// Checks that the unnamed threads have ended, which add the first watches. The kernel shows a watch before the process has
+/// noted its folder, and events in between are dropped.
+fn expect_known_watches(process: Pid) -> anyhow::Result<()> {
+    let name = fs::read(format!("/proc/{process}/comm"))?;
+    let threads = fs::read_dir(format!("/proc/{process}/task"))?.flatten();
+    let unnamed = threads.filter(|it| fs::read(it.path().join("comm")).is_ok_and(|it| it == name)).count();
+    ensure!(unnamed == 1, "a thread still adds watches");
     Ok(())
 }
 
@@ -96,6 +109,7 @@ impl Engine {
         let ready = eventually(|| {
             let process = *self.0.processes("readahead")?.first().context("no process reads ahead")?;
             expect_watch(process, &self.package().join("__pycache__"))?;
+            expect_known_watches(process)?;
             is_ready()
         });
         self.finish(running, ready)
@@ -153,7 +167,15 @@ impl Engine {
 #[test]
 fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyhow::Result<()> {
     let engine = Engine::install()?;
-    engine.start(MODULES, || Ok(()))?;
+    // Libraries are sampled, and a busy machine may take its only sample before the C library is mapped. The watch of this
+    // extension module's folder proves a later one.
+    let folder = engine.0.site.disk().path().join("extension");
+    fs::create_dir(&folder)?;
+    fs::write(folder.join("late.abi3.so"), "code")?;
+    let first = engine.with_program(engine.0.run(), MODULES).env("EXTENSION", folder.join("late.abi3.so"));
+    engine.start_by(&first, || {
+        expect_watch(*engine.0.processes("readahead")?.first().context("no process reads ahead")?, &folder)
+    })?;
     let [record] = &engine.records()[..] else { anyhow::bail!("not one record") };
     let (text, about) = (fs::read_to_string(record)?, record.metadata()?);
     ensure!(
@@ -189,10 +211,14 @@ fn the_second_start_of_a_user_reads_the_modules_of_the_first_one_ahead() -> anyh
     let start_cold = |start: AgentCommand| {
         // Other tests read the same installation of Python, which adds steps before these.
         engine.replace_steps(modules.iter().cloned())?;
-        for module in &modules {
-            posix_fadvise(fs::File::open(module)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-        }
-        ensure!(cached()? == 0, "modules stay in memory");
+        // The kernel skips a page that it is using at this moment (`mapping_try_invalidate`).
+        eventually(|| {
+            for module in &modules {
+                posix_fadvise(fs::File::open(module)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+            }
+            ensure!(cached()? == 0, "modules stay in memory");
+            Ok(())
+        })?;
         engine.start_by(&engine.with_program(start, MODULES), || {
             // The kernel may evict pages at any time.
             ensure!(cached()? > MODULES * 9 / 10, "the modules are not read ahead");
