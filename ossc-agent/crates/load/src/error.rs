@@ -35,7 +35,7 @@ pub enum Error {
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
     /// Only root or the other user can continue the load.
     #[error(
-        "a load into {0} with sudo or by another user was killed before it was complete; `ossc-agent run --sudo` continues it, and `sudo ossc-agent hide {0}` unlocks its files",
+        "the last load into {0}, with sudo or by another user, may be incomplete, and its state is closed to this user; `ossc-agent run --sudo` continues it, and `sudo ossc-agent hide {0}` releases any locked files",
         model_dir.display()
     )]
     AbandonedLoad { model_dir: PathBuf },

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::exit;
+use e2e::agent::{Build, exit};
 use e2e::scratch::run;
 use e2e::user;
 use oss_server::Dialect;
@@ -51,8 +51,12 @@ fn expect_no_fetch(earlier: &Path, store: Option<Dialect>, is_download: bool) ->
     site.idle_log().clear();
     let mut starts =
         [download.clone().wrapped_by(user::SETPRIV), agent.clone().arg("--offline"), agent, download];
-    // The first releases leave their state closed, so only root can open it for other users.
+    // The first releases leave their state closed. A user's `download` cannot check the files until root has opened it, and says so.
     if fs::metadata(dir.join(".ossc")).is_ok_and(|state| state.uid() == 0 && state.mode() & 0o077 == 0) {
+        let refused = starts[0].run()?;
+        refused.expect_status(exit::LOCAL)?;
+        let message = refused.log_text();
+        ensure!(message.contains("is closed to this user") && !message.contains("killed"), "{message}");
         starts.rotate_left(1);
     }
     for start in starts {
@@ -89,4 +93,16 @@ fn what_earlier_releases_have_loaded_opens_without_a_fetch() -> anyhow::Result<(
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_closed_state_is_not_reported_as_a_kill() -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (earlier, agent) = (folder.path().join("agent"), Build::UnderTest.binary()?);
+    fs::write(
+        &earlier,
+        format!("#!/bin/sh\n'{}' \"$@\" && chmod 700 \"$MODEL_DIR/.ossc\"\n", agent.display()),
+    )?;
+    run(Command::new("chmod").arg("+x").arg(&earlier))?;
+    expect_no_fetch(&earlier, Some(Dialect::Oss), false)
 }
