@@ -59,6 +59,9 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
             let model = total_size(objects);
             checks.push(storage::disk_speed(dir, model, speed, measure_time));
         }
+        let sizes = Vec::from_iter(objects.iter().flatten().map(|object| object.size));
+        let found = ossc_load::bottlenecks::find(config, dir, &sizes, speed.is_some());
+        checks.extend(found.into_iter().map(|(seen, advice)| Check::warn("bottleneck", seen, advice)));
         report.add("storage", checks);
     }
     report.add("memory", memory::checks(objects.as_deref()));

@@ -180,6 +180,11 @@ impl Layout {
             // Some file systems dictate the mode.
             file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
         }
+        let files = model.files().iter().filter(|file| file.lacks_bytes());
+        let missing = Vec::from_iter(files.map(|file| file.layout().size() - file.ready().bytes()));
+        for (seen, advice) in crate::bottlenecks::find(config, model.model_dir(), &missing, false) {
+            tracing::warn!(event = "bottleneck_expected", "{seen}; {advice}");
+        }
         let (pending, (sender, events)) = (PendingFiles::of(&model), unbounded_channel());
         let fetcher =
             Fetcher::start(&options.settings, Arc::clone(&model), client, peers.clone(), sender.clone())?;

@@ -3,6 +3,7 @@
 //! A load is told its [`Destination`], and knows no signals, environment or terminal. `agent` puts a gate in front of its files and shows them at once.
 //! `download` shows them when they are verified. Both begin with [`lay_out`] and [`Layout::start`], and end with [`Placement::finish`].
 
+pub mod bottlenecks;
 mod destination;
 pub mod download;
 mod end;

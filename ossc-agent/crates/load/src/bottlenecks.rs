@@ -1,0 +1,92 @@
+//! Finds the limits of a machine that slow a large load, whatever its settings.
+//!
+//! The start of a load logs them, and `doctor` reports them.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::InterfaceFlags;
+
+use ossc_base::ByteSize;
+use ossc_config::Config;
+use ossc_sys::file::FileSystem;
+use ossc_sys::memory;
+
+/// A smaller load or file loses only seconds.
+const LARGE: u64 = 16 << 30;
+/// About so many files on a disk take 100 Gbit/s together (docs/bench/large.md).
+const FILES_FOR_LINK: u64 = 8;
+const IN_MEMORY: &str = "as root, --in-memory keeps the model in memory instead";
+
+/// What was found, and what helps.
+pub type Bottleneck = (String, &'static str);
+
+/// The bottlenecks of a load into `dir` whose files lack so many bytes. A disk that `is_measured` needs no warning of its speed.
+#[must_use]
+pub fn find(config: &Config, dir: &Path, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
+    let total: u64 = missing.iter().sum();
+    if total < LARGE {
+        return Vec::new();
+    }
+    let is_on_disk =
+        !config.in_memory && File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);
+    let mut found = Vec::new();
+    if is_on_disk && memory::free_memory().is_some_and(|free| free.reclaimable > total) {
+        found = of_disk(missing, memory::dirty_limit().filter(|_| !is_measured));
+    }
+    // Bridges, tunnels and the links of containers have no device.
+    let is_usable = |nic: &InterfaceAddress| {
+        nic.flags.contains(InterfaceFlags::IFF_RUNNING)
+            && nic.address.is_some_and(|address| address.as_sockaddr_in().is_some())
+            && Path::new(&format!("/sys/class/net/{}/device", nic.interface_name)).exists()
+    };
+    let nics: BTreeSet<_> =
+        getifaddrs().into_iter().flatten().filter(is_usable).map(|nic| nic.interface_name).collect();
+    if nics.len() > 1 && config.fetch.nics.is_empty() && config.sources.iter().any(|it| it.path().is_none()) {
+        let seen = format!(
+            "the routing table chooses among the NICs {}, usually only one",
+            Vec::from_iter(nics).join(", ")
+        );
+        found.push((seen, "name each NIC that reaches the store with --source"));
+    }
+    found
+}
+
+fn of_disk(missing: &[u64], dirty_limit: Option<u64>) -> Vec<Bottleneck> {
+    let total: u64 = missing.iter().sum();
+    let dirty = dirty_limit.filter(|limit| total > *limit).map(|limit| {
+        format!("beyond the kernel's dirty limit of {}, the load is no faster than the disk", ByteSize(limit))
+    });
+    let file =
+        missing.iter().max().filter(|bytes| **bytes >= LARGE.max(total / FILES_FOR_LINK)).map(|bytes| {
+            format!("one file needs {}, and a file on a disk takes only 1 to 3 GB/s", ByteSize(*bytes))
+        });
+    dirty.into_iter().chain(file).map(|seen| (seen, IN_MEMORY)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_named_for_a_model_beyond_the_dirty_limit_and_for_a_huge_file() {
+        const GIB: u64 = 1 << 30;
+        for (files, dirty_limit, expected) in [
+            (&[42 * GIB; 15][..], Some(700 * GIB), &[][..]),
+            (&[42 * GIB; 15], None, &[]),
+            (&[42 * GIB; 15], Some(200 * GIB), &["beyond"]),
+            (&[10 * GIB; 2], Some(200 * GIB), &[]),
+            (&[1, 42 * GIB], Some(200 * GIB), &["one"]),
+            (&[600 * GIB], Some(200 * GIB), &["beyond", "one"]),
+        ] {
+            let found = of_disk(files, dirty_limit);
+            assert_eq!(
+                Vec::from_iter(found.iter().filter_map(|it| it.0.split(' ').next())),
+                expected,
+                "{files:?}"
+            );
+        }
+    }
+}
