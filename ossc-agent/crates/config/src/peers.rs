@@ -15,7 +15,7 @@ use ossc_base::{ByteSize, Nic};
 use ossc_peer::{Config, ManifestFiles, Name, Security, TestHooks, TlsFiles};
 
 /// Two for each of eight nodes; with more slots, each block would only arrive later.
-const DEFAULT_SERVE_SLOTS: NonZeroU32 = NonZeroU32::new(16).unwrap();
+const DEFAULT_SERVE_SLOTS: u32 = 16;
 
 settings! {
 /// Settings for sharing blocks: flags, and the section `peers` of the JSON file.
@@ -63,7 +63,7 @@ pub struct PeerFlags {
     pub peers_serve_rate: Option<ByteSize>,
 
     /// Upload slots: most blocks sent to other nodes at a time. A few more are reserved for blocks that readers wait
-    /// for [JSON: peers.serveSlots] [default: 16]
+    /// for [JSON: peers.serveSlots] [default: 16, or a third of the processors if that is more]
     #[arg(long, value_name = "N")]
     pub peers_serve_slots: Option<NonZeroU32>,
 
@@ -144,7 +144,9 @@ pub(super) fn resolve(
         zone: name("OSSC_PEERS_ZONE", settings.peers_zone.as_deref())?,
         weight,
         serve_rate: settings.peers_serve_rate.map(|rate| rate.0),
-        serve_slots: settings.peers_serve_slots.unwrap_or(DEFAULT_SERVE_SLOTS),
+        serve_slots: settings
+            .peers_serve_slots
+            .unwrap_or(NonZeroU32::MIN.saturating_add(ossc_sys::processors::scaled(DEFAULT_SERVE_SLOTS) - 1)),
         manifest: manifest(settings)?,
         // Longer than the starts of a deployment's nodes are usually apart.
         linger: Duration::from_secs(settings.peers_linger_sec.unwrap_or(600).into()),

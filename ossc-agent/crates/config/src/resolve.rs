@@ -83,7 +83,8 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
         }
     }
     if config.sources.iter().all(|source| source.path().is_some()) {
-        let most = NonZeroU32::new(ossc_origin::MAX_PARALLEL_READS).unwrap_or(NonZeroU32::MIN);
+        let most = NonZeroU32::new(ossc_sys::processors::scaled(ossc_origin::MAX_PARALLEL_READS))
+            .unwrap_or(NonZeroU32::MIN);
         config.fetch.max_connections = config.fetch.max_connections.min(most);
     }
     Ok(())

@@ -3,6 +3,8 @@
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use ossc_sys::processors::scaled;
+
 /// Bytes that a slow connection receives and writes at once, so that its progress is seen in time.
 pub(super) const MIN_CHUNK_SIZE: u64 = 128 << 10;
 
@@ -13,8 +15,8 @@ pub(super) const CHUNK_SIZE: u64 = 256 << 10;
 /// others. In memory, the kernel would also zero the rest of a huge page that is not written at once.
 const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
 
-/// Numbers of large and of small buffers: 32 and 24 MiB, of the 128 MiB that the agent may take.
-const BUFFERS: (usize, usize) = (16, 96);
+/// Numbers of large and of small buffers: 32 and 24 MiB, of the 128 MiB that the agent may take. They are [`scaled`].
+const BUFFERS: [u32; 2] = [16, 96];
 
 /// Permits to hold a buffer.
 pub(super) struct Buffers {
@@ -31,7 +33,8 @@ pub(super) struct Chunks<'a> {
 
 impl Default for Buffers {
     fn default() -> Self {
-        Self { large: Semaphore::new(BUFFERS.0), small: Semaphore::new(BUFFERS.1) }
+        let [large, small] = BUFFERS.map(|count| Semaphore::new(scaled(count) as usize));
+        Self { large, small }
     }
 }
 

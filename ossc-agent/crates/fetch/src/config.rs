@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use super::connections;
 use ossc_base::Nic;
+use ossc_sys::processors::{self, scaled};
 
-/// Default maximum of threads: at 100 Gbit/s, 16 threads move less than 1 GB/s each.
-const MAX_THREADS: u32 = 16;
+/// Default maximum of threads, before it is [`scaled`]. A thread moves about 5 Gbit/s over https into a file with small folios.
+pub(super) const MAX_THREADS: u32 = 16;
 /// Default connections per thread, half of which request blocks from peers: enough to fill a link between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
-/// Their default maximum for all threads.
+/// Their default maximum for all threads, unless a thread would have fewer than two.
 const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
-/// Most blocks that are requested from peers at a time. With more, each would only arrive later.
+/// Most blocks that are requested from peers at a time, before they are [`scaled`]. With more, each would only arrive later.
 const MAX_PEER_SLOTS: u32 = 16;
 /// Default maximum of connections to the object store: the 1000 that AWS's own client takes for 400 Gbit/s (`aws-c-s3`,
 /// `s3_client.c`), a quarter more that use the link while others wait for a response, and the spare ones.
@@ -71,7 +72,7 @@ impl Config {
     /// for the blocks that this node reads.
     #[must_use]
     pub fn peer_slots(&self) -> u32 {
-        (self.threads.saturating_mul(self.connections_per_thread).get() / 2).clamp(1, MAX_PEER_SLOTS)
+        (self.threads.saturating_mul(self.connections_per_thread).get() / 2).clamp(1, scaled(MAX_PEER_SLOTS))
     }
 
     /// Connections that a load begins with if the store does not answer at once. `object_bytes` is the average size of an object.
@@ -85,9 +86,8 @@ impl Config {
 
 impl Default for Config {
     fn default() -> Self {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = u32::try_from(cpus).unwrap_or(MAX_THREADS).clamp(1, MAX_THREADS);
-        let connections = CONNECTIONS_PER_THREAD.min(MAX_CONNECTIONS_WITH_PEERS / threads);
+        let threads = processors::threads(MAX_THREADS);
+        let connections = (MAX_CONNECTIONS_WITH_PEERS / threads).clamp(2, CONNECTIONS_PER_THREAD);
         let positive = |number| NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN);
         Self {
             threads: positive(threads),

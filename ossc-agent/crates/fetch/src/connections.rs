@@ -53,9 +53,10 @@ pub(super) struct Connections {
     pub(super) measured: Notify,
 }
 
-/// The controller for at most `max` connections, the spare ones included.
+/// The controller for at most `max` connections, the spare ones included. Many threads do not prove a fast link, so the
+/// further ones get connections only as the throughput grows.
 pub(super) fn controller(max: u32, threads: u32) -> ConnectionController {
-    ConnectionController::new(reserved(max).start, threads)
+    ConnectionController::new(reserved(max).start, threads.min(crate::config::MAX_THREADS))
 }
 
 /// The connections that are always spare: the last ones.

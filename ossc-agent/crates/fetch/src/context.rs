@@ -44,7 +44,7 @@ const MAX_BANDWIDTH_WAIT: Duration = Duration::from_millis(500);
 pub(super) struct FetchContext {
     pub(super) model: Arc<ModelFiles>,
     pub(super) queue: Queue,
-    pub(super) write_slots: WriteSlots,
+    pub(super) write_slots: Arc<WriteSlots>,
     pub(super) nics: NicBalancer,
     pub(super) stall_detector: StallDetector,
     pub(super) connections: Connections,
@@ -100,7 +100,9 @@ impl FetchContext {
     ) -> Result<Self, StartError> {
         let connections = config.threads.saturating_mul(config.connections_per_thread).get();
         let (threads, now) = (config.threads.get(), Instant::now());
-        let mut scheduler = BlockScheduler::new(connections);
+        let write_slots = Arc::new(WriteSlots::new(model.files().len()));
+        let mut scheduler =
+            BlockScheduler::new(connections).with_spillover(Arc::clone(&write_slots), threads);
         let mut full = VecDeque::new();
         for file in model.files() {
             scheduler.add_file(file.layout(), |block| !file.lacks_bytes() || file.ready().is_ready(block));
@@ -120,7 +122,7 @@ impl FetchContext {
         let max = config.max_connections.get().min(by_descriptors.max(connections));
         Ok(Self {
             checksums: Checksums::new(model.files().len()),
-            write_slots: WriteSlots::new(model.files().len(), threads),
+            write_slots,
             hashers: Hashers::new(threads as usize).map_err(|source| StartError { number: 0, source })?,
             has_copy: config.has_copy,
             has_early_readers: config.has_early_readers,

@@ -224,18 +224,13 @@ impl Queue {
         self.full_signal.wait_until(|| self.state.with(|state| state.full.pop_front()).ok_or(None)).await
     }
 
-    /// Waits for the next work of a connection that should request about `request_bytes` bytes at a time. Background
-    /// work comes from the file of this `slot`. `had_no_peers` is the result of [`Self::has_no_peers`] when the
+    /// Waits for the next work of a connection that should request about `request_bytes` bytes at a time, on this
+    /// `thread`. `had_no_peers` is the result of [`Self::has_no_peers`] when the
     /// connection became active.
-    pub(super) async fn next(
-        &self,
-        request_bytes: u64,
-        slot: impl Fn() -> usize,
-        had_no_peers: bool,
-    ) -> Work {
+    pub(super) async fn next(&self, request_bytes: u64, thread: usize, had_no_peers: bool) -> Work {
         let _idle = parts::Idle::new(self, &self.idle.active);
         let mut idle_poller = IdlePoller { queue: self, is_active: false };
-        let try_next = || self.try_next(request_bytes, slot(), had_no_peers, &mut idle_poller.is_active);
+        let try_next = || self.try_next(request_bytes, thread, had_no_peers, &mut idle_poller.is_active);
         let work = self.signal.wait_until(try_next).await;
         // Each connection that finds work wakes the next idle one, until one finds nothing.
         self.wake();
@@ -245,7 +240,7 @@ impl Queue {
     fn try_next(
         &self,
         request_bytes: u64,
-        slot: usize,
+        thread: usize,
         had_no_peers: bool,
         is_idle_poller: &mut bool,
     ) -> Result<Work, Option<Instant>> {
@@ -275,7 +270,7 @@ impl Queue {
             let next = match mode {
                 Some((peers, PeerMode::Sharing)) => state.scheduler.next_shared(Some(now), peers),
                 Some((_, PeerMode::Discovering)) => state.scheduler.next_demand(request_bytes, now),
-                Some((_, PeerMode::NoPeers)) | None => state.scheduler.next(request_bytes, slot, now),
+                Some((_, PeerMode::NoPeers)) | None => state.scheduler.next(request_bytes, thread, now),
             };
             match next {
                 Some((extent, priority)) => {

@@ -9,8 +9,9 @@
 //!   A stream, which is a reader of a file from its start on, counts as a reader of the whole file.
 //! - Planned: first the ranges that readers are about to need, by the latest prediction of `order`, then other ranges
 //!   in the order in which they were given.
-//! - Background: all other blocks, files in order. The whole bandwidth goes to one file, or to as few files as
-//!   `write_slots` allows. The next file begins when all blocks of the one before are handed out.
+//! - Background: all other blocks, files in order. The next file begins when all blocks of the one before are handed out.
+//!
+//! At each priority, requests spill over to the next files while the first one is saturated (`write_slots`).
 //!
 //! A block is handed out once, however many readers request it. A failed block becomes missing again and its file backs
 //! off: until that time is over, only a reader's demand fetches from the file. For a moment after each round of tries,
@@ -19,18 +20,25 @@
 
 mod file_blocks;
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Instant;
 
 use self::file_blocks::FileBlocks;
 use super::error::FetchError;
 use super::progress::{BlockState, FileState};
+use super::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority};
 use ossc_peer::Peers;
 
 /// Maximum of demanded blocks that `BlockPicker::claim` gets. If it takes none of these, it would take no other.
 const MAX_CLAIMED: usize = 64;
+/// Most requests of a queue that the spillover looks at, and most blocks of each that a `BlockPicker` gets from it.
+const MAX_SCANNED: usize = 256;
+/// Most blocks of a request that keeps its turn in the spillover, as a header or a tokenizer does.
+const MAX_SHORT_BLOCKS: usize = 16;
 /// How far the oldest stream is served ahead of its reader, in requests of each connection.
 const STREAM_AHEAD: u32 = 2;
 
@@ -49,8 +57,9 @@ pub(super) struct BlockScheduler {
     readahead: VecDeque<Extent>,
     planned: VecDeque<Extent>,
     background: bool,
-    /// Index of the file that each background slot fills.
-    slots: Vec<usize>,
+    /// Tell which files are saturated, by the writes of so many threads.
+    write_slots: Arc<WriteSlots>,
+    threads: u32,
     /// Index of the last file that a reader asked for as a whole.
     last_whole_file: Option<usize>,
     /// No file before this one has a missing block.
@@ -66,6 +75,10 @@ pub(super) struct BlockScheduler {
 impl BlockScheduler {
     pub(super) fn new(connections: u32) -> Self {
         Self { connections: connections.max(1), ..Self::default() }
+    }
+
+    pub(super) fn with_spillover(self, write_slots: Arc<WriteSlots>, threads: u32) -> Self {
+        Self { write_slots, threads, ..self }
     }
 
     /// Adds the next file. Some of its blocks may be ready from an earlier run.
@@ -115,63 +128,80 @@ impl BlockScheduler {
         self.background = true;
     }
 
-    /// Hands out the next extent, of about `request_bytes` bytes. A background extent comes from the file that this
-    /// `slot` fills. Each slot fills a different file while there are enough files.
+    /// Hands out the next extent, of about `request_bytes` bytes, to a connection of this `thread`.
     pub(super) fn next(
         &mut self,
         request_bytes: u64,
-        slot: usize,
+        thread: usize,
         now: Instant,
     ) -> Option<(Extent, Priority)> {
-        if let Some(demand) = self.next_demand(request_bytes, now) {
-            return Some(demand);
-        }
+        self.skip_complete_files();
         // Towards the end, extents become smaller, so that all connections finish at the same time.
         let share = u32::try_from(self.missing / u64::from(self.connections)).unwrap_or(u32::MAX).max(1);
-        let max = |file: &FileBlocks| blocks_per_request(request_bytes, file.layout()).min(share);
-        let planned = [&mut self.readahead, &mut self.planned].into_iter().find_map(|queue| {
-            claim_next(&mut self.files, queue, now, Priority::Planned, |file, _| max(file))
-        });
-        let (extent, priority) = match planned {
-            Some(extent) => (extent, Priority::Planned),
+        let max = |file: &FileBlocks, _| blocks_per_request(request_bytes, file.layout()).min(share);
+        let (Extent { file, blocks }, priority) = match self.spillover(thread, now).into_iter().next() {
+            Some(request) => request,
+            None if let Some(demand) = self.next_demand(request_bytes, now) => return Some(demand),
             None => {
-                let at = self.background.then(|| self.background_file_for(slot, now)).flatten()?;
-                let file = self.files.get_mut(at)?;
-                let blocks = file.claim_first(max(file))?;
-                (Extent { file: FileId(u32::try_from(at).ok()?), blocks }, Priority::Background)
+                for queue in [&mut self.readahead, &mut self.planned] {
+                    if let Some(extent) = claim_next(&mut self.files, queue, now, Priority::Planned, max) {
+                        self.missing -= extent.blocks.len() as u64;
+                        return Some((extent, Priority::Planned));
+                    }
+                }
+                (self.background(thread, now).next()?, Priority::Background)
             }
         };
-        self.missing -= u64::from(extent.blocks.end - extent.blocks.start);
-        Some((extent, priority))
+        let blocks = self.change(file, |file| file.claim(blocks, max(file, 0)))??;
+        Some((Extent { file, blocks }, priority))
     }
 
-    /// Index of the file that a background slot continues with: the file that it already fills, else the first one that
-    /// no other slot fills, else the one with the most missing blocks. A reader that maps whole files maps the next one
-    /// soon. The background then begins with that file, and fills one file less at once.
-    fn background_file_for(&mut self, slot: usize, now: Instant) -> Option<usize> {
-        self.skip_complete_files();
-        let slot = if self.last_whole_file.is_some() { slot.saturating_sub(1) } else { slot };
-        let is_available = |at: &usize| {
-            let is_ready = |file: &FileBlocks| !file.is_backing_off(now, Priority::Background);
-            self.files.get(*at).is_some_and(|file| file.missing() > 0 && is_ready(file))
-        };
-        if let Some(at) = self.slots.get(slot).copied().filter(is_available) {
-            return Some(at);
-        }
-        let first = self.first_missing_file;
+    /// The missing blocks of each file, in the order of the background. A reader that maps whole files maps the next one soon.
+    /// Without such a reader, odd and even threads begin with different files, because two threads never saturate a file, but
+    /// still wait for each other.
+    fn background(&self, thread: usize, now: Instant) -> impl Iterator<Item = Extent> {
+        let (first, end) = (self.first_missing_file, self.files.len());
         let next = self.last_whole_file.map_or(first, |last| last.max(first));
-        let available = || (next..self.files.len()).chain(first..next).filter(is_available);
-        let missing = |at: &usize| self.files.get(*at).map_or(0, FileBlocks::missing);
-        let unassigned = available().find(|at| !self.slots.contains(at));
-        let at = unassigned.or_else(|| available().max_by_key(missing))?;
-        if self.slots.len() <= slot {
-            // No file has this index.
-            self.slots.resize(slot + 1, usize::MAX);
+        let files = (next..end).chain(first..next).take_while(|_| self.background).filter_map(move |at| {
+            let (id, file) = (FileId(u32::try_from(at).ok()?), self.files.get(at)?);
+            let rest = Extent { file: id, blocks: file.first_missing()..file.layout().block_count() };
+            self.is_available(&rest, now, Priority::Background).then_some(rest)
+        });
+        let has_two = self.threads > 1 && self.last_whole_file.is_none();
+        let own = files.clone().take(2).filter(move |it| has_two && it.file.index() % 2 == thread % 2);
+        own.chain(files)
+    }
+
+    fn is_available(&self, request: &Extent, now: Instant, priority: Priority) -> bool {
+        missing_of(&self.files, request).next().is_some() && !self.is_backing_off(request.file, now, priority)
+    }
+
+    /// The requests that get the link while the file of the most urgent one is saturated, the best first; otherwise none.
+    ///
+    /// These are the next ones, one for every two threads. Short ones keep their order. Of the others, the file with the most
+    /// missing blocks goes first (longest remaining processing time), because a last file alone would leave most of the link idle.
+    fn spillover(&self, thread: usize, now: Instant) -> Vec<(Extent, Priority)> {
+        use Priority::{Background, Demand, Planned};
+        let queues = [(&self.whole_files, Demand), (&self.readahead, Planned), (&self.planned, Planned)];
+        let mut requests = queues
+            .into_iter()
+            .flat_map(|(queue, priority)| {
+                queue.iter().take(MAX_SCANNED).map(move |it| (it.clone(), priority))
+            })
+            .filter(|(request, priority)| self.is_available(request, now, *priority))
+            .chain(self.background(thread, now).map(|request| (request, Background)));
+        let has_room = |(request, _): &(Extent, _)| !self.write_slots.is_saturated(request.file);
+        if requests.next().as_ref().is_none_or(has_room)
+            || self.ranges.iter().any(|it| self.is_available(it, now, Demand))
+        {
+            return Vec::new();
         }
-        if let Some(current) = self.slots.get_mut(slot) {
-            *current = at;
-        }
-        Some(at)
+        let mut next: Vec<_> = requests.filter(has_room).take(self.threads.div_ceil(2) as usize).collect();
+        next.sort_by_key(|(request, priority)| {
+            let long = self.file(request.file).filter(|_| request.blocks.len() > MAX_SHORT_BLOCKS);
+            (*priority as usize, long.map(|file| Reverse(file.missing())))
+        });
+        next
     }
 
     /// Hands out the next extent that a reader waits for.
@@ -202,7 +232,11 @@ impl BlockScheduler {
         for queue in [&mut self.ranges, &mut self.whole_files] {
             queue.retain(|request| missing_of(&self.files, request).next().is_some());
         }
-        let claimed = {
+        let spilled = now
+            .into_iter()
+            .flat_map(|now| self.spillover(0, now))
+            .find_map(|(request, _)| picker.choose(&mut missing_of(&self.files, &request).take(MAX_SCANNED)));
+        let claimed = || {
             let demanded = [&self.ranges, &self.whole_files].into_iter().flatten();
             let demanded = demanded.filter(|request| {
                 now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Demand))
@@ -210,8 +244,9 @@ impl BlockScheduler {
             let mut blocks = demanded.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
             picker.claim(&mut blocks)
         };
-        let ((file, block), priority) = match claimed {
-            Some(at) => (at, Priority::Demand),
+        let ((file, block), priority) = match spilled {
+            Some(at) => (at, Priority::Planned),
+            None if let Some(at) = claimed() => (at, Priority::Demand),
             None => (self.choose_planned(now, picker)?, Priority::Planned),
         };
         self.claim_block(file, block).then_some((Extent { file, blocks: block.0..block.0 + 1 }, priority))
@@ -392,9 +427,7 @@ impl BlockScheduler {
     /// Queues a demand of a reader that needs the whole file, behind those of the files that are needed before.
     fn request_whole_file(&mut self, request: Extent) {
         let file = request.file;
-        if self.last_whole_file.replace(file.index()) != Some(file.index()) {
-            self.slots.clear();
-        }
+        self.last_whole_file = Some(file.index());
         let is_stream = self.file(file).is_some_and(|file| file.is_next_piece(&request.blocks));
         if is_stream && !self.streams.contains(&file) {
             self.streams.push(file);

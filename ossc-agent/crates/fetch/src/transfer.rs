@@ -26,7 +26,6 @@ use super::progress::BlockState;
 use super::queue::AfterBlock;
 use super::request_meter::RequestMeter;
 use super::stall_detector::{Timeout, WaitKind};
-use super::write_slots::WritePermit;
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
 use ossc_modeldir::{Error as FileError, File, ReceiveError};
 use ossc_origin::Sink;
@@ -102,8 +101,6 @@ pub(super) struct Transfer<'a> {
     uncommitted: Cell<u64>,
     /// Bytes of the current body that the rate limits have allowed and that have not arrived yet.
     allowed: usize,
-    /// How long chunks have waited for write slots.
-    pub(super) contention: Duration,
     /// How long the last request waited for its response; zero if none came.
     pub(super) latency: Duration,
     /// All stalled requests, and those since the last chunk arrived.
@@ -136,7 +133,6 @@ impl<'a> Transfer<'a> {
             crc64: Crc64::new(file.object().polynomial),
             uncommitted: Cell::new(0),
             allowed: 0,
-            contention: Duration::ZERO,
             latency: Duration::ZERO,
             stalls: 0,
             consecutive_stalls: 0,
@@ -378,13 +374,12 @@ impl<'a> Transfer<'a> {
                 self.file.write_block_if_missing(self.block(), held, crc64.value())?;
             }
         } else {
-            let permit = if self.file.has_parallel_writes() || !self.chunks.has_buffer() {
+            let _permit = if self.file.has_parallel_writes() {
                 None
             } else {
-                self.shared.write_slots.acquire(self.remaining.file, &mut self.contention).await
+                self.shared.write_slots.acquire(self.remaining.file, self.chunks.has_buffer()).await
             };
             self.file.write_at(self.position, bytes)?;
-            self.contention += permit.as_ref().map_or(Duration::ZERO, WritePermit::contended_for);
         }
         (self.position, self.crc64) = (end, crc64);
         Ok(())

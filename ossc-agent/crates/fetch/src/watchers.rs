@@ -1,7 +1,8 @@
 //! Tasks that watch a whole load, beside those of its connections. They act when a time is over: the reader timeout, the wait for the
-//! first response, and the polls of a full disk and of the policy for parts. All but [`first_response`] run until their thread ends.
+//! first response, and the polls of the disk and of the policy for parts. All but [`first_response`] run until their thread ends.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
@@ -100,6 +101,15 @@ pub(super) async fn full_disk(shared: Arc<FetchContext>) {
             sleep(CHECK_INTERVAL).await;
         }
         shared.queue.end_backoffs();
+    }
+}
+
+/// Tells the write slots whether the kernel throttles writers, while blocks are missing.
+pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
+    loop {
+        let is_throttled = !shared.queue.is_endgame() && ossc_sys::memory::throttles_writers();
+        shared.write_slots.is_throttled.store(is_throttled, Ordering::Relaxed);
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

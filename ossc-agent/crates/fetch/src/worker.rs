@@ -139,7 +139,7 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Waits for the next work that the role of this connection allows. Cancel safe.
     async fn next_work(&mut self) -> Work {
-        let FetchContext { queue, connections, nics, write_slots, .. } = &*self.shared;
+        let FetchContext { queue, connections, nics, .. } = &*self.shared;
         loop {
             let has_no_peers = queue.has_no_peers();
             let number = if has_no_peers { self.number } else { self.shared.number_among_peers(self.number) };
@@ -158,8 +158,6 @@ impl<C: Connection + 'static> Worker<C> {
                 // A NAT or the store may have room for only so many.
                 self.source = (self.connector)(self.nic);
             }
-            // All connections of a thread write to the same file, because they never write at the same time.
-            let slot = || (self.thread % write_slots.parallel_files()) as usize;
             let released = idle::released(&mut self.source, self.shared.peers.is_some());
             if is_active {
                 let block =
@@ -168,7 +166,7 @@ impl<C: Connection + 'static> Worker<C> {
                     .with(|path| self.request_sizer.next_request_bytes(path, block, fastrand::f64()));
                 tokio::select! {
                     biased;
-                    work = queue.next(bytes, slot, has_no_peers) => return work,
+                    work = queue.next(bytes, self.thread as usize, has_no_peers) => return work,
                     () = connections.role_changed(number, role) => {}
                     () = released, if !self.is_new_connection => self.is_new_connection = true,
                 }
@@ -359,7 +357,6 @@ impl<C: Connection + 'static> Worker<C> {
         // The position goes back if the file has lost bytes.
         let (elapsed, bytes) = (started.elapsed(), transfer.position.saturating_sub(from));
         self.request_sizer.record(bytes, elapsed.saturating_sub(transfer.latency));
-        self.shared.write_slots.record_contention(elapsed, std::mem::take(&mut transfer.contention));
         self.is_new_connection &= transfer.position == from;
         result?;
         if self.shared.nics.on_success(self.nic) {

@@ -120,6 +120,7 @@ async fn supervise<C: Connection + 'static>(
             spawn_local(watchers::readers(Arc::clone(&shared), timeout));
         }
         spawn_local(watchers::hedging(Arc::clone(&shared)));
+        spawn_local(watchers::dirty_pages(Arc::clone(&shared)));
         spawn_local(watchers::full_disk(Arc::clone(&shared)));
     }
     let idle = SharedConnections::default();
@@ -146,10 +147,11 @@ async fn supervise<C: Connection + 'static>(
                     next += threads;
                 }
             }
-            ended = tasks.join_next() => match ended {
-                None => return,
-                Some(Ok(())) => {}
-                Some(Err(error)) => tracing::error!(
+            // A thread without a connection gets one when the limit grows.
+            () = shared.reached(ShutdownPhase::Draining), if tasks.is_empty() => return,
+            Some(ended) = tasks.join_next() => match ended {
+                Ok(()) => {}
+                Err(error) => tracing::error!(
                     event = "connection_panicked",
                     %error,
                     "the task of a connection panicked; start again to fetch its blocks"

@@ -25,7 +25,7 @@ const READ_SIZE: usize = 1 << 20;
 /// O_DIRECT needs buffers and offsets that are multiples of the disk's block size (open(2)), which is never larger.
 const ALIGNMENT: usize = 4096;
 /// Maximum number of threads for one file; a disk gains nothing from more.
-const MAX_THREADS: usize = 8;
+const MAX_THREADS: u32 = 8;
 /// Fewest pieces that a thread hashes in a row. A piece in which the range of the next thread begins is read twice.
 const MIN_PIECES_IN_A_ROW: u64 = 16;
 /// Most files that are hashed at the same time.
@@ -53,8 +53,7 @@ pub(super) fn compute(
     on_read: impl Fn(usize, u64) + Sync,
 ) -> (Vec<io::Result<u64>>, Option<Digest>) {
     let tasks = tasks(pieces, expected);
-    let threads =
-        std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS).min(tasks.len());
+    let threads = tasks.len().min(ossc_sys::processors::threads(MAX_THREADS) as usize);
     let (tasks, hashers) = (Mutex::new(tasks.into_iter()), Mutex::new(Vec::new()));
     let work = || {
         let mut memory = vec![0; READ_SIZE + ALIGNMENT];

@@ -15,6 +15,9 @@ pub(super) use self::shared_files::SharedFiles;
 use super::id::Name;
 pub use super::id::{BlockId, NodeIndex};
 
+/// [`Settings::per_peer`] before it is scaled to the processors. The limits on uploads and on idle connections are multiples of it.
+pub(super) const PER_PEER: u32 = 4;
+
 /// Limits of this node, and its zone. Other limits are constants beside the code that they limit. All of them come from
 /// simulations.
 #[derive(Debug, Clone)]
@@ -40,8 +43,8 @@ impl Default for Settings {
         Self {
             origin_slots: 4,
             peer_slots: 16,
-            max_speculative: 4,
-            per_peer: 4,
+            max_speculative: PER_PEER,
+            per_peer: PER_PEER,
             zone: None,
             any_holder: true,
         }

@@ -40,8 +40,6 @@ pub(super) const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_millis(1500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a head or for the next byte of a body while other data arrives from the peer.
 const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Idle connections that are kept for each peer: as many as are used at once.
-const MAX_IDLE_PER_PEER: usize = 4;
 /// Most bytes of a small body that are received at once.
 const SMALL_PIECE: usize = 256 << 10;
 
@@ -380,7 +378,8 @@ impl ResponseBody {
         let Some(connection) = self.connection.take() else { return };
         let mut idle = lock(&self.pool.idle);
         let connections = idle.entry(self.to).or_default();
-        if connections.len() < MAX_IDLE_PER_PEER {
+        // As many stay as are used at once.
+        if connections.len() < ossc_sys::processors::scaled(crate::cluster_state::PER_PEER) as usize {
             connections.push(connection);
         }
     }

@@ -60,7 +60,7 @@ pub use id::{BadName, Name, ObjectId};
 pub use request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 pub use stats::{PeerBytes, PeerRequests, PeerState, PeerStats, PeerSummary};
 
-use self::cluster_state::{BlockId, Node};
+use self::cluster_state::{BlockId, Node, PER_PEER};
 use auth::Auth;
 use connection_pool::ConnectionPool;
 use context::PeerContext;
@@ -68,13 +68,13 @@ use manifest::Manifest;
 use ossc_base::lock;
 use ossc_http::AuditLog;
 use ossc_modeldir::ModelFiles;
-use ossc_sys::privileges;
+use ossc_sys::{privileges, processors};
 use refusal::RefusalLog;
 use scheduler::PeerScheduler;
 use upload_slots::UploadSlots;
 
-/// Most threads of the runtime: at 100 Gbit/s, sendfile keeps one or two busy.
-const MAX_THREADS: usize = 4;
+/// Most threads of the runtime, before they are scaled to the processors. With TLS, each sends about 10 Gbit/s.
+const MAX_THREADS: u32 = 4;
 
 /// Longest wait for running uploads at shutdown.
 const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -124,9 +124,8 @@ impl Peers {
         peer_slots: u32,
         audit: Option<AuditLog>,
     ) -> Result<Self, Error> {
-        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
         let runtime = Builder::new_multi_thread()
-            .worker_threads(threads)
+            .worker_threads(processors::threads(MAX_THREADS) as usize)
             .thread_name("ossc-peer")
             // The threads reload changed keys and certificates; all other files are open already.
             .on_thread_start(|| privileges::retain_capabilities(privileges::FETCH))
@@ -152,6 +151,8 @@ impl Peers {
         let started = Instant::now();
         let settings = cluster_state::Settings {
             peer_slots,
+            per_peer: processors::scaled(PER_PEER),
+            max_speculative: processors::scaled(PER_PEER),
             zone: config.zone.clone(),
             any_holder: !config.test_hooks.owners_only,
             ..cluster_state::Settings::default()

@@ -12,13 +12,11 @@ use super::request::{BlockRequest, MAX_HOPS, Role};
 use super::scheduler::PeerScheduler;
 use ossc_base::FileId;
 
-/// Upload queue length above which requests are redirected to other holders.
-const REDIRECT_QUEUE_LEN: u32 = 4;
-/// Upload queue length from which the block is refused, unless a reader waits for it. The nodes that have the block
+/// Upload queue length, in the requests of so many peers, from which a block is refused, unless a reader waits for it. The nodes that have the block
 /// already then pass it on. Otherwise, a block that all nodes want would leave this node copy by copy, while the others
-/// have nothing to send. Higher than `upload_slots::PER_PEER`, so that one peer that reads nothing does not keep out the
+/// have nothing to send. Higher than the share of a peer in `upload_slots`, so that one peer that reads nothing does not keep out the
 /// others.
-pub(super) const REJECT_QUEUE_LEN: u32 = 12;
+pub(super) const REJECT_QUEUE_PEERS: u32 = 3;
 
 /// Decision about a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,14 +55,15 @@ impl PeerScheduler {
         self.refresh(now);
         let asker = self.find(&request.from);
         if is_ready(file) {
-            if queue > REDIRECT_QUEUE_LEN
+            let per_peer = self.settings.per_peer;
+            if queue > per_peer
                 && request.hop < MAX_HOPS
                 && let Some(other) = self.pick_holder(at, |node| Some(node) == asker, now)
-                && self.nodes[other].queue <= REDIRECT_QUEUE_LEN
+                && self.nodes[other].queue <= per_peer
             {
                 return Decision::Redirect(self.name(other).clone());
             }
-            let is_overloaded = queue >= REJECT_QUEUE_LEN && !request.urgent;
+            let is_overloaded = queue >= REJECT_QUEUE_PEERS * per_peer && !request.urgent;
             return if is_overloaded { Decision::Busy } else { Decision::Send(file) };
         }
         let waits_for_asker = asker.is_some_and(|asker| self.in_flight.waits_for(at, asker));

@@ -37,12 +37,12 @@ const CHUNK: usize = 256 << 10;
 const RETRY: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, for example without free descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Most connections: a cluster of 500 nodes with 4 each.
-const MAX_CONNECTIONS: usize = 2048;
+/// Most connections: a cluster of 500 nodes with 4 each, before these are scaled to the processors.
+const MAX_CONNECTIONS: u32 = 2048;
 
 /// Accepts connections until the runtime shuts down.
 pub(super) async fn serve(inner: Arc<PeerContext>, listener: TcpListener) {
-    let slots = Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS));
+    let slots = Arc::new(tokio::sync::Semaphore::new(ossc_sys::processors::scaled(MAX_CONNECTIONS) as usize));
     loop {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         match listener.accept().await {

@@ -14,11 +14,12 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use super::Name;
 use ossc_base::lock;
 use ossc_flow::{TokenBucket, transfer_time};
+use ossc_sys::processors::scaled;
 
 /// Additional slots for blocks that readers wait for.
 const URGENT_SLOTS: usize = 4;
 /// Most blocks queued or sent for one peer: its usual requests, and as many again for its readers.
-const PER_PEER: u32 = 8;
+const PER_PEER: u32 = 2 * super::cluster_state::PER_PEER;
 /// Most blocks queued for all peers; further requests are refused.
 const MAX_QUEUED: u32 = 256;
 
@@ -86,7 +87,7 @@ impl UploadSlots {
         }
         let mut by_peer = lock(&self.by_peer);
         let count = by_peer.entry(peer.clone()).or_default();
-        if *count >= PER_PEER || self.queue() >= MAX_QUEUED {
+        if *count >= scaled(PER_PEER) || self.queue() >= MAX_QUEUED {
             return None;
         }
         *count += 1;
@@ -168,11 +169,12 @@ mod tests {
         let names: Vec<Name> = (0..3).map(|at| format!("n{at}").parse().unwrap()).collect();
         let mut held = Vec::new();
         for name in &names {
-            let permits: Vec<_> = (0..=PER_PEER).filter_map(|_| slots.try_acquire(name, false)).collect();
-            assert_eq!(permits.len(), PER_PEER as usize);
+            let permits: Vec<_> =
+                (0..=scaled(PER_PEER)).filter_map(|_| slots.try_acquire(name, false)).collect();
+            assert_eq!(permits.len(), scaled(PER_PEER) as usize);
             held.extend(permits);
         }
-        assert_eq!(slots.queue(), 3 * PER_PEER);
+        assert_eq!(slots.queue(), 3 * scaled(PER_PEER));
         for permit in held.iter_mut().take(SLOTS.get() as usize) {
             permit.wait_for_slot().await;
         }

@@ -26,6 +26,7 @@ pub mod page_cache;
 pub mod pages;
 pub mod privileges;
 pub mod process;
+pub mod processors;
 pub mod procfs;
 pub mod seccomp;
 pub mod selinux;

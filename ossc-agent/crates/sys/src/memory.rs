@@ -60,6 +60,16 @@ pub fn dirty_limit() -> Option<u64> {
     }
 }
 
+/// Whether so many pages of the machine are dirty that the kernel slows writers down to the speed of their disk
+/// (`dirty_freerun_ceiling` in mm/page-writeback.c).
+#[must_use]
+pub fn throttles_writers() -> bool {
+    let table = fs::read_to_string("/proc/vmstat").unwrap_or_default();
+    let pages = |name| table.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(0u64);
+    pages("nr_dirty ") + pages("nr_writeback ")
+        > pages("nr_dirty_threshold ").midpoint(pages("nr_dirty_background_threshold "))
+}
+
 /// The lowest memory limit of this process's cgroups, v1 and v2, with the file that sets it.
 #[must_use]
 pub fn cgroup_limit() -> Option<(PathBuf, u64)> {

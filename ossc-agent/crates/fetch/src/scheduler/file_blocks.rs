@@ -160,8 +160,9 @@ impl FileBlocks {
     /// Blocks of a range that can be handed out.
     pub(super) fn missing_in(&self, within: Range<u32>) -> impl Iterator<Item = BlockIndex> + use<'_> {
         let end = if self.is_paused() { 0 } else { within.end.min(self.layout.block_count()) };
-        let states = self.states.get(within.start as usize..end as usize).unwrap_or_default();
-        let missing = (within.start..).zip(states).filter(|(_, state)| **state == BlockState::Missing);
+        let start = within.start.max(self.first_missing);
+        let states = self.states.get(start as usize..end as usize).unwrap_or_default();
+        let missing = (start..).zip(states).filter(|(_, state)| **state == BlockState::Missing);
         missing.map(|(block, _)| BlockIndex(block))
     }
 
@@ -186,17 +187,10 @@ impl FileBlocks {
         states[skip..skip + run].fill(BlockState::Fetching);
         self.missing -= count(run);
         let start = within.start + count(skip);
-        if start == self.first_missing {
-            self.first_missing = start + count(run);
-        }
+        let all = self.layout.block_count();
+        let first = self.missing_in(0..all).next();
+        self.first_missing = first.map_or(all, |block| block.0);
         Some(start..start + count(run))
-    }
-
-    /// Hands out the first run of missing blocks of the file.
-    pub(super) fn claim_first(&mut self, max: u32) -> Option<Range<u32>> {
-        let blocks = self.claim(self.first_missing..self.layout.block_count(), max)?;
-        self.first_missing = blocks.end;
-        Some(blocks)
     }
 
     /// Hands out the rest of the file from its first pending block on, also the blocks that other requests have, which must

@@ -141,7 +141,7 @@ fn readers_of_whole_files_do_not_overtake_each_other_piece_by_piece() {
 
 #[test]
 fn the_file_behind_a_mapped_one_follows_in_the_background() {
-    let mut scheduler = new_scheduler(1, &[20, 20, 20, 20]);
+    let mut scheduler = new_scheduler(1, &[20, 20, 20, 20]).with_spillover(Arc::default(), 2);
     scheduler.start_background();
     let now = Instant::now();
     let next = |scheduler: &mut BlockScheduler, slot| {
@@ -206,8 +206,8 @@ fn operator_requests_precede_planned_ranges_and_follow_demand() {
 }
 
 #[test]
-fn each_slot_fills_a_file_of_its_own_while_there_are_enough() {
-    let mut scheduler = new_scheduler(1, &[2, 4, 2]);
+fn two_threads_fill_different_files_while_there_are_enough() {
+    let mut scheduler = new_scheduler(1, &[2, 4, 2]).with_spillover(Arc::default(), 2);
     scheduler.start_background();
     let now = Instant::now();
     let mut next =
@@ -216,9 +216,51 @@ fn each_slot_fills_a_file_of_its_own_while_there_are_enough() {
         [next(0), next(1), next(1), next(0)],
         [Some((0, 0)), Some((1, 0)), Some((1, 1)), Some((0, 1))]
     );
-    // All blocks of the first file are handed out. The slot continues with a file that no slot fills, then with any.
+    // All blocks of the first file are handed out. The thread continues with a file that the other one does not fill, then with any.
     assert_eq!([next(0), next(0)], [Some((2, 0)), Some((2, 1))]);
     assert_eq!([next(0), next(1), next(0)], [Some((1, 2)), Some((1, 3)), None]);
+}
+
+/// Takes the first block that it gets, as peers do that have all.
+struct FirstBlock;
+
+impl BlockPicker for FirstBlock {
+    fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
+        blocks.next()
+    }
+
+    fn choose(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
+        blocks.next()
+    }
+}
+
+#[tokio::test]
+async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated() {
+    for (priority, has_peers) in Priority::ALL.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (slots, now) = (Arc::new(WriteSlots::new(6)), Instant::now());
+        let mut scheduler = new_scheduler(1, &[40, 40, 42, 1, 30, 99]).with_spillover(Arc::clone(&slots), 6);
+        scheduler.start_background();
+        scheduler.request(FileId(0), 0..40, priority);
+        let expect = |scheduler: &mut BlockScheduler, files: &[u32], why: &str| {
+            let next = || {
+                if has_peers {
+                    scheduler.next_shared(Some(now), &FirstBlock)
+                } else {
+                    scheduler.next(BLOCK, 0, now)
+                }
+            };
+            let found: Vec<_> = std::iter::from_fn(next).take(files.len()).map(|it| it.0.file.0).collect();
+            assert_eq!(found, files, "{why}: {priority:?}, peers: {has_peers}");
+        };
+        expect(&mut scheduler, &[0, 0], "no file is saturated");
+        let writer = || slots.acquire(FileId(0), false);
+        let writers = [writer().await, writer().await, writer().await];
+        expect(&mut scheduler, &[3, 2, 2, 1, 2], "of the next three files the short one, then the longest");
+        scheduler.request(FileId(0), 30..31, Priority::Demand);
+        expect(&mut scheduler, &[0, 1], "a single read does not spill over");
+        drop(writers);
+        expect(&mut scheduler, &[0, 0], "the file takes bytes again");
+    }
 }
 
 #[test]

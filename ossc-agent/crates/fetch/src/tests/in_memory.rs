@@ -89,7 +89,7 @@ fn receive_block(max_rate: Option<NonZeroU64>, is_held: bool, on_piece: impl Fn(
     let mut body = PeerBody { block, position: 0, is_held, on_piece: |at| on_piece(file, &right, at) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(async {
-        let Work::Fetch(extent, _) = shared.queue.next(BLOCK, || 0, true).await else {
+        let Work::Fetch(extent, _) = shared.queue.next(BLOCK, 0, true).await else {
             panic!("nothing to fetch")
         };
         let mut transfer = Transfer::new(&shared, file, extent, None);

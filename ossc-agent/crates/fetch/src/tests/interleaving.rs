@@ -65,7 +65,7 @@ impl Load {
     fn work(self: Arc<Self>, finalize: impl Fn(&Self)) {
         future::block_on(async {
             loop {
-                match self.queue.next(0, || 0, true).await {
+                match self.queue.next(0, 0, true).await {
                     Work::Fetch(extent, _) => self.fetch(extent.blocks),
                     Work::Finalize(_) => finalize(&self),
                     Work::Recheck | Work::Part(_) => {}
@@ -194,7 +194,7 @@ fn full_file_is_finalized_when_its_worker_becomes_inactive_slow() {
             load.queue.start_background();
             let deactivated = thread::spawn({
                 let load = Arc::clone(&load);
-                move || match future::block_on(load.queue.next(0, || 0, true)) {
+                move || match future::block_on(load.queue.next(0, 0, true)) {
                     Work::Fetch(extent, _) => load.fetch(extent.blocks),
                     Work::Finalize(_) => load.queue.close(),
                     Work::Recheck | Work::Part(_) | Work::Shutdown => {}

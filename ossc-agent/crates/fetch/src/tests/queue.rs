@@ -25,7 +25,7 @@ fn consume(queue: &Queue, ready: &[AtomicBool]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let task = || async {
         loop {
-            match queue.next(0, || 0, true).await {
+            match queue.next(0, 0, true).await {
                 Work::Fetch(extent, _) => {
                     for block in extent.blocks {
                         ready[block as usize].store(true, Ordering::Release);
@@ -83,7 +83,7 @@ fn a_block_that_comes_twice_counts_once_for_its_readers() {
     let done = Box::new(move |result: Result<(), FetchError>| sender.send(result.is_ok()).unwrap());
     queue.request(FileId(0), ByteRange::new(0, size), Priority::Demand, |_| false, done);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let Work::Fetch(extent, _) = runtime.block_on(queue.next(size, || 0, true)) else {
+    let Work::Fetch(extent, _) = runtime.block_on(queue.next(size, 0, true)) else {
         panic!("nothing to fetch")
     };
     assert_eq!(extent.blocks, 0..3);
@@ -101,7 +101,7 @@ fn a_block_that_comes_twice_counts_once_for_its_readers() {
     assert!(!queue.fail_extent(&remaining, &failure, Duration::ZERO), "its first block is ready");
     assert!(receiver.try_recv().is_err(), "no block has failed");
 
-    let again = runtime.block_on(queue.next(size, || 0, true));
+    let again = runtime.block_on(queue.next(size, 0, true));
     assert!(matches!(again, Work::Fetch(extent, _) if extent.blocks == (2..3)));
     queue.block_ready(FileId(0), BlockIndex(2), BlockState::Origin);
     assert_eq!(receiver.try_recv(), Ok(true));
@@ -126,7 +126,7 @@ fn a_reader_waits_for_the_end_of_an_eviction_and_for_lost_blocks() {
             queue.resume_file(FileId(0), |_| !is_lost);
         }
         if is_lost {
-            let work = runtime.block_on(queue.next(size, || 0, true));
+            let work = runtime.block_on(queue.next(size, 0, true));
             assert!(matches!(work, Work::Fetch(_, Priority::Demand)), "{work:?}");
             queue.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
         }
@@ -164,7 +164,7 @@ fn an_active_connection_takes_an_awaited_part_only_if_no_spare_one_is_open() {
     for read in reads {
         queue.request_parts(FileId(0), read, SLICES);
     }
-    let mut active = Box::pin(queue.next(0, || 0, true));
+    let mut active = Box::pin(queue.next(0, 0, true));
     assert!(active.as_mut().poll(of_active).is_pending());
     let before = wakeups.0.load(Ordering::Relaxed);
     assert_eq!(spare.as_mut().poll(of_spare).map(|part| part.range), Poll::Ready(reads[0]));
@@ -176,7 +176,7 @@ fn an_active_connection_takes_an_awaited_part_only_if_no_spare_one_is_open() {
 #[tokio::test]
 async fn a_spare_connection_connects_if_the_thread_of_an_idle_one_is_blocked() {
     let queue = queue_of_slices();
-    let mut blocked = Box::pin(queue.next(0, || 0, true));
+    let mut blocked = Box::pin(queue.next(0, 0, true));
     assert!(blocked.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     let read = ByteRange::new(500 << 20, (500 << 20) + Layout::SLICE_BYTES);
     queue.request_parts(FileId(0), read, SLICES);
@@ -190,7 +190,7 @@ fn a_block_in_flight_gets_a_part_only_if_the_policy_allows_hedging() {
     let context = &mut Context::from_waker(Waker::noop());
     let read = ByteRange::new(500 << 20, (500 << 20) + Layout::SLICE_BYTES);
     queue.request(FileId(0), read, Priority::Demand, |_| false, Box::new(|_| {}));
-    let work = Box::pin(queue.next(0, || 0, true)).as_mut().poll(context);
+    let work = Box::pin(queue.next(0, 0, true)).as_mut().poll(context);
     assert!(matches!(work, Poll::Ready(Work::Fetch(..))), "{work:?}");
     let mut spare = Box::pin(queue.next_awaited_part(true));
     queue.request_parts_of_readers(PartPolicy { may_hedge: false, ..SLICES });

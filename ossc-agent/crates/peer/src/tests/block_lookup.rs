@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use super::announcement;
 use crate::block_lookup::{BlockLookup, NextStep};
+use crate::cluster_state::PER_PEER;
 use crate::cluster_state::{NodeIndex, PeerAnnouncement, Settings};
 use crate::id::ObjectId;
 use crate::origin_limit::{OriginLoad, OriginReport};
 use crate::request::{BlockRequest, FALLBACK_TIMEOUT, HOLD_TIMEOUT, RequestOutcome, Role};
-use crate::request_policy::{Decision, REJECT_QUEUE_LEN};
+use crate::request_policy::{Decision, REJECT_QUEUE_PEERS};
 use crate::scheduler::PeerScheduler;
 use ossc_base::{BlockIndex, BlockSize, FileId, Layout};
 
@@ -243,12 +244,12 @@ fn overloaded_owner_redirects_to_other_holders() {
         let request = BlockRequest { from, object: OBJECT, block: AT.1, role: Role::Owner, hop: 0, urgent };
         scheduler.decide(&request, |_| true, queue, now)
     };
-    assert_eq!(answer(&mut scheduler, false, REJECT_QUEUE_LEN - 1), Decision::Send(AT.0));
-    assert_eq!(answer(&mut scheduler, false, REJECT_QUEUE_LEN), Decision::Busy);
-    assert_eq!(answer(&mut scheduler, true, REJECT_QUEUE_LEN), Decision::Send(AT.0));
+    assert_eq!(answer(&mut scheduler, false, REJECT_QUEUE_PEERS * PER_PEER - 1), Decision::Send(AT.0));
+    assert_eq!(answer(&mut scheduler, false, REJECT_QUEUE_PEERS * PER_PEER), Decision::Busy);
+    assert_eq!(answer(&mut scheduler, true, REJECT_QUEUE_PEERS * PER_PEER), Decision::Send(AT.0));
     let first = "first".parse().unwrap();
     scheduler.on_block_sent(&first, AT);
-    assert_eq!(answer(&mut scheduler, false, REJECT_QUEUE_LEN), Decision::Redirect(first));
+    assert_eq!(answer(&mut scheduler, false, REJECT_QUEUE_PEERS * PER_PEER), Decision::Redirect(first));
 }
 
 #[test]

@@ -12,9 +12,8 @@ use tokio::{runtime::Builder, sync::oneshot};
 use super::access::DirectoryAccess;
 use ossc_sys::privileges::{self, Capability};
 
-/// Most reads at a time. Lustre gives 32 streams 8.5 GiB/s (huggingface/transformers#48227).
+/// Most reads at a time, before they are scaled to the processors. Lustre gives 32 streams 8.5 GiB/s (huggingface/transformers#48227).
 pub const MAX_PARALLEL_READS: u32 = 64;
-const THREADS: usize = 2 * MAX_PARALLEL_READS as usize;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -46,7 +45,8 @@ impl ThreadPool {
                 let of_root = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
                 let is_root = reader.is_none_or(|(user, _)| user == 0);
                 privileges::retain_capabilities(if is_root { &of_root } else { &[] });
-                Builder::new_current_thread().max_blocking_threads(THREADS).thread_name("ossc-share").build()
+                let threads = ossc_sys::processors::scaled(2 * MAX_PARALLEL_READS) as usize;
+                Builder::new_current_thread().max_blocking_threads(threads).thread_name("ossc-share").build()
             };
             let runtime = match start() {
                 Ok(runtime) => runtime,
