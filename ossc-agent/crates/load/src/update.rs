@@ -217,8 +217,11 @@ fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader)
 
 /// See [`Comparison::mixed`].
 pub(super) fn mixed_shards(config: &Config, model_dir: &Path, listing: &Listing) -> Vec<String> {
-    let has_shards = listing.excluded.iter().any(|object| series_of(&object.name).is_some());
-    if has_shards { compare(config, model_dir, listing, Loader::Download).mixed } else { Vec::new() }
+    if listing.excluded.is_empty() {
+        Vec::new()
+    } else {
+        compare(config, model_dir, listing, Loader::Download).mixed
+    }
 }
 
 /// The complete model of an earlier load, for a program that starts although [`check`] has failed with `refusal`.

@@ -89,10 +89,12 @@ impl Update {
         if !self.is_replacement() {
             return None;
         }
-        let (weights, loaded) =
-            (self.weights(&names), self.loaded.keys().map(|it| unsharded_name(it)).collect());
-        self.find_short_series(&weights, &names)
-            .or_else(|| self.find_lost_weights(&weights, &loaded))
+        let weights = match self.weights(&names) {
+            Ok(weights) => weights,
+            Err(fault) => return Some(fault),
+        };
+        let loaded = self.loaded.keys().map(|it| unsharded_name(it)).collect();
+        self.find_lost_weights(&weights, &loaded)
             .or_else(|| self.find_lost_description(&weights, &loaded, &names))
             .or_else(|| self.find_truncated())
     }
@@ -108,22 +110,14 @@ impl Update {
         })
     }
 
-    /// The listed weights by their unsharded names. `names` are all files of the source, and those that stay.
-    fn weights(&self, names: &Names) -> HashMap<String, Weights> {
+    /// The listed weights by their unsharded names. `names` are all files of the source, and those that stay. Fails for a new
+    /// shard whose upload is unfinished: shards are absent, or the index, which may come last.
+    fn weights(&self, names: &Names) -> Result<HashMap<String, Weights>, String> {
         let mut found = HashMap::<_, usize>::new();
-        names
-            .iter()
-            .filter_map(|name| series_of(name))
-            .for_each(|series| *found.entry(series).or_default() += 1);
-        let mut all = HashMap::<_, Weights>::new();
-        for (name, size) in self.listed.iter().filter(|(name, size)| is_weights(name, **size)) {
-            let weights = all.entry(unsharded_name(name)).or_default();
-            weights.bytes = weights.bytes.saturating_add(*size);
-            match series_of(name) {
-                Some(series) => weights.has_all_shards |= found.get(&series) >= Some(&series.1),
-                None => weights.is_single = true,
-            }
+        for series in names.iter().filter_map(|name| series_of(name)) {
+            *found.entry(series).or_default() += 1;
         }
+        let mut all = HashMap::<_, Weights>::new();
         for (index, bytes) in &self.contents {
             let shards = shards_of(index, bytes);
             if shards.is_subset(names) && shards.iter().any(|shard| self.listed.contains_key(shard)) {
@@ -131,17 +125,19 @@ impl Update {
                 (weights.has_all_shards, weights.has_new_index) = (true, self.fetched.contains(index));
             }
         }
-        all
-    }
-
-    /// Finds a new shard whose upload is unfinished: shards are absent, or the index, which may come last.
-    fn find_short_series(&self, weights: &HashMap<String, Weights>, names: &Names) -> Option<String> {
-        self.fetched.iter().find_map(|name| {
-            let (series, own) = (series_of(name)?, weights.get(&unsharded_name(name))?);
-            let found = || names.iter().filter(|other| series_of(other) == Some(series)).count();
-            (!own.has_new_index && found() < series.1)
-                .then(|| format!("{name} is one of {} shards, and only {} of them exist", series.1, found()))
-        })
+        for (name, size) in self.listed.iter().filter(|(name, size)| is_weights(name, **size)) {
+            let weights = all.entry(unsharded_name(name)).or_default();
+            weights.bytes = weights.bytes.saturating_add(*size);
+            match series_of(name).map(|series| (found[&series], series.1)) {
+                None => weights.is_single = true,
+                Some((found, count)) if found >= count => weights.has_all_shards = true,
+                Some(_) if weights.has_new_index || !self.fetched.contains(name) => {}
+                Some((found, count)) => {
+                    return Err(format!("{name} is one of {count} shards, and only {found} of them exist"));
+                }
+            }
+        }
+        Ok(all)
     }
 
     /// Finds removed weights without a successor: the same weights in any number of shards, or others in their folder. `loaded` has
