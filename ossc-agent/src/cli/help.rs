@@ -154,7 +154,7 @@ fn abridged_options(command: Command) -> Command {
 
 fn abridged_option(arg: Arg) -> Arg {
     let id = arg.get_id().as_str();
-    let is_in = |ids: &str| ids.split_whitespace().any(|listed| listed == id);
+    let is_in = |ids: &str| ids.contains(id) && ids.split_whitespace().any(|listed| listed == id);
     if let Some((_, short)) = MAIN_OPTIONS.iter().find(|(main, _)| *main == id) {
         let long = arg.get_help().cloned().unwrap_or_default();
         arg.long_help(long).help(*short)
