@@ -100,7 +100,7 @@ impl FetchContext {
     ) -> Result<Self, StartError> {
         let connections = config.threads.saturating_mul(config.connections_per_thread).get();
         let (threads, now) = (config.threads.get(), Instant::now());
-        let write_slots = Arc::new(WriteSlots::new(model.files().len()));
+        let write_slots = Arc::new(WriteSlots::new(model.files().len(), threads));
         let mut scheduler =
             BlockScheduler::new(connections).with_spillover(Arc::clone(&write_slots), threads);
         let mut full = VecDeque::new();

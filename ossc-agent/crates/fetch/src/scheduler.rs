@@ -11,7 +11,7 @@
 //!   in the order in which they were given.
 //! - Background: all other blocks, files in order. The next file begins when all blocks of the one before are handed out.
 //!
-//! At each priority, requests spill over to the next files while the first one is saturated (`write_slots`).
+//! At each priority, requests spill over to the next files while the first one is saturated.
 //!
 //! A block is handed out once, however many readers request it. A failed block becomes missing again and its file backs
 //! off: until that time is over, only a reader's demand fetches from the file. For a moment after each round of tries,
@@ -26,7 +26,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use self::file_blocks::FileBlocks;
+use self::file_blocks::{FileBlocks, MAX_WRITERS};
 use super::error::FetchError;
 use super::progress::{BlockState, FileState};
 use super::write_slots::WriteSlots;
@@ -57,9 +57,11 @@ pub(super) struct BlockScheduler {
     readahead: VecDeque<Extent>,
     planned: VecDeque<Extent>,
     background: bool,
-    /// Tell which files are saturated, by the writes of so many threads.
+    /// The writers of each file, on so many threads.
     write_slots: Arc<WriteSlots>,
     threads: u32,
+    /// A file has had too many writers. Before that, no file has a window.
+    has_contention: bool,
     /// Index of the last file that a reader asked for as a whole.
     last_whole_file: Option<usize>,
     /// No file before this one has a missing block.
@@ -182,21 +184,31 @@ impl BlockScheduler {
     /// missing blocks goes first (longest remaining processing time), because a last file alone would leave most of the link idle.
     fn spillover(&self, thread: usize, now: Instant) -> Vec<(Extent, Priority)> {
         use Priority::{Background, Demand, Planned};
+        if !self.has_contention {
+            return Vec::new();
+        }
         let queues = [(&self.whole_files, Demand), (&self.readahead, Planned), (&self.planned, Planned)];
+        let background = || self.background(thread, now).map(|request| (request, Background));
         let mut requests = queues
             .into_iter()
             .flat_map(|(queue, priority)| {
                 queue.iter().take(MAX_SCANNED).map(move |it| (it.clone(), priority))
             })
             .filter(|(request, priority)| self.is_available(request, now, *priority))
-            .chain(self.background(thread, now).map(|request| (request, Background)));
-        let has_room = |(request, _): &(Extent, _)| !self.write_slots.is_saturated(request.file);
+            .chain(background());
+        let has_room =
+            |(request, _): &(Extent, _)| self.file(request.file).is_some_and(|file| !file.is_saturated());
         if requests.next().as_ref().is_none_or(has_room)
             || self.ranges.iter().any(|it| self.is_available(it, now, Demand))
         {
             return Vec::new();
         }
-        let mut next: Vec<_> = requests.filter(has_room).take(self.threads.div_ceil(2) as usize).collect();
+        let count = self.threads.div_ceil(2) as usize;
+        let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
+        if next.is_empty() {
+            // All files are saturated, so they share the further connections.
+            next.extend(background().take(count));
+        }
         next.sort_by_key(|(request, priority)| {
             let long = self.file(request.file).filter(|_| request.blocks.len() > MAX_SHORT_BLOCKS);
             (*priority as usize, long.map(|file| Reverse(file.missing())))
@@ -306,6 +318,11 @@ impl BlockScheduler {
     /// Records that a block is ready that was handed out. Returns how many blocks of its file are not ready yet, or
     /// `None` if the block was not in flight.
     pub(super) fn block_ready(&mut self, file: FileId, block: BlockIndex, source: BlockState) -> Option<u32> {
+        let writers = self.write_slots.writers(file);
+        self.has_contention |= writers > MAX_WRITERS;
+        if self.has_contention {
+            self.change(file, |file| file.adapt_window(writers));
+        }
         self.change(file, |file| file.block_ready(block, source))?
     }
 

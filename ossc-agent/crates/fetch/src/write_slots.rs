@@ -1,9 +1,9 @@
-//! Limits the concurrent writers per file, and tells when a file is saturated.
+//! Limits the concurrent writers per file, and counts those that wait.
 //!
 //! The kernel lets one writer at a time into a file on a disk (`inode_lock` in `ext4_buffered_write_iter`,
 //! `xfs_file_buffered_write`, `btrfs_buffered_write`), and lets the others spin. Here, the threads of all but the next writer serve
 //! their other connections instead. `transfer` acquires a slot for each chunk, and `scheduler` gives requests to other files
-//! while one is saturated.
+//! while one has too many writers.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -14,11 +14,14 @@ use ossc_base::FileId;
 /// had to be woken first would be too late, and the file would be idle (docs/developers/data-path.md). More writers would only
 /// keep processors busy, because they spin in the kernel (`rwsem_optimistic_spin`).
 const SLOTS_PER_FILE: u32 = 2;
+/// So many threads get a further slot. Among many files, a task that is woken often finds its thread in the write of another one.
+const THREADS_PER_FURTHER_SLOT: u32 = 32;
 
 /// Write slots of all files.
 #[derive(Debug, Default)]
 pub(super) struct WriteSlots {
     files: Vec<FileSlots>,
+    per_file: u32,
     /// Writers wait for the disk. More files would then only take its bandwidth from the first one.
     pub(super) is_throttled: AtomicBool,
 }
@@ -49,8 +52,9 @@ impl Drop for WritePermit<'_> {
 }
 
 impl WriteSlots {
-    pub(super) fn new(files: usize) -> Self {
-        Self { files: (0..files).map(|_| FileSlots::default()).collect(), ..Self::default() }
+    pub(super) fn new(files: usize, threads: u32) -> Self {
+        let per_file = SLOTS_PER_FILE + threads / THREADS_PER_FURTHER_SLOT;
+        Self { files: (0..files).map(|_| FileSlots::default()).collect(), per_file, ..Self::default() }
     }
 
     /// Counts a writer of a file, and waits for a slot if it `may_wait`. One without a buffer waits in the kernel. Cancel safe.
@@ -58,7 +62,7 @@ impl WriteSlots {
         let slots = self.files.get(file.index())?;
         slots.writers.fetch_add(1, Ordering::Relaxed);
         let mut permit = WritePermit { slots, has_slot: false };
-        let take_one = |taken| (taken < SLOTS_PER_FILE || !may_wait).then_some(taken + 1);
+        let take_one = |taken| (taken < self.per_file || !may_wait).then_some(taken + 1);
         let take = || slots.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, take_one).or(Err(None));
         if take().is_err() {
             slots.released.wait_until(take).await;
@@ -67,10 +71,10 @@ impl WriteSlots {
         Some(permit)
     }
 
-    /// Whether chunks queue for the slots of this file, so that it takes no more bytes while another file would.
-    pub(super) fn is_saturated(&self, file: FileId) -> bool {
-        let has_queue = |slots: &FileSlots| slots.writers.load(Ordering::Relaxed) > SLOTS_PER_FILE;
-        self.files.get(file.index()).is_some_and(has_queue) && !self.is_throttled.load(Ordering::Relaxed)
+    /// The tasks that have a chunk for this file. None count while the disk is the cause of their queue.
+    pub(super) fn writers(&self, file: FileId) -> u32 {
+        let slots = self.files.get(file.index()).filter(|_| !self.is_throttled.load(Ordering::Relaxed));
+        slots.map_or(0, |slots| slots.writers.load(Ordering::Relaxed))
     }
 }
 
@@ -88,23 +92,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_is_saturated_while_a_writer_waits_unless_the_disk_is_the_cause() {
-        let slots = WriteSlots::new(2);
+    async fn a_waiting_writer_counts_unless_the_disk_is_the_cause() {
+        let slots = WriteSlots::new(2, 3);
         let _held = [slots.acquire(FILE, true).await, slots.acquire(FILE, true).await];
-        assert!(!slots.is_saturated(FILE));
+
         let mut third = Box::pin(slots.acquire(FILE, true));
-        assert!(is_pending(&mut third) && slots.is_saturated(FILE) && !slots.is_saturated(FileId(1)));
+        assert!(is_pending(&mut third) && slots.writers(FILE) == 3 && slots.writers(FileId(1)) == 0);
         drop(third);
-        assert!(!slots.is_saturated(FILE) && is_pending(&mut Box::pin(slots.acquire(FILE, true))));
+        assert!(slots.writers(FILE) == 2 && is_pending(&mut Box::pin(slots.acquire(FILE, true))));
         let _unbuffered = slots.acquire(FILE, false).await;
-        assert!(slots.is_saturated(FILE));
+        assert_eq!(slots.writers(FILE), 3);
         slots.is_throttled.store(true, Ordering::Relaxed);
-        assert!(!slots.is_saturated(FILE));
+        assert_eq!(slots.writers(FILE), 0);
     }
 
     #[tokio::test]
     async fn free_slot_is_not_reserved_for_the_longest_waiter() {
-        let slots = WriteSlots::new(1);
+        let slots = WriteSlots::new(1, 3);
         let (held, _next) = (slots.acquire(FILE, true).await, slots.acquire(FILE, true).await);
         let mut waiter = Box::pin(slots.acquire(FILE, true));
         assert!(is_pending(&mut waiter));

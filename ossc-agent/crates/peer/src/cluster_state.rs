@@ -15,8 +15,14 @@ pub(super) use self::shared_files::SharedFiles;
 use super::id::Name;
 pub use super::id::{BlockId, NodeIndex};
 
-/// [`Settings::per_peer`] before it is scaled to the processors. The limits on uploads and on idle connections are multiples of it.
+/// [`Settings::per_peer`] of a machine with up to 48 processors.
 pub(super) const PER_PEER: u32 = 4;
+
+/// The same for this machine: 40 with 192 processors, so that a single peer fills half of its link. The limits on uploads and on idle
+/// connections are multiples of it.
+pub(super) fn per_peer() -> u32 {
+    ossc_sys::processors::scaled(3 * PER_PEER) - 2 * PER_PEER
+}
 
 /// Limits of this node, and its zone. Other limits are constants beside the code that they limit. All of them come from
 /// simulations.
@@ -43,7 +49,7 @@ impl Default for Settings {
         Self {
             origin_slots: 4,
             peer_slots: 16,
-            max_speculative: PER_PEER,
+            max_speculative: 4,
             per_peer: PER_PEER,
             zone: None,
             any_holder: true,

@@ -379,7 +379,7 @@ impl ResponseBody {
         let mut idle = lock(&self.pool.idle);
         let connections = idle.entry(self.to).or_default();
         // As many stay as are used at once.
-        if connections.len() < ossc_sys::processors::scaled(crate::cluster_state::PER_PEER) as usize {
+        if connections.len() < crate::cluster_state::per_peer() as usize {
             connections.push(connection);
         }
     }

@@ -60,7 +60,7 @@ pub use id::{BadName, Name, ObjectId};
 pub use request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 pub use stats::{PeerBytes, PeerRequests, PeerState, PeerStats, PeerSummary};
 
-use self::cluster_state::{BlockId, Node, PER_PEER};
+use self::cluster_state::{BlockId, Node, per_peer};
 use auth::Auth;
 use connection_pool::ConnectionPool;
 use context::PeerContext;
@@ -151,8 +151,7 @@ impl Peers {
         let started = Instant::now();
         let settings = cluster_state::Settings {
             peer_slots,
-            per_peer: processors::scaled(PER_PEER),
-            max_speculative: processors::scaled(PER_PEER),
+            per_peer: per_peer(),
             zone: config.zone.clone(),
             any_holder: !config.test_hooks.owners_only,
             ..cluster_state::Settings::default()

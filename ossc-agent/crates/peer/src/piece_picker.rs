@@ -85,7 +85,8 @@ impl PeerScheduler {
         let nodes = self.ownership.owner_count();
         let own_turn = self.ownership.own_index() % nodes;
         let origin_free = self.in_flight.origin_count() < self.max_origin_reads();
-        let mut peer_free = self.in_flight.peer_count() < self.settings.peer_slots;
+        let mut peer_free = self.in_flight.peer_count() < self.settings.peer_slots
+            && self.nodes.peers().any(|node| node.has_free_slot(self.settings.per_peer));
         let may_speculate = self.in_flight.speculative_count() < self.settings.max_speculative;
         let mut limits = None;
         let mut best: Option<BestBlock> = None;

@@ -12,14 +12,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Name;
+use super::cluster_state::per_peer;
 use ossc_base::lock;
 use ossc_flow::{TokenBucket, transfer_time};
-use ossc_sys::processors::scaled;
 
 /// Additional slots for blocks that readers wait for.
 const URGENT_SLOTS: usize = 4;
-/// Most blocks queued or sent for one peer: its usual requests, and as many again for its readers.
-const PER_PEER: u32 = 2 * super::cluster_state::PER_PEER;
 /// Most blocks queued for all peers; further requests are refused.
 const MAX_QUEUED: u32 = 256;
 
@@ -87,7 +85,8 @@ impl UploadSlots {
         }
         let mut by_peer = lock(&self.by_peer);
         let count = by_peer.entry(peer.clone()).or_default();
-        if *count >= scaled(PER_PEER) || self.queue() >= MAX_QUEUED {
+        // A peer gets its usual requests, and as many again for its readers.
+        if *count >= 2 * per_peer() || self.queue() >= MAX_QUEUED {
             return None;
         }
         *count += 1;
@@ -170,11 +169,11 @@ mod tests {
         let mut held = Vec::new();
         for name in &names {
             let permits: Vec<_> =
-                (0..=scaled(PER_PEER)).filter_map(|_| slots.try_acquire(name, false)).collect();
-            assert_eq!(permits.len(), scaled(PER_PEER) as usize);
+                (0..=2 * per_peer()).filter_map(|_| slots.try_acquire(name, false)).collect();
+            assert_eq!(permits.len(), 2 * per_peer() as usize);
             held.extend(permits);
         }
-        assert_eq!(slots.queue(), 3 * scaled(PER_PEER));
+        assert_eq!(slots.queue(), 3 * 2 * per_peer());
         for permit in held.iter_mut().take(SLOTS.get() as usize) {
             permit.wait_for_slot().await;
         }

@@ -20,6 +20,10 @@ const SHORT_READ: u64 = 16 << 10;
 /// Whole files that readers ask for within this time count as asked for at once. The threads of a loader start one after
 /// the other, in any order, and the loader uses the files in the order of their names.
 const SAME_MOMENT: Duration = Duration::from_millis(200);
+/// Writers that keep a file busy although chunks arrive in bursts.
+pub(super) const MAX_WRITERS: u32 = 8;
+/// Blocks that the window loses for each one that ends with more writers than that. It gains one if none is left to follow the next.
+const WINDOW_DECREASE: f64 = 0.25;
 
 impl BlockState {
     /// Whether the block has to arrive. Otherwise it is ready, unless `ModelFiles` has invalidated it since.
@@ -36,6 +40,9 @@ pub(crate) struct FileBlocks {
     missing: u32,
     /// Blocks in state `Missing` or `Fetching`.
     pending: u32,
+    /// Blocks in flight that the file's one writer keeps up with. It follows the queue of writers, as the window of TCP Vegas
+    /// follows that of a link. The queue alone shows too late that requests are too many or too few.
+    window: f64,
     /// No block before this one is missing.
     first_missing: u32,
     /// End of the backoff after a failure. Before that, blocks are handed out for demands only.
@@ -65,6 +72,7 @@ impl FileBlocks {
             states: vec![BlockState::AtStart; layout.block_count() as usize],
             missing: 0,
             pending: 0,
+            window: f64::INFINITY,
             first_missing: layout.block_count(),
             retry_at: None,
             demand_retry_at: None,
@@ -121,6 +129,23 @@ impl FileBlocks {
     /// Number of blocks that can be handed out.
     pub(super) fn missing(&self) -> u32 {
         if self.is_paused() { 0 } else { self.missing }
+    }
+
+    /// Whether a further request would bring the file no more bytes.
+    pub(super) fn is_saturated(&self) -> bool {
+        f64::from(self.pending - self.missing) > self.window
+    }
+
+    /// Adapts the window to the other `writers` that the file has at the end of a block.
+    pub(super) fn adapt_window(&mut self, writers: u32) {
+        let change = match writers {
+            0 | 1 => 1.0,
+            2..=MAX_WRITERS => 0.0,
+            _ => -WINDOW_DECREASE,
+        };
+        // A window that is not used proves nothing (RFC 7661), and would give the next awaited file all connections at once.
+        self.window = (self.window + change)
+            .clamp(MAX_WRITERS.into(), f64::from(self.pending - self.missing) * 2.0 + f64::from(MAX_WRITERS));
     }
 
     fn is_paused(&self) -> bool {

@@ -237,7 +237,7 @@ impl BlockPicker for FirstBlock {
 #[tokio::test]
 async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated() {
     for (priority, has_peers) in Priority::ALL.into_iter().flat_map(|it| [(it, false), (it, true)]) {
-        let (slots, now) = (Arc::new(WriteSlots::new(6)), Instant::now());
+        let (slots, now) = (Arc::new(WriteSlots::new(6, 6)), Instant::now());
         let mut scheduler = new_scheduler(1, &[40, 40, 42, 1, 30, 99]).with_spillover(Arc::clone(&slots), 6);
         scheduler.start_background();
         scheduler.request(FileId(0), 0..40, priority);
@@ -252,14 +252,24 @@ async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated(
             let found: Vec<_> = std::iter::from_fn(next).take(files.len()).map(|it| it.0.file.0).collect();
             assert_eq!(found, files, "{why}: {priority:?}, peers: {has_peers}");
         };
-        expect(&mut scheduler, &[0, 0], "no file is saturated");
-        let writer = || slots.acquire(FileId(0), false);
-        let writers = [writer().await, writer().await, writer().await];
+        let finish = |scheduler: &mut BlockScheduler, block| {
+            scheduler.block_ready(FileId(0), BlockIndex(block), BlockState::Origin)
+        };
+        expect(&mut scheduler, &[0], "no file is saturated");
+        let mut writers = Vec::new();
+        for _ in 0..=MAX_WRITERS {
+            writers.push(slots.acquire(FileId(0), false).await);
+        }
+        finish(&mut scheduler, 0);
+        expect(&mut scheduler, &[0; 11], "the window has room");
         expect(&mut scheduler, &[3, 2, 2, 1, 2], "of the next three files the short one, then the longest");
+        finish(&mut scheduler, 1);
+        expect(&mut scheduler, &[1], "the window shrinks with a queue");
+        writers.clear();
+        finish(&mut scheduler, 2);
+        expect(&mut scheduler, &[0, 0, 2], "it grows without one");
         scheduler.request(FileId(0), 30..31, Priority::Demand);
         expect(&mut scheduler, &[0, 1], "a single read does not spill over");
-        drop(writers);
-        expect(&mut scheduler, &[0, 0], "the file takes bytes again");
     }
 }
 
