@@ -36,7 +36,7 @@ use ossc_peer::Peers;
 /// Maximum of demanded blocks that `BlockPicker::claim` gets. If it takes none of these, it would take no other.
 const MAX_CLAIMED: usize = 64;
 /// Most requests of a queue that the spillover looks at, and most blocks of each that a `BlockPicker` gets from it.
-const MAX_SCANNED: usize = 256;
+const MAX_SCANNED: usize = 512;
 /// Most blocks of a request that keeps its turn in the spillover, as a header or a tokenizer does.
 const MAX_SHORT_BLOCKS: usize = 16;
 /// How far the oldest stream is served ahead of its reader, in requests of each connection.
@@ -205,13 +205,11 @@ impl BlockScheduler {
         }
         let count = self.threads.div_ceil(2) as usize;
         let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
-        if next.is_empty() {
-            // All files are saturated, so they share the further connections.
-            next.extend(background().take(count));
-        }
-        next.sort_by_key(|(request, priority)| {
+        // Saturated files share what these leave. It would otherwise all queue for the first one.
+        next.extend(background().filter(|it| !has_room(it)).take(count));
+        next.sort_by_key(|it @ (request, priority)| {
             let long = self.file(request.file).filter(|_| request.blocks.len() > MAX_SHORT_BLOCKS);
-            (*priority as usize, long.map(|file| Reverse(file.missing())))
+            (!has_room(it), *priority as usize, long.map(|file| Reverse(file.missing())))
         });
         next
     }
