@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::folder::Folder;
@@ -15,6 +15,7 @@ use super::stale_files::LoadedFiles;
 use ossc_base::{Algorithm, ByteSize, Object};
 use ossc_config::{Hub, HubCache};
 use ossc_modeldir::{Condition, FileRecord, ModelFiles};
+use ossc_sys::file::has_hole;
 use ossc_sys::procfs::fd_path;
 use ossc_sys::user_path;
 
@@ -75,7 +76,9 @@ impl<'a> Contents<'a> {
     pub fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };
         let condition = self.record_of(object).map(|(_, condition)| condition);
-        if matches!(condition, Some(Condition::Incomplete | Condition::Damaged)) {
+        if matches!(condition, Some(Condition::Incomplete | Condition::Damaged))
+            || self.lost_blob(object).is_some()
+        {
             return false;
         }
         let was_loaded = |name: &Path| {
@@ -100,6 +103,21 @@ impl<'a> Contents<'a> {
             || is_indexed
             || is_replaced()
             || self.has_digest(object)
+    }
+
+    /// The blob of an object, if a power loss has taken its bytes together with the ready file that would say so. The page cache hides a
+    /// hole that a program has read, but no format begins with eight zeros.
+    pub(super) fn lost_blob(&self, object: &Object) -> Option<PathBuf> {
+        let blob = paths::destination(self.cache, object).ok().filter(|it| it.starts_with(paths::BLOBS))?;
+        let path = self.cache.folder.join(&blob);
+        // A symbolic link may lead to a gate.
+        path.symlink_metadata().ok().filter(|about| about.is_file() && about.len() == object.size)?;
+        if self.model_dir.is_none() || self.record_of(object).is_some() {
+            return None;
+        }
+        let (file, mut head) = (user_path::open(&path).ok()?, [0; 8]);
+        let has_zeros = has_hole(&file).ok()? || file.read_at(&mut head, 0).is_ok() && head == [0; 8];
+        (has_zeros && object.digest.is_some() && !self.has_digest(object)).then_some(blob)
     }
 
     fn has_digest(&self, object: &Object) -> bool {

@@ -165,6 +165,10 @@ pub(crate) fn prepare(
     // overlayfs copies a file of a lower layer when it gets a hard link.
     let is_on_overlay = folder.is_on_overlay();
     let may_link = !is_on_overlay || others.is_some_and(|[missing, _]| !missing.is_empty());
+    let contents = Contents::read(cache, commit);
+    for blob in others.iter().flat_map(|[missing, _]| *missing).filter_map(|it| contents.lost_blob(it)) {
+        folder.remove(&blob).map_err(failed(cache))?;
+    }
     let (cached, duplicates) = (versions([cached]), versions([duplicates]));
     let others = others.map(versions);
     let is_in = |objects: &HashMap<&str, &Object>, record: &FileRecord| {
@@ -191,7 +195,7 @@ pub(crate) fn prepare(
             || may_link && record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok()
             || to_link(record).is_some()
     };
-    if !Contents::read(cache, commit).records().any(is_due) {
+    if !contents.records().any(is_due) {
         return Ok(None);
     }
     let staging = Staging::lock(&cache.model_dir(), open_model_dir(cache)?, ossc_modeldir::LOCK_TIMEOUT)?;

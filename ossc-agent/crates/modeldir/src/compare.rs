@@ -327,8 +327,8 @@ impl UnidentifiedFile {
             }
         }
         let own_record = known.for_inode(&entry.stat);
-        // A file that was not synced when the machine went down is damaged, not edited.
-        let is_damaged = own_record.is_some_and(|record| {
+        // A file that was not synced when the machine went down is damaged, not edited. Its ready file may be lost, too.
+        let is_damaged = own_record.map_or(entry.is_ours && known.current.is_none(), |record| {
             record.cache_epoch != cache_epoch
                 && record.completion.is_some_and(|completion| !completion.durable)
         });

@@ -135,9 +135,7 @@ pub(super) fn open(
         );
     }
     let listed: HashSet<String> = tree.files.iter().map(|(name, _)| name.hash()).collect();
-    let damaged =
-        records.damaged.iter().filter_map(|(path, _)| path.file_name()?.to_str().map(str::to_owned));
-    let damaged: Vec<String> = damaged.filter(|hash| !listed.contains(hash)).collect();
+    let damaged = &records.damaged_hashes() - &listed;
     for record in records.by_hash.values().filter(|record| record.cache_epoch == *cache_epoch) {
         state.claim_data(&record.name)?;
     }
@@ -488,10 +486,14 @@ fn apply_plan(
         }
         FilePlan::Resume { record, .. } => file.restore(&record)?,
         FilePlan::New { known, .. } => {
-            // An edited file may be another inode than the one that was loaded.
+            // An edited file may be another inode than the one that was loaded. An earlier record of the same inode has the prefix of the
+            // loaded version, where the current one has that of an unfinished update.
             if let (Some(record), Some(former)) = (&known.current, former)
                 && record.completion.is_some()
-                && (former.identity == record.identity || known.earlier.is_none())
+                && known.earlier.as_ref().is_none_or(|earlier| {
+                    former.identity == record.identity
+                        && (record.is_wrong || earlier.identity != record.identity)
+                })
             {
                 // A copy would not survive a power loss, but has what `verify` has found.
                 match record.is_wrong {

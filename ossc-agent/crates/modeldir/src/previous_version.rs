@@ -195,9 +195,8 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
 
 /// Removes the hidden files of a load and its damaged ready files, and gives the visible ones their ready files back.
 fn discard_hidden(Directories { model, state }: &Directories) -> Result<(), Error> {
-    let Records { by_hash, earlier, damaged, .. } = state.read_records(model)?;
-    let mut damaged = damaged.iter().filter_map(|(path, _)| path.file_name()?.to_str());
-    damaged.try_for_each(|hash| state.remove_record(hash))?;
+    let records @ Records { by_hash, earlier, .. } = &state.read_records(model)?;
+    records.damaged_hashes().iter().try_for_each(|hash| state.remove_record(hash))?;
     for (hash, record) in by_hash.iter().filter(|(_, record)| !record.is_unlisted) {
         let visible = model.identity_of(&record.name);
         match (visible, earlier.get(hash)) {

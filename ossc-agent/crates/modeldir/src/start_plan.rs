@@ -70,6 +70,7 @@ pub(super) fn plan_start(
     let PlanOptions { block_size, cache_epoch, keep_edited, may_compare_later, excluded_keys, scope } =
         options;
     let compared = std::mem::take(&mut records.compared);
+    let damaged = records.damaged_hashes();
     // The listed names by their lower case, if that leads to the same file.
     let (mut folded, ignores_case) = (HashMap::new(), directories.model.ignores_case());
     for (name, object) in files.iter().filter(|_| ignores_case) {
@@ -164,7 +165,16 @@ pub(super) fn plan_start(
         let UnidentifiedFile { name, object, known, entry, .. } = file;
         let former = |is_edited| VisibleFile { identity: entry.identity(), is_edited };
         let is_listed = object.is_some();
+        // Without privileges, only its ready file proves that a load has made a file, and a power loss damages both.
+        let is_damaged = || {
+            object.as_ref().is_some_and(|it| (it.size, it.modified) == (entry.stat.size, entry.stat.modified))
+                && damaged.contains(&name.hash())
+        };
         let plan = match outcome {
+            CompareOutcome::Foreign(what) if !is_damaged() => {
+                obstacles.push((directories.model.path_of(&name), what));
+                continue;
+            }
             CompareOutcome::ListedObject(record) => {
                 // The mark has it written as the current ready file.
                 let record = ReadyRecord { is_unlisted: true, ..*record };
@@ -175,7 +185,7 @@ pub(super) fn plan_start(
                 continue;
             }
             CompareOutcome::Edited if keep_edited => FilePlan::KeepEdited,
-            CompareOutcome::EarlierVersion | CompareOutcome::Edited => {
+            CompareOutcome::EarlierVersion | CompareOutcome::Edited | CompareOutcome::Foreign(_) => {
                 let former = former(matches!(outcome, CompareOutcome::Edited));
                 let Some(object) = &object else {
                     start_plan.unlisted.push(UnlistedFile { name, former, record: known.current });
@@ -183,10 +193,6 @@ pub(super) fn plan_start(
                 };
                 let expected = ExpectedFile { name: &name, object, block_size, cache_epoch };
                 recover::plan_hidden(directories, &expected, known, Some(former))?
-            }
-            CompareOutcome::Foreign(what) => {
-                obstacles.push((directories.model.path_of(&name), what));
-                continue;
             }
         };
         if is_listed {

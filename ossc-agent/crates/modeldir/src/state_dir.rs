@@ -392,6 +392,11 @@ impl StateDir {
 }
 
 impl Records {
+    /// Hashes of the names whose ready files are damaged.
+    pub(super) fn damaged_hashes(&self) -> HashSet<String> {
+        self.damaged.iter().filter_map(|(path, _)| Some(path.file_name()?.to_str()?.to_owned())).collect()
+    }
+
     /// Those of the current and of the earlier versions.
     pub(super) fn all(&self) -> impl Iterator<Item = &ReadyRecord> {
         self.by_hash.values().chain(self.earlier.values())

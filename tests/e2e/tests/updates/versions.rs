@@ -355,3 +355,72 @@ fn a_dry_run_names_the_changes_of_an_update_and_makes_none() -> anyhow::Result<(
     site.upload(&without(&new, &[SINGLE]));
     site.download().arg("--dry-run").run()?.expect_status(MISSING)
 }
+
+/// Empties the current ready files, as a power loss does before the kernel has written them.
+fn tear_ready_files(model_dir: &Path) -> anyhow::Result<()> {
+    let paths = std::fs::read_dir(model_dir.join(".ossc/ready"))?.flatten().map(|entry| entry.path());
+    Ok(paths.filter(|path| path.extension().is_none()).try_for_each(|path| std::fs::write(path, ""))?)
+}
+
+#[test]
+fn a_configuration_stays_with_its_weights_through_failed_updates_and_torn_records() -> anyhow::Result<()> {
+    let old = checkpoint("v1", 0);
+    let site = Site::with_download(&old)?;
+    fail_update(&site, "v2", &with(&old, SINGLE, "other weights"))?;
+    fail_update(&site, "v3", &checkpoint("v3", 0))?;
+    tear_ready_files(&site.node.model_dir())?;
+    let ended = site.download_from(&site.upload_to("v4", &named("v4", SINGLE))).run()?;
+    site.expect(&old)?;
+    ended.expect_status(MISSING)
+}
+
+#[test]
+fn blobs_that_a_power_loss_has_damaged_with_their_records_are_fetched_again() -> anyhow::Result<()> {
+    let (mut site, files) =
+        (Site::new(Dialect::HuggingFace)?, with(&checkpoint("v1", 2), &shard(1, 2), &"v1".repeat(500_000)));
+    let start = site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", site.node.model_dir());
+    let start = start.subcommand("download").arg(site.url()).wrapped_by(e2e::user::SETPRIV);
+    site.upload(&files);
+    start.run()?.expect_status(exit::OK)?;
+    site.lose_power()?;
+    // An engine reads its configuration, whose hole the page cache then hides.
+    let blobs = std::fs::read_dir(site.node.model_dir().join("models--org--name/blobs"))?.flatten();
+    for blob in blobs.filter(|blob| blob.metadata().is_ok_and(|about| about.len() < 100)) {
+        std::fs::read(blob.path())?;
+    }
+    start.run()?.expect_status(exit::OK)?;
+    expect_in(&snapshot(&site, Dialect::HuggingFace)?, &files)
+}
+
+#[test]
+fn the_zeros_of_an_update_with_torn_records_are_no_edit() -> anyhow::Result<()> {
+    let mut site = Site::new(Dialect::Oss)?;
+    let (start, dir, new) = (site.agent(), site.node.model_dir(), checkpoint("v2", 0));
+    site.upload(&checkpoint("v1", 0));
+    start.clone().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    wait_keeper_exit_of(&dir)?;
+    site.upload(&new);
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+    let _stalled = site.node.origin().server().faults().add(stall);
+    let mut agent = start.spawn()?;
+    agent.wait_for("files_visible")?;
+    kill_together(&[keepers(&dir)?, vec![agent.process().pid()?]].concat())?;
+    agent.wait()?;
+    wait_keeper_exit_of(&dir)?;
+    site.node.origin().server().faults().clear();
+    site.lose_power()?;
+    tear_ready_files(&dir)?;
+    // The page cache then hides the hole.
+    ensure!(std::fs::read(dir.join(SINGLE))?.iter().all(|byte| *byte == 0), "no zeros");
+    start.arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    site.expect(&new)
+}
+
+#[test]
+fn the_next_download_of_a_user_repairs_a_first_one_after_a_power_loss() -> anyhow::Result<()> {
+    let old = checkpoint("v1", 2);
+    let site = Site::with_download(&old)?;
+    site.lose_power()?;
+    site.download().run()?.expect_status(exit::OK)?;
+    site.expect(&old)
+}
