@@ -16,7 +16,7 @@ use super::Error;
 use super::agent_process::AgentProcess;
 use super::agent_spec::{AgentSpec, Content};
 use super::budget::{Space, sum};
-use super::model_copy::{COPIES, ModelCopy, Record, has_pod};
+use super::model_copy::{COPIES, ModelCopy, Record, has_pod, is_pod_on_node};
 use super::node_status::{CopyStatus, NodeStatus, short_hash};
 use super::settings::{Model, Settings};
 use super::usage::{Usage, Users};
@@ -611,10 +611,8 @@ impl WaitingPods {
 
     fn is_empty(&self) -> bool {
         let mut volumes = self.0.borrow_mut();
-        // The kubelet makes no call for a deleted pod whose volume was never mounted, but it removes the pod's folder. A target is
-        // POD/volumes/kubernetes.io~csi/NAME/mount.
-        let has_pod = |target: &Path| target.ancestors().nth(4).is_some_and(Path::exists);
-        volumes.retain(|target, last_call| last_call.elapsed() < LONGEST_PAUSE && has_pod(target));
+        // The kubelet makes no call for a deleted pod whose volume was never mounted, but it removes the pod's folder.
+        volumes.retain(|target, last_call| last_call.elapsed() < LONGEST_PAUSE && is_pod_on_node(target));
         volumes.is_empty()
     }
 }

@@ -236,6 +236,12 @@ pub(super) fn has_pod(target: &Path) -> bool {
     target.parent().is_some_and(Path::exists)
 }
 
+/// Whether the node has the pod of a volume. Unlike [`has_pod`], this holds after a failed call, when the kubelet has removed the
+/// volume's folder. A target is POD/volumes/kubernetes.io~csi/NAME/mount.
+pub(super) fn is_pod_on_node(target: &Path) -> bool {
+    target.ancestors().nth(4).is_some_and(Path::exists)
+}
+
 /// The place of the link to a model directory.
 pub(super) fn in_run_dir(path: &Path) -> PathBuf {
     Path::new(RUN_DIR).join(path.strip_prefix("/").unwrap_or(path))

@@ -21,7 +21,7 @@ use super::cache::{Cache, Lease, Wanted, refusal};
 use super::error::Cause;
 use super::failover::Failover;
 use super::metrics::Mounts;
-use super::model_copy::{Record, has_pod};
+use super::model_copy::{Record, is_pod_on_node};
 use super::node_status::NodeStatus;
 use super::preload::Preloader;
 use super::settings::Settings;
@@ -137,7 +137,7 @@ impl Publisher {
 
     fn with_volume<T>(&self, target: &Path, access: impl FnOnce(&mut Known) -> T) -> T {
         let mut volumes = self.volumes.borrow_mut();
-        volumes.retain(|other, _| other == target || has_pod(other));
+        volumes.retain(|other, _| other == target || is_pod_on_node(other));
         access(volumes.entry(target.to_owned()).or_default())
     }
 
