@@ -124,9 +124,9 @@ impl AgentSpec {
     }
 }
 
-/// Fails if no volume could be mounted with these settings, or a model of the chart could not be loaded.
+/// Fails if no volume could be mounted with these settings. A wrong model of the chart fails only its own claims.
 pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
-    let invalid = |value: String| move |source| Error::Value(value, Box::new(source));
+    let invalid = |value| move |source| Error::Value(value, Box::new(source));
     // Some settings fit only one kind of store.
     let check_volume = |from: &str| {
         let mut config = settings.config.clone();
@@ -135,20 +135,16 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
     };
     let [first, others @ ..] = SAMPLE_SOURCES.map(check_volume);
     if others.iter().all(Result::is_err) {
-        first.map_err(invalid("defaults.config or volumes.env".to_owned()))?;
+        first.map_err(invalid("defaults.config or volumes.env"))?;
     }
     if !settings.ca_bundle.trim().is_empty() {
         let config =
             [("from", SAMPLE_SOURCES[1].into()), ("caFile", settings.config.get("caFile").cloned().into())];
         let config = config.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         let source = AgentSpec { config, env: Variables::new(), has_identity: false };
-        source.connect().map_err(invalid("volumes.caBundle".to_owned()))?;
+        source.connect().map_err(invalid("volumes.caBundle"))?;
     }
-    let check = |model: &Model| AgentSpec::of_model(model, settings).check();
-    settings
-        .models
-        .iter()
-        .try_for_each(|model| check(model).map_err(invalid(format!("model {}", model.name))))
+    Ok(())
 }
 
 impl Connected {
@@ -232,20 +228,18 @@ mod tests {
     }
 
     #[test]
-    fn wrong_settings_are_refused_but_missing_keys_are_not() {
+    fn wrong_settings_are_refused_but_missing_keys_and_wrong_models_are_not() {
         let model = json!({"from": "oss://bucket/m/", "endpoint": "https://oss-cn-hangzhou.aliyuncs.com", "credentials": "env"});
-        for config in
-            [json!({}), json!({"blockSize": "8M", "exclude": ["*.bin"]}), json!({"signatureVersion": "v1"})]
-        {
+        for config in [
+            json!({}),
+            json!({"credentials": "env"}),
+            json!({"blockSize": "8M", "exclude": ["*.bin"]}),
+            json!({"signatureVersion": "v1"}),
+        ] {
             assert_eq!(check(&config, &model), Ok(()), "{config}");
-        }
-        for from in SAMPLE_SOURCES {
-            assert_eq!(check(&json!({}), &json!({"from": from})), Ok(()), "{from}");
         }
         let error = check(&json!({"blockSize": "much"}), &model).unwrap_err();
         assert!(error.contains("defaults.config") && error.contains("much"), "{error}");
-        let error =
-            check(&json!({}), &json!({"from": "hf://org/model", "prefetch": {"workers": 0}})).unwrap_err();
-        assert!(error.contains("model qwen3"), "{error}");
+        assert_eq!(check(&json!({}), &json!({"from": "hf://org/model:1"})), Ok(()));
     }
 }

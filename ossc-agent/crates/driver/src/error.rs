@@ -21,7 +21,7 @@ pub enum Error {
     #[error("{} is invalid; correct the values of the chart", .0.display())]
     Settings(PathBuf, #[source] serde_json::Error),
     #[error("{0} in the values of the chart is invalid")]
-    Value(String, #[source] Box<Self>),
+    Value(&'static str, #[source] Box<Self>),
     #[error("{0} is not set or invalid; the chart sets it for the driver's pod")]
     Variable(&'static str),
     #[error(transparent)]

@@ -58,19 +58,21 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
         .map_err(Error::io("keep keys out of core files of", "the driver"))?;
     create_folders(&settings)?;
     settings.install_ca_bundle()?;
-    // In an upgrade, the earlier driver is ended when this one is ready.
-    agent_spec::check_settings(&settings)?;
+    let is_valid = check_or_restore(&mut settings)?;
     let settings = leak(settings);
     let node = leak(NodeStatus::new(settings)?);
     let (is_ready, readiness) = watch::channel(false);
     let probe = ossc_csi::readiness::serve((node.address(), READINESS_PORT).into(), readiness);
-    tokio::task::spawn_local(async {
-        if let Err(error) = probe.await {
+    tokio::task::spawn_local(async move {
+        // A driver that is not ready stops an upgrade.
+        if is_valid && let Err(error) = probe.await {
             tracing::error!(event = "readiness_port_failed", %error, "cannot listen at the port of the readiness probe");
         }
     });
     let _lock = lock(settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
     is_ready.send_replace(false);
+    // A full disk must not keep pods from a model that is there.
+    ossc_sys::file::replace(&settings.saved_file(), |new| fs::write(new, &settings.text)).ok();
     let listen = |kind| signal(kind).map_err(Error::io("receive signals for", "the driver"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let cache = leak(Cache::open(settings, node)?);
@@ -99,6 +101,22 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     fs::remove_file(&socket).ok();
     cache.shut_down(node.is_uninstalled()).await;
     result
+}
+
+/// Returns whether the settings are valid. Wrong ones give way to the last that have worked here, unless the node has another driver.
+///
+/// After a reboot it has none: Kubernetes replaces a pod that is not ready, also in an upgrade that has failed.
+fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
+    let Err(error) = agent_spec::check_settings(settings) else { return Ok(true) };
+    let is_alone = File::open(settings.run_dir()).is_ok_and(|folder| folder.try_lock().is_ok());
+    let (true, Ok(saved)) = (is_alone, Settings::read(&settings.saved_file())) else { return Err(error) };
+    tracing::error!(
+        event = "earlier_settings_used",
+        error = error_chain(&error),
+        "using the earlier settings of this node; the driver is not ready until the values of the chart are corrected"
+    );
+    *settings = saved;
+    settings.install_ca_bundle().map(|()| false)
 }
 
 fn create_folders(settings: &Settings) -> Result<(), Error> {

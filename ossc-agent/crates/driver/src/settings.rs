@@ -59,6 +59,9 @@ pub struct Settings {
     pub(super) psk_file: Option<PathBuf>,
     pub(super) metrics: bool,
     pub(super) models: Vec<Model>,
+    /// The bytes of the file.
+    #[serde(skip)]
+    pub(super) text: Vec<u8>,
 }
 
 /// A model that the chart lists.
@@ -79,7 +82,14 @@ impl Settings {
     /// Reads the file at this path.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let text = fs::read(path).map_err(Error::io("read", path))?;
-        serde_json::from_slice(&text).map_err(|source| Error::Settings(path.to_owned(), source))
+        let settings =
+            serde_json::from_slice(&text).map_err(|source| Error::Settings(path.to_owned(), source))?;
+        Ok(Self { text, ..settings })
+    }
+
+    /// The file with the settings of the last driver that has served this node.
+    pub(super) fn saved_file(&self) -> PathBuf {
+        self.state_dir().join("settings")
     }
 
     /// The model of a claim.
