@@ -11,7 +11,7 @@ use super::flags::VARIABLES;
 use super::hub_command::{self, Program};
 use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
-use super::{Environment, Error, Flags, lenient};
+use super::{Environment, Error, Flags, Volume, lenient};
 use ossc_base::Json;
 use ossc_base::text::escape_control;
 use ossc_origin::OSS;
@@ -205,10 +205,14 @@ impl Layers<'_> {
             settings.endpoint = settings.endpoint.or_else(|| source.location.endpoint.clone());
             settings.region = region.or(settings.region);
         }
+        let of_volume = |key| self.env.get(&Volume::store_variable(source.kind, key)).map(str::to_owned);
+        settings.endpoint = settings.endpoint.or(of_volume("endpoint"));
+        settings.credentials = of_volume("credentials").or(settings.credentials);
         // The other keys in the environment are for the first store of the same kind.
         let is_of_kind = |other: &&SourceUrl| other.kind == source.kind && other.location.profile.is_none();
         if let Some(profile) = &source.location.profile {
-            (settings.profile, settings.credentials) = (Some(profile.clone()), Some("file".to_owned()));
+            (settings.profile, settings.credentials) =
+                (Some(profile.clone()), of_volume("credentials").or(Some("file".to_owned())));
         } else if !self.sources.iter().find(is_of_kind).is_none_or(|first| source.is_in_store_of(first)) {
             settings.credentials = Some("anonymous".to_owned());
         }

@@ -125,6 +125,13 @@ impl Volume {
     pub const COPIES_VARIABLE: &str = "OSSC_VOLUME_COPIES";
     /// Variable with the path of a new file, into which the agent writes the error that ends it.
     pub const ERROR_FILE_VARIABLE: &str = "OSSC_VOLUME_ERROR_FILE";
+
+    /// The variable with the `credentials`, or the default `endpoint`, of a volume's sources of one kind. The settings of these names
+    /// apply only to the store of the first source.
+    #[must_use]
+    pub fn store_variable(kind: &ossc_origin::Kind, key: &str) -> String {
+        format!("OSSC_VOLUME_{}_{key}", kind.scheme).to_ascii_uppercase()
+    }
 }
 
 /// Secret environment variables, with their values.

@@ -11,8 +11,8 @@ use super::Error;
 use super::error::STORE_TIMEOUT;
 use super::settings::{Model, Settings, Variables};
 use ossc_base::{Json, Object, total_size, version_of};
-use ossc_config::{Config, Environment};
-use ossc_origin::{Client, Observers};
+use ossc_config::{Config, Environment, Volume};
+use ossc_origin::{Client, Kind, Observers};
 
 /// Most concurrent requests of the check.
 const MAX_PARALLEL: usize = 32;
@@ -76,6 +76,11 @@ impl AgentSpec {
     pub(super) fn of_model(model: &Model, settings: &Settings) -> Self {
         let env = settings.env.clone().into_iter().chain(settings.credentials()).collect();
         Self { config: model.config.clone(), env, has_identity: true }
+    }
+
+    /// Sets the `credentials` or the default `endpoint` of all its sources of one kind.
+    pub(super) fn set_for(&mut self, kind: &Kind, key: &str, value: &str) {
+        self.env.insert(Volume::store_variable(kind, key), value.to_owned());
     }
 
     /// The whole environment of its agent.

@@ -8,7 +8,7 @@ use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
 use super::settings::{Settings, Variables};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
-use ossc_origin::{DirectoryAccess, KINDS, origin_of};
+use ossc_origin::{DirectoryAccess, KINDS, OSS, S3, origin_of};
 
 /// Attributes, and the variables of the agent that they become.
 const ATTRIBUTES: [(&str, &str); 5] = [
@@ -20,6 +20,15 @@ const ATTRIBUTES: [(&str, &str); 5] = [
 ];
 /// Keys of the chart's `config` that choose the files of its own models.
 const OF_MODELS: [&str; 3] = ["include", "exclude", "offline"];
+/// Entries of a secret with the endpoint of its keys for S3: those of AWS's clients, then those of other programs. The first counts.
+const S3_ENDPOINTS: [&str; 6] = [
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_ENDPOINT_URL",
+    "AWS_S3_ENDPOINT",
+    "AWS_ENDPOINT",
+    "S3_ENDPOINT_URL",
+    "S3_ENDPOINT",
+];
 const PUBLIC_SERVERS: &[&str] = &[
     "https://registry-1.docker.io",
     "https://ghcr.io",
@@ -100,10 +109,9 @@ impl Volume {
         };
         // The chart applies its default endpoint to its own models by the same rule.
         let is_of_oss = origin_of(&settings.endpoint).is_some_and(|server| server.contains("://oss-"));
-        if !settings.endpoint.is_empty()
-            && (from.starts_with("oss://") || from.starts_with("s3://") && !is_of_oss)
-        {
-            inline.source.config.insert("endpoint".to_owned(), settings.endpoint.as_str().into());
+        inline.source.set_for(&OSS, "endpoint", &settings.endpoint);
+        if from.contains("s3://") && !is_of_oss {
+            inline.source.set_for(&S3, "endpoint", &settings.endpoint);
         }
         inline.source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
         inline.source.config.insert("from".to_owned(), from.into());
@@ -129,14 +137,25 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
                 .to_owned(),
         ));
     }
-    if !has_identity {
-        env.retain(|name, _| !is_key(name));
-        config.insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
-    }
+    env.retain(|name, _| has_identity || !is_key(name));
+    let endpoint = S3_ENDPOINTS.iter().find_map(|name| secret.get(*name));
+    env.extend(endpoint.map(|url| (S3_ENDPOINTS[0].to_owned(), url.clone())));
     // The secret may have further entries for other programs.
     let is_endpoint = |name: &str| KINDS.iter().any(|kind| kind.endpoint_variables.contains(&name));
     env.extend(secret.clone().into_iter().filter(|(name, _)| is_key(name) || is_endpoint(name)));
-    Ok(AgentSpec { config, env, has_identity })
+    let mut source = AgentSpec { config, env, has_identity };
+    if !has_identity {
+        // The agent of an earlier release knows only this setting, and continues the load after a rollback.
+        source
+            .config
+            .insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
+        // No source is left to `auto`, which would find the role of the node.
+        for kind in KINDS {
+            let has_keys = kind.key_variables.iter().any(|name| secret.contains_key(*name));
+            source.set_for(kind, "credentials", if has_keys { "env" } else { "anonymous" });
+        }
+    }
+    Ok(source)
 }
 
 fn is_key(name: &str) -> bool {
@@ -245,10 +264,31 @@ mod tests {
         assert_eq!(key_of("trusted", &[]), (Some("administrator".to_owned()), false));
         assert_eq!(key_of("trusted", &KEY), (Some("pod".to_owned()), false));
         let secret = [KEY[0], KEY[1], ("AWS_CONFIG_FILE", "/etc/ossc"), ("LD_PRELOAD", "x")];
-        assert_eq!(
-            open("other", &[("from", "s3://bucket/m/")], &secret).unwrap().0.env,
-            variables(&[KEY[0], KEY[1], (DirectoryAccess::ROOTS_VARIABLE, "/shared")])
-        );
+        let mut env = open("other", &[("from", "s3://bucket/m/")], &secret).unwrap().0.env;
+        env.retain(|name, _| !name.starts_with("OSSC_VOLUME_"));
+        assert_eq!(env, variables(&KEY));
+    }
+
+    #[test]
+    fn each_source_has_the_default_endpoint_and_only_the_keys_of_its_kind() {
+        let (token, default) = ([("HF_TOKEN", "t")], "http://default:9000");
+        for (from, secret, endpoint, has_keys) in [
+            ("s3://bucket/m/", &token[..], default, false),
+            ("s3://profile@bucket/m/", &[], default, false),
+            ("hf://org/m s3://bucket/m/", &token, default, false),
+            ("hf://org/m s3://bucket/m/", &KEY, default, true),
+            ("hf://org/m https://bucket.s3.amazonaws.com/m/", &[], "", false),
+            (
+                "s3://bucket/m/",
+                &[KEY[0], KEY[1], ("AWS_S3_ENDPOINT", "http://allowed")],
+                "http://allowed",
+                true,
+            ),
+        ] {
+            let bucket = open("other", &[("from", from)], secret).unwrap().1.config.sources.pop().unwrap();
+            let is_anonymous = matches!(bucket.credentials, CredentialSource::Anonymous);
+            assert_eq!((bucket.endpoint.as_str(), !is_anonymous), (endpoint, has_keys), "{from}");
+        }
     }
 
     #[test]
@@ -316,6 +356,7 @@ mod tests {
             (&[from, ("inmemory", "true")], &[], "unknown; there are"),
             (&[from, ("ready", "soon")], &[], "write visible or complete"),
             (&[], &[], "has no source"),
+            (&[("from", "hf://org/m:0123abc")], &[], "write @"),
             (&[from], &[("password", "x")], "has no key for a store"),
         ] {
             let error = open("trusted", attributes, secret).map(drop).unwrap_err();

@@ -83,7 +83,9 @@ fn refuse_other_kinds(path: &str) -> Result<(), &'static str> {
 
 fn checked(repository: &str, revision: Option<String>, path: &str) -> Parsed {
     if repository.contains(':') {
-        return Err("to choose a quantization, write --include '*Q4_K_M*' instead of a ':' behind the name");
+        return Err(
+            "instead of a ':' behind the name, write @ before a branch, tag or commit; to choose a quantization, write --include '*Q4_K_M*'",
+        );
     }
     if !is_repository(repository) {
         return Err("the name of the model must be ORG/NAME, of letters, digits, '-', '_' and '.'");
