@@ -12,7 +12,7 @@ use super::error::STORE_TIMEOUT;
 use super::settings::{Model, Settings, Variables};
 use ossc_base::{Json, Object, total_size, version_of};
 use ossc_config::{Config, Environment, Volume};
-use ossc_origin::{Client, Kind, Observers};
+use ossc_origin::{Client, Kind, Observers, matches_any};
 
 /// Most concurrent requests of the check.
 const MAX_PARALLEL: usize = 32;
@@ -48,13 +48,19 @@ pub(super) struct Content {
     pub(super) bytes: u64,
     /// URL and endpoint of the commit, if the source has commits.
     pub(super) commit: Option<(String, String)>,
+    /// Patterns of `include` that have chosen no file.
+    #[serde(skip)]
+    pub(super) unmatched: Vec<String>,
 }
 
 impl Content {
     /// The name of the version for people: the beginning of its commit, or else of its hash.
     pub(super) fn version_name(&self) -> String {
-        let commit = self.commit.as_ref().and_then(|(url, _)| url.split_once('@')?.1.split('/').next());
-        format!("{:.12}", commit.unwrap_or(&self.version))
+        format!("{:.12}", self.commit_id().unwrap_or(&self.version))
+    }
+
+    pub(super) fn commit_id(&self) -> Option<&str> {
+        self.commit.as_ref()?.0.split_once('@')?.1.split('/').next()
     }
 
     /// Whether `include` or `exclude` has chosen its files.
@@ -164,7 +170,7 @@ impl Connected {
             selection: serde_json::json!(selections.collect::<Vec<_>>()).to_string(),
             version: version_of(objects),
             bytes: total_size(objects),
-            commit: None,
+            ..Content::default()
         }
     }
 
@@ -176,6 +182,9 @@ impl Connected {
             let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };
             content.commit = Some((pinned.url(), pinned.endpoint));
         }
+        let patterns = self.config.sources.iter().take(1).flat_map(|source| source.include.clone());
+        content.unmatched =
+            patterns.filter(|it| !matches_any(it, objects.iter().map(|object| &*object.name))).collect();
         objects.sort_by_key(|object| object.size);
         if let Some(largest) = objects.pop() {
             self.client.check_readable(&largest).await?;

@@ -5,6 +5,7 @@
 
 use super::Error;
 use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
+use super::hub_layout::HubLayout;
 use super::settings::{Settings, Variables};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
@@ -44,7 +45,7 @@ const PUBLIC_SERVERS: &[&str] = &[
 pub(super) enum Volume {
     /// A model of the chart, by its name. Only a PersistentVolume, which an administrator creates, can name one.
     Claim(String),
-    Inline(Inline),
+    Inline(Box<Inline>),
 }
 
 /// A volume that names its source.
@@ -53,6 +54,7 @@ pub(super) struct Inline {
     pub(super) in_memory: bool,
     /// The mount waits for the whole model.
     pub(super) awaits_complete: bool,
+    pub(super) layout: Option<HubLayout>,
 }
 
 impl Volume {
@@ -62,7 +64,8 @@ impl Volume {
         let may_use_identity =
             settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
         let source = source(&request.secrets, may_use_identity, settings)?;
-        let mut inline = Inline { source, in_memory: false, awaits_complete: false };
+        let mut inline = Inline { source, in_memory: false, awaits_complete: false, layout: None };
+        let mut is_hub_cache = false;
         for (name, value) in
             request.volume_context.iter().filter(|(name, _)| !name.starts_with(PublishRequest::OF_KUBELET))
         {
@@ -80,10 +83,12 @@ impl Volume {
                 }
                 ("ready", value @ ("visible" | "complete")) => inline.awaits_complete = value == "complete",
                 ("ready", _) => return Err(invalid("write visible or complete")),
+                ("layout", value @ ("files" | "hub-cache")) => is_hub_cache = value == "hub-cache",
+                ("layout", _) => return Err(invalid("write files or hub-cache")),
                 (name, value) => {
                     let unknown = || {
                         invalid(
-                            "unknown; there are from, endpoint, region, include, exclude, inMemory and ready",
+                            "unknown; there are from, endpoint, region, include, exclude, inMemory, layout and ready",
                         )
                     };
                     let (_, variable) =
@@ -107,6 +112,7 @@ impl Volume {
                 "the volume has no source: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
             ));
         };
+        inline.layout = is_hub_cache.then(|| HubLayout::of(&from)).transpose()?;
         // The chart applies its default endpoint to its own models by the same rule.
         let is_of_oss = origin_of(&settings.endpoint).is_some_and(|server| server.contains("://oss-"));
         inline.source.set_for(&OSS, "endpoint", &settings.endpoint);
@@ -115,7 +121,7 @@ impl Volume {
         }
         inline.source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
         inline.source.config.insert("from".to_owned(), from.into());
-        Ok(Self::Inline(inline))
+        Ok(Self::Inline(inline.into()))
     }
 }
 
@@ -356,6 +362,13 @@ mod tests {
             (&[from, ("inmemory", "true")], &[], "unknown; there are"),
             (&[from, ("ready", "soon")], &[], "write visible or complete"),
             (&[], &[], "has no source"),
+            (&[from, ("layout", "hub")], &[], "write files or hub-cache"),
+            (&[from, ("layout", "hub-cache")], &[], "one repository of Hugging Face"),
+            (
+                &[("from", "hf://org/m/folder"), ("layout", "hub-cache")],
+                &[],
+                "one repository of Hugging Face",
+            ),
             (&[("from", "hf://org/m:0123abc")], &[], "write @"),
             (&[from], &[("password", "x")], "has no key for a store"),
         ] {

@@ -14,6 +14,7 @@ mod cache;
 mod error;
 mod failover;
 mod grants;
+mod hub_layout;
 mod metrics;
 mod model_copy;
 mod node_status;

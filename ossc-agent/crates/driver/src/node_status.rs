@@ -235,18 +235,18 @@ impl NodeStatus {
     }
 
     /// Adds an event to the pod of a volume.
-    pub(super) async fn report_mount(&self, request: &PublishRequest, message: String) {
+    pub(super) async fn add_event(&self, request: PublishRequest, kind: &str, reason: &str, message: String) {
         let [name, namespace, uid] =
             ["pod.name", "pod.namespace", "pod.uid"].map(|key| request.of_kubelet(key).unwrap_or_default());
         let now = format!("{:.0}", jiff::Timestamp::now());
         let event = json!({
             "metadata": {"generateName": "ossc-"},
             "involvedObject": {"apiVersion": "v1", "kind": "Pod", "name": name, "namespace": namespace, "uid": uid},
-            "type": "Normal", "reason": "ModelMounted", "message": message, "count": 1,
+            "type": kind, "reason": reason, "message": message, "count": 1,
             "source": {"component": "ossc", "host": self.name}, "firstTimestamp": now, "lastTimestamp": now,
         });
         if let Err(error) = self.api.create_event(namespace, event).await {
-            tracing::warn!(event = "pod_event_failed", %error, "cannot add the version of a volume to the events of its pod");
+            tracing::warn!(event = "pod_event_failed", %error, "cannot add an event to the pod of a volume");
         }
     }
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Error;
 use super::admission::{Admission, Admitted, Basis, REFRESH_INTERVAL};
-use super::agent_spec::AgentSpec;
+use super::agent_spec::{AgentSpec, Content};
 use super::attributes::Volume;
 use super::cache::{Cache, Lease, Wanted, refusal};
 use super::error::Cause;
@@ -91,7 +91,7 @@ impl NodeService for Publisher {
             if let Ok(Volume::Inline(inline)) = volume
                 && self.with_volume(target, is_due)
             {
-                tokio::task::spawn_local(self.admission.refresh(inline));
+                tokio::task::spawn_local(self.admission.refresh(*inline));
             }
             return Ok(());
         }
@@ -173,7 +173,7 @@ impl Publisher {
         state: &RefCell<String>,
     ) -> Result<(), Error> {
         let target = Path::new(&request.target_path);
-        let (lease, basis) = self.acquire(volume, target).await?;
+        let (lease, basis, content) = self.acquire(volume, target).await?;
         let ready = match volume {
             _ if basis != Basis::Current => Ready::Complete,
             Volume::Inline(inline) if inline.awaits_complete => Ready::Complete,
@@ -182,38 +182,45 @@ impl Publisher {
         };
         state.replace("the agent has not shown the files yet; see the log of the driver".to_owned());
         await_files(&lease, target, ready, state).await?;
+        let layout = if let Volume::Inline(inline) = volume { inline.layout.as_ref() } else { None };
+        let fill = layout.map(|layout| || layout.write(target, content.commit_id()));
+        let attach = |protection| attach(&lease.record(), target, protection, fill);
         // With `readonly`, the kubelet mounts the volume read-only into the containers.
-        let mut mounted = attach(
-            &lease.record(),
-            target,
-            if request.readonly { Protection::Flag } else { Protection::Locked },
-        );
+        let mut mounted = attach(if request.readonly { Protection::Flag } else { Protection::Locked });
         if mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
             && !request.readonly
         {
             await_files(&lease, target, Ready::Complete, state).await?;
-            mounted = attach(&lease.record(), target, Protection::Overlay);
+            mounted = attach(Protection::Overlay);
         }
         mounted.map_err(Error::io("mount the model at", target))?;
         // The next turn of the driver's loop does the same.
         self.cache.count_users().ok();
         let is_in_outage = basis == Basis::Outage;
         self.mounts.count(if is_in_outage { "mounted_in_outage" } else { "mounted" });
-        let (record, node, request) = (lease.record(), self.node, request.clone());
+        let record = lease.record();
         let version = record.content.version_name();
         tracing::info!(event = "volume_mounted", from = record.url, version, path = %target.display(), "volume mounted");
         let remark = if is_in_outage { ", which the node has; the store is not available" } else { "" };
-        let message = format!("Mounted version {version} of {}{remark}", record.url);
-        tokio::task::spawn_local(async move { node.report_mount(&request, message).await });
+        let report = |kind, reason, message| {
+            tokio::task::spawn_local(self.node.add_event(request.clone(), kind, reason, message));
+        };
+        report("Normal", "ModelMounted", format!("Mounted version {version} of {}{remark}", record.url));
+        if !content.unmatched.is_empty() {
+            let patterns = content.unmatched.join(", ");
+            let message =
+                format!("`include` chooses no file of {} with {patterns}: check the spelling", record.url);
+            report("Warning", "PatternUnmatched", message);
+        }
         Ok(())
     }
 
-    /// The copy for a volume.
-    async fn acquire(&self, volume: &Volume, target: &Path) -> Result<(Lease, Basis), Error> {
+    /// The copy for a volume, and what the volume has listed. The copy may have the same files from another commit or pattern.
+    async fn acquire(&self, volume: &Volume, target: &Path) -> Result<(Lease, Basis, Content), Error> {
         let Admitted { wanted, basis } = match (volume, self.cache.pinned(target)) {
             (Volume::Inline(inline), pinned) => self.admission.admit(inline, pinned).await?,
             (Volume::Claim(model), None) => {
-                return Ok((self.preloader.acquire(model).await?, Basis::Current));
+                return Ok((self.preloader.acquire(model).await?, Basis::Current, Content::default()));
             }
             (Volume::Claim(model), Some(Record { url, content, in_memory, .. })) => {
                 let is_current = |lease: &Lease| lease.record().content.version == content.version;
@@ -223,7 +230,8 @@ impl Publisher {
                 Admitted { wanted, basis }
             }
         };
-        Ok((self.cache.acquire(wanted).await?, basis))
+        let content = wanted.content.clone();
+        Ok((self.cache.acquire(wanted).await?, basis, content))
     }
 }
 
@@ -269,7 +277,12 @@ async fn await_files(
     }
 }
 
-fn attach(record: &Record, target: &Path, protection: Protection) -> io::Result<()> {
+fn attach(
+    record: &Record,
+    target: &Path,
+    protection: Protection,
+    fill: Option<impl FnOnce() -> io::Result<()> + Send>,
+) -> io::Result<()> {
     // A call from before a restart of the kubelet may have been faster.
     if Usage::of_volumes().map_err(io::Error::other)?.is_mount_point(target) {
         return Ok(());
@@ -278,7 +291,7 @@ fn attach(record: &Record, target: &Path, protection: Protection) -> io::Result<
         tracing::warn!(event = "selinux_label_failed", model_dir = %record.dir.display(), %error, "cannot label the model for containers");
     }
     fs::create_dir_all(target)?;
-    bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection).inspect_err(|_| {
+    bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection, fill).inspect_err(|_| {
         // After a failed call, the kubelet does not ask to remove it.
         fs::remove_dir(target).ok();
     })

@@ -49,7 +49,7 @@ pub use self::error::{CredentialsError, Error, ServiceError};
 pub use self::http_source::Archive;
 pub use self::list::choose::summarize_names;
 pub use self::list::listed::Listing;
-pub use self::list::patterns::{is_default_excluded, is_excluded};
+pub use self::list::patterns::{is_default_excluded, is_excluded, matches_any};
 pub use self::location::Location;
 pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sources::{

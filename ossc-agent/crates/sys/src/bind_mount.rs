@@ -19,8 +19,8 @@ use nix::unistd::{ForkResult, fork, pause, write};
 
 use super::selinux::{self, SHARED_LABEL};
 
-/// Folder with the source in a [`Protection::Locked`] mount. The kubelet uses this name in volumes of ConfigMaps.
-const DATA: &str = "..data";
+/// Folder with the source below a top of links. The kubelet uses this name in volumes of ConfigMaps.
+pub const DATA: &str = "..data";
 /// include/uapi/linux/mount.h.
 const OPEN_TREE_CLONE: libc::c_int = 1;
 const MOVE_MOUNT_F_EMPTY_PATH: libc::c_int = 4;
@@ -41,20 +41,39 @@ pub enum Protection {
 
 /// Mounts `source` read-only at `target`, with an empty folder in place of its entry `masked`.
 ///
+/// With `fill`, the source is in the folder [`DATA`], and that function writes what else the read-only top has.
+///
 /// # Errors
 /// `Unsupported` if the kernel refuses the user namespace that [`Protection::Locked`] needs.
-pub fn mount_read_only(source: &Path, target: &Path, masked: &str, protection: Protection) -> io::Result<()> {
-    let build = || -> io::Result<_> {
+pub fn mount_read_only(
+    source: &Path,
+    target: &Path,
+    masked: &str,
+    protection: Protection,
+    fill: Option<impl FnOnce() -> io::Result<()> + Send>,
+) -> io::Result<()> {
+    attach(target, || {
         // The namespace belongs to this thread alone, and ends with it.
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
-        match protection {
-            Protection::Flag => bind(source, target, masked)?,
-            Protection::Locked => bind_behind_links(source, target, masked).and_then(|()| lock_flags())?,
-            Protection::Overlay => overlay(source, target, masked)?,
+        let mount_files = if protection == Protection::Overlay { overlay } else { bind };
+        if fill.is_none() && protection != Protection::Locked {
+            return mount_files(source, target, masked);
         }
-        clone_tree(target)
-    };
+        mount_new(source, target, "tmpfs", MsFlags::empty(), "mode=0755")?;
+        fs::create_dir(target.join(DATA))?;
+        fill.map_or_else(|| link_entries(source, target, masked), |fill| fill())?;
+        mount_files(source, &target.join(DATA), masked)?;
+        // The super block stays read-only. The flag of this mount is cleared: if it were locked, runc would refuse the container.
+        mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?;
+        mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, NONE)?;
+        if protection == Protection::Locked { lock_flags() } else { Ok(()) }
+    })
+}
+
+/// Mounts at `target` what a new thread has there after `prepare`, which moves it to another mount namespace.
+fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
+    let build = || prepare().and_then(|()| clone_tree(target));
     let built = std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, build).map(|it| it.join())
     });
@@ -112,19 +131,14 @@ fn overlay(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     mask(source, target, masked)
 }
 
-fn bind_behind_links(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
-    mount_new(source, target, "tmpfs", MsFlags::empty(), "mode=0755")?;
-    fs::create_dir(target.join(DATA))?;
+fn link_entries(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     for entry in fs::read_dir(source)? {
         let name = entry?.file_name();
         if name != masked && name != DATA {
             symlink(Path::new(DATA).join(&name), target.join(&name))?;
         }
     }
-    bind(source, &target.join(DATA), masked)?;
-    // The super block stays read-only. The flag of this mount is cleared: if it were locked, runc would refuse the container.
-    mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?;
-    Ok(mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, NONE)?)
+    Ok(())
 }
 
 /// Moves this thread into a copy of its mount namespace that belongs to a new user namespace. The kernel locks the flags of
@@ -187,7 +201,12 @@ mod tests {
         }
         for protection in [Protection::Flag, Protection::Locked, Protection::Overlay] {
             fs::write(source.join("file"), "model").unwrap();
-            mount_read_only(&source, &target, "state", protection).unwrap();
+            let fill = Some(|| symlink(DATA, target.join("link")));
+            mount_read_only(&source, &target, "state", protection, fill).unwrap();
+            assert_eq!(fs::read_to_string(target.join("link/file")).unwrap(), "model");
+            assert!(["new", "link/file"].iter().all(|name| fs::write(target.join(name), "").is_err()));
+            unmount(&target).unwrap();
+            mount_read_only(&source, &target, "state", protection, fill.filter(|_| false)).unwrap();
             assert_eq!(fs::read_to_string(target.join("file")).unwrap(), "model");
             assert!(fs::write(target.join("file"), "changed").is_err());
             assert!(!target.join("state/inner").exists() && !target.join("..data/state/inner").exists());

@@ -47,6 +47,12 @@ pub fn is_excluded(name: &str, patterns: &[String]) -> bool {
     GlobList::new("exclude", patterns.to_vec()).is_ok_and(|list| list.set.is_match(name))
 }
 
+/// Whether this valid pattern matches one of the names.
+pub fn matches_any<'a>(pattern: &str, mut names: impl Iterator<Item = &'a str>) -> bool {
+    GlobList::new("include", vec![pattern.to_owned()])
+        .is_ok_and(|list| names.any(|name| list.set.is_match(name)))
+}
+
 /// Result for one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FilterResult {

@@ -1,0 +1,44 @@
+//! Shows a copy as a cache of huggingface_hub with one model.
+//!
+//! `publish` writes this into the top of a volume's mount, so volumes of both layouts share a copy.
+
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::{fs, io};
+
+use super::Error;
+use ossc_origin::{HUGGING_FACE, Location, parse_url};
+use ossc_sys::bind_mount::DATA;
+
+/// The repository of a volume with `layout: hub-cache`.
+pub(super) struct HubLayout(Location);
+
+impl HubLayout {
+    pub(super) fn of(from: &str) -> Result<Self, Error> {
+        match parse_url(from) {
+            Some((kind, Ok(url))) if *kind == HUGGING_FACE && url.prefix.is_empty() => Ok(Self(url)),
+            _ => Err(Error::Volume(
+                "the layout hub-cache is for one repository of Hugging Face: write from: hf://ORG/NAME or \
+                 hf://ORG/NAME@REVISION, and choose files with `include`"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    /// Writes the folder of the repository. `main` always names the commit, so that an engine needs no `--revision`.
+    pub(super) fn write(&self, top: &Path, commit: Option<&str>) -> io::Result<()> {
+        let commit = commit.filter(|commit| ossc_config::is_commit(commit));
+        let commit =
+            commit.ok_or_else(|| io::Error::other("the hub names no commit; remove the attribute layout"))?;
+        let folder = top.join(format!("models--{}", self.0.bucket.replace('/', "--")));
+        for revision in self.0.revision.as_deref().into_iter().chain(["main"]) {
+            let file = folder.join("refs").join(revision);
+            fs::create_dir_all(file.parent().unwrap_or(top))?;
+            fs::write(file, commit)?;
+        }
+        // A client that is online creates `blobs` before it looks for a file.
+        fs::create_dir(folder.join("blobs"))?;
+        fs::create_dir(folder.join("snapshots"))?;
+        symlink(format!("../../{DATA}"), folder.join("snapshots").join(commit))
+    }
+}
