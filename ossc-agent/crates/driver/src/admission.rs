@@ -115,6 +115,9 @@ impl Admission {
         connected: Rc<Connected>,
         id: GrantId,
     ) -> Result<(Content, Vec<Object>), Error> {
+        for path in connected.config.sources.iter().filter_map(ossc_origin::Config::path) {
+            self.settings.shares.iter().try_for_each(|share| share.check(&path))?;
+        }
         let listed = connected.list().await;
         listed.inspect(|_| self.grants.accept(&id, None)).inspect_err(|error| self.on_failure(&id, error))
     }

@@ -43,6 +43,8 @@ pub enum Error {
     NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str, remedy: &'static str },
     #[error("the store of {url} has not answered within {STORE_TIMEOUT:?}")]
     NoAnswer { url: String },
+    #[error("the directory {} of the node does not answer: check its server, its mount and the log of the driver", .0.display())]
+    Share(PathBuf),
     /// The error that has ended an agent, or the state of its load.
     #[error("{url}: {reason}")]
     Load { url: String, reason: String },
@@ -89,7 +91,7 @@ impl Error {
         match self {
             Self::Source(ossc_load::Error::Origin(error)) => error.is_outage(),
             Self::Model(_, error) => error.is_outage(),
-            other => matches!(other, Self::NoAnswer { .. }),
+            other => matches!(other, Self::NoAnswer { .. } | Self::Share(_)),
         }
     }
 }

@@ -22,6 +22,7 @@ mod pacing;
 mod preload;
 mod publish;
 mod settings;
+mod shares;
 pub mod uninstall;
 mod usage;
 
@@ -60,6 +61,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     create_folders(&settings)?;
     settings.install_ca_bundle()?;
     let is_valid = check_or_restore(&mut settings)?;
+    settings.shares.iter().try_for_each(shares::Share::start_mount)?;
     let settings = leak(settings);
     let node = leak(NodeStatus::new(settings)?);
     let (is_ready, readiness) = watch::channel(false);

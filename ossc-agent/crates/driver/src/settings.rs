@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::Error;
+use super::shares::Share;
 use ossc_base::ByteSize;
 
 /// Folder that a reboot empties, with the links to visible models.
@@ -45,6 +46,8 @@ pub struct Settings {
     pub(super) endpoints: Vec<String>,
     /// Directories of the nodes below which pods may name their sources.
     pub(super) directories: Vec<String>,
+    /// Those of them that the driver mounts itself.
+    pub(super) shares: Vec<Share>,
     /// Namespaces whose pods use the driver's identity if they have no secret.
     pub(super) identity_namespaces: Vec<String>,
     /// How long accepted keys get a complete copy during an outage.

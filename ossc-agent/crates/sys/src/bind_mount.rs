@@ -71,6 +71,18 @@ pub fn mount_read_only(
     })
 }
 
+/// Mounts a directory of process 1 read-only at the same path here, and follows its later mounts. Creates it there if it is missing.
+/// Blocks while its file system does not answer.
+pub fn mount_from_host(path: &Path) -> io::Result<()> {
+    attach(path, || {
+        unshare(CloneFlags::CLONE_FS)?;
+        setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
+        fs::create_dir_all(path)
+    })?;
+    mount(NONE, path, NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
+    Ok(mount(NONE, path, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?)
+}
+
 /// Mounts at `target` what a new thread has there after `prepare`, which moves it to another mount namespace.
 fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
     let build = || prepare().and_then(|()| clone_tree(target));

@@ -108,6 +108,19 @@ affinity:
 {{- uniq $folders | sortAlpha | toJson }}
 {{- end }}
 
+{{/* The `volumes.directories` that the driver mounts itself, as a JSON list. One that overlaps a folder of the driver is a host path,
+because the mounts would hide each other. */}}
+{{- define "ossc.shares" -}}
+{{- $volumes := include "ossc.volumes" . | fromYaml }}
+{{- $shares := $volumes.directories | default list }}
+{{- range $own := include "ossc.folders" . | fromJsonArray | concat (list $volumes.kubeletDir "/var/lib/ossc" "/run/ossc") }}
+{{- range $shares }}
+{{- if or (hasPrefix (print (clean .) "/") (print (clean $own) "/")) (hasPrefix (print (clean $own) "/") (clean .)) }}{{ $shares = without $shares . }}{{ end }}
+{{- end }}
+{{- end }}
+{{- toJson $shares }}
+{{- end }}
+
 {{/* The driver's settings, which have no secrets. */}}
 {{- define "ossc.settings" -}}
 {{- $volumes := include "ossc.volumes" . | fromYaml }}
@@ -115,6 +128,7 @@ affinity:
 {{- $_ := set $settings "name" $volumes.driverName }}
 {{- $_ := set $settings "daemonSet" (list .Release.Namespace (include "ossc.name" (list .Release.Name "csi-node"))) }}
 {{- $_ := set $settings "credentialsDir" "/etc/ossc/credentials" }}
+{{- with include "ossc.shares" . | fromJsonArray }}{{ $_ := set $settings "shares" . }}{{ end }}
 {{- $_ := set $settings "metrics" .Values.metrics.enabled }}
 {{- if .Values.peers.enabled }}{{ $_ := set $settings "pskFile" "/etc/ossc/peers/psk" }}{{ end }}
 {{- $models := list }}

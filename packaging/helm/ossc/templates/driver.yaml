@@ -113,10 +113,14 @@ spec:
           hostPath: {path: {{ printf "%s/plugins_registry" $volumes.kubeletDir | quote }}, type: Directory}
         - name: tracing
           hostPath: {path: /sys/kernel/tracing, type: Directory}
-        {{- /* A node without the share must still get its driver. */}}
+        {{- /* A node whose share is missing or hangs must still get its driver. */}}
         {{- range $index, $path := $volumes.directories }}
         - name: directory-{{ $index }}
+          {{- if has $path (include "ossc.shares" $ | fromJsonArray) }}
+          emptyDir: {}
+          {{- else }}
           hostPath: {path: {{ quote $path }}, type: DirectoryOrCreate}
+          {{- end }}
         {{- end }}
         - name: credentials
           secret:
