@@ -60,6 +60,7 @@ data:
       "metrics": false,
       "models": [],
       "name": "ossc",
+      "namespaceBudgets": {},
       "pskFile": "/etc/ossc/peers/psk"
     }
 ---
@@ -88,7 +89,7 @@ spec:
         app.kubernetes.io/component: driver
       annotations:
         # Starts new drivers when the settings or the keys change.
-        ossc/config: "b27b5d3b34ef80f6b2fb844210dffa71f8e39ddd792038ffb91de2e241ce6049"
+        ossc/config: "f85c673361b7f8220cd33e9f03e10ac7ab7294392ade9eca76f24daaf172f3c0"
     spec:
       serviceAccountName: ossc
       automountServiceAccountToken: true

@@ -12,6 +12,7 @@ volumes:
   # Most bytes of the models on a node: a size such as 500Gi, or a share of the folder's disk and of the memory.
   diskBudget: 80%
   memoryBudget: 50%
+  namespaceBudgets: {} # of the disk, for the volumes of each namespace on a node, such as {"*": 100Gi, research: 50%}
   diskReserve: 16% # stays free if the folder is on a disk of the kubelet; keep it above the kubelet's eviction thresholds
   memoryNamespaces: ["*"] # their pods may say `inMemory`, which no quota counts
   endpoints: [] # that pods may name besides the public ones and the default one, such as http://minio.storage.svc:9000

@@ -59,6 +59,11 @@ impl Content {
         format!("{:.12}", self.commit_id().unwrap_or(&self.version))
     }
 
+    /// Whether both are the same files of the same source.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.origin == other.origin && self.version == other.version
+    }
+
     pub(super) fn commit_id(&self) -> Option<&str> {
         self.commit.as_ref()?.0.split_once('@')?.1.split('/').next()
     }

@@ -18,6 +18,7 @@ const MAX_UNUSED: usize = 100;
 /// A disk or the memory, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
+    pub(super) total: u64,
     pub(super) available: u64,
     pub(super) budget: u64,
     /// Stay free while unused copies can go.
@@ -53,7 +54,7 @@ impl Space {
     }
 
     fn new(total: u64, available: u64, budget: Budget, reserve: u64) -> Self {
-        Self { available, budget: budget.of(total), reserve: total / 100 * reserve, floor: 0 }
+        Self { total, available, budget: budget.of(total), reserve: total / 100 * reserve, floor: 0 }
     }
 
     fn with_floor(self, floor: u64) -> Self {

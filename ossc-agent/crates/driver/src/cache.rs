@@ -3,7 +3,7 @@
 //! A copy is in use while a pod has it, also across a reboot, a mount waits for it ([`Lease`]), or it is the current version of a model that the chart
 //! wants on this node. Such a copy has an agent, and is neither changed nor evicted.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -98,14 +98,26 @@ impl Cache {
 
     /// The copy of this version, with a running agent. It is the one that the node has, else an unused one of another version,
     /// whose unchanged files stay, else a new one.
-    pub(super) async fn acquire(&'static self, wanted: Wanted) -> Result<Lease, Error> {
+    ///
+    /// `charged` has the target path and the namespace of a volume that counts towards the budget of that namespace.
+    pub(super) async fn acquire(
+        &'static self,
+        wanted: Wanted,
+        charged: Option<(PathBuf, String)>,
+    ) -> Result<Lease, Error> {
         // A task of its own is not cancelled with the kubelet's call.
         let task = tokio::task::spawn_local(async move {
             let is_ending = self.changes.lock().await;
             if *is_ending {
                 return Err(Error::Load { url: wanted.url, reason: "the driver is restarting".to_owned() });
             }
+            self.count_users()?;
+            if let Some((target, namespace)) = &charged {
+                self.check_budget(&wanted, target, namespace)?;
+            }
             let lease = self.choose(&wanted).await?;
+            // A full disk must not keep pods from a model that is there.
+            lease.0.copy.update(|record| record.namespaces.extend(charged)).ok();
             if let Some(model) = &wanted.model {
                 self.assign(&lease.0, model)?;
             }
@@ -161,8 +173,33 @@ impl Cache {
         }
     }
 
+    /// Fails if a further copy would take a namespace beyond its budget. A shared copy counts fully for each of its namespaces.
+    fn check_budget(&self, wanted: &Wanted, target: &Path, namespace: &str) -> Result<(), Error> {
+        let budgets = &self.settings.namespace_budgets;
+        let Some(budget) = budgets.get(namespace).or(budgets.get("*")) else { return Ok(()) };
+        let mut room = budget.of(Space::of_disk(&self.settings.folder, self.settings)?.total);
+        for copy in self.copies() {
+            // The volume may have waited for another version.
+            copy.update(|record| drop(record.namespaces.remove(target))).ok();
+            let Record { content, volumes, namespaces, .. } = copy.record();
+            if volumes.contains(target) || namespaces.values().any(|other| other == namespace) {
+                if content.is_same(&wanted.content) {
+                    return Ok(());
+                }
+                room = room.saturating_sub(content.bytes);
+            }
+        }
+        if wanted.content.bytes > room {
+            return Err(Error::OverBudget {
+                url: wanted.url.clone(),
+                needed: ByteSize(wanted.content.bytes),
+                room: ByteSize(room),
+            });
+        }
+        Ok(())
+    }
+
     async fn choose(&self, wanted: &Wanted) -> Result<Lease, Error> {
-        self.count_users()?;
         if let Some(entry) = self.find(wanted) {
             let lease = Lease::new(&entry);
             if entry.agent().is_none() && !entry.copy.record().is_laid_out() {
@@ -316,8 +353,10 @@ impl Cache {
             let Users { mut pods, volumes: mut targets } = volumes.users(&record.dir)?;
             let is_pinned = |target: &PathBuf| has_pod(target) && !volumes.is_mount_point(target);
             targets.extend(record.volumes.into_iter().filter(is_pinned));
+            let mut namespaces = record.namespaces;
+            namespaces.retain(|target, _| has_pod(target) || entry.waiting.current().contains_key(target));
             // A full disk must not keep pods from a model that is there.
-            entry.copy.update(|record| record.volumes = targets).ok();
+            entry.copy.update(|record| (record.volumes, record.namespaces) = (targets, namespaces)).ok();
             if pods == 0 && record.is_of_chart {
                 let usage = node.take().map_or_else(Usage::of_node, Ok)?;
                 pods = node.insert(usage).users(&record.dir)?.pods;
@@ -339,11 +378,8 @@ impl Cache {
 
     /// The copy of this very version.
     fn find(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
-        let fits = |record: &Record| {
-            record.content.origin == wanted.content.origin
-                && self.is_in_place(wanted, record)
-                && record.content.version == wanted.content.version
-        };
+        let fits =
+            |record: &Record| record.content.is_same(&wanted.content) && self.is_in_place(wanted, record);
         self.entries().into_iter().find(|entry| fits(&entry.copy.record()))
     }
 
@@ -496,7 +532,7 @@ impl Entry {
     fn is_idle(&self) -> bool {
         self.leases.get() == 0
             && self.users.get() == (0, false)
-            && self.waiting.is_empty()
+            && self.waiting.current().is_empty()
             && !self.copy.record().volumes.iter().any(|target| has_pod(target))
     }
 
@@ -609,11 +645,11 @@ impl WaitingPods {
         }
     }
 
-    fn is_empty(&self) -> bool {
+    fn current(&self) -> RefMut<'_, BTreeMap<PathBuf, Instant>> {
         let mut volumes = self.0.borrow_mut();
         // The kubelet makes no call for a deleted pod whose volume was never mounted, but it removes the pod's folder.
         volumes.retain(|target, last_call| last_call.elapsed() < LONGEST_PAUSE && is_pod_on_node(target));
-        volumes.is_empty()
+        volumes
     }
 }
 
@@ -627,9 +663,9 @@ mod tests {
         let target = pod.path().join("volumes/kubernetes.io~csi/model/mount");
         for is_waiting in [true, false, true] {
             waiting.set(&target, is_waiting);
-            assert_eq!(waiting.is_empty(), !is_waiting);
+            assert_eq!(waiting.current().is_empty(), !is_waiting);
         }
         drop(pod);
-        assert!(waiting.is_empty());
+        assert!(waiting.current().is_empty());
     }
 }

@@ -41,6 +41,11 @@ pub enum Error {
          free space, or {remedy} in the values of the chart"
     )]
     NoRoom { url: String, needed: ByteSize, room: ByteSize, place: &'static str, remedy: &'static str },
+    #[error(
+        "{url} needs {needed} of disk, but the pod's namespace has only {room} left on this node: check that the URL names one \
+         model, delete pods that use others, or raise volumes.namespaceBudgets in the values of the chart"
+    )]
+    OverBudget { url: String, needed: ByteSize, room: ByteSize },
     #[error("the store of {url} has not answered within {STORE_TIMEOUT:?}")]
     NoAnswer { url: String },
     #[error("the directory {} of the node does not answer: check its server, its mount and the log of the driver", .0.display())]

@@ -4,7 +4,7 @@
 //! earlier chart has filled is a copy as well, with the files at its top.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::symlink;
@@ -44,6 +44,9 @@ pub(super) struct Record {
     /// Target paths of the volumes that it was mounted at. They get it again after a reboot, unless their pod is gone.
     #[serde(default)]
     pub(super) volumes: BTreeSet<PathBuf>,
+    /// The namespaces whose budgets it counts towards, by the target paths of the volumes that have it or wait for it.
+    #[serde(default)]
+    pub(super) namespaces: BTreeMap<PathBuf, String>,
 }
 
 impl Record {

@@ -125,13 +125,10 @@ impl Preloader {
         let acquire = async |content: &Content| {
             let (url, content, source) = (connected.config.urls(), content.clone(), source.clone());
             self.cache
-                .acquire(Wanted {
-                    url,
-                    content,
-                    source,
-                    in_memory: model.in_memory,
-                    model: Some(model.clone()),
-                })
+                .acquire(
+                    Wanted { url, content, source, in_memory: model.in_memory, model: Some(model.clone()) },
+                    None,
+                )
                 .await
         };
         let chosen =

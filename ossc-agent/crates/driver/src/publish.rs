@@ -173,7 +173,7 @@ impl Publisher {
         state: &RefCell<String>,
     ) -> Result<(), Error> {
         let target = Path::new(&request.target_path);
-        let (lease, basis, content) = self.acquire(volume, target).await?;
+        let (lease, basis, content) = self.acquire(volume, request).await?;
         let ready = match volume {
             _ if basis != Basis::Current => Ready::Complete,
             Volume::Inline(inline) if inline.awaits_complete => Ready::Complete,
@@ -216,7 +216,12 @@ impl Publisher {
     }
 
     /// The copy for a volume, and what the volume has listed. The copy may have the same files from another commit or pattern.
-    async fn acquire(&self, volume: &Volume, target: &Path) -> Result<(Lease, Basis, Content), Error> {
+    async fn acquire(
+        &self,
+        volume: &Volume,
+        request: &PublishRequest,
+    ) -> Result<(Lease, Basis, Content), Error> {
+        let target = Path::new(&request.target_path);
         let Admitted { wanted, basis } = match (volume, self.cache.pinned(target)) {
             (Volume::Inline(inline), pinned) => self.admission.admit(inline, pinned).await?,
             (Volume::Claim(model), None) => {
@@ -231,7 +236,10 @@ impl Publisher {
             }
         };
         let content = wanted.content.clone();
-        Ok((self.cache.acquire(wanted).await?, basis, content))
+        let is_charged = matches!(volume, Volume::Inline(_)) && !wanted.in_memory;
+        let namespace = request.of_kubelet("pod.namespace").filter(|_| is_charged);
+        let charged = namespace.map(|name| (target.to_owned(), name.to_owned()));
+        Ok((self.cache.acquire(wanted, charged).await?, basis, content))
     }
 }
 

@@ -38,6 +38,8 @@ pub struct Settings {
     pub config: Map<String, Value>,
     pub(super) disk_budget: Budget,
     pub(super) memory_budget: Budget,
+    /// Most bytes on the disk that the volumes of a namespace use, by its name or else `*`.
+    pub(super) namespace_budgets: BTreeMap<String, Budget>,
     /// Share of a disk of the kubelet that no copy may take.
     pub(super) disk_reserve: Option<Budget>,
     /// Namespaces whose pods may keep models in memory, or `*`; None = all.
