@@ -21,7 +21,7 @@ spec:
   volumeLifecycleModes: [Ephemeral, Persistent]
   # The pod's namespace decides whether it may use the driver's identity.
   podInfoOnMount: true
-  # Passes a changed secret to a running load.
+  # Passes a changed secret or a new token to a running load.
   requiresRepublish: true
   fsGroupPolicy: None
 ---

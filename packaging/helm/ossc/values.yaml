@@ -18,6 +18,14 @@ volumes:
   endpoints: [] # that pods may name besides the public ones and the default one, such as http://minio.storage.svc:9000
   directories: [] # of the nodes, such as the mount /mnt/shared; every pod may load what user 65534 can read below them
   identityNamespaces: [] # their pods without a secret can read all that `credentials` or the node's role can
+  # The clouds at which a volume with `identity: pod` reads as the service account of its pod.
+  podIdentity:
+    aws: false # IRSA; another store's STS needs AWS_ENDPOINT_URL_STS in `env`
+    alibaba: "" # RRSA: the cluster's provider, acs:ram::ACCOUNT:oidc-provider/NAME
+    azure: "" # the id of the tenant
+    # GKE: identitynamespace:PROJECT.svc.id.goog:https://container.googleapis.com/v1/projects/PROJECT/locations/LOCATION/clusters/NAME
+    # Other clusters: //iam.googleapis.com/projects/NUMBER/locations/global/workloadIdentityPools/POOL/providers/NAME
+    google: ""
   keyGraceHours: 24 # during an outage of a store, keys that it has accepted this recently get a node's complete copy
   caBundle: "" # certificates of a private CA, for stores and proxies: --set-file volumes.caBundle=ca.pem
   env: {} # variables of all loads, such as {HF_ENDPOINT: https://hf-mirror.com} or HTTPS_PROXY

@@ -1,4 +1,4 @@
-//! Client of the Kubernetes API, for the metadata of nodes and the events of pods.
+//! Client of the Kubernetes API, for nodes, service accounts and the events of pods.
 //!
 //! It uses the service account of its pod (kubernetes.io/docs/tasks/run-application/access-api-from-pod).
 
@@ -101,8 +101,17 @@ impl Api {
 
     /// The metadata of a node, from the server's cache.
     pub async fn node(&self, name: &str) -> Result<Metadata, ApiError> {
-        let target = format!("/api/v1/nodes/{name}?resourceVersion=0");
-        Ok(self.send::<Node>(Method::GET, &target, METADATA, None).await?.metadata)
+        self.metadata(&format!("/api/v1/nodes/{name}?resourceVersion=0")).await
+    }
+
+    /// The metadata of a service account, from the server's cache.
+    pub async fn service_account(&self, namespace: &str, name: &str) -> Result<Metadata, ApiError> {
+        self.metadata(&format!("/api/v1/namespaces/{namespace}/serviceaccounts/{name}?resourceVersion=0"))
+            .await
+    }
+
+    async fn metadata(&self, target: &str) -> Result<Metadata, ApiError> {
+        Ok(self.send::<Node>(Method::GET, target, METADATA, None).await?.metadata)
     }
 
     /// Changes the metadata of a node by a merge patch (RFC 7386), and returns the result.
@@ -141,9 +150,9 @@ impl Api {
     /// Whether a DaemonSet is being deleted or gone.
     pub async fn is_daemon_set_deleted(&self, namespace: &str, name: &str) -> Result<bool, ApiError> {
         let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}");
-        match self.send::<Node>(Method::GET, &target, METADATA, None).await {
+        match self.metadata(&target).await {
             Err(ApiError { status: Some(404), .. }) => Ok(true),
-            object => Ok(object?.metadata.deletion_timestamp.is_some()),
+            object => Ok(object?.deletion_timestamp.is_some()),
         }
     }
 

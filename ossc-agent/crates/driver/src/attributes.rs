@@ -1,11 +1,12 @@
 //! Reads the attributes and the secret of a volume, and applies the administrator's limits.
 //!
-//! Anyone who can create a pod writes these. So a volume gets no keys but those of its own secret, no files of the driver, and no
+//! Anyone who can create a pod writes these. So a volume gets no keys but those of its own secret or pod, no files of the driver, and no
 //! server but the public ones of the stores, unless the settings allow more.
 
 use super::Error;
 use super::agent_spec::{AgentSpec, Connected, OF_IDENTITY};
 use super::hub_layout::HubLayout;
+use super::identity::Identity;
 use super::settings::{Settings, Variables};
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
@@ -55,16 +56,27 @@ pub(super) struct Inline {
     /// The mount waits for the whole model.
     pub(super) awaits_complete: bool,
     pub(super) layout: Option<HubLayout>,
+    pub(super) identity: Option<Identity>,
+    /// What [`Identity::apply`] has returned.
+    pub(super) role: Option<String>,
 }
 
 impl Volume {
     pub(super) fn parse(request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
         let is_persistent = request.of_kubelet("ephemeral") == Some("false");
         let namespace = request.of_kubelet("pod.namespace");
-        let may_use_identity =
-            settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
+        let is_of_pod = request.volume_context.contains_key("identity");
+        let may_use_identity = !is_of_pod
+            && settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
         let source = source(&request.secrets, may_use_identity, settings)?;
-        let mut inline = Inline { source, in_memory: false, awaits_complete: false, layout: None };
+        let mut inline = Inline {
+            source,
+            in_memory: false,
+            awaits_complete: false,
+            layout: None,
+            identity: None,
+            role: None,
+        };
         let mut is_hub_cache = false;
         for (name, value) in
             request.volume_context.iter().filter(|(name, _)| !name.starts_with(PublishRequest::OF_KUBELET))
@@ -85,10 +97,12 @@ impl Volume {
                 ("ready", _) => return Err(invalid("write visible or complete")),
                 ("layout", value @ ("files" | "hub-cache")) => is_hub_cache = value == "hub-cache",
                 ("layout", _) => return Err(invalid("write files or hub-cache")),
+                ("identity", "pod") => {}
+                ("identity", _) => return Err(invalid("write pod, or remove it")),
                 (name, value) => {
                     let unknown = || {
                         invalid(
-                            "unknown; there are from, endpoint, region, include, exclude, inMemory, layout and ready",
+                            "unknown; there are from, endpoint, region, include, exclude, identity, inMemory, layout and ready",
                         )
                     };
                     let (_, variable) =
@@ -113,6 +127,7 @@ impl Volume {
             ));
         };
         inline.layout = is_hub_cache.then(|| HubLayout::of(&from)).transpose()?;
+        inline.identity = is_of_pod.then(|| Identity::of(&from, request, settings)).transpose()?;
         // The chart applies its default endpoint to its own models by the same rule.
         let is_of_oss = origin_of(&settings.endpoint).is_some_and(|server| server.contains("://oss-"));
         inline.source.set_for(&OSS, "endpoint", &settings.endpoint);
@@ -172,7 +187,8 @@ impl Inline {
     /// A text that differs for other keys; None if the volume has none.
     pub(super) fn keys(&self) -> Option<String> {
         let AgentSpec { env, has_identity, .. } = &self.source;
-        let keys: Vec<_> = env.iter().filter(|(name, _)| is_key(name)).collect();
+        let role = self.role.as_ref().map(|role| (role, role));
+        let keys: Vec<_> = env.iter().filter(|(name, _)| is_key(name)).chain(role).collect();
         (*has_identity || !keys.is_empty()).then(|| serde_json::json!([has_identity, keys]).to_string())
     }
 

@@ -1,6 +1,6 @@
 //! The CSI node driver, which gives pods the models that they name.
 //!
-//! For each volume, `attributes` decides which source and keys it may use, and `admission` lists the model and checks the keys. `cache`
+//! For each volume, `attributes` decides which source and keys it may use (`identity` for those of its pod), and `admission` lists the model and checks the keys. `cache`
 //! chooses the node's copy of that version, or makes room for a new one. An ordinary agent fills each copy (`agent_process`), and
 //! `publish` mounts it. `preload` does the same ahead of any pod for the models of the chart, and `node_status` reports all of it on
 //! the node's object. The mount table says which pods use a copy (`usage`).
@@ -15,6 +15,7 @@ mod error;
 mod failover;
 mod grants;
 mod hub_layout;
+mod identity;
 mod metrics;
 mod model_copy;
 mod node_status;

@@ -143,7 +143,7 @@ struct Announcement {
 
 /// The object of this node.
 pub(super) struct NodeStatus {
-    api: Api,
+    pub(super) api: Api,
     keys: Keys,
     name: String,
     /// Of the driver's pod.

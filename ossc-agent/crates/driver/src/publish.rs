@@ -78,7 +78,7 @@ impl NodeService for Publisher {
 
     async fn publish(self: Rc<Self>, request: PublishRequest) -> Result<(), Status> {
         let target = Path::new(&request.target_path);
-        let volume = Volume::parse(&request, self.settings);
+        let volume = self.volume_of(&request).await;
         let source = volume.as_ref().ok().and_then(|volume| self.source_of(volume).ok());
         let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
         if Usage::of_volumes()?.is_mount_point(target) {
@@ -126,6 +126,19 @@ impl Publisher {
 
     pub(super) fn mounts(&self) -> &Mounts {
         &self.mounts
+    }
+
+    /// Also passes a new token of the pod to the loads that have its identity.
+    async fn volume_of(&self, request: &PublishRequest) -> Result<Volume, Error> {
+        let mut volume = Volume::parse(request, self.settings)?;
+        if let Volume::Inline(inline) = &mut volume
+            && let Some(identity) = &inline.identity
+        {
+            let account = self.node.api.service_account(&identity.namespace, &identity.name).await?;
+            let folder = self.settings.run_dir().join("tokens");
+            inline.role = Some(identity.apply(&account.annotations, &folder, &mut inline.source)?);
+        }
+        Ok(volume)
     }
 
     fn source_of(&self, volume: &Volume) -> Result<AgentSpec, Error> {

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::Error;
+use super::identity::Federation;
 use super::shares::Share;
 use ossc_base::ByteSize;
 
@@ -52,6 +53,8 @@ pub struct Settings {
     pub(super) shares: Vec<Share>,
     /// Namespaces whose pods use the driver's identity if they have no secret.
     pub(super) identity_namespaces: Vec<String>,
+    /// The clouds at which volumes can have the identity of their pods.
+    pub(super) federations: BTreeMap<String, Federation>,
     /// How long accepted keys get a complete copy during an outage.
     pub(super) key_grace_hours: Option<u32>,
     /// Certificates of further authorities, in PEM format.

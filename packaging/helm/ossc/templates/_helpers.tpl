@@ -121,14 +121,28 @@ because the mounts would hide each other. */}}
 {{- toJson $shares }}
 {{- end }}
 
+{{/* The provider and the audience of the tokens for each cloud of `volumes.podIdentity`, as JSON. */}}
+{{- define "ossc.federations" -}}
+{{- $audiences := dict "aws" "sts.amazonaws.com" "alibaba" "sts.aliyuncs.com" "azure" "api://AzureADTokenExchange" }}
+{{- $all := dict }}
+{{- range $cloud, $provider := (include "ossc.volumes" . | fromYaml).podIdentity }}
+{{- with $provider }}
+{{- $audience := get $audiences $cloud | default (split ":" (toString .))._1 | default (print "https:" .) }}
+{{- $_ := set $all $cloud (dict "audience" $audience "provider" (toString .)) }}
+{{- end }}
+{{- end }}
+{{- toJson $all }}
+{{- end }}
+
 {{/* The driver's settings, which have no secrets. */}}
 {{- define "ossc.settings" -}}
 {{- $volumes := include "ossc.volumes" . | fromYaml }}
-{{- $settings := omit $volumes "driverName" "nodeSelector" | merge (pick .Values.defaults "folder" "endpoint" "config") }}
+{{- $settings := omit $volumes "driverName" "nodeSelector" "podIdentity" | merge (pick .Values.defaults "folder" "endpoint" "config") }}
 {{- $_ := set $settings "name" $volumes.driverName }}
 {{- $_ := set $settings "daemonSet" (list .Release.Namespace (include "ossc.name" (list .Release.Name "csi-node"))) }}
 {{- $_ := set $settings "credentialsDir" "/etc/ossc/credentials" }}
 {{- with include "ossc.shares" . | fromJsonArray }}{{ $_ := set $settings "shares" . }}{{ end }}
+{{- with include "ossc.federations" . | fromJson }}{{ $_ := set $settings "federations" . }}{{ end }}
 {{- $_ := set $settings "metrics" .Values.metrics.enabled }}
 {{- if .Values.peers.enabled }}{{ $_ := set $settings "pskFile" "/etc/ossc/peers/psk" }}{{ end }}
 {{- $models := list }}

@@ -18,9 +18,15 @@ spec:
   volumeLifecycleModes: [Ephemeral, Persistent]
   # The pod's namespace decides whether it may use the driver's identity.
   podInfoOnMount: true
-  # Passes a changed secret to a running load.
+  # Passes a changed secret or a new token to a running load.
   requiresRepublish: true
   fsGroupPolicy: None
+  {{- with include "ossc.federations" . | fromJson }}
+  tokenRequests:
+    {{- range . }}
+    - audience: {{ quote .audience }}
+    {{- end }}
+  {{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -144,6 +150,10 @@ rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, patch]}
   # Names the version in an event of the pod.
   - {apiGroups: [""], resources: [events], verbs: [create]}
+  {{- if include "ossc.federations" . | fromJson }}
+  # Their annotations name the roles of pods.
+  - {apiGroups: [""], resources: [serviceaccounts], verbs: [get]}
+  {{- end }}
   # Tells an uninstallation from an upgrade, and the size of the cluster.
   - {apiGroups: [apps], resources: [daemonsets], resourceNames: [{{ $name }}], verbs: [get]}
 ---
