@@ -3,6 +3,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: ossc
+  namespace: "ossc"
   labels:
     app.kubernetes.io/name: ossc
     app.kubernetes.io/instance: "ossc"
@@ -29,6 +30,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: ossc-csi-node
+  namespace: "ossc"
   labels:
     app.kubernetes.io/name: ossc
     app.kubernetes.io/instance: "ossc"
@@ -68,6 +70,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: ossc-csi-node
+  namespace: "ossc"
   labels:
     app.kubernetes.io/name: ossc
     app.kubernetes.io/instance: "ossc"
@@ -194,6 +197,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: ossc-keeper
+  namespace: "ossc"
   labels:
     app.kubernetes.io/name: ossc
     app.kubernetes.io/instance: "ossc"
@@ -309,6 +313,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: ossc
+  namespace: "ossc"
   labels:
     app.kubernetes.io/name: ossc
     app.kubernetes.io/instance: "ossc"
@@ -331,6 +336,7 @@ apiVersion: v1
 kind: ResourceQuota
 metadata:
   name: ossc-critical-pods
+  namespace: "ossc"
   labels:
     app.kubernetes.io/name: ossc
     app.kubernetes.io/instance: "ossc"

@@ -1,4 +1,4 @@
-# Your copy of the image that `cargo xtask dist` prepares. Without a tag it is the version of the chart.
+# Your copy of the image that `cargo xtask dist` prepares. Without a tag or a digest it is the version of the chart.
 image:
   repository: ""
   tag: ""

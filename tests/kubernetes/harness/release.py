@@ -155,11 +155,7 @@ class Release:
         """Installs the chart without a release of Helm, so that its hooks are ordinary objects."""
         self.load_images()
         api.add_namespace(NAMESPACE, "privileged")
-        # With --namespace, kubectl would refuse the claims, which are in other namespaces.
-        for document in self.helm("template").split("\n---\n"):
-            if re.search(r"^kind: ", document, re.MULTILINE):
-                is_claim = re.search(r"^kind: PersistentVolumeClaim$", document, re.MULTILINE)
-                run("kubectl", "apply", "--namespace", READERS if is_claim else NAMESPACE, "-f", "-", stdin=document)
+        run("kubectl", "apply", "-f", "-", stdin=self.helm("template"))
 
     def wait(self) -> None:
         """Waits until each node is served by the newest driver."""

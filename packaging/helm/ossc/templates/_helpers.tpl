@@ -43,9 +43,10 @@ endpoint among the defaults is that of buckets, and one of OSS is for OSS alone.
 {{- toYaml $model }}
 {{- end }}
 
-{{/* The image of all pods. */}}
+{{/* The image of all pods. A repository with a tag or a digest is the whole name. */}}
 {{- define "ossc.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- $tag := .Values.image.tag | default .Chart.AppVersion }}
+{{- .Values.image.repository }}{{ if not (contains ":" (base .Values.image.repository)) }}{{ ternary "@" ":" (hasPrefix "sha256:" $tag) }}{{ $tag }}{{ end }}
 {{- end }}
 
 {{/* The nodes of a model, as a term of a node affinity. */}}
@@ -68,9 +69,9 @@ claim is deleted, as with its namespace, so the next claim gets a volume with an
 {{- else }}{{ $name }}{{ end }}
 {{- end }}
 
-{{/* Not empty if the cluster has the Prometheus operator, or if the chart is only rendered. */}}
+{{/* Not empty if the cluster has the Prometheus operator. `helm template` learns that from --api-versions. */}}
 {{- define "ossc.hasOperator" -}}
-{{- if or (.Capabilities.APIVersions.Has "monitoring.coreos.com/v1") (not (lookup "v1" "Namespace" "" "kube-system")) }}true{{ end -}}
+{{- if .Capabilities.APIVersions.Has "monitoring.coreos.com/v1" }}true{{ end -}}
 {{- end }}
 
 {{/* The values of `volumes`. `helm upgrade --reuse-values` of chart 0.1.0 has none, not even the defaults. */}}

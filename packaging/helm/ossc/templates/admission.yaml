@@ -7,6 +7,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   annotations:
     helm.sh/hook: pre-install
     helm.sh/hook-weight: "-1"
@@ -17,6 +18,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   annotations:
     helm.sh/hook: pre-install
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded

@@ -15,6 +15,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "ossc.hook" (dict "name" $name) }}
+  namespace: {{ quote $.Release.Namespace }}
 {{- include "ossc.pullSecrets" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -38,6 +39,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "ossc.hook" (dict "name" $name) }}
+  namespace: {{ quote $.Release.Namespace }}
 data:
   driver.json: {{ include "ossc.settings" . | quote }}
 ---
@@ -45,6 +47,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   {{- include "ossc.hook" (dict "name" $name "hook" "post-delete" "weight" 1) }}
+  namespace: {{ quote $.Release.Namespace }}
 spec:
   selector:
     matchLabels: &labels {ossc/clean-up: {{ quote .Release.Name }}}
@@ -74,6 +77,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "ossc.hook" (dict "name" (include "ossc.name" (list $.Release.Name $task)) "hook" $hook "weight" 2) }}
+  namespace: {{ quote $.Release.Namespace }}
 spec:
   # A node counts as ready for the first minute that it is down. A pod that is placed there is evicted then, and replaced.
   backoffLimit: 1

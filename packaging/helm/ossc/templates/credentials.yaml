@@ -2,6 +2,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" . | nindent 4 }}
   {{- with .Values.credentials.ramRole }}
   annotations:
@@ -16,6 +17,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ include "ossc.name" (list $.Release.Name "credentials") }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" $ | nindent 4 }}
 stringData:
   {{- $stores := list }}

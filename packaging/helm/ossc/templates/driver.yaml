@@ -32,6 +32,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" . | nindent 4 }}
 data:
   folders: {{ include "ossc.folders" . | quote }}
@@ -41,6 +42,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" . | nindent 4 }}
 spec:
   selector:

@@ -4,6 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- merge (include "ossc.labels" . | fromYaml) .Values.metrics.labels | toYaml | nindent 4 }}
 spec:
   # The alerts expect the job `ossc`.
@@ -19,6 +20,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- merge (include "ossc.labels" . | fromYaml) .Values.metrics.labels | toYaml | nindent 4 }}
 spec: {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
 {{- end }}
@@ -27,6 +29,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "ossc.name" (list .Release.Name "dashboard") }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "ossc.labels" . | nindent 4 }}
     grafana_dashboard: "1"

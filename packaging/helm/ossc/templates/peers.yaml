@@ -5,6 +5,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" $ | nindent 4 }}
 data:
   # An upgrade keeps the key.
@@ -16,6 +17,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ .Release.Name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" $ | nindent 4 }}
 spec:
   podSelector:

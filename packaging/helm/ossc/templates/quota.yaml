@@ -3,6 +3,7 @@ apiVersion: v1
 kind: ResourceQuota
 metadata:
   name: {{ include "ossc.name" (list .Release.Name "critical-pods") }}
+  namespace: {{ quote $.Release.Namespace }}
   labels: {{- include "ossc.labels" . | nindent 4 }}
 spec:
   hard: {pods: 1M}

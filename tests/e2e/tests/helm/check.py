@@ -9,7 +9,7 @@ from functools import cache
 import base
 import kubernetes_validate
 import yaml
-from chart import CHART, NAMESPACE, ROOT, for_version, render
+from chart import CHART, NAMESPACE, ROOT, as_dependency, for_version, render
 from helm_python import HelmError
 
 # The oldest that Chart.yaml allows, the last one without the field `appArmorProfile`, the next, and the newest with a schema.
@@ -18,6 +18,8 @@ BEFORE_APPARMOR_PROFILES = ["1.25", "1.29"]
 CHARTS = {version: for_version(version) for version in VERSIONS}
 # Kinds of the Prometheus operator, for which Kubernetes has no schema.
 FOREIGN = {"PodMonitor", "PrometheusRule"}
+# Kinds without a namespace.
+OF_CLUSTER = "CSIDriver|ClusterRole.*|PersistentVolume|ValidatingAdmissionPolicy.*"
 # Secrets of the user, or optional ones.
 EXISTING = {"oss", "ossc-credentials", "peers"}
 DOCUMENTED = (ROOT / "docs/reference/configuration.md").read_text()
@@ -58,7 +60,8 @@ SETS = {
         model("qwen3", inMemory=True, copy=True, nodeSelector={"pool": "large"}, folder="/mnt/nvme"),
         model("r1", config={"exclude": ["*.bin"], "peers": {"gbps": 100}}, priorityClassName="high"),
         model("old", hostPathClaims=True),
-        volumes={"driverName": "models", "nodeSelector": {"gpu": "true"}, "diskBudget": "500Gi"},
+        volumes={"driverName": "models", "nodeSelector": {"gpu": "true"}, "diskBudget": "500Gi"}
+        | {"podIdentity": {"aws": True}, "namespaceBudgets": {"*": "10%"}, "directories": ["/mnt/shared"]},
         toolsImage="accepted/and-unused",
         defaults={"requestsAfterLoad": {"cpu": "50m"}},
         credentials=KEY,
@@ -140,6 +143,8 @@ def validate(text, version):
 
 def check_object(kind, namespace, name, each, version):
     assert re.fullmatch("[a-z0-9]([a-z0-9-]{,61}[a-z0-9])?", name), name
+    # kubectl would put a rendered object without one into its default namespace.
+    assert ("namespace" in each["metadata"]) != bool(re.fullmatch(OF_CLUSTER, kind)), (kind, name)
     if kind not in FOREIGN:
         validate(json.dumps(each), version)
     # Namespaces of models may enforce `restricted`: they get nothing but claims.
@@ -202,6 +207,42 @@ def check_memory_namespaces():
         assert json.loads(settings)["memoryNamespaces"] == expected
 
 
+def check_rendering():
+    """The chart needs no cluster, takes each way to name an image, and is the same as a part of another one."""
+    monitored = values(metrics={"enabled": True}, peers={"existingSecret": "peers"})
+    assert not FOREIGN & {each["kind"] for each in render(monitored)}
+    assert FOREIGN.issubset(each["kind"] for each in render(monitored, CHARTS[VERSIONS[-1]]))
+    of_parent = render({"ossc": monitored | {"enabled": True}, "global": {"a": 1}}, as_dependency())
+    assert sorted(map(json.dumps, of_parent)) == sorted(map(json.dumps, render(monitored)))
+    name, digest = "registry:5000/ossc", "sha256:" + "0" * 64
+    for end, tag, expected in [(f"@{digest}", "", f"@{digest}"), ("", digest, f"@{digest}"), (":1", "", ":1"), ("", "1", ":1")]:
+        assert set(find(render(values(image={"repository": name + end, "tag": tag})), "image")) == {name + expected}
+
+
+def check_pod_identity():
+    """The kubelet makes tokens, and the driver reads service accounts, only for the clouds that are named."""
+    for clouds, audiences in [
+        ({}, []),
+        ({"aws": True, "azure": "tenant"}, ["sts.amazonaws.com", "api://AzureADTokenExchange"]),
+        ({"alibaba": "acs:ram::1:oidc-provider/ack"}, ["sts.aliyuncs.com"]),
+        ({"google": "identitynamespace:p.svc.id.goog:https://container.googleapis.com/v1/c"}, ["p.svc.id.goog"]),
+        ({"google": "//iam.googleapis.com/projects/1"}, ["https://iam.googleapis.com/projects/1"]),
+    ]:
+        objects = render(values(volumes={"podIdentity": clouds}))
+        [settings] = find(objects, "driver.json")
+        assert list(find(objects, "audience")) == list(find(json.loads(settings), "audience")) == audiences
+        assert (["serviceaccounts"] in find(objects, "resources")) == bool(clouds)
+
+
+def check_shares():
+    """The kubelet touches no share, unless that overlaps the folder of the models."""
+    shares, overlapping = ["/mnt/shared", "/data/models-2"], ["/data", "/data/models/shared/"]
+    objects = render(values(volumes={"directories": shares + overlapping}, defaults={"folder": "/data/models"}))
+    [settings] = find(objects, "driver.json")
+    assert json.loads(settings)["shares"] == shares
+    assert set(find(objects, "path")) & {*shares, *overlapping} == set(overlapping)
+
+
 def pods(value):
     """All complete pod specifications, at any depth."""
     if isinstance(value, dict) and isinstance(value.get("containers"), list) and "volumes" in value:
@@ -232,6 +273,9 @@ def check_example(path):
 
 check_token()
 check_keeper()
+check_rendering()
+check_pod_identity()
+check_shares()
 check_memory_namespaces()
 guide = (ROOT / "docs/guides/kubernetes.md").read_text()
 guide = {"defaults": {}} | yaml.safe_load(re.search(r"```yaml\n# values.yaml\n(.*?)```", guide, re.DOTALL)[1])
