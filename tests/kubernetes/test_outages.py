@@ -2,7 +2,7 @@
 
 import time
 
-from harness import nodes, reader, store
+from harness import api, nodes, reader, store
 from harness.case import ClusterTest
 from harness.machine import Machine
 from harness.process import wait_for
@@ -51,6 +51,23 @@ class Outages(ClusterTest):
         reader.start(volume(new)).expect(new)
         server.restart(options=[*slow, "--fault=error=403:AccessDenied,op=get"])
         reader.start(volume(new)).expect_refusal("AccessDenied")
+
+    def test_several_waiting_pods_start_when_the_outage_ends(self) -> None:
+        self.server.restart(options=[OUTAGE])
+        pods = []
+        for _ in range(6):
+            pods.append(reader.start(volume(self.model)))
+            pods[-1].expect_refusal("503")
+        time.sleep(130)
+        # The kubelet doubles its pause with each failed call.
+        for pod in pods:
+            events = api.items("events", pod.namespace, fieldSelector=f"involvedObject.name={pod.name},reason=FailedMount")
+            self.assertLessEqual(sum(event["count"] for event in events), 3)
+        self.server.restart()
+        ended = time.time()
+        self.report(f"the last started {max(pod.wait_for('started') for pod in pods) - ended:.1f} s after the outage")
+        for pod in pods:
+            pod.expect(self.model)
 
     def test_unknown_and_refused_keys_wait_for_the_store(self) -> None:
         self.load()

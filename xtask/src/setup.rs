@@ -120,10 +120,11 @@ const OLOT_WHEELS: [&str; 6] = [
     "typing_extensions==4.16.0",
 ];
 
-const KUBERNETES_DEPENDENCIES: [Dependency; 9] = [
+const KUBERNETES_DEPENDENCIES: [Dependency; 10] = [
     needs("containerd", "containerd", "the container runtime of the nodes"),
     needs("runc", "runc", "starts their containers"),
     needs("/usr/lib/cni/ptp", "containernetworking-plugins", "connects their pods"),
+    needs("bindfs", "bindfs", "stands in for a share that hangs"),
     needs("busybox", "busybox-static", "reads models in pods"),
     needs("ip", "iproute2", "connects the nodes"),
     needs("mkfs.ext4", "e2fsprogs", "formats their disks"),
@@ -343,6 +344,7 @@ pub(crate) fn kubernetes() -> Result<()> {
     programs(&KUBERNETES_DEPENDENCIES)?;
     programs(&CONTAINER_DEPENDENCIES)?;
     python(&[DEMO_PACKAGES, TEST_PACKAGES])?;
+    conda_stores()?;
     conda(&cache_dir().join("kubernetes"), &KUBERNETES_PACKAGES).map(drop)
 }
 

@@ -256,7 +256,7 @@ def check_example(path):
     text = path.read_text()
     assert "pvc://qwen3/" in text or "csi: {driver: ossc, readOnly: true," in text, path
     for document in yaml.safe_load_all(text):
-        if document.get("apiVersion") == "apps/v1":
+        if document.get("apiVersion") == "apps/v1" or document.get("kind", "").startswith("PersistentVolume"):
             kubernetes_validate.validate(document, VERSIONS[-1], strict=True)
         for spec in pods(document):
             pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "example"}, "spec": spec}
