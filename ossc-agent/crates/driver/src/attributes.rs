@@ -130,9 +130,16 @@ impl Volume {
         inline.identity = is_of_pod.then(|| Identity::of(&from, request, settings)).transpose()?;
         // The chart applies its default endpoint to its own models by the same rule.
         let is_of_oss = origin_of(&settings.endpoint).is_some_and(|server| server.contains("://oss-"));
-        inline.source.set_for(&OSS, "endpoint", &settings.endpoint);
-        if from.contains("s3://") && !is_of_oss {
-            inline.source.set_for(&S3, "endpoint", &settings.endpoint);
+        for kind in
+            [&OSS].into_iter().chain((!is_of_oss).then_some(&S3)).filter(|_| !settings.endpoint.is_empty())
+        {
+            match from.find(&format!("{}://", kind.scheme)) {
+                Some(0) => drop(
+                    inline.source.config.insert("endpoint".to_owned(), settings.endpoint.as_str().into()),
+                ),
+                Some(_) => inline.source.set_for(kind, "endpoint", &settings.endpoint),
+                None => {}
+            }
         }
         inline.source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
         inline.source.config.insert("from".to_owned(), from.into());

@@ -48,6 +48,7 @@ pub fn is_excluded(name: &str, patterns: &[String]) -> bool {
 }
 
 /// Whether this valid pattern matches one of the names.
+#[must_use]
 pub fn matches_any<'a>(pattern: &str, mut names: impl Iterator<Item = &'a str>) -> bool {
     GlobList::new("include", vec![pattern.to_owned()])
         .is_ok_and(|list| names.any(|name| list.set.is_match(name)))
