@@ -147,23 +147,19 @@ impl Api {
         list("", async |target| self.send(Method::GET, &target, WHOLE, None).await).await
     }
 
-    /// Whether a DaemonSet is being deleted or gone.
-    pub async fn is_daemon_set_deleted(&self, namespace: &str, name: &str) -> Result<bool, ApiError> {
-        let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}");
-        match self.metadata(&target).await {
-            Err(ApiError { status: Some(404), .. }) => Ok(true),
-            object => Ok(object?.deletion_timestamp.is_some()),
-        }
-    }
-
-    /// The number of nodes that a DaemonSet is for, from the server's cache.
-    pub async fn daemon_set_size(&self, namespace: &str, name: &str) -> Result<u32, ApiError> {
-        let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}?resourceVersion=0");
-        let object: Node = self.send(Method::GET, &target, WHOLE, None).await?;
-        Ok(object.status["desiredNumberScheduled"]
-            .as_u64()
-            .and_then(|size| size.try_into().ok())
-            .unwrap_or(0))
+    /// The number of nodes that a DaemonSet is for. None if it is being deleted or gone. `query` may allow the server's cache.
+    pub async fn daemon_set_size(
+        &self,
+        (namespace, name): &(String, String),
+        query: &str,
+    ) -> Result<Option<u32>, ApiError> {
+        let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}{query}");
+        let Node { metadata, status } = match self.send(Method::GET, &target, WHOLE, None).await {
+            Err(ApiError { status: Some(404), .. }) => return Ok(None),
+            object => object?,
+        };
+        let size = u32::deserialize(&status["desiredNumberScheduled"]).unwrap_or(0);
+        Ok(metadata.deletion_timestamp.is_none().then_some(size))
     }
 
     /// Creates an event in a namespace.

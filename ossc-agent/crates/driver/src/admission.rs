@@ -148,14 +148,13 @@ impl Admission {
     fn present(&self, inline: &Inline, source: &Content, pinned: Option<&Record>) -> Option<Content> {
         let grace = self.settings.key_grace();
         let of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));
-        let records: Vec<_> = self.cache.copies().iter().map(|copy| copy.record()).collect();
         let complete = |version: &String| {
-            let fits = |record: &&Record| {
+            let fits = |record: &Record| {
                 (&record.content.origin, &record.content.version) == (&source.origin, version)
                     && record.in_memory == inline.in_memory
                     && record.percent == 100
             };
-            records.iter().find(fits).map(|record| record.content.clone())
+            self.cache.records().find(fits).map(|record| record.content)
         };
         of_keys.into_iter().chain([(GrantId::new(source, None), None)]).find_map(|(id, max_age)| {
             let versions = self.grants.versions(&id, max_age)?;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -173,23 +173,26 @@ impl Launch {
     }
 
     /// The configuration file. The chart's own settings for peers override those of the driver.
-    async fn config(&self) -> Map<String, Value> {
+    async fn config(&self) -> Value {
         let (record, mut config) = (self.copy.record(), self.source.config.clone());
         // A copy keeps its version.
         config.remove("onChange");
-        config.extend([
-            ("modelDir".to_owned(), json!(record.dir)),
-            ("inMemory".to_owned(), json!(record.in_memory)),
-        ]);
-        config.extend(record.disk_dir.as_ref().map(|directory| ("copyDir".to_owned(), json!(directory))));
+        let mut config = Value::Object(config);
+        config["modelDir"] = json!(record.dir);
+        config["inMemory"] = json!(record.in_memory);
+        if let Some(directory) = &record.disk_dir {
+            config["copyDir"] = json!(directory);
+        }
         if let Some((url, endpoint)) = &record.content.commit {
-            config.extend([("from".to_owned(), json!(url)), ("endpoint".to_owned(), json!(endpoint))]);
+            (config["from"], config["endpoint"]) = (json!(url), json!(endpoint));
         }
         if let Some(psk_file) = &self.psk_file {
             let mut peers = self.node.announce(&self.copy.id, &record).await;
-            peers.insert("pskFile".to_owned(), json!(psk_file));
-            peers.extend(config.get("peers").and_then(Value::as_object).cloned().unwrap_or_default());
-            config.insert("peers".to_owned(), peers.into());
+            peers["pskFile"] = json!(psk_file);
+            for (key, value) in config["peers"].as_object().into_iter().flatten() {
+                peers[key] = value.clone();
+            }
+            config["peers"] = peers;
         }
         config
     }

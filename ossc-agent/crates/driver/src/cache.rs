@@ -84,13 +84,17 @@ impl Cache {
         self.entries().iter().map(|entry| Rc::clone(&entry.copy)).collect()
     }
 
+    pub(super) fn records(&self) -> impl Iterator<Item = Record> {
+        self.entries().into_iter().map(|entry| entry.copy.record())
+    }
+
     pub(super) fn set_wanted_models(&self, names: BTreeSet<String>) {
         self.wanted_models.replace(names);
     }
 
     /// Adds a directory that an agent has filled before, unless it is a copy already.
     pub(super) fn adopt(&self, record: Record, source: &AgentSpec) -> Result<(), Error> {
-        if self.entries().iter().all(|entry| entry.copy.record().dir != record.dir) {
+        if self.records().all(|other| other.dir != record.dir) {
             self.add(&short_hash(&[&record.dir.to_string_lossy()]), record)?.copy.set_source(source)?;
         }
         Ok(())
@@ -128,7 +132,7 @@ impl Cache {
 
     /// The copy that the volume with this target path had before a reboot.
     pub(super) fn pinned(&self, target: &Path) -> Option<Record> {
-        self.copies().iter().map(|copy| copy.record()).find(|record| record.volumes.contains(target))
+        self.records().find(|record| record.volumes.contains(target))
     }
 
     /// The copies whose agents fail, and the source of each.
@@ -274,9 +278,8 @@ impl Cache {
     /// The keys of `source` have read the objects of this copy, so it may take the same objects from other copies of that origin.
     fn start_agent(&self, entry: &Entry, source: AgentSpec) {
         let own = entry.copy.record();
-        let others = self.copies().into_iter().map(|copy| copy.record());
         let others =
-            others.filter(|other| other.dir != own.dir && other.content.origin == own.content.origin);
+            self.records().filter(|other| other.dir != own.dir && other.content.origin == own.content.origin);
         let others = others.flat_map(Record::directories).collect();
 
         entry.agent.replace(Some(Rc::new(AgentProcess::start(
@@ -332,7 +335,7 @@ impl Cache {
         for entry in self.entries() {
             entry.stop_agent().await;
         }
-        if self.entries().iter().any(|entry| entry.copy.record().in_memory)
+        if self.records().any(|record| record.in_memory)
             && is_uninstalled.await
             && let Err(error) = self.free_memory().await
         {
@@ -455,8 +458,7 @@ impl Cache {
     async fn trim(&self) -> Result<(), Error> {
         let place_of =
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
-        for place in self.entries().iter().map(|entry| place_of(entry.copy.record())).collect::<BTreeSet<_>>()
-        {
+        for place in self.records().map(place_of).collect::<BTreeSet<_>>() {
             let Occupancy { space, kept, unused: (entries, sizes) } = self.occupancy(&place)?;
             // The pod that replaces the last one of a copy may be just starting, but copies go before pods do.
             let needed = entries

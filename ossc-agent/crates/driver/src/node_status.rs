@@ -202,7 +202,7 @@ impl NodeStatus {
     pub(super) async fn labels(&self) -> Option<Labels> {
         let mut known = self.known.lock().await;
         if self.counted.get().is_none_or(|time| time.elapsed() >= SIZE_MAX_AGE)
-            && let Ok(nodes) = self.api.daemon_set_size(&self.daemon_set.0, &self.daemon_set.1).await
+            && let Ok(Some(nodes)) = self.api.daemon_set_size(&self.daemon_set, "?resourceVersion=0").await
         {
             self.pacing.borrow_mut().set_nodes(nodes);
             self.counted.set(Some(Instant::now()));
@@ -224,8 +224,8 @@ impl NodeStatus {
 
     /// An uninstallation also deletes the driver's permissions.
     pub(super) async fn is_uninstalled(&self) -> bool {
-        let is_deleted = self.api.is_daemon_set_deleted(&self.daemon_set.0, &self.daemon_set.1).await;
-        is_deleted.unwrap_or_else(|error| matches!(error.status, Some(401 | 403)))
+        let size = self.api.daemon_set_size(&self.daemon_set, "").await;
+        size.map_or_else(|error| matches!(error.status, Some(401 | 403)), |size| size.is_none())
     }
 
     /// Reports the copies, and the URLs and errors of models that have none.
@@ -252,7 +252,7 @@ impl NodeStatus {
 
     /// Gives the agent of a copy a port and tells the other nodes. Returns its settings for peers, with those that have the
     /// same version as seeds.
-    pub(super) async fn announce(&self, id: &str, record: &Record) -> Map<String, Value> {
+    pub(super) async fn announce(&self, id: &str, record: &Record) -> Value {
         self.withdraw(id);
         let is_free =
             |port: &u16| self.announced.borrow().values().all(|other| other.address.port() != *port);
@@ -266,13 +266,7 @@ impl NodeStatus {
         // A name of a peer is one DNS label.
         let node: String = self.name.chars().take(MAX_NAME / 2).collect();
         let node = format!("{node}-{}", short_hash(&[&self.name, id]));
-        let settings = [
-            ("listen", json!(address)),
-            ("seeds", json!(seeds)),
-            ("cluster", json!(own.cluster)),
-            ("node", json!(node)),
-        ];
-        settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+        json!({"listen": address, "seeds": seeds, "cluster": own.cluster, "node": node})
     }
 
     /// Frees the port of an agent that has ended. The next report tells the other nodes.

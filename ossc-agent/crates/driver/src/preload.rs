@@ -163,9 +163,11 @@ impl Preloader {
     /// The version of the model that the node has, if that is of the same source.
     fn present(&self, model: &Model, connected: &Connected) -> Option<Content> {
         let Content { origin, selection, .. } = connected.content(&[]);
-        let records = self.cache.copies().into_iter().map(|copy| copy.record());
-        let mut contents =
-            records.filter(|record| record.models.contains(&model.name)).map(|record| record.content);
+        let mut contents = self
+            .cache
+            .records()
+            .filter(|record| record.models.contains(&model.name))
+            .map(|record| record.content);
         contents
             .find(|content| content.origin == origin && content.selection == selection && content.bytes > 0)
     }

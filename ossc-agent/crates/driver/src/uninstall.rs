@@ -72,7 +72,7 @@ async fn await_none(
 /// Deletes nothing while the driver is installed or a model is mounted: `kubectl apply` starts the hook of a rendered chart at once.
 pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let (api, name, keys) = (Api::in_cluster()?, node_name()?, Keys::of(settings));
-    if !api.is_daemon_set_deleted(&settings.daemon_set.0, &settings.daemon_set.1).await? {
+    if api.daemon_set_size(&settings.daemon_set, "").await?.is_some() {
         return Err(Error::Installed);
     }
     super::create_folders(settings)?;
