@@ -4,6 +4,7 @@
 //! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both, so the driver needs no
 //! registrar beside it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -13,13 +14,13 @@ use std::{fs, io};
 
 use prost::Message;
 use tokio::net::UnixListener;
-use tokio::sync::Notify;
+use tokio::time::sleep;
 
 use super::accept::next_connection;
 use super::grpc::{self, Code, Status};
 
-/// Pause after a refused registration, each of which costs the API server some requests of the kubelet.
-const REGISTRATION_PAUSE: Duration = Duration::from_secs(10);
+/// Interval of registrations until the kubelet confirms one. On a busy node its answer can time out, and it does not repeat that.
+const REGISTRATION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the driver tells the kubelet about itself.
 #[derive(Debug, Clone)]
@@ -34,7 +35,7 @@ pub struct Plugin {
 
 /// Mounts and unmounts volumes. The kubelet repeats both calls, so they must be idempotent; it may also cancel them.
 pub trait NodeService: 'static {
-    /// Called when the kubelet has accepted or refused the driver. [`serve`] repeats a refused registration.
+    /// Called when the kubelet has accepted or refused the driver. [`serve`] registers until it is accepted.
     fn on_registration(&self, is_accepted: bool);
 
     /// Mounts a volume at its target path, which does not exist yet.
@@ -117,22 +118,25 @@ struct RegistrationStatus {
 
 /// Answers the kubelet at the plugin's socket. Returns only if that cannot be created.
 pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<Infallible> {
-    let refusals = Rc::new(Notify::new());
+    let is_accepted = Rc::new(Cell::new(false));
     loop {
         // The kubelet registers a driver when its socket is created, and at no other time but its own start.
         fs::remove_file(&plugin.socket).ok();
         let listener = UnixListener::bind(&plugin.socket)?;
         let retry = async {
-            refusals.notified().await;
-            tokio::time::sleep(REGISTRATION_PAUSE).await;
+            sleep(REGISTRATION_INTERVAL).await;
+            while is_accepted.get() {
+                sleep(REGISTRATION_INTERVAL).await;
+            }
         };
         let accept_all = async {
             loop {
                 let socket = next_connection("kubelet", async || listener.accept().await).await;
-                let (plugin, service, refusals) = (plugin.clone(), Rc::clone(&service), Rc::clone(&refusals));
+                let (plugin, service, is_accepted) =
+                    (plugin.clone(), Rc::clone(&service), Rc::clone(&is_accepted));
                 tokio::task::spawn_local(async move {
                     let call = |method, message| {
-                        call(plugin.clone(), Rc::clone(&service), Rc::clone(&refusals), method, message)
+                        call(plugin.clone(), Rc::clone(&service), Rc::clone(&is_accepted), method, message)
                     };
                     if let Err(error) = grpc::serve_connection(socket, call).await {
                         tracing::debug!(event = "kubelet_connection_failed", %error, "connection of the kubelet failed");
@@ -150,7 +154,7 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
 async fn call(
     Plugin { name, node, socket }: Plugin,
     service: Rc<impl NodeService>,
-    refusals: Rc<Notify>,
+    is_accepted: Rc<Cell<bool>>,
     method: String,
     message: Vec<u8>,
 ) -> Result<Vec<u8>, Status> {
@@ -164,6 +168,7 @@ async fn call(
             RegistrationStatus { plugin_registered: true, .. } => {
                 tracing::info!(event = "driver_registered", driver = name, "registered with the kubelet");
                 service.on_registration(true);
+                is_accepted.set(true);
             }
             RegistrationStatus { error, .. } => {
                 tracing::error!(
@@ -173,7 +178,7 @@ async fn call(
                     "the kubelet refuses the driver; trying again"
                 );
                 service.on_registration(false);
-                refusals.notify_one();
+                is_accepted.set(false);
             }
         },
         "/csi.v1.Identity/GetPluginInfo" => {
@@ -197,4 +202,39 @@ async fn call(
 
 fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
     M::decode(message).map_err(|error| Code::InvalidArgument.with(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Unused;
+
+    impl NodeService for Unused {
+        fn on_registration(&self, _: bool) {}
+
+        fn publish(self: Rc<Self>, _: PublishRequest) -> impl Future<Output = Result<(), Status>> {
+            std::future::pending()
+        }
+
+        fn unpublish(&self, _: &Path) -> Result<(), Status> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_registration_without_an_answer_is_repeated() {
+        let socket = std::env::temp_dir().join(format!("ossc-csi-{}.sock", std::process::id()));
+        let plugin = Plugin { name: String::new(), node: String::new(), socket: socket.clone() };
+        let remove_twice = async {
+            for pause in [REGISTRATION_INTERVAL / 2, REGISTRATION_INTERVAL] {
+                sleep(pause).await;
+                fs::remove_file(&socket).unwrap();
+            }
+        };
+        tokio::select! {
+            Err(error) = serve(plugin, Rc::new(Unused)) => panic!("{error}"),
+            () = remove_twice => {}
+        }
+    }
 }
