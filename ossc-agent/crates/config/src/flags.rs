@@ -318,7 +318,7 @@ settings! {
 #[derive(Debug, Clone, Default, clap::Args, serde::Deserialize)]
 #[serde(default)]
 pub struct PrefetchFlags {
-    /// Number of fetch threads [JSON: prefetch.vcpus] [default: CPUs, at most 16]
+    /// Number of fetch threads [JSON: prefetch.vcpus] [default: CPUs, at most 16; a third of more than 48]
     #[arg(long = "threads", value_name = "N")]
     pub vcpus: Option<u32>,
 
