@@ -16,7 +16,8 @@ pub(crate) struct Arch {
 }
 
 /// The one of this machine comes first.
-const ALL: [Arch; 2] = if cfg!(target_arch = "aarch64") { [AARCH64, X86_64] } else { [X86_64, AARCH64] };
+pub(crate) const ALL: [Arch; 2] =
+    if cfg!(target_arch = "aarch64") { [AARCH64, X86_64] } else { [X86_64, AARCH64] };
 /// The architecture of most machines.
 pub(crate) const X86_64: Arch = Arch { name: "x86_64", debian: "amd64" };
 /// 64-bit Arm.

@@ -13,6 +13,7 @@
 mod install_test;
 mod notices;
 mod pack;
+pub(crate) mod release;
 mod reproducible;
 mod tree;
 mod wheel;

@@ -47,6 +47,8 @@ enum Command {
     Test(test::Args),
     /// Build packages of the release agent in target/dist: .deb, .rpm and .tar.gz
     Dist(dist::Args),
+    /// Build packages, wheels, the chart and the image of a tag for both architectures, and print or run the uploads (root)
+    Release(dist::release::Args),
     /// Check licences and sources of all dependencies against .deny.toml
     Deny,
     /// Check formatting, clippy lints, Python files and the project's own rules for the source tree
@@ -75,6 +77,7 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::demo(&args),
         Command::Test(args) => test::test(&args),
         Command::Dist(args) => dist::dist(&args),
+        Command::Release(args) => dist::release::release(&args),
         Command::Deny => deny::deny(),
         Command::Lint => lint::lint(),
         Command::Fuzz(args) => fuzz::fuzz(&args),
