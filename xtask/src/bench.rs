@@ -6,7 +6,7 @@
 //! With options, it answers questions of developers: how fast a load is beside a program that only receives and writes
 //! (`loads`), with several NICs (`nics`) or nodes (`nodes`) and over TCP with a queue and loss (`tcp`), how long a
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`), and how long
-//! engines take on a cold machine (`starts`) and during a download (`overlap`).
+//! engines take on a cold machine (`starts`) and during a download (`overlap`). `large` is a scale model of a large machine.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -19,6 +19,7 @@ mod comparison;
 mod contenders;
 mod engines;
 mod first_token;
+mod large;
 mod loads;
 mod machine;
 mod memory;
@@ -105,14 +106,18 @@ pub(crate) struct Args {
     /// cases, writes docs/bench/nodes.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "share", "starts", "quick", "tool"])]
     nodes: bool,
-    /// With --tcp, --nodes, --share or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
+    /// Instead, load in a scale model of 192 processors and 100 Gbit/s; a COLUMN is then a case, such as open, download or peers-2;
+    /// with all cases, writes docs/bench/large.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "tool"])]
+    large: bool,
+    /// With --tcp, --nodes, --large, --share or --overlap, measure this build of the agent, and build no release; --tcp takes several, and
     /// --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
     /// Number of connections of each contender of --loads
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
-    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --tcp, --nodes, --share, --starts and --overlap, 21 with a near store, else 3]
+    /// Rounds after the warm-up [default: 5 for the comparison with other tools, --large, --tcp, --nodes, --share, --starts and --overlap, 21 with a near store, else 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: Option<u32>,
     /// Directory on the file system to measure (default: target/bench)
@@ -154,7 +159,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         tcp::cases(&args.columns)?;
     } else if args.nodes {
         nodes::cases(&args.columns)?;
-    } else if !args.starts && !args.overlap {
+    } else if !args.starts && !args.overlap && !args.large {
         comparison::columns(&args.columns)?;
     }
     cmd::require_root("bench")?;
@@ -198,6 +203,9 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     } else if args.overlap {
         let rounds = args.rounds.unwrap_or(5) as usize;
         (None, overlap::report(&args.columns, rounds, agent, &machine, &load))
+    } else if args.large {
+        let page = (args.columns.is_empty() && !args.quick).then_some("docs/bench/large.md");
+        (page, large::report(args, &machine, scratch.path()))
     } else if args.tcp {
         (is_whole.then_some("docs/bench/tcp.md"), tcp::report(args, &machine, scratch.path()))
     } else if args.nodes {
@@ -253,7 +261,11 @@ fn compile(source: &str) -> Result<PathBuf> {
     } else {
         ("cc", &["-O2", "-Wall", "-Wextra", "-Werror", "-pthread", "-o"])
     };
-    let libraries: &[_] = if source == "baseline.c" { &["-lssl", "-lcrypto"] } else { &[] };
+    let libraries: &[_] = match source {
+        "baseline.c" => &["-lssl", "-lcrypto"],
+        "large.c" => &["-shared", "-fPIC"],
+        _ => &[],
+    };
     let source = cmd::root().join("xtask/bench").join(source);
     cmd::run(Command::new(compiler).args(arguments).arg(&program).arg(source).args(libraries))?;
     Ok(program)

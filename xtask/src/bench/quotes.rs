@@ -26,9 +26,9 @@ const PICTURES: Translated = ["docs/bench/seconds.svg", "docs/bench/seconds.zh-C
 const SECONDS: Translated = ["s", "秒"];
 const CAPTION: Translated = [
     "Medians of at least 5 rounds on one machine with two processors and the test server; each download tool has its defaults. \
-     [vLLM](docs/bench/overlap.md) runs as an ordinary user, behind a link that needs as long for the model as vLLM needs before it reads the weights. \
+     [Starts of vLLM](docs/bench/overlap.md) have a page of their own. \
      [The method](docs/bench/README.md) has all other settings.",
-    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM](docs/bench/overlap.md) 以普通用户运行，链路传输模型的时间等于 vLLM 读取权重之前的启动时间。其余设置见[测量方法](docs/bench/README.md)。",
+    "至少 5 轮的中位数，与测试服务器共用一台双核机器，各下载工具均使用默认设置。[vLLM 的启动时间](docs/bench/overlap.md)见单独的页面。其余设置见[测量方法](docs/bench/README.md)。",
 ];
 
 const AGENT: Translated = ["with ossc", "使用 ossc"];

@@ -1,0 +1,149 @@
+/* A scale model of a large machine, which `cargo xtask bench --large` preloads into the agent.
+ *
+ * The agent sees LARGE_PROCESSORS processors. Each byte stands for LARGE_SCALE bytes, and a thread sleeps for as long as a
+ * processor would work on those, so that two real processors carry the work of all. The other variables are in real units:
+ *
+ *   LARGE_RECEIVE, LARGE_WRITE, LARGE_HASH, LARGE_SEND   seconds for a GB; a file admits one writer at a time
+ *   LARGE_DISK, LARGE_DIRTY                              GB/s of the disk, and GB that may wait for it in the page cache
+ *   LARGE_OLD_KERNEL                                     1: fanotify has no FAN_PRE_ACCESS, as before Linux 6.14 */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <sched.h>
+#include <stdarg.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+/* Shorter messages and smaller files are records of the agent, which do not shrink with the scale. */
+enum { MIN_MESSAGE = 4 << 10, MIN_FILE = 8 << 20, LOCKS = 4099, PRE_ACCESS = 0x100000 };
+
+static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
+/* The times at which each file has taken its writes, and the disk all dirty pages. */
+static double file_idle_at[LOCKS], disk_idle_at;
+
+static double setting(const char *name)
+{
+    return getenv(name) ? atof(getenv(name)) : 0;
+}
+
+static double later(double a, double b)
+{
+    return a > b ? a : b;
+}
+
+static double now(void)
+{
+    struct timespec time;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec + time.tv_nsec / 1e9;
+}
+
+static void sleep_until(double end)
+{
+    struct timespec time = {(time_t)end, (long)((end - (time_t)end) * 1e9)};
+    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &time, NULL) == EINTR)
+        ;
+}
+
+static double gigabytes(ssize_t bytes)
+{
+    return bytes * setting("LARGE_SCALE") / 1e9;
+}
+
+/* Spends the time for the result of a system call, and returns it. A sleep that has lasted too long is credited to the next. */
+static ssize_t spend(const char *cost, ssize_t bytes)
+{
+    static __thread double debt;
+    if (bytes >= MIN_MESSAGE && (debt += gigabytes(bytes) * setting(cost)) > 0) {
+        double end = now() + debt;
+        sleep_until(end);
+        debt = end - now();
+    }
+    return bytes;
+}
+
+int sched_getaffinity(pid_t process, size_t size, cpu_set_t *set)
+{
+    (void)process;
+    CPU_ZERO_S(size, set);
+    for (int processor = 0; processor < setting("LARGE_PROCESSORS"); processor++)
+        CPU_SET_S(processor, size, set);
+    return 0;
+}
+
+ssize_t recv(int socket, void *buffer, size_t size, int flags)
+{
+    return spend("LARGE_RECEIVE", recvfrom(socket, buffer, size, flags, NULL, NULL));
+}
+
+ssize_t sendfile64(int socket, int file, off64_t *offset, size_t size)
+{
+    return spend("LARGE_SEND", syscall(SYS_sendfile, socket, file, offset, size));
+}
+
+/* The agent reads its files to hash them, and to encrypt them for peers. */
+ssize_t pread64(int file, void *buffer, size_t size, off64_t offset)
+{
+    char thread[16] = "";
+    prctl(PR_GET_NAME, thread);
+    ssize_t count = syscall(SYS_pread64, file, buffer, size, offset);
+    if (!strcmp(thread, "ossc-hash"))
+        return spend("LARGE_HASH", count);
+    return strcmp(thread, "ossc-peer") ? count : spend("LARGE_SEND", count);
+}
+
+/* A write queues behind those of its file. Beyond the dirty limit, it also waits for the disk, with the file's lock. */
+ssize_t pwrite64(int file, const void *buffer, size_t size, off64_t offset)
+{
+    struct stat about;
+    double end = 0;
+    if (setting("LARGE_WRITE") > 0 && !fstat(file, &about) && about.st_size >= MIN_FILE) {
+        double *idle_at = &file_idle_at[about.st_ino % LOCKS], disk = setting("LARGE_DISK");
+        pthread_mutex_lock(&mutex);
+        disk_idle_at = later(disk_idle_at, now()) + gigabytes(size) / disk;
+        end = later(*idle_at, now()) + gigabytes(size) * setting("LARGE_WRITE");
+        *idle_at = end = later(end, disk_idle_at - setting("LARGE_DIRTY") / disk);
+        pthread_mutex_unlock(&mutex);
+    }
+    ssize_t written = syscall(SYS_pwrite64, file, buffer, size, offset);
+    sleep_until(end);
+    return written;
+}
+
+/* /proc/vmstat shows the dirty pages of the model. */
+int open64(const char *path, int flags, ...)
+{
+    va_list rest;
+    va_start(rest, flags);
+    int mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, int) : 0;
+    va_end(rest);
+    if (strcmp(path, "/proc/vmstat"))
+        return openat(AT_FDCWD, path, flags, mode);
+    pthread_mutex_lock(&mutex);
+    double dirty = later(disk_idle_at - now(), 0) * setting("LARGE_DISK"), limit = setting("LARGE_DIRTY"), pages = 1e9 / 4096;
+    pthread_mutex_unlock(&mutex);
+    int file = memfd_create("vmstat", MFD_CLOEXEC);
+    dprintf(file, "nr_dirty %.0f\nnr_dirty_threshold %.0f\nnr_dirty_background_threshold %.0f\n", dirty * pages, limit * pages,
+            limit * pages / 2);
+    lseek(file, 0, SEEK_SET);
+    return file;
+}
+
+int fanotify_mark(int group, unsigned flags, uint64_t mask, int directory, const char *path)
+{
+    if (mask & PRE_ACCESS && setting("LARGE_OLD_KERNEL") > 0) {
+        errno = EINVAL;
+        return -1;
+    }
+    return syscall(SYS_fanotify_mark, group, flags, mask, directory, path);
+}

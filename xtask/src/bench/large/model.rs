@@ -1,0 +1,219 @@
+//! Runs one load of the real agent in the scale model of `xtask/bench/large.c`.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use jiff::Timestamp;
+use nix::sched::{CloneFlags, unshare};
+
+use crate::agent_log::Event;
+use crate::bench::reader::Done;
+use crate::bench::{PREFIX, Workload, compile};
+use crate::cmd::{self, ChildGuard};
+use crate::server::{Dialect, REPOSITORY, Server, Settings};
+
+/// Real bytes for each byte of the model. The smallest block then stands for one of 16 MiB, which a large load has.
+const SCALE: u64 = 128;
+/// Real bytes of a load: half of a model of 664 GB, 26.6 s at 100 Gbit/s.
+const BYTES: u64 = 332_000_000_000;
+/// Real bytes per second of a connection to the store, and its latency.
+const CONNECTION_RATE: u64 = 200_000_000;
+const LATENCY_MS: u32 = 20;
+
+/// Seconds of a processor for a GB. The method of the report says where they come from.
+mod cost {
+    pub(super) const RECEIVE: f64 = 0.35;
+    pub(super) const TLS: f64 = 0.45;
+    pub(super) const WRITE_LARGE_FOLIOS: f64 = 0.4;
+    pub(super) const WRITE_SMALL_FOLIOS: f64 = 0.7;
+    pub(super) const WRITE_MEMORY: f64 = 0.4;
+    pub(super) const SHA_256: f64 = 1.1;
+    pub(super) const SEND: f64 = 0.2;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Program {
+    /// A reader maps the files in turn, on a kernel with FAN_PRE_ACCESS and large folios. All others have Linux 5.10.
+    HeldAtMmap,
+    HeldAtOpen,
+    Download,
+    HubDownload,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    FastDisk,
+    SlowDisk,
+    Memory,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Case {
+    pub(super) program: Program,
+    pub(super) place: Place,
+    pub(super) files: u32,
+    pub(super) nodes: u8,
+    /// To the store, and between peers.
+    pub(super) has_tls: bool,
+    pub(super) has_order: bool,
+    pub(super) gigabits: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Outcome {
+    pub(super) share_of_link: f64,
+    pub(super) first_file_seconds: f64,
+}
+
+pub(super) struct Model {
+    agent: PathBuf,
+    library: PathBuf,
+    reader: PathBuf,
+    /// Profile of the test server.
+    build: Option<&'static str>,
+}
+
+impl Case {
+    fn workload(self) -> Workload {
+        Workload { files: self.files, file_bytes: BYTES / SCALE / u64::from(self.files), connections: 0 }
+    }
+
+    /// The variables of the library.
+    fn variables(self) -> impl Iterator<Item = (String, String)> {
+        let (tls, is_old) = (if self.has_tls { cost::TLS } else { 0.0 }, self.program != Program::HeldAtMmap);
+        // Any number of threads write to a file in memory, so that counts as a part of receiving.
+        let (parallel, locked) = match self.place {
+            Place::Memory => (cost::WRITE_MEMORY, 0.0),
+            _ if is_old => (0.0, cost::WRITE_SMALL_FOLIOS),
+            _ => (0.0, cost::WRITE_LARGE_FOLIOS),
+        };
+        [
+            ("PROCESSORS", 192.0),
+            ("SCALE", SCALE as f64),
+            ("RECEIVE", cost::RECEIVE + tls + parallel),
+            ("WRITE", locked),
+            ("HASH", cost::SHA_256),
+            ("SEND", cost::SEND + 2.0 * tls),
+            ("DISK", if self.place == Place::FastDisk { 15.0 } else { 2.0 }),
+            ("DIRTY", 100.0),
+            ("OLD_KERNEL", is_old.into()),
+        ]
+        .into_iter()
+        .map(|(name, value)| (format!("LARGE_{name}"), value.to_string()))
+    }
+}
+
+impl Model {
+    /// Moves this thread to a network that has only loopback, and to mounts that end with it.
+    pub(super) fn new(agent: PathBuf, build: Option<&'static str>) -> Result<Self> {
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).context("cannot create namespaces")?;
+        cmd::run_quietly(Command::new("mount").args(["--make-rprivate", "/"]))?;
+        cmd::run_quietly(Command::new("ip").args(["link", "set", "lo", "up"]))?;
+        Ok(Self {
+            agent: agent.canonicalize()?,
+            library: compile("large.c")?,
+            reader: compile("reader.c")?,
+            build,
+        })
+    }
+
+    /// Loads into empty directories, with these further options of the agent.
+    pub(super) fn load(&self, case: Case, options: &str, scratch: &Path) -> Result<Outcome> {
+        let (folder, workload) = (tempfile::tempdir_in(scratch)?, case.workload());
+        let (work, rate) = (folder.path(), case.gigabits * 125_000_000 / SCALE);
+        let mut store = Settings {
+            synthetic: workload.objects(),
+            dialect: if case.program == Program::HubDownload { Dialect::HuggingFace } else { Dialect::Oss },
+            tls: case.has_tls.then(|| work.join("ca.pem")),
+            listen: Some(([127, 0, 0, 1], 9000).into()),
+            public: true,
+            build: self.build,
+            ..Settings::default()
+        };
+        if case.has_order {
+            let server = Server::start(&store)?;
+            cmd::output(self.command(case, "", 1, &server, work)?.stderr(Stdio::null()))?;
+            fs::remove_dir_all(work.join("model1"))?;
+        }
+        (store.rate, store.connection_rate, store.latency_ms) =
+            (Some(rate), Some(CONNECTION_RATE / SCALE), LATENCY_MS);
+        let server = Server::start(&store)?;
+        if case.program == Program::HubDownload {
+            // The server computes its digests for the first listing.
+            cmd::output(&mut self.command(case, "--dry-run", 1, &server, work)?)?;
+        }
+        let commands: Result<Vec<_>> =
+            (1..=case.nodes).map(|node| self.command(case, options, node, &server, work)).collect();
+        let (began, log) =
+            (Timestamp::now(), File::options().create(true).append(true).open(work.join("log"))?);
+        let spawn = |mut command: Command| {
+            command.env("LD_PRELOAD", &self.library).envs(case.variables());
+            ChildGuard::spawn(command.stdout(log.try_clone()?).stderr(log.try_clone()?))
+        };
+        for mut agent in commands?.into_iter().map(spawn).collect::<Result<Vec<_>>>()? {
+            ensure!(agent.child().wait()?.success(), "{}", fs::read_to_string(work.join("log"))?);
+        }
+        let log = fs::read_to_string(work.join("log"))?;
+        let times = |name| {
+            let events = log.lines().filter_map(Event::parse).filter(move |event| event.is(name));
+            events.map(|event| event.timestamp.duration_since(began).as_secs_f64())
+        };
+        ensure!(times("learned_order_found").next().is_some() == case.has_order, "{log}");
+        let (first, last) =
+            times("file_completed").next().zip(times("file_completed").next_back()).context(log.clone())?;
+        let reader = log.lines().find_map(|line| serde_json::from_str::<Done>(line).ok());
+        let last = reader.map_or(last, |done| done.ended - began.as_duration().as_secs_f64());
+        Ok(Outcome { share_of_link: workload.bytes() as f64 / rate as f64 / last, first_file_seconds: first })
+    }
+
+    fn command(&self, case: Case, options: &str, node: u8, server: &Server, work: &Path) -> Result<Command> {
+        let agent = |line: &str| {
+            let mut command = cmd::die_with_parent(&self.agent);
+            command.current_dir(work).args(line.split_whitespace()).stdin(Stdio::null());
+            command.env_remove("SUDO_UID").env_remove("HF_TOKEN").env("HOME", work);
+            command
+        };
+        let mut line = match case.program {
+            Program::Download => format!("download {} model{node}", server.url(PREFIX)),
+            Program::HubDownload => format!("download hf://{REPOSITORY} model{node}"),
+            _ => format!(
+                "run --no-warm --from {} --model-dir model{node} --state-dir state",
+                server.url(PREFIX)
+            ),
+        };
+        line += &format!(" --block-size {} --log-format json --log-level info {options}", (16 << 20) / SCALE);
+        line += if case.has_tls { " --ca-file ca.pem" } else { "" };
+        line += if case.place == Place::Memory { " --in-memory" } else { "" };
+        if case.nodes > 1 {
+            let all: Vec<_> = (1..=case.nodes).map(|node| format!("127.0.1.{node}:7600")).collect();
+            line += &format!(
+                " --peers-listen 127.0.1.{node}:7600 --peers {} --peers-cluster c --peers-node n{node}",
+                all.join(",")
+            );
+            if node == 1 {
+                cmd::run_quietly(&mut agent("peers init-ca --cluster c --dir ca"))?;
+            }
+            cmd::run_quietly(&mut agent(&format!("peers issue --node n{node} --dir ca --out n{node}")))?;
+            let keys = format!(
+                " --peers-ca n{node}/ca.pem --peers-cert n{node}/n{node}.pem --peers-key n{node}/n{node}-key.pem"
+            );
+            line += if case.has_tls { &keys } else { " --insecure-peers" };
+        }
+        let mut command = agent(&line);
+        command.envs(server.environment(PREFIX)).env_remove("OSS_PATH").env("HF_ENDPOINT", server.endpoint());
+        if matches!(case.program, Program::HeldAtOpen | Program::HeldAtMmap) {
+            let mut files = case.workload().names();
+            // An order matters only if it is not that of the names.
+            if case.has_order {
+                files.reverse();
+            }
+            command
+                .arg(&self.reader)
+                .arg("mapped")
+                .args(files.iter().map(|name| format!("model{node}/{name}")));
+        }
+        Ok(command)
+    }
+}
