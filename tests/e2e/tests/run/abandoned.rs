@@ -86,7 +86,7 @@ fn the_program_of_sudo_ends_with_an_error_if_agent_and_keeper_are_killed() -> an
     })?;
     let ended = running.wait()?;
     ended.expect_status(exit::LOCAL)?;
-    ensure!(ended.log_text().contains("before it was complete"), "{}", ended.log_text());
+    ensure!(ended.log_text().contains("may be incomplete"), "{}", ended.log_text());
     Ok(())
 }
 
