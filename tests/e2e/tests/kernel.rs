@@ -5,7 +5,7 @@
 
 mod doctor;
 mod failures;
-mod features;
+pub(crate) mod features;
 mod lock;
 mod node;
 mod readers;

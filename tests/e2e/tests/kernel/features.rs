@@ -10,7 +10,7 @@ use nix::unistd::{SysconfVar, sysconf};
 use super::trace::{FAULT_AROUND, Seen};
 
 /// The running kernel.
-pub(super) struct Kernel {
+pub(crate) struct Kernel {
     /// The upstream version, not that of the distribution, such as `6.1.192`.
     pub(super) version: String,
     series: (u32, u32),
@@ -18,7 +18,7 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    pub(super) fn running() -> anyhow::Result<Self> {
+    pub(crate) fn running() -> anyhow::Result<Self> {
         let banner = std::fs::read_to_string("/proc/version")?;
         let version = version(&banner).with_context(|| format!("no version in {banner:?}"))?.to_owned();
         let mut numbers = version.split('.').map_while(|number| number.parse().ok());
@@ -58,7 +58,7 @@ impl Kernel {
 
     /// Kinds of reads that fail for any file. `MADV_POPULATE_READ` exists since Linux 5.14 (madvise(2)), and tmpfs supports
     /// `O_DIRECT` since 6.6 (`shmem_file_open`, mm/shmem.c).
-    pub(super) fn refused_kinds(&self, file_system: FileSystem) -> Vec<&'static str> {
+    pub(crate) fn refused_kinds(&self, file_system: FileSystem) -> Vec<&'static str> {
         let populate = (self.series < (5, 14)).then_some("madv-populate-read");
         let direct = (self.series < (6, 6) && file_system == FileSystem::Tmpfs).then_some("o-direct");
         populate.into_iter().chain(direct).collect()

@@ -12,13 +12,14 @@ use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, PREFIX, from_store, shards};
 use e2e::process::kill_together;
 use e2e::reader::{KINDS, PROCESS_KINDS};
-use e2e::scratch::{run, unmount};
+use e2e::scratch::{FileSystem, run, unmount};
 use e2e::{python, user};
 use nix::sys::signal::Signal;
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
 
 use super::machine::{Machine, WAY_CHOSEN, WEIGHT_BYTES, expect_way, wait_for_line};
 use super::{READ_BUCKET, expect_bucket};
+use crate::kernel::features::Kernel;
 use crate::{MIB, READER};
 
 /// Large enough for its header to be served alone.
@@ -65,7 +66,9 @@ fn run_script(
 fn readers_of_every_kind_wait_and_see_correct_bytes_slow() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     let targets = machine.site.targets().iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-    let (kinds, scratch) = ([&KINDS[..], &PROCESS_KINDS].concat(), machine.site.scratch_dir());
+    let (mut kinds, scratch) = ([&KINDS[..], &PROCESS_KINDS].concat(), machine.site.scratch_dir());
+    let refused = Kernel::running()?.refused_kinds(FileSystem::Ext4);
+    kinds.retain(|kind| !refused.contains(kind));
     let script = format!(
         "for kind in {}; do {READER} --kind $kind --ops 2 --scratch {} {targets} && echo correct & done; wait",
         kinds.join(" "),
