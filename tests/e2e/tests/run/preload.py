@@ -44,6 +44,8 @@ for rest in [
     by_holes,
     by_sendfile,
     by_mapping,
+    lambda fd: Path(f"/proc/self/fd/{fd}").read_bytes()[8:],
+    lambda fd: from_stream(libc.fopen(b"/dev/fd/%d" % fd, b"rb"), size)[8:],
     lambda fd: os.read(os.dup(fd), size),
     lambda fd: from_stream(libc.fdopen(fd, b"rb"), size - 8),
 ]:

@@ -113,14 +113,14 @@ fn an_engine_reads_headers_early_and_then_whole_files_or_errors_slow() -> anyhow
         let running = machine.run().arg("--log-level=debug").command(ENGINE).spawn()?;
         expect_way(&running, "preload")?;
         // The reader of the stream waits for the withheld byte, and the others for whole files.
-        wait_for_readers(&running, 7)?;
+        wait_for_readers(&running, 9)?;
         if result == "error" {
             kill_together(&machine.processes("preload")?)?;
         }
         stall.remove();
         let ended = running.wait()?;
         ended.expect_status(exit::OK)?;
-        ensure!(ended.output.matches(result).count() == 8, "{}", ended.output);
+        ensure!(ended.output.matches(result).count() == 10, "{}", ended.output);
         machine.wait_until_idle()?;
     }
     ensure!(

@@ -149,6 +149,9 @@ impl Call {
     }
 
     unsafe fn open(self, path: usize, has_folder: bool) -> isize {
+        if !lazy_file::may_open(text(self.words[path])) {
+            return fail(EIO, -1);
+        }
         let (result, at) = (self.run(), self.folder(path, has_folder));
         if !has_failed(result, ELOOP) {
             return result;
@@ -163,6 +166,9 @@ impl Call {
 
     /// A call that takes a path, and returns a pointer.
     unsafe fn open_stream(self, may_be_lazy: bool) -> isize {
+        if !lazy_file::may_open(text(self.words[0])) {
+            return fail(EIO, 0);
+        }
         let (result, [path, mode, ..]) = (self.run(), self.words);
         if result != 0 || errno().get() != ELOOP {
             return result;
@@ -280,8 +286,7 @@ impl Call {
 
     /// Makes the call when the file of a lazy descriptor is whole. `failure` is its result for an error.
     unsafe fn run_readable(self, fd: usize, failure: isize) -> isize {
-        let fd = self.words[fd] as i32;
-        if is_lazy(fd) && readable(fd, WHOLE).is_none() { fail(EIO, failure) } else { self.run() }
+        if lazy_file::complete(self.words[fd] as i32) { self.run() } else { fail(EIO, failure) }
     }
 }
 

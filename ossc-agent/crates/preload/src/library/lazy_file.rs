@@ -3,7 +3,7 @@
 //! The descriptor has the access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses each read and mapping.
 //! When the file is whole, a readable descriptor takes its number.
 
-use crate::placeholder::wait;
+use crate::placeholder::{WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
 use crate::sys::{AT_FDCWD, CPath, Fd, O_CLOEXEC, dup3, fchmod, fcntl, flock, getenv, lseek};
 
@@ -32,6 +32,17 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
 
 pub(crate) fn is_lazy(fd: i32) -> bool {
     fcntl(fd, F_GETFL).max(0) & FLAGS == FLAGS
+}
+
+/// Waits for the whole file if the descriptor is lazy. False if the file does not become whole.
+pub(crate) fn complete(fd: i32) -> bool {
+    !is_lazy(fd) || readable(fd, WHOLE).is_some()
+}
+
+/// The same for a path that names a descriptor. The kernel would open its file anew, with the holes.
+pub(crate) fn may_open(path: &[u8]) -> bool {
+    let number = path.strip_prefix(b"/proc/self/fd/").or(path.strip_prefix(b"/dev/fd/"));
+    number.and_then(|number| str::from_utf8(number).ok()?.parse().ok()).is_none_or(complete)
 }
 
 /// Waits for a range of a lazy descriptor. Returns another one that can read it. If the file is whole, `fd` becomes readable, too.
