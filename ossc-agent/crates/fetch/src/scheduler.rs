@@ -141,7 +141,7 @@ impl BlockScheduler {
         // Towards the end, extents become smaller, so that all connections finish at the same time.
         let share = u32::try_from(self.missing / u64::from(self.connections)).unwrap_or(u32::MAX).max(1);
         let max = |file: &FileBlocks, _| blocks_per_request(request_bytes, file.layout()).min(share);
-        let (Extent { file, blocks }, priority) = match self.spillover(thread, now).into_iter().next() {
+        let (Extent { file, blocks }, priority) = match self.spillover(Some(thread), now).into_iter().next() {
             Some(request) => request,
             None if let Some(demand) = self.next_demand(request_bytes, now) => return Some(demand),
             None => {
@@ -151,7 +151,7 @@ impl BlockScheduler {
                         return Some((extent, Priority::Planned));
                     }
                 }
-                (self.background(thread, now).next()?, Priority::Background)
+                (self.background(Some(thread), now).next()?, Priority::Background)
             }
         };
         let blocks = self.change(file, |file| file.claim(blocks, max(file, 0)))??;
@@ -160,17 +160,18 @@ impl BlockScheduler {
 
     /// The missing blocks of each file, in the order of the background. A reader that maps whole files maps the next one soon.
     /// Without such a reader, odd and even threads begin with different files, because two threads never saturate a file, but
-    /// still wait for each other.
-    fn background(&self, thread: usize, now: Instant) -> impl Iterator<Item = Extent> {
+    /// still wait for each other. Without a `thread`, the files are in their own order, which all peers follow.
+    fn background(&self, thread: Option<usize>, now: Instant) -> impl Iterator<Item = Extent> + Clone {
         let (first, end) = (self.first_missing_file, self.files.len());
-        let next = self.last_whole_file.map_or(first, |last| last.max(first));
+        let next = thread.and(self.last_whole_file).map_or(first, |last| last.max(first));
         let files = (next..end).chain(first..next).take_while(|_| self.background).filter_map(move |at| {
             let (id, file) = (FileId(u32::try_from(at).ok()?), self.files.get(at)?);
             let rest = Extent { file: id, blocks: file.first_missing()..file.layout().block_count() };
             self.is_available(&rest, now, Priority::Background).then_some(rest)
         });
-        let has_two = self.threads > 1 && self.last_whole_file.is_none();
-        let own = files.clone().take(2).filter(move |it| has_two && it.file.index() % 2 == thread % 2);
+        let parity =
+            thread.filter(|_| self.threads > 1 && self.last_whole_file.is_none()).map(|thread| thread % 2);
+        let own = files.clone().take(2).filter(move |it| Some(it.file.index() % 2) == parity);
         own.chain(files)
     }
 
@@ -182,7 +183,7 @@ impl BlockScheduler {
     ///
     /// These are the next ones, one for every two threads. Short ones keep their order. Of the others, the file with the most
     /// missing blocks goes first (longest remaining processing time), because a last file alone would leave most of the link idle.
-    fn spillover(&self, thread: usize, now: Instant) -> Vec<(Extent, Priority)> {
+    fn spillover(&self, thread: Option<usize>, now: Instant) -> Vec<(Extent, Priority)> {
         use Priority::{Background, Demand, Planned};
         if !self.has_contention {
             return Vec::new();
@@ -198,12 +199,15 @@ impl BlockScheduler {
             .chain(background());
         let has_room =
             |(request, _): &(Extent, _)| self.file(request.file).is_some_and(|file| !file.is_saturated());
-        if requests.next().as_ref().is_none_or(has_room)
+        let count = self.threads.div_ceil(2) as usize;
+        // Peers may lack the last blocks of the first files, and a later one then gets their requests.
+        let watched = if thread.is_none() && self.whole_files.is_empty() { count } else { 1 };
+        if requests.clone().take(watched).all(|it| has_room(&it))
             || self.ranges.iter().any(|it| self.is_available(it, now, Demand))
         {
             return Vec::new();
         }
-        let count = self.threads.div_ceil(2) as usize;
+        let first = requests.next().filter(has_room);
         let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
         // Saturated files share what these leave. It would otherwise all queue for the first one.
         next.extend(background().filter(|it| !has_room(it)).take(count));
@@ -211,7 +215,7 @@ impl BlockScheduler {
             let long = self.file(request.file).filter(|_| request.blocks.len() > MAX_SHORT_BLOCKS);
             (!has_room(it), *priority as usize, long.map(|file| Reverse(file.missing())))
         });
-        next
+        first.into_iter().chain(next).collect()
     }
 
     /// Hands out the next extent that a reader waits for.
@@ -244,7 +248,7 @@ impl BlockScheduler {
         }
         let spilled = now
             .into_iter()
-            .flat_map(|now| self.spillover(0, now))
+            .flat_map(|now| self.spillover(None, now))
             .find_map(|(request, _)| picker.choose(&mut missing_of(&self.files, &request).take(MAX_SCANNED)));
         let claimed = || {
             let demanded = [&self.ranges, &self.whole_files].into_iter().flatten();

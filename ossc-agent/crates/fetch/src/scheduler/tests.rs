@@ -273,6 +273,40 @@ async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated(
     }
 }
 
+/// Peers that have all files but the first.
+struct LaterFiles;
+
+impl BlockPicker for LaterFiles {
+    fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)> {
+        self.choose(blocks)
+    }
+
+    fn choose(
+        &self,
+        mut blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>,
+    ) -> Option<(FileId, BlockIndex)> {
+        (&mut blocks).find(|(file, _)| file.0 > 0)
+    }
+}
+
+#[tokio::test]
+async fn requests_to_peers_spill_over_from_a_later_file() {
+    // The first file is complete, or waits for a block that no peer has.
+    for missing in [0, 1] {
+        let (slots, now) = (Arc::new(WriteSlots::new(3, 6)), Some(Instant::now()));
+        let mut scheduler = new_scheduler(1, &[missing, 40, 40]).with_spillover(Arc::clone(&slots), 6);
+        scheduler.start_background();
+        scheduler.next_shared(now, &LaterFiles).unwrap();
+        let mut writers = Vec::new();
+        for _ in 0..=MAX_WRITERS {
+            writers.push(slots.acquire(FileId(1), false).await);
+        }
+        scheduler.block_ready(FileId(1), BlockIndex(0), BlockState::Peer);
+        let files = [(); 13].map(|()| scheduler.next_shared(now, &LaterFiles).unwrap().0.file.0);
+        assert_eq!(files[10..], [1, 2, 2], "{missing}: {files:?}");
+    }
+}
+
 #[test]
 fn blocks_from_an_earlier_run_are_not_fetched() {
     let mut scheduler = new_scheduler(1, &[]);
