@@ -57,3 +57,16 @@ class Budgets(ClusterTest):
         self.check(inMemory="true")
         self.assertLess(self.on_disk(), 8 * MIB)
         self.assertTrue(64 * MIB <= cgroups.shared_memory("node1") < BUDGET * MIB, cgroups.shared_memory("node1"))
+
+    def test_a_load_that_fails_on_a_full_disk_has_no_label(self) -> None:
+        self.install()
+        unused, model, node = Model(16), Model(8), Machine("node2")
+        self.serve(unused, model)
+        pod = reader.start(volume(unused), "node2")
+        pod.expect(unused)
+        pod.delete()
+        # The eviction only frees blocks that are reserved for root, so the agent starts and fails.
+        self.addCleanup(node.shell, "rm -f /var/lib/ossc-models/filler")
+        node.shell("fallocate -l 5G /var/lib/ossc-models/filler || true")
+        reader.start(volume(model), "node2").expect_refusal("not enough space")
+        wait_for("the label to go", lambda: model.label not in nodes.metadata("node2", "labels"), 60)

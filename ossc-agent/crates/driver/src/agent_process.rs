@@ -123,12 +123,13 @@ impl Launch {
             self.failure.replace(None);
             let failure = self.run(&mut stopped).await.unwrap_or_else(|error| error_chain(&error));
             self.failure.replace(Some(failure));
+            // An announcement keeps the label `loading`, which would attract further pods.
+            self.node.withdraw(&self.copy.id);
             if tokio::time::timeout(pause, stopped.wait_for(|is_stopped| *is_stopped)).await.is_ok() {
                 break;
             }
             pause = LONGEST_PAUSE.min(pause * 2);
         }
-        self.node.withdraw(&self.copy.id);
     }
 
     /// Runs one child to its end, and passes on its log. Returns the error that has ended it.
