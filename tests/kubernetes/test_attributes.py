@@ -42,6 +42,10 @@ class Attributes(ClusterTest):
             self.assertEqual(found.encode().splitlines(), [self.model.files["config.json"]] * 2)
         self.assertLess(self.hub.sent() - sent, 1024, "both layouts have one copy")
 
+    def test_a_volume_can_be_one_repository_of_a_cache(self) -> None:
+        script = READ.replace("/model", "/model/snapshots/$(cat /model/refs/main)/")
+        reader.start(volume(f"hf://{self.name}", secret="", layout="hub-cache"), "node3", script).expect(self.model)
+
     def test_a_claim_needs_no_change_of_the_chart(self) -> None:
         example = (ROOT / "packaging/examples/claim.yaml").read_text()
         run("kubectl", "apply", "-f", "-", stdin=example.replace("Qwen/Qwen3-8B", self.name).replace("qwen3", self.model.name))

@@ -30,15 +30,19 @@ impl HubLayout {
         let commit = commit.filter(|commit| ossc_config::is_commit(commit));
         let commit =
             commit.ok_or_else(|| io::Error::other("the hub names no commit; remove the attribute layout"))?;
-        let folder = top.join(format!("models--{}", self.0.bucket.replace('/', "--")));
+        let name = format!("models--{}", self.0.bucket.replace('/', "--"));
+        let folder = top.join(&name);
+        // A client that is online creates `blobs` before it looks for a file.
+        for entry in ["blobs", "refs", "snapshots"] {
+            fs::create_dir_all(folder.join(entry))?;
+            // The top can also be mounted as the repository's folder, in a cache with other models.
+            symlink(Path::new(&name).join(entry), top.join(entry))?;
+        }
         for revision in self.0.revision.as_deref().into_iter().chain(["main"]) {
             let file = folder.join("refs").join(revision);
             fs::create_dir_all(file.parent().unwrap_or(top))?;
             fs::write(file, commit)?;
         }
-        // A client that is online creates `blobs` before it looks for a file.
-        fs::create_dir(folder.join("blobs"))?;
-        fs::create_dir(folder.join("snapshots"))?;
         symlink(format!("../../{DATA}"), folder.join("snapshots").join(commit))
     }
 }
