@@ -76,7 +76,15 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     let _lock = lock(settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
     is_ready.send_replace(false);
     // A full disk must not keep pods from a model that is there.
-    ossc_sys::file::replace(&settings.saved_file(), |new| fs::write(new, &settings.text)).ok();
+    let saved = settings.saved_file();
+    if let Err(error) = ossc_sys::file::replace(&saved, |new| fs::write(new, &settings.text)) {
+        tracing::warn!(
+            event = "settings_not_saved",
+            path = %saved.display(),
+            %error,
+            "cannot save the settings, which would replace wrong values after a reboot; check the disk, and restart the driver"
+        );
+    }
     let listen = |kind| signal(kind).map_err(Error::io("receive signals for", "the driver"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let cache = leak(Cache::open(settings, node)?);
