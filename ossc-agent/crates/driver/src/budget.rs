@@ -107,6 +107,7 @@ mod tests {
         for text in ["500Gi", "500G", " 500 GiB"] {
             assert_eq!(parse(text), Ok(Budget::Bytes(500 << 30)), "{text}");
         }
+        assert_eq!(parse("1.25Ti"), Ok(Budget::Bytes(1280 << 30)));
         assert_eq!(parse("80 %"), Ok(Budget::Percent(80)));
         for text in ["", "101%", "0.8", "-1G", "much"] {
             assert!(parse(text).is_err(), "{text}");

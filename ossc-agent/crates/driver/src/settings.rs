@@ -196,8 +196,14 @@ impl TryFrom<String> for Budget {
     fn try_from(text: String) -> Result<Self, String> {
         let budget = match text.trim().strip_suffix('%') {
             Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
-            // Kubernetes writes `500Gi`.
-            None => text.trim().trim_end_matches('i').parse().ok().map(|ByteSize(bytes)| Self::Bytes(bytes)),
+            // Kubernetes writes `500Gi` and `1.5Ti`.
+            None if text.contains('.') && !text.contains(char::is_alphabetic) => None,
+            None => {
+                text.trim().trim_end_matches('i').replacen('.', "", 1).parse().ok().map(|ByteSize(bytes)| {
+                    let decimals = text.chars().skip_while(|it| *it != '.').filter(char::is_ascii_digit);
+                    Self::Bytes(decimals.fold(bytes, |bytes, _| bytes / 10))
+                })
+            }
         };
         budget.ok_or_else(|| {
             format!("'{text}' is not a budget: write a size such as 500Gi, or a share such as 80%")
