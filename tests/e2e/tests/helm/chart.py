@@ -1,6 +1,5 @@
 """Renders the Helm chart."""
 
-import logging
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,9 +12,6 @@ FOLDER = ROOT / "packaging/helm/ossc"
 CHART = Chart.load(FOLDER)
 # The namespace of the release, whose pods may be privileged.
 NAMESPACE = "ossc"
-
-# Helm logs each file that it reads through a link.
-logging.disable()
 
 
 def for_version(version):
@@ -32,7 +28,7 @@ def as_dependency():
     """A chart that has this one as its part."""
     dependency = {"name": "ossc", "version": CHART.version, "condition": "ossc.enabled"}
     with TemporaryDirectory() as folder:
-        shutil.copytree(FOLDER, Path(folder, "charts/ossc"))
+        shutil.copytree(FOLDER, Path(folder, "charts/ossc"), symlinks=True)
         parent = {"apiVersion": "v2", "name": "platform", "version": "9.0.0", "dependencies": [dependency]}
         Path(folder, "Chart.yaml").write_text(yaml.dump(parent))
         return Chart.load(folder)
