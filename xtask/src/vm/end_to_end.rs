@@ -1,7 +1,7 @@
 //! Runs end-to-end tests on other kernels.
 //!
 //! These accept the lock of incomplete files, which the running kernel may refuse. The tests in `kernel::` get a small machine of any
-//! architecture. The others need the programs of this machine, and a disk file system in `/tmp`.
+//! architecture. The others need a disk file system in `/tmp`, and most of them the programs of this machine.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -21,6 +21,11 @@ use crate::{build, cmd, setup, toolchain};
 
 /// The folder of the tests of what differs between kernels.
 pub(super) const KERNEL_TESTS: &str = "kernel::";
+/// The tests of the preloaded library, whose calls and structures differ between architectures.
+const PRELOAD_TESTS: &str = "run::preload";
+/// Those of them that need the test reader, which is a static program on another architecture.
+const NEED_A_DYNAMIC_READER: [&str; 2] =
+    ["run::preload::readers_of_every_kind", "run::preload::seeded_kills"];
 /// The test that must be the last one of its machine.
 const LOCKDOWN: &str = "kernel::doctor::a_load_works_under_lockdown";
 /// Beginnings of the lines of the tests that are printed after a success, too.
@@ -83,11 +88,17 @@ pub(super) fn run(kernels: &[KernelChoice], selection: &Selection<'_>, agent: &P
         setup::machines()?;
     }
     if !selection.is_small() {
-        ensure!(kernels.iter().all(|it| it.arch() == HOST), "other architectures run only `{KERNEL_TESTS}`");
+        let is_portable = selection.names.iter().all(|name| name.starts_with(PRELOAD_TESTS));
+        ensure!(
+            is_portable || kernels.iter().all(|it| it.arch() == HOST),
+            "other architectures run only `{KERNEL_TESTS}` or `{PRELOAD_TESTS}`"
+        );
         if selection.names.iter().any(|name| name.contains("nfs") || name.contains("updates")) {
             setup::shares::nfs()?;
         }
-        build::debug(&["ossc-agent"])?;
+        if !is_portable {
+            build::debug(&["ossc-agent"])?;
+        }
     }
     // Kernels are downloaded first, so that a missing one is reported before anything is compiled.
     let images = kernels.iter().map(|it| it.source().map(Kernel::get).transpose());
@@ -178,6 +189,7 @@ impl Selection<'_> {
     fn script(&self, choice: KernelChoice, programs: &Programs, output: &str) -> String {
         let is_emulated = choice != KernelChoice::Local;
         let left_out = NEED_PRE_CONTENT_EVENTS.iter().filter(|_| choice != KernelChoice::V7_2);
+        let left_out = left_out.chain(NEED_A_DYNAMIC_READER.iter().filter(|_| choice.arch() != HOST));
         let left_out = left_out.chain(&NEED_A_REAL_PROCESSOR).filter(|test| is_emulated && self.has(test));
         let left_out = left_out.inspect(|test| println!("  left out on this machine: {test}"));
         let names = self.names.iter().map(|name| quoted(name.as_ref()));

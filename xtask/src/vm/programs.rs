@@ -18,17 +18,20 @@ use crate::{build, cmd, setup, toolchain};
 const RELEASE: &str = "debian bookworm";
 const PYTHON: &str = "3.11";
 /// What the checks and the unit tests run, and the libraries of the Python packages.
-const PACKAGES: [&str; 12] = [
+const PACKAGES: [&str; 15] = [
     "btrfs-progs",
     "busybox-static",
     "coreutils",
     "dash",
     "e2fsprogs",
+    "findutils",
     "grep",
     "iproute2",
+    "libc-bin",
     "libstdc++6",
     "mount",
     "python3",
+    "tar",
     "util-linux",
     "xfsprogs",
 ];
