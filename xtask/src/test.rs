@@ -27,7 +27,7 @@ pub(crate) struct Args {
     /// Run all tests that are not marked as slow, with a debug agent
     #[arg(long, group = "scope")]
     quick: bool,
-    /// Test a debug agent and build no release, as continuous integration does
+    /// Test a debug agent, build no release and skip some slow tests, as continuous integration does
     #[arg(long, group = "scope")]
     ci: bool,
     /// Also run the tests that are marked as long, other S3 servers as `stores` does, and other kernels as `vm` does
@@ -58,6 +58,10 @@ const NEED_THE_RELEASE_AGENT: [&str; 4] = [
     "recovery::restart::restart_fails_no_reader_and_refetches_nothing",
     "recovery::resume::after_a_stop_only_what_is_missing_is_fetched",
 ];
+/// Slow tests that `--ci` skips to keep its time, as a filterset of cargo-nextest. Those of readers, updates, recovery, stores and
+/// peers stay, because they guard against wrong bytes and lost data.
+const TOO_SLOW_FOR_CI: &str = "test(/_slow$/) & not test(/^run::preload::/) \
+     & test(/^(run|order|network|helm)::|::simulat(ion|ed_cluster)::|ten_thousand_files|pip_installs/)";
 /// Parallel end-to-end tests per processor. Most of the time they wait for limited links, or for timeouts of the agent.
 const THREADS: usize = 3;
 
@@ -75,7 +79,8 @@ pub(crate) fn test(args: &Args) -> Result<()> {
         Args { ci: true, .. } => (4, "default", "debug"),
         Args { .. } => (4, "default", "release"),
     };
-    let (mut steps, mut runner) = (Steps::new(count), Runner { profile, agent, reports: String::new() });
+    let (mut steps, mut runner) =
+        (Steps::new(count), Runner { profile, agent, is_ci: args.ci, reports: String::new() });
     let outcome = match args {
         _ if is_named => named(&mut steps, &mut runner, args),
         Args { quick: true, .. } => quick(&mut steps, &mut runner),
@@ -87,14 +92,15 @@ pub(crate) fn test(args: &Args) -> Result<()> {
 }
 
 fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
+    let exclusions = runner.exclusions();
     let prepare = || {
         setup::setup()?;
         if args.all {
             setup::machines()?;
         }
-        ebpf::check().and_then(|()| if args.ci { Ok(()) } else { build::tests() })
+        ebpf::check().and_then(|()| if args.ci { Ok(()) } else { build::tests(exclusions) })
     };
-    let build_agent = if args.ci { build::tests } else { build::build };
+    let build_agent = || if args.ci { build::tests(exclusions) } else { build::build() };
     // Neither downloads nor the last crates of a build use all processors. The second build has something to do only if this
     // machine's compiler gives other eBPF programs.
     steps.run("set-up and builds", || setup::alongside(prepare, build_agent).and_then(|()| build_agent()))?;
@@ -112,7 +118,7 @@ fn full(steps: &mut Steps, runner: &mut Runner, args: &Args) -> Result<()> {
 
 fn quick(steps: &mut Steps, runner: &mut Runner) -> Result<()> {
     steps.run("set-up", setup::tests)?;
-    steps.run("debug build", build::tests)?;
+    steps.run("debug build", || build::tests(&[]))?;
     let unit = steps.run("unit tests", || runner.unit());
     steps.run("end-to-end tests", || runner.end_to_end(&[])).and(unit)
 }
@@ -136,25 +142,36 @@ struct Runner {
     profile: &'static str,
     /// Build of the agent under test.
     agent: &'static str,
+    is_ci: bool,
     /// The JUnit reports of all runs so far.
     reports: String,
 }
 
 impl Runner {
+    /// `--ci` skips the test server's own tests, which take long to compile because that package is optimised.
+    fn exclusions(&self) -> &'static [&'static str] {
+        if self.is_ci { &["--exclude=oss-server"] } else { &[] }
+    }
+
     /// Runs all but the end-to-end tests.
     fn unit(&mut self) -> Result<()> {
-        self.run(1, &["--tests", "--filterset=not binary_id(e2e::main)"])
+        self.run(1, "not binary_id(e2e::main)", &["--tests"])
     }
 
     fn end_to_end(&mut self, selection: &[&str]) -> Result<()> {
-        self.run(THREADS, &[&["--test=main"], selection].concat())
+        self.run(THREADS, "all()", &[&["--test=main"], selection].concat())
     }
 
-    fn run(&mut self, threads_per_processor: usize, selection: &[&str]) -> Result<()> {
+    fn run(&mut self, threads_per_processor: usize, filter: &str, selection: &[&str]) -> Result<()> {
         let target = cmd::root().join("target");
         let threads = threads_per_processor * thread::available_parallelism().map_or(1, NonZero::get);
         let mut command = cmd::like_cargo(setup::nextest()?, &["nextest", "run", "--profile", self.profile]);
-        command.arg(format!("--test-threads={threads}")).args(build::WORKSPACE_PACKAGES).args(selection);
+        command
+            .arg(format!("--test-threads={threads}"))
+            .args(build::WORKSPACE_PACKAGES)
+            .args(self.exclusions());
+        let skipped = if self.is_ci { TOO_SLOW_FOR_CI } else { "none()" };
+        command.arg(format!("--filterset=({filter}) & not ({skipped})")).args(selection);
         command
             .env("OSSC_AGENT", target.join(self.agent).join("ossc-agent"))
             .env("OSSC_AGENT_DEBUG", target.join("debug/ossc-agent"))

@@ -72,6 +72,10 @@ impl Content {
                     expected: format!("{error:#}"),
                     found: "bytes".to_owned(),
                 })?;
+                // Slices compare quickly also without optimisation.
+                if expected == found {
+                    return Ok(());
+                }
                 let wrong = expected.iter().zip(found).position(|(expected, found)| expected != found);
                 wrong.map(|index| offset + index as u64)
             }

@@ -1,7 +1,7 @@
 //! `cargo xtask test --changed`: selects the checks that the changed files need.
 //!
-//! Each check is a command that a developer can also type. The first one runs the tests of continuous integration with the
-//! release agent. The others are those that continuous integration omits.
+//! Each check is a command that a developer can also type. The first one runs all but the long tests with the
+//! release agent, also those that continuous integration skips. The others take longer.
 
 use std::process::Command;
 
@@ -35,7 +35,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("OSSC_TEST_CASES=200 xtask test --release run::preload", &[":preload", "ossc-agent/src/run/preload"]),
-    ("xtask vm 5.10 --test run::preload", &[":preload"]),
+    ("xtask vm 5.10 arm64 --test run::preload", &[":preload"]),
     ("xtask stores", &[":origin/src/sources/s3", ":origin/src/sources/bucket"]),
     ("xtask stores registry", &[":origin/src/sources/oci"]),
     ("xtask stores azurite", &[":origin/src/sources/azure"]),

@@ -142,7 +142,7 @@ fn few_blocks_are_asked_for_that_nobody_is_known_to_have() {
 #[test]
 fn absurdly_many_nodes_are_not_kept_count_of() {
     let now = Instant::now();
-    let mut scheduler = node("me", 1.0, roomy(), now);
+    let mut scheduler = PeerScheduler::new(roomy(), "me".parse().unwrap(), 1.0, Vec::new(), 1, now);
     let hear = |scheduler: &mut PeerScheduler, number: u32| {
         let name = format!("node-{number}");
         scheduler.on_announcement(PeerAnnouncement { haves: Vec::new(), ..announcement(&name, false) }, now)
