@@ -19,7 +19,7 @@ use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
 use super::session::RetryState;
 use super::source::Source;
-use ossc_base::{ByteRange, Nic, Object, SourceId};
+use ossc_base::{ByteRange, Nic, Object, SourceId, lock};
 use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
 
@@ -112,6 +112,14 @@ impl Client {
     /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that permission.
     pub async fn check_readable(&self, object: &Object) -> Result<(), Error> {
         self.read_start(object, object.size.min(1)).await.map(drop)
+    }
+
+    /// Whether the object is a file of a directory that its owner may execute, as a listing of this client has seen it.
+    #[must_use]
+    pub fn is_executable(&self, object: &Object) -> bool {
+        source_of(&self.sources, object).is_ok_and(
+            |it| matches!(&it.source, Source::Directory(directory) if lock(&directory.executables).contains(&object.key)),
+        )
     }
 
     /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its parent.

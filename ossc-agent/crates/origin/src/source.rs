@@ -1,5 +1,7 @@
 //! A source of objects: a server that speaks HTTP, or a directory.
 
+use std::sync::Arc;
+
 use super::error::Error;
 use super::http_source::{Ask, HttpSource};
 use super::list::choose::Selection;
@@ -11,7 +13,7 @@ use ossc_base::Object;
 #[derive(Debug)]
 pub(crate) enum Source {
     Http(Box<dyn HttpSource>),
-    Directory(Directory),
+    Directory(Arc<Directory>),
 }
 
 impl Source {

@@ -6,7 +6,6 @@
 mod access;
 mod file_reader;
 mod listing;
-mod modes;
 mod overlap;
 mod thread_pool;
 

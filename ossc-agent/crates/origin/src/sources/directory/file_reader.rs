@@ -31,7 +31,7 @@ const MIN_SPEED: f64 = 2e6;
 type Piece = (PooledBuffer, Range<usize>, Metadata);
 
 pub(crate) struct FileReader {
-    directory: Directory,
+    directory: Arc<Directory>,
     object: Object,
     /// None only while this is dropped.
     file: Option<Arc<File>>,
@@ -42,25 +42,33 @@ pub(crate) struct FileReader {
 
 impl Directory {
     pub(crate) async fn get(
-        &self,
+        self: &Arc<Self>,
         object: &Object,
         range: ByteRange,
         info: RequestInfo<'_>,
     ) -> Result<(FileReader, ObservedRequest), Error> {
-        let (directory, key, mut observed) = (self.clone(), object.key.clone(), self.0.observer.start(info));
+        let (directory, key, mut observed) = (self.clone(), object.key.clone(), self.observer.start(info));
         let open = move || {
-            let file = directory.0.access.open(&directory.root()?.path_of(&key)?)?;
+            let file = directory.access.open(&directory.path_of(&key)?)?;
             // Some file systems refuse `O_DIRECT`.
             let set_flags = |flags| fcntl(&file, FcntlArg::F_SETFL(flags));
             set_flags(OFlag::O_DIRECT).or_else(|_| set_flags(OFlag::empty()))?;
             Ok(Some(Arc::new(file)))
         };
-        let opened = self.0.pool.spawn(open).wait(self.0.timeout).await;
+        let opened = self.pool.spawn(open).wait(self.timeout).await;
         let file = opened.map_err(|error| observed.fail(self.read_error(object, error)))?;
         observed.on_connected(None, None);
         observed.on_response(200, None);
-        let (directory, object, end) = (self.clone(), object.clone(), range.end());
-        Ok((FileReader { directory, object, file, end, reading: None }, observed))
+        Ok((
+            FileReader {
+                directory: self.clone(),
+                object: object.clone(),
+                file,
+                end: range.end(),
+                reading: None,
+            },
+            observed,
+        ))
     }
 }
 
@@ -70,10 +78,10 @@ impl FileReader {
         let Self { directory, object, file, end, reading } = self;
         let job = reading.get_or_insert_with(|| {
             let (file, range) = (file.clone(), ByteRange::new(*end - remaining, *end));
-            let shared = Arc::clone(&directory.0);
+            let shared = Arc::clone(directory);
             let buffer =
                 PooledBuffer::acquire(pieces.capacity().max(shared.min_piece.load(Ordering::Relaxed)));
-            directory.0.pool.spawn(move || {
+            directory.pool.spawn(move || {
                 let deadline = Instant::now() + Duration::from_secs_f64(buffer.len() as f64 / MIN_SPEED);
                 let piece = read_piece(&*file.ok_or(io::ErrorKind::NotFound)?, range, buffer);
                 shared
@@ -82,7 +90,7 @@ impl FileReader {
                 piece
             })
         });
-        let piece = job.wait(directory.0.timeout).await;
+        let piece = job.wait(directory.timeout).await;
         *reading = None;
         let (buffer, received, about) = piece.map_err(|error| directory.read_error(object, error))?;
         let etag = directory.etag_of(&about);
@@ -101,7 +109,7 @@ impl Drop for FileReader {
     /// close(2) may wait for the share, too.
     fn drop(&mut self) {
         let file = self.file.take();
-        drop(self.directory.0.pool.spawn(move || Ok(file.map(drop))));
+        drop(self.directory.pool.spawn(move || Ok(file.map(drop))));
     }
 }
 

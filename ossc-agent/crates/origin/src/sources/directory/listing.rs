@@ -50,19 +50,16 @@ pub(super) static PROVIDER: Provider = Provider {
     is_web_api: false,
 };
 
-/// An open source of this kind. Clones share their state.
-#[derive(Debug, Clone)]
-pub(crate) struct Directory(pub(super) Arc<Shared>);
-
+/// An open source of this kind.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(crate) struct Directory {
     /// The parent of the source, and its name.
     bucket: String,
     prefix: String,
     /// The folder of the first listing, which pins the target of a link, and the snapshot of a hub's cache.
-    root: Mutex<Option<Root>>,
+    root: Mutex<Option<PathBuf>>,
     /// The keys of the files that their owner may execute.
-    pub(super) executables: Mutex<HashSet<String>>,
+    pub(crate) executables: Mutex<HashSet<String>>,
     /// Fewest bytes of the next read, by the speed of the last one.
     pub(super) min_piece: AtomicUsize,
     pub(super) pool: ThreadPool,
@@ -72,55 +69,38 @@ pub(super) struct Shared {
 }
 
 impl Directory {
-    pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> io::Result<Self> {
+    pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> io::Result<Arc<Self>> {
         let Config { bucket, prefix, access, request_timeout: timeout, .. } = config.clone();
         let pool = ThreadPool::start(&access)?;
         let (root, executables, min_piece) = Default::default();
-        Ok(Self(Arc::new(Shared {
-            bucket,
-            prefix,
-            root,
-            executables,
-            min_piece,
-            pool,
-            access,
-            timeout,
-            observer,
-        })))
+        Ok(Arc::new(Self { bucket, prefix, root, executables, min_piece, pool, access, timeout, observer }))
     }
 
     pub(crate) fn url(&self, key: &str) -> String {
-        sanitize_for_log(&format!("file://{}/{key}", self.0.bucket))
+        sanitize_for_log(&format!("file://{}/{key}", self.bucket))
     }
 
-    pub(crate) async fn list(&self, filter: &ObjectFilter) -> Result<Selection, Error> {
-        let (directory, prefix) = (self.clone(), &self.0.prefix);
-        let mut observed = self.0.observer.start(RequestInfo::control(Operation::List, prefix, 1));
-        let walk = move || directory.walk();
-        let walked = self.0.pool.spawn(walk).wait(self.0.timeout).await;
+    pub(crate) async fn list(self: &Arc<Self>, filter: &ObjectFilter) -> Result<Selection, Error> {
+        let (directory, prefix) = (self.clone(), &self.prefix);
+        let mut observed = self.observer.start(RequestInfo::control(Operation::List, prefix, 1));
+        let walked = self.pool.spawn(move || directory.walk()).wait(self.timeout).await;
         let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
         observed.on_response(200, None);
         observed.finish();
-        *lock(&self.0.root) = Some(walked.root.clone());
+        *lock(&self.root) = Some(walked.root.clone());
         walked.select(self, filter)
     }
 
-    pub(crate) async fn head(&self, object: &Object) -> Result<Object, Error> {
+    pub(crate) async fn head(self: &Arc<Self>, object: &Object) -> Result<Object, Error> {
         let (directory, key) = (self.clone(), object.key.clone());
         let stat = move || {
-            let path = directory.root()?.path_of(&key)?;
-            directory.describe(&path, key, &directory.0.access.metadata(&path)?)
+            let path = directory.path_of(&key)?;
+            directory.describe(&path, key, &directory.access.metadata(&path)?)
         };
-        let current = self.0.pool.spawn(stat).wait(self.0.timeout).await;
+        let current = self.pool.spawn(stat).wait(self.timeout).await;
         let current = current.map_err(|error| self.read_error(object, error))?;
         let is_same = is_grown_log(object, current.size);
         Ok(if is_same { object.clone() } else { Object { name: object.name.clone(), ..current } })
-    }
-
-    /// Asks the share if nothing was listed.
-    pub(super) fn root(&self) -> io::Result<Root> {
-        let listed = lock(&self.0.root).clone();
-        listed.map_or_else(|| Root::find(&self.0), Ok)
     }
 
     /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that out.
@@ -145,9 +125,9 @@ impl Directory {
         {
             return Error::Transport { target, step, source };
         }
-        let advice = match self.0.access.user {
+        let advice = match self.access.user {
             _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
-            _ if self.0.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
+            _ if self.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
             Some((user, _)) => format!(" as user {user} (the caller of sudo)"),
             None if nix::unistd::geteuid().is_root() => {
                 " as root, whom NFS refuses with root_squash (start ossc-agent as a user, with or without sudo)".to_owned()
@@ -160,22 +140,21 @@ impl Directory {
 /// Longest file with the commit of a branch.
 const MAX_REFERENCE_BYTES: u64 = 4096;
 
-/// The folder or file that has the objects, and its key.
-#[derive(Debug, Clone)]
-pub(super) struct Root {
-    path: PathBuf,
-    key: String,
-}
-
-impl Root {
+impl Directory {
+    /// The folder or file that has the objects. Asks the share if nothing was listed.
+    ///
     /// Resolves the links to a folder, which may be moved to another version during a load. The folder of a model in a hub's cache stands
     /// for the snapshot of `main`, or else for its only one.
-    fn find(Shared { bucket, prefix, access, .. }: &Shared) -> io::Result<Self> {
+    fn root(&self) -> io::Result<PathBuf> {
+        let Self { bucket, prefix, access, root, .. } = self;
+        if let Some(listed) = lock(root).clone() {
+            return Ok(listed);
+        }
         let path = PathBuf::from(format!("{bucket}/{prefix}"));
         let path = if path.is_dir() { path.canonicalize()? } else { path };
-        let (snapshots, key) = (path.join("snapshots"), prefix.clone());
-        if !(key.starts_with("models--") && snapshots.is_dir()) {
-            return Ok(Self { path, key });
+        let snapshots = path.join("snapshots");
+        if !(prefix.starts_with("models--") && snapshots.is_dir()) {
+            return Ok(path);
         }
         let commits = access
             .with(&snapshots, Path::read_dir)?
@@ -188,22 +167,22 @@ impl Root {
         let commit = of_main.or(commits.first().filter(|_| commits.len() == 1));
         let unknown =
             || io::Error::other("refs/main names none of its snapshots; name a folder below `snapshots`");
-        Ok(Self { path: snapshots.join(commit.ok_or_else(unknown)?), key })
+        Ok(snapshots.join(commit.ok_or_else(unknown)?))
     }
 
     pub(super) fn path_of(&self, key: &str) -> io::Result<PathBuf> {
-        let name = key.strip_prefix(&self.key).ok_or(io::ErrorKind::NotFound)?;
-        Ok(name.strip_prefix('/').map_or_else(|| self.path.clone(), |name| self.path.join(name)))
+        let mut path = self.root()?;
+        let name = key.strip_prefix(&self.prefix).ok_or(io::ErrorKind::NotFound)?;
+        path.extend(name.strip_prefix('/'));
+        Ok(path)
     }
-}
 
-impl Directory {
     /// The version of a file. Its time of change also moves with ln(1) and chown(1), so it counts only if a program such as tar has set the
     /// time of modification, which all versions may then have (inode(7)). Devices and inode numbers differ among nodes. Whole seconds,
     /// as on Lustre and in mounted buckets, do not tell two folders apart, so the path does.
     pub(super) fn etag_of(&self, about: &Metadata) -> ETag {
         let mut place = Crc64::new(PROVIDER.polynomial);
-        place.update(self.0.bucket.as_bytes());
+        place.update(self.bucket.as_bytes());
         let place = if about.ctime_nsec() == 0 { format!("-{:x}", place.value()) } else { String::new() };
         let changed = if about.mtime_nsec() == 0 && (place.is_empty() || about.mtime() < EARLIEST_WRITE) {
             &format!("{}.{:09}", about.ctime(), about.ctime_nsec())
@@ -223,7 +202,7 @@ impl Directory {
             fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
         let is_checked = digest.is_none() && key.ends_with(".safetensors");
-        let is_short = || match self.0.access.open(path).and_then(safetensors_bytes) {
+        let is_short = || match self.access.open(path).and_then(safetensors_bytes) {
             Ok(bytes) => bytes > about.len(),
             Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
         };
@@ -231,7 +210,7 @@ impl Directory {
             return refuse("it is shorter than its header says; start again when it is completely written");
         }
         if about.mode() & 0o100 != 0 {
-            lock(&self.0.executables).insert(key.clone());
+            lock(&self.executables).insert(key.clone());
         }
         Ok(Object {
             size: about.len(),
@@ -272,14 +251,21 @@ fn refuse<T>(reason: &str) -> io::Result<T> {
 }
 
 fn empty_object(key: String) -> Object {
-    let (name, etag, modified, source) =
-        (String::new(), ETag::new(""), SystemTime::UNIX_EPOCH, SourceId::default());
-    Object { key, name, size: 0, etag, modified, digest: None, polynomial: PROVIDER.polynomial, source }
+    Object {
+        key,
+        name: String::new(),
+        size: 0,
+        etag: ETag::new(""),
+        modified: SystemTime::UNIX_EPOCH,
+        digest: None,
+        polynomial: PROVIDER.polynomial,
+        source: SourceId::default(),
+    }
 }
 
 /// All entries of a source.
 struct Walked {
-    root: Root,
+    root: PathBuf,
     listed: Vec<ListedObject>,
     /// Why entries cannot be objects, by their keys. That of a folder ends in `/*`.
     errors: HashMap<String, io::Error>,
@@ -287,20 +273,21 @@ struct Walked {
 
 impl Directory {
     fn walk(&self) -> io::Result<Walked> {
-        let (root, access, pool) = (self.root()?, &self.0.access, &self.0.pool);
+        let Self { prefix, access, pool, .. } = self;
+        let root = self.root()?;
         let is_written = |real: PathBuf| access.written.iter().any(|written| real.starts_with(written));
         let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
-        let about = access.metadata(&root.path)?;
+        let about = access.metadata(&root)?;
         if !about.is_dir() {
-            walked.add(root.key.clone(), self.describe(&root.path, root.key.clone(), &about));
+            walked.add(prefix.clone(), self.describe(&root, prefix.clone(), &about));
             return Ok(walked);
         }
         let inode = |about: &Metadata| (about.dev(), about.ino());
         // Each folder with its key, and with the inodes on the way to it.
-        let (mut folders, mut count) = (vec![(root.path.clone(), root.key.clone(), vec![inode(&about)])], 0);
+        let (mut folders, mut count) = (vec![(root, prefix.clone(), vec![inode(&about)])], 0);
         while let Some((folder, above, inodes)) = folders.pop() {
             let entries = match access.with(&folder, Path::read_dir) {
-                Err(error) if above != root.key => {
+                Err(error) if above != *prefix => {
                     walked.add(format!("{above}/*"), Err(error));
                     continue;
                 }
@@ -367,7 +354,7 @@ impl Walked {
     }
 
     fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection, Error> {
-        let refuse = |reason| Error::Listing { target: directory.url(&self.root.key), reason };
+        let refuse = |reason| Error::Listing { target: directory.url(&directory.prefix), reason };
         let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
         let is_dangling = |ListedObject { object, .. }: &mut ListedObject| {
             self.errors.get(&object.key).is_some_and(|error| error.kind() == io::ErrorKind::NotFound)
