@@ -226,7 +226,7 @@ impl HubFiles {
         let (cache, loaded) = (&self.cache, LoadedFiles::read(&self.cache));
         self.stale = loaded.stale(missing.iter().chain(excluded));
         if missing.is_empty() {
-            return self.remove_from_snapshot(&in_order_of_removal(self.stale.iter()));
+            return self.remove_from_snapshot(self.stale.iter().collect());
         }
         stale_files::begin_update(cache, self.replaces_version(missing, excluded))?;
         loaded.add(missing.iter().chain(&self.downloaded))
@@ -275,15 +275,14 @@ impl HubFiles {
         let names: Vec<_> =
             ossc_modeldir::all_files(&snapshot).filter(|name| snapshot.join(name).exists()).collect();
         let mut shards = HashMap::<_, usize>::new();
-        names
-            .iter()
-            .filter_map(|name| series_of(name))
-            .for_each(|series| *shards.entry(series).or_default() += 1);
+        for series in names.iter().filter_map(|name| series_of(name)) {
+            *shards.entry(series).or_default() += 1;
+        }
         !names.is_empty() && shards.iter().all(|((_, count), found)| found >= count)
     }
 
     /// Names of the files in the snapshot that belong to an earlier version. ModelScope has one snapshot for all commits of a branch.
-    pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a str> {
+    pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a String> {
         let snapshot = self.snapshot_dir();
         let is_replaced = |file: &&Arc<File>| {
             let is_other = |found: fs::Metadata| {
@@ -293,19 +292,21 @@ impl HubFiles {
                 && snapshot.join(&file.object().name).metadata().is_ok_and(is_other)
         };
         let replaced = model.files().iter().filter(is_replaced).map(|file| &file.object().name);
-        in_order_of_removal(replaced.chain(&self.stale))
+        replaced.chain(&self.stale).collect()
     }
 
     /// Removes these files.
     pub fn remove_outdated(&self, model: &ModelFiles) -> Result<(), Error> {
-        self.remove_from_snapshot(&self.outdated(model))
+        self.remove_from_snapshot(self.outdated(model))
     }
 
-    /// Removes files from the snapshot, in this order.
-    fn remove_from_snapshot(&self, names: &[&str]) -> Result<(), Error> {
+    /// Removes files from the snapshot.
+    fn remove_from_snapshot(&self, mut names: Vec<&String>) -> Result<(), Error> {
         if names.is_empty() {
             return Ok(());
         }
+        // The configuration goes first and the index last, so that no engine takes the rest for a model.
+        names.sort_by_key(|name| Reverse(FileRole::of(name)));
         let snapshot = paths::snapshot(&self.cache, &self.commit);
         paths::change(&self.cache, |folder| {
             stale_files::end_update(folder)?;
@@ -318,7 +319,7 @@ impl HubFiles {
     /// Shows all files of the load, which are visible, in the cache. The incomplete ones are behind a gate, or behind the
     /// locks that this returns if the load `holds_locks`.
     pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>, Error> {
-        let is_complete = is_complete(model.files());
+        let is_complete = model.is_complete();
         self.remove_outdated(model)?;
         if !is_complete {
             if self.reference() == Reference::Move {
@@ -394,7 +395,9 @@ impl HubFiles {
     /// Keeps the version of a load whose files are all complete.
     pub fn confirm(&self, loaded: &[Arc<File>]) -> Result<(), Error> {
         self.link_whole_model(loaded);
-        reference::confirm_update(&self.cache)
+        paths::change(&self.cache, |folder| {
+            reference::conclude(folder, true).and(stale_files::end_update(folder))
+        })
     }
 
     /// Completes the snapshot of these files, whose blobs exist, and lets the revision name it.
@@ -455,12 +458,6 @@ impl HubFiles {
         );
         Ok(())
     }
-}
-
-fn in_order_of_removal<'a>(names: impl Iterator<Item = &'a String>) -> Vec<&'a str> {
-    let mut names: Vec<_> = names.map(String::as_str).collect();
-    names.sort_by_key(|name| Reverse(FileRole::of(name)));
-    names
 }
 
 fn is_complete(files: &[Arc<File>]) -> bool {

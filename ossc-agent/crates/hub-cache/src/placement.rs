@@ -300,7 +300,7 @@ pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
         };
         let records = staging.records()?;
         let is_complete = match model {
-            Some(model) => model.files().iter().all(|file| file.is_complete()),
+            Some(model) => model.is_complete(),
             None => records.iter().all(FileRecord::is_complete),
         };
         let concluded = reference::conclude(&folder, is_complete);

@@ -43,11 +43,6 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<(), Err
     })
 }
 
-/// Keeps the version of a load that has become complete.
-pub(crate) fn confirm_update(cache: &HubCache) -> Result<(), Error> {
-    change(cache, |folder| conclude(folder, true).and(super::stale_files::end_update(folder)))
-}
-
 /// Lets the branch name `earlier` again, or nothing, if its snapshot has lost files with the memory that they were in. A client that
 /// is offline would take the rest for the model.
 pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<(), Error> {

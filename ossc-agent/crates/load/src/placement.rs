@@ -82,11 +82,7 @@ impl Placement {
             }
             // A start from what the cache shows has not completed an update.
             (Destination::HubCache { .. } | Destination::CompleteCache { .. }, _) => Ok(()),
-            (Destination::Directory(_), _) => self
-                .model
-                .confirm_update()
-                .and_then(|()| self.model.forget_update_readers())
-                .map_err(Error::from),
+            (Destination::Directory(_), _) => self.model.confirm_update().map_err(Error::from),
         };
         if let Err(error) = confirmed {
             tracing::debug!(

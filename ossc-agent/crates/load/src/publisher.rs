@@ -66,7 +66,10 @@ impl Publisher {
             }
         }
         load.model.publish_all()?;
-        Ok(load.placement.hub.as_ref().map_or(Ok(()), |hub| hub.show(load.model.files()))?)
+        if let Some(hub) = &load.placement.hub {
+            hub.show(load.model.files())?;
+        }
+        Ok(())
     }
 
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>, Error> {

@@ -320,9 +320,9 @@ impl ModelDir {
         };
         for entry in fs::read_dir(fd_path(&folder)).into_iter().flatten().flatten() {
             let below = format!("{}/{}", name.as_str(), entry.file_name().to_string_lossy());
-            ObjectPath::new(&below, self.path_len())
-                .iter()
-                .for_each(|below| self.remove_empty_folders(below));
+            if let Some(below) = self.parse_name(&below) {
+                self.remove_empty_folders(&below);
+            }
         }
         self.remove_if_empty(name);
     }

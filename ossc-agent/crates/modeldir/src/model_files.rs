@@ -209,16 +209,16 @@ impl ModelFiles {
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
         // A single file is exchanged, so that its name never is missing.
         let is_exchanged = hidden.len() + pending.unlisted.len() == 1;
-        let role = |name: &ObjectPath| FileRole::of(name.as_str());
-        hidden.sort_by_cached_key(|file| role(&file.name));
+        hidden.sort_by_cached_key(|file| file.name.role());
         let (indexes, others) =
-            hidden.split_at(hidden.partition_point(|file| role(&file.name) == FileRole::Index));
+            hidden.split_at(hidden.partition_point(|file| file.name.role() == FileRole::Index));
         let replaced =
             others.iter().filter(|_| !is_exchanged).filter_map(|file| Some((&file.name, file.former()?)));
         let mut old: Vec<_> =
             replaced.chain(pending.unlisted.iter().map(|it| (&it.name, it.former))).collect();
-        old.sort_by_cached_key(|(name, _)| Reverse(role(name)));
-        let (old, old_indexes) = old.split_at(old.partition_point(|(name, _)| role(name) != FileRole::Index));
+        old.sort_by_cached_key(|(name, _)| Reverse(name.role()));
+        let (old, old_indexes) =
+            old.split_at(old.partition_point(|(name, _)| name.role() != FileRole::Index));
         for (old, new) in [(old, indexes), (old_indexes, others)] {
             old.iter().try_for_each(|(name, former)| directories.withdraw(name, *former, &mut switch))?;
             new.iter().try_for_each(|file| file.publish(&mut switch))?;

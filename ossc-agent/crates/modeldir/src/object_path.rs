@@ -10,6 +10,7 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 
 use super::error::Error;
+use super::file_role::FileRole;
 use ossc_base::text::hex;
 use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
 
@@ -61,6 +62,11 @@ impl ObjectPath {
     /// The last component.
     pub(super) fn file_name(&self) -> &str {
         self.name.rsplit_once('/').map_or(&self.name, |(_, leaf)| leaf)
+    }
+
+    /// What the file is to an engine, which decides its turn in a switch.
+    pub(super) fn role(&self) -> FileRole {
+        FileRole::of(&self.name)
     }
 
     /// Every directory above it, nearest last: `a`, `a/b` for `a/b/c`.

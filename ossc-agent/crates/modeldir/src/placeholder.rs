@@ -80,7 +80,7 @@ pub(super) fn remove_all(model: &ModelDir) {
 /// Removes the placeholders of all other names.
 pub(super) fn retain(model: &ModelDir, is_kept: impl Fn(&str) -> bool) {
     let names = all_files(model.path()).filter(|name| !is_kept(name) && is_placeholder(model.root(), name));
-    for name in names.filter_map(|name| ObjectPath::new(&name, model.path_len()).ok()) {
+    for name in names.filter_map(|name| model.parse_name(&name)) {
         if let Ok(parent) = model.parent_of(&name) {
             remove(&parent, name.file_name());
         }

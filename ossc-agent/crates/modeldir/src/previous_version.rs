@@ -131,7 +131,7 @@ fn new_files<'a>(
 
 /// Hides the files that have these roles, in this order.
 fn hide(directories: &Directories, new: &[&ReadyRecord], roles: &[FileRole]) -> Result<(), Error> {
-    let with_role = |role| new.iter().filter(move |record| FileRole::of(record.name.as_str()) == role);
+    let with_role = |role| new.iter().filter(move |record| record.name.role() == role);
     let mut files = roles.iter().copied().flat_map(with_role);
     files.try_for_each(|record| directories.hide(&record.name, record.identity.ino))
 }
@@ -150,7 +150,7 @@ fn restore(directories: &Directories) -> Result<bool, Error> {
         return Ok(false);
     }
     let show = |role| {
-        old.iter().filter(|(name, _)| FileRole::of(name.as_str()) == role).try_for_each(|(name, identity)| {
+        old.iter().filter(|(name, _)| name.role() == role).try_for_each(|(name, identity)| {
             let hash = name.hash();
             if let Some(record) = records.earlier.get(&hash).filter(|_| !records.by_hash.contains_key(&hash))
             {
@@ -268,8 +268,12 @@ impl ModelFiles {
     }
 
     /// Rules a rollback out, because each file has been complete. While a power loss could still damage one, [`Self::persist`] does that.
+    /// Also forgets the programs that have read the update.
     pub fn confirm_update(&self) -> Result<(), Error> {
-        if self.awaits_sync() { Ok(()) } else { self.directories.state.remove_ready(PREVIOUS) }
+        if !self.awaits_sync() {
+            self.directories.state.remove_ready(PREVIOUS)?;
+        }
+        self.directories.state.remove_ready(READERS)
     }
 
     /// Adds these processes to the programs that have read the update, if this load is one.
@@ -280,11 +284,6 @@ impl ModelFiles {
         let pids = living(&self.directories.model).into_iter().chain(pids.iter().copied());
         let lines = Vec::from_iter(pids.filter_map(line_of).collect::<HashSet<_>>());
         self.directories.state.write_note(READERS, lines.join("\n").as_bytes())
-    }
-
-    /// Forgets these programs, because the update is complete.
-    pub fn forget_update_readers(&self) -> Result<(), Error> {
-        self.directories.state.remove_ready(READERS)
     }
 }
 

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use super::dir::{open_for_reading, open_path};
 use super::error::Error;
-use super::file_role::FileRole;
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
 use super::recover::{FileLocation, FilePlan, InheritedFds, Validity, validate};
@@ -141,7 +140,7 @@ fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
     let replaced = start_plan.plans.iter().filter_map(|(name, _, plan)| Some((name, plan.former()?)));
     let unlisted = start_plan.unlisted.iter().map(|unlisted| (&unlisted.name, unlisted.former));
     let mut files: Vec<_> = replaced.chain(unlisted).filter(|(_, former)| !former.is_edited).collect();
-    files.sort_by_key(|(name, _)| Reverse(FileRole::of(name.as_str())));
+    files.sort_by_key(|(name, _)| Reverse(name.role()));
     files
 }
 
@@ -159,7 +158,7 @@ const INODES_PER_FILE: u64 = 2;
 const INODES_RESERVED: u64 = 1;
 
 /// Space and inodes that a load needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct SpaceNeeded {
     /// Size of a page. Data in memory occupies whole pages, and blocks of a disk are no larger.
     page_size: u64,
@@ -172,7 +171,7 @@ pub(super) struct SpaceNeeded {
 impl SpaceNeeded {
     /// Nothing yet, on a kernel with pages of this size.
     pub(super) fn new(page_size: u64) -> Self {
-        Self { page_size, bytes: 0, new_files: 0, new_directories: 0, reclaimed: 0 }
+        Self { page_size, ..Self::default() }
     }
 
     /// Adds a new file of `size` bytes.

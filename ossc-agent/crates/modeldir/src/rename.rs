@@ -196,9 +196,9 @@ impl Directories {
         }
         let is_backup = |leaf: &String| {
             let path = Path::new(name.parent()).join(leaf);
-            let beside = ObjectPath::new(&path.to_string_lossy(), self.model.path_len());
+            let beside = self.model.parse_name(&path.to_string_lossy());
             leaf.contains(EDITED)
-                && beside.is_ok_and(|beside| self.model.identity_of(&beside) == Some(identity))
+                && beside.is_some_and(|beside| self.model.identity_of(&beside) == Some(identity))
         };
         file_names(&*self.model.parent_of(name).ok()?).ok()?.into_iter().find(is_backup)
     }
@@ -259,6 +259,5 @@ impl Directories {
 fn edited_name(leaf: &str, number: u32) -> String {
     let day = Timestamp::now().strftime("%F");
     let suffix = if number == 1 { format!("{EDITED}{day}") } else { format!("{EDITED}{day}-{number}") };
-    let max_len = leaf.floor_char_boundary(NAME_MAX - suffix.len());
-    format!("{}{suffix}", leaf.get(..max_len).unwrap_or(leaf))
+    format!("{}{suffix}", &leaf[..leaf.floor_char_boundary(NAME_MAX - suffix.len())])
 }
