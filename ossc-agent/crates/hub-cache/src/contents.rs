@@ -182,7 +182,7 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
             let from = fs::read_link(fd_path(&found))
                 .ok()
                 .filter(|real| !staging.iter().any(|it| real.starts_with(it)))?;
-            file.fill_from(File::open(fd_path(&found)).ok()?).ok()?.then_some(from)
+            file.fill_from(File::open(fd_path(&found)).ok()?).then_some(from)
         };
         if let Some(from) = copy() {
             let (file, bytes) = (&file.object().name, ByteSize(object.size));

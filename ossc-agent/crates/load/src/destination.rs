@@ -17,6 +17,7 @@ use crate::error::Error;
 
 use ossc_base::error_chain;
 use ossc_config::{Config, HubCache};
+use ossc_hub_cache::HubFiles;
 pub use ossc_hub_cache::release_abandoned_cache as release_abandoned;
 use ossc_modeldir::{ModelFiles, Owner};
 use ossc_sys::file::open_beneath;
@@ -94,6 +95,11 @@ impl Destination {
         | Self::HubCache { model_dir, .. }
         | Self::CompleteCache { model_dir, .. }) = self;
         model_dir
+    }
+
+    /// The folder in which programs find the files.
+    pub(super) fn visible_dir(&self, hub: Option<&HubFiles>) -> PathBuf {
+        hub.map_or_else(|| self.model_dir().to_owned(), HubFiles::snapshot_dir)
     }
 
     /// The cache in which programs look for the model.

@@ -164,11 +164,6 @@ async fn unless_ended<T>(
     }
 }
 
-/// The directory in which programs find the files.
-fn visible_dir(destination: &Destination, hub: Option<&HubFiles>) -> PathBuf {
-    hub.map_or_else(|| destination.model_dir().to_owned(), HubFiles::snapshot_dir)
-}
-
 /// Lists the objects, and resolves the destination.
 async fn list(
     config: &Config,
@@ -239,7 +234,7 @@ async fn start(
             hub.show(&[])?;
         }
         shard_check.run(None)?;
-        let model_dir = visible_dir(destination, listing.hub.as_ref());
+        let model_dir = destination.visible_dir(listing.hub.as_ref());
         let download = Download { is_complete: true, model_dir, progress: whole, unverified };
         return Ok(Start::Complete(download, listing.objects));
     }
@@ -379,10 +374,8 @@ impl RunningDownload {
             Err(_) => End::Fallback,
         };
         let Load { model, placement, shards, .. } = self.load;
-        let (model_dir, moves_files) = (
-            visible_dir(&placement.destination, placement.hub.as_ref()),
-            placement.destination.moves_files(),
-        );
+        let (model_dir, moves_files) =
+            (placement.destination.visible_dir(placement.hub.as_ref()), placement.destination.moves_files());
         let finished = placement.finish(end, &[]);
         let is_complete = result?;
         finished?;

@@ -37,7 +37,7 @@ pub fn runtime() -> Result<Runtime, Error> {
 pub async fn lay_out(
     config: &Config,
     prepared: Prepared<'_>,
-    listing: Listing,
+    mut listing: Listing,
     start: StartOptions,
     started: Instant,
 ) -> Result<Layout, Error> {
@@ -53,10 +53,13 @@ pub async fn lay_out(
     let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
     let shards = ShardCheck::of(config, destination, &listing);
     let start = prepared.start_options(start)?;
-    let mixed = update::mixed_shards(config, destination.model_dir(), &listing);
+    if !listing.excluded.is_empty() {
+        let mixed =
+            update::compare(config, destination.model_dir(), &listing, update::Loader::Download).mixed;
+        listing.excluded.retain(|object| !mixed.contains(&object.name));
+    }
     let replaces_commit = update::replaces_commit(config, &listing);
-    let Listing { objects, mut excluded, is_recorded, hub } = listing;
-    excluded.retain(|object| !mixed.contains(&object.name));
+    let Listing { objects, excluded, is_recorded, hub } = listing;
     let keep_edited = start.keep_edited || is_recorded;
     let start = StartOptions {
         excluded,

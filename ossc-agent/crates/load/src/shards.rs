@@ -14,8 +14,7 @@ use crate::error::Error;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_config::{Config, Hub};
-use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{FileRole, ModelFiles, is_weights};
+use ossc_modeldir::{FileRole, ModelFiles, is_weights, split_folder};
 use ossc_origin::summarize_names;
 
 /// Largest index that is read. That of DeepSeek-V3 has 9 MB.
@@ -64,10 +63,7 @@ impl ShardCheck {
         }
         Self {
             url: config.urls(),
-            model_dir: listing
-                .hub
-                .as_ref()
-                .map_or_else(|| destination.model_dir().to_owned(), HubFiles::snapshot_dir),
+            model_dir: destination.visible_dir(listing.hub.as_ref()),
             only_warns: listing.hub.is_some(),
             indexes,
             names: listing
@@ -145,17 +141,12 @@ pub(super) fn is_index(object: &Object) -> bool {
     FileRole::of(&object.name) == FileRole::Index && object.size <= MAX_INDEX_BYTES
 }
 
-/// The folder of a path, with its `/`.
-pub(super) fn folder_of(name: &str) -> &str {
-    name.split_at(name.rfind('/').map_or(0, |at| at + 1)).0
-}
-
 /// The paths that an index names in its folder or below it. Empty for a JSON file of another kind.
 pub(super) fn shards_of(index: &str, bytes: &[u8]) -> Names {
     let Ok(Index { weight_map }) = serde_json::from_slice(bytes) else { return Names::new() };
     let leaves: BTreeSet<&str> = weight_map.values().map(|name| name.trim_start_matches("./")).collect();
     let valid = leaves.into_iter().filter(|leaf| ossc_base::validate_object_name(leaf).is_ok());
-    valid.map(|leaf| format!("{}{leaf}", folder_of(index))).collect()
+    valid.map(|leaf| format!("{}{leaf}", split_folder(index).0)).collect()
 }
 
 /// `None` also if the folder has the unsplit file that the index stands for, which engines prefer.
@@ -168,7 +159,8 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
     }
     let description =
         format!("{index} names shards that are absent: {}", summarize_names(&missing, missing.len()));
-    let has_weights = names.iter().any(|name| folder_of(name) == folder_of(index) && is_weights(name, 0));
+    let has_weights =
+        names.iter().any(|name| split_folder(name).0 == split_folder(index).0 && is_weights(name, 0));
     Some(Gap {
         description: escape_control(&description),
         has_other_weights: missing.len() == shards.len() && has_weights,

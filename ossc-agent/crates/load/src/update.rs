@@ -38,7 +38,7 @@ pub enum Loader {
 }
 
 /// An update, and where the loaded version is.
-struct Comparison {
+pub(super) struct Comparison {
     update: Update,
     directory: PathBuf,
     /// The paths at which this machine has the bytes of listed files.
@@ -46,7 +46,7 @@ struct Comparison {
     /// Files that patterns leave out, and that stay at an earlier version.
     outdated: Vec<String>,
     /// Such shards of which the load replaces others in their series. They have to go with those.
-    mixed: Vec<String>,
+    pub(super) mixed: Vec<String>,
 }
 
 /// Fails with [`Error::IncompleteUpdate`] if the load would cost loaded weights, and nothing shows that the source has a whole model.
@@ -153,7 +153,8 @@ pub(super) fn replaces_commit(config: &Config, listing: &Listing) -> bool {
         && listing.hub.as_ref().is_some_and(|hub| hub.replaces_version(&listing.objects, &listing.excluded))
 }
 
-fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
+/// Collects the facts about what the listing changes in `model_dir`, or in the cache of its hub.
+pub(super) fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
     let name = |object: &Object| object.name.clone();
     let mut update = Update {
         listed: listing.all_objects().filter(shards::is_uploaded).map(|it| (name(it), it.size)).collect(),
@@ -213,15 +214,6 @@ fn compare(config: &Config, model_dir: &Path, listing: &Listing, loader: Loader)
         outdated.into_iter().partition(|name| series_of(name).is_some_and(|own| series.contains(&own)));
     update.kept.retain(|name| !mixed.contains(name));
     Comparison { update, directory: model_dir.to_owned(), intact, outdated, mixed }
-}
-
-/// See [`Comparison::mixed`].
-pub(super) fn mixed_shards(config: &Config, model_dir: &Path, listing: &Listing) -> Vec<String> {
-    if listing.excluded.is_empty() {
-        Vec::new()
-    } else {
-        compare(config, model_dir, listing, Loader::Download).mixed
-    }
 }
 
 /// The complete model of an earlier load, for a program that starts although [`check`] has failed with `refusal`.

@@ -26,7 +26,7 @@ impl FileRole {
     /// The role of the file with this path.
     #[must_use]
     pub fn of(name: &str) -> Self {
-        match name.rsplit('/').next().unwrap_or(name) {
+        match split_folder(name).1 {
             leaf if leaf.contains(".index.") && leaf.ends_with(".json") => Self::Index,
             leaf if CONFIGURATIONS.contains(&leaf) => Self::Configuration,
             _ => Self::Data,
@@ -54,6 +54,11 @@ const TRAINING_STATE: [&str; 3] = ["optimizer", "rng_state", "training_args"];
 /// From this size, a file of any other format counts as weights. The largest tokenizers have half of it.
 const MIN_UNKNOWN_WEIGHT_BYTES: u64 = 64 << 20;
 
+/// The folder of a path with its last slash, and the name of the file.
+pub fn split_folder(name: &str) -> (&str, &str) {
+    name.split_at(name.rfind('/').map_or(0, |at| at + 1))
+}
+
 /// The end of a file's name behind its last dot.
 #[must_use]
 pub fn extension_of(name: &str) -> &str {
@@ -63,7 +68,7 @@ pub fn extension_of(name: &str) -> &str {
 /// Whether a file of this name and size may have weights.
 #[must_use]
 pub fn is_weights(name: &str, size: u64) -> bool {
-    let leaf = name.rsplit('/').next().unwrap_or(name);
+    let leaf = split_folder(name).1;
     (WEIGHTS.contains(&extension_of(name)) || size >= MIN_UNKNOWN_WEIGHT_BYTES)
         && !TRAINING_STATE.iter().any(|part| leaf.contains(part))
 }

@@ -56,7 +56,7 @@ pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
 pub use data_file::{CopyError, EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError};
 pub use dir::{all_files, state_dir};
 pub use error::Error;
-pub use file_role::{FileRole, extension_of, is_weights, series_of, unsharded_name};
+pub use file_role::{FileRole, extension_of, is_weights, series_of, split_folder, unsharded_name};
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use loaded::{LoadedFile, Location, compare_read_only, loaded_files};
 pub use model_dir::check_mount;

@@ -265,7 +265,7 @@ pub(super) fn open(
         model_files.require_sync();
     }
     if let Some(local) = local {
-        model_files.fill_new_files(|file| local.copy(&model_files.directories.model, file));
+        local.fill(&model_files.directories.model, &model_files.files);
     }
     Ok(model_files)
 }

@@ -147,7 +147,7 @@ pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
 }
 
 /// Whether a ready file proves that the object has the same bytes, as a copy in another bucket does.
-fn has_same_checksum(record: &ReadyRecord, object: &Object) -> bool {
+pub(super) fn has_same_checksum(record: &ReadyRecord, object: &Object) -> bool {
     record.object.polynomial == object.polynomial && record.has_digest_of(object) == Some(true)
 }
 

@@ -10,28 +10,14 @@ use std::{io, thread};
 
 use super::data_file::File;
 use super::model_dir::ModelDir;
-use super::model_files::ModelFiles;
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
-use super::recover::is_same_version;
+use super::recover::{has_same_checksum, is_same_version};
 use super::state_dir::{self, Records};
 use ossc_base::{Algorithm, ByteSize, Object};
 
 /// Files that are filled at the same time, as many as a load has fetch threads at most. A disk lets one thread at a time into a file.
 const THREADS: usize = 16;
-
-impl ModelFiles {
-    /// Calls `fill` on several threads, for each hidden file that has no byte yet.
-    pub fn fill_new_files(&self, fill: impl Fn(&File) + Sync) {
-        let new: Vec<_> = self.files.iter().filter(|file| file.is_new()).collect();
-        thread::scope(|scope| {
-            for first in 0..THREADS.min(new.len()) {
-                let own = new.iter().skip(first).step_by(THREADS);
-                scope.spawn(|| own.for_each(|file| fill(file)));
-            }
-        });
-    }
-}
 
 /// The ready file of a complete file, and its directory unless that is the model directory itself.
 type LocalFile = (ReadyRecord, Option<Arc<ModelDir>>);
@@ -61,8 +47,19 @@ impl LocalFiles {
         (!by_size.is_empty()).then_some(Self(by_size))
     }
 
+    /// Copies equal files into the hidden files that have no byte yet, on several threads.
+    pub(super) fn fill(&self, model: &ModelDir, files: &[Arc<File>]) {
+        let new: Vec<_> = files.iter().filter(|file| file.is_new()).collect();
+        thread::scope(|scope| {
+            for first in 0..THREADS.min(new.len()) {
+                let own = new.iter().skip(first).step_by(THREADS);
+                scope.spawn(|| own.for_each(|file| self.copy(model, file)));
+            }
+        });
+    }
+
     /// Copies an equal file into a new one of the directory `model`.
-    pub(super) fn copy(&self, model: &ModelDir, file: &File) {
+    fn copy(&self, model: &ModelDir, file: &File) {
         let (object, name) = (file.object(), file.name.as_str());
         for (record, other) in self.0.get(&object.size).into_iter().flatten() {
             let is_equal = match other {
@@ -99,7 +96,5 @@ fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
         .digest
         .as_ref()
         .is_some_and(|it| matches!(it.algorithm(), Algorithm::Crc32 | Algorithm::Crc32c));
-    (!is_short || record.object.etag == object.etag)
-        && record.object.polynomial == object.polynomial
-        && record.has_digest_of(object) == Some(true)
+    (!is_short || record.object.etag == object.etag) && has_same_checksum(record, object)
 }

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use ossc_modeldir::split_folder;
+
 /// Quantizations that llama.cpp prefers if none is named.
 const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q8_0"];
 /// Marks of the models for speculative decoding.
@@ -66,9 +68,4 @@ pub(super) fn without_part(name: &str) -> &str {
     let parts = name.rsplit_once("-of-").filter(|(_, count)| is_number(count));
     let first = parts.and_then(|(rest, _)| rest.rsplit_once('-')).filter(|(_, part)| is_number(part));
     first.map_or(name, |(model, _)| model)
-}
-
-/// The folder of a path with its `/`, and the name of the file.
-pub(super) fn split_folder(name: &str) -> (&str, &str) {
-    name.split_at(name.rfind('/').map_or(0, |at| at + 1))
 }

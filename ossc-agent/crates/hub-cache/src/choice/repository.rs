@@ -10,10 +10,11 @@ use std::path::PathBuf;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::gguf::{self, split_folder, without_part};
+use super::gguf::{self, without_part};
 use crate::error::Error;
 use ossc_base::{ByteSize, Object};
 use ossc_config::Weights;
+use ossc_modeldir::split_folder;
 use ossc_origin::Client;
 
 /// Largest index that is read, and largest file without weights that is loaded for a PROGRAM. The index of DeepSeek-V3 has 9 MB,

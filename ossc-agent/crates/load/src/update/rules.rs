@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::shards::{Names, find_gap, folder_of, shards_of};
-use ossc_modeldir::{FileRole, extension_of, is_weights, series_of, unsharded_name};
+use crate::shards::{Names, find_gap, shards_of};
+use ossc_modeldir::{FileRole, extension_of, is_weights, series_of, split_folder, unsharded_name};
 
 /// The beginning of the text that git has in place of a large file (the specification of Git LFS).
 const POINTER: &[u8] = b"version https://git-lfs";
@@ -155,7 +155,7 @@ impl Update {
             // Files of the same kind that were there before are further parts of the model.
             let candidates = weights.iter().filter(|(name, it)| {
                 is_whole(it)
-                    && is_same_place(folder_of(name), kind.0)
+                    && is_same_place(split_folder(name).0, kind.0)
                     && (it.has_new_index || kind_of(name) != kind || !loaded.contains(*name))
             });
             let stands_for = |(name, it): (&String, &Weights)| match extension_of(name) {
@@ -193,7 +193,8 @@ impl Update {
             if is_entry && !has_successor && self.listed.keys().any(is_sharded) {
                 return Some(format!("it has shards, but no index in place of {name}"));
             }
-            let is_described = |other: &String| other.starts_with(folder_of(name)) && loaded.contains(other);
+            let is_described =
+                |other: &String| other.starts_with(split_folder(name).0) && loaded.contains(other);
             let is_needed =
                 FileRole::of(name) == FileRole::Configuration || TOKENIZER_FILES.contains(&name.as_str());
             (is_needed && weights.keys().any(is_described))
@@ -204,7 +205,7 @@ impl Update {
 
 /// The folder and the format of a file.
 fn kind_of(name: &str) -> (&str, &str) {
-    (folder_of(name), extension_of(name))
+    (split_folder(name).0, extension_of(name))
 }
 
 /// Whether two folders are one, apart from the numbers of versions, as in `resnet/1/` and `resnet/2/`.

@@ -280,8 +280,8 @@ impl File {
     }
 
     /// Fills this file, if it is new, from one that no ready file describes. Returns whether it did.
-    pub fn fill_from(&self, source: fs::File) -> io::Result<bool> {
-        if self.is_new() { self.fill(&source, None).map(|()| true) } else { Ok(false) }
+    pub fn fill_from(&self, source: fs::File) -> bool {
+        self.is_new() && self.fill(&source, None).is_ok()
     }
 
     /// Fills this new file from a local one, which `record` may describe. The copy must have the checksum of that record, or else the
@@ -290,7 +290,7 @@ impl File {
         let (object, layout, opened) = (&self.object, self.layout, self.open()?);
         let expected = record.map(|record| object.digest_of(record.file_crc64())).or(object.digest.clone());
         let expected = expected.ok_or(io::ErrorKind::Unsupported)?;
-        let (mut target, blocks) = (&*opened, (0..layout.block_count()).map(BlockIndex));
+        let mut target = &*opened;
         let mut copy = || {
             let is_whole = !has_hole(source)?;
             source.rewind().and(target.rewind())?;
@@ -303,7 +303,7 @@ impl File {
                 return Ok(record.crcs.clone());
             }
             let pieces: Vec<_> =
-                blocks.clone().map(|it| (target, layout.range_of(it), object.polynomial)).collect();
+                layout.blocks().map(|it| (target, layout.range_of(it), object.polynomial)).collect();
             match verifier::compute(&pieces, Some(&expected), |_, _| ()) {
                 (crcs, Some(digest)) if digest == expected => crcs.into_iter().collect(),
                 _ => Err(io::Error::other("it has other bytes")),
@@ -312,7 +312,7 @@ impl File {
         // The bytes may be those of a file that is closed to the readers.
         let crcs =
             copy().or_else(|error| opened.set_len(0).and(opened.set_len(object.size)).and(Err(error)))?;
-        blocks.zip(crcs).for_each(|(block, crc)| self.commit(block, crc));
+        layout.blocks().zip(crcs).for_each(|(block, crc)| self.commit(block, crc));
         if let Some(record) = record {
             self.restore_digests(record);
             // After a failure, the fetcher finalizes the file.
