@@ -16,8 +16,8 @@ use super::recover::{has_same_checksum, is_same_version};
 use super::state_dir::{self, Records};
 use ossc_base::{Algorithm, ByteSize, Object};
 
-/// Files that are filled at the same time, as many as a load has fetch threads at most. A disk lets one thread at a time into a file.
-const THREADS: usize = 16;
+/// Files that are filled at the same time, with up to 48 processors. A disk lets one thread at a time into a file.
+const THREADS: u32 = 16;
 
 /// The ready file of a complete file, and its directory unless that is the model directory itself.
 type LocalFile = (ReadyRecord, Option<Arc<ModelDir>>);
@@ -50,9 +50,10 @@ impl LocalFiles {
     /// Copies equal files into the hidden files that have no byte yet, on several threads.
     pub(super) fn fill(&self, model: &ModelDir, files: &[Arc<File>]) {
         let new: Vec<_> = files.iter().filter(|file| file.is_new()).collect();
+        let threads = ossc_sys::processors::scaled(THREADS) as usize;
         thread::scope(|scope| {
-            for first in 0..THREADS.min(new.len()) {
-                let own = new.iter().skip(first).step_by(THREADS);
+            for first in 0..threads.min(new.len()) {
+                let own = new.iter().skip(first).step_by(threads);
                 scope.spawn(|| own.for_each(|file| self.copy(model, file)));
             }
         });
