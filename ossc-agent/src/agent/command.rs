@@ -175,7 +175,7 @@ impl<'a> LoadCommand<'a> {
             Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
         let has_exited =
             !self.is_stopped && self.ended.as_ref().is_some_and(|(status, _)| status.code().is_some());
-        has_links && has_exited || self.config.waiter.policy().client.is_online() && self.has_succeeded()
+        has_links && has_exited || self.config.hub_client().is_online() && self.has_succeeded()
     }
 
     /// Whether the program has ended by itself with status 0.
@@ -197,7 +197,7 @@ impl<'a> LoadCommand<'a> {
             has_returned_paths: !is_complete && self.has_promised_model(),
             has_joined_program: may_be_joined && has_joined_program(&config.files.model_dir),
             is_stopped: self.is_stopped,
-            expects_reader: self.has_succeeded() && !config.waiter.policy().client.is_online(),
+            expects_reader: self.has_succeeded() && !config.hub_client().is_online(),
             has_programs: false,
         };
         let (status, programs) = self.ended.as_mut()?;

@@ -59,7 +59,7 @@ impl ShownFiles {
         let (model_dir, mut tree) = (config.files.model_dir.clone(), FileTree::default());
         // The files that were found before an error are listed.
         match &config.hub_cache {
-            Some(_) if config.waiter.policy().client.is_online() => None,
+            Some(_) if config.hub_client().is_online() => None,
             Some(cache) => tree.add(&cache.folder, |name| name == HubCache::MODEL_DIR).ok(),
             None => tree.add(&model_dir, |name| name == STATE_DIR).ok(),
         };

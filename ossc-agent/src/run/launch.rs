@@ -79,7 +79,7 @@ impl Launch {
 
     /// The work of the downloader for the process `program`.
     pub(crate) fn download(self, program: u32) -> Result<Outcome, Error> {
-        if self.config.waiter.policy().client != HubClient::Locking {
+        if self.config.hub_client() != HubClient::Locking {
             let strategy = Strategy::Load(self.config.waiter);
             return Ok(self.without_agent(strategy, FIRST_ONLY)?.unwrap_or(Outcome::Complete));
         }
@@ -198,7 +198,7 @@ impl Launch {
     }
 
     fn is_load_optional(&self) -> bool {
-        self.config.waiter.policy().client != HubClient::None || self.config.command_with_url.is_some()
+        self.config.hub_client() != HubClient::None || self.config.command_with_url.is_some()
     }
 
     /// Succeeds if the program can do without the load that has failed.

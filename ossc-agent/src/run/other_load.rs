@@ -79,7 +79,7 @@ async fn provide(config: &Config, listed: &mut Listed<'_>) -> Result<(), Error> 
     let (url, model_dir) = (config.url(), config.files.model_dir.clone());
     loop {
         if is_served(config).await? {
-            if config.waiter.policy().client == HubClient::None {
+            if config.hub_client() == HubClient::None {
                 warn_if_outdated(config, list(config).await);
             }
             StartMode::announce_other_load(&url);

@@ -68,7 +68,7 @@ impl Facts {
     pub(super) fn of(config: &Config, privileges: Privileges) -> Self {
         Self {
             privileges,
-            client: config.waiter.policy().client,
+            client: config.hub_client(),
             demand: Demand::of(config),
             is_offline: config.offline,
             is_loaded_by_other_user: is_loaded_by_other_user(&config.files.model_dir),

@@ -191,10 +191,8 @@ impl ElevatedAgent {
             }
         };
         // The agent completes a hub's model after a program that has succeeded, and `run` fails if it cannot.
-        let is_agent_decisive = status.success()
-            && !is_stopped
-            && config.waiter.policy().client != HubClient::None
-            && !agent.is_finished();
+        let is_agent_decisive =
+            status.success() && !is_stopped && config.hub_client() != HubClient::None && !agent.is_finished();
         // The agent may continue for programs that remain. The write fails if it has ended already.
         if let Some(pipe) = &mut pipe {
             pipe.write_all(&[shell_status(status)]).unwrap_or_default();

@@ -144,8 +144,9 @@ fn strip_comment(value: &str) -> &str {
         let is_blank = |c: Option<char>| c.is_none_or(char::is_whitespace);
         !is_quoted && is_blank(before.chars().next_back()) && is_blank(after.chars().next())
     };
-    let parts = value.match_indices('#').filter_map(|(at, _)| Some((value.get(..at)?, value.get(at + 1..)?)));
-    parts.into_iter().find(|parts| is_comment(*parts)).map_or(value, |(before, _)| before)
+    let mut parts =
+        value.match_indices('#').filter_map(|(at, _)| Some((value.get(..at)?, value.get(at + 1..)?)));
+    parts.find(|parts| is_comment(*parts)).map_or(value, |(before, _)| before)
 }
 
 impl<const N: usize> From<[(&str, &str); N]> for Environment {

@@ -24,9 +24,9 @@ pub enum Error {
     /// The file is not JSON of the expected form.
     #[error("the configuration file {} is not valid: {problem}", path.display())]
     Invalid { path: PathBuf, problem: String },
-    /// A required setting is missing.
-    #[error("no {what}: give {flag}, set {env}, or write \"{key}\" in the configuration file")]
-    Missing { what: &'static str, flag: &'static str, env: &'static str, key: &'static str },
+    /// A setting is missing or has a wrong value.
+    #[error(transparent)]
+    Setting(#[from] SettingError),
     /// No setting names a model, and the PROGRAM names none that can be loaded.
     #[error("no model to load: {reason}; {advice}")]
     NoModel { reason: String, advice: &'static str },
@@ -47,28 +47,12 @@ pub enum Error {
         "'{text}' is not {kind}: {why}; write oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/ or hf://ORG/NAME"
     )]
     OssPath { text: String, kind: &'static str, why: &'static str },
-    /// A value that its setting does not accept.
-    #[error("{name} = '{value}': {wanted}")]
-    InvalidValue { name: &'static str, value: String, wanted: String },
     /// Sharing blocks without authentication, and without `--insecure-peers`.
     #[error(
         "everyone who can reach {listen} could read the model and send blocks: set --peers-ca, --peers-cert and \
          --peers-key (ossc-agent peers init-ca makes them), or --peers-psk-file, or accept this with --insecure-peers"
     )]
     InsecurePeers { listen: std::net::SocketAddr },
-    /// Only one half of a key pair is set.
-    #[error("{given} is set but {missing} is not; set both, or neither for anonymous access")]
-    IncompleteKeyPair { given: &'static str, missing: &'static str },
-}
-
-impl From<SettingError> for Error {
-    fn from(error: SettingError) -> Self {
-        match error {
-            SettingError::Missing { what, flag, env, key } => Self::Missing { what, flag, env, key },
-            SettingError::InvalidValue { name, value, wanted } => Self::InvalidValue { name, value, wanted },
-            SettingError::IncompleteKeyPair { given, missing } => Self::IncompleteKeyPair { given, missing },
-        }
-    }
 }
 
 impl Error {
@@ -86,6 +70,6 @@ impl Error {
         value: impl Into<String>,
         wanted: impl Into<String>,
     ) -> Self {
-        Self::InvalidValue { name, value: value.into(), wanted: wanted.into() }
+        SettingError::invalid(name, &value.into(), wanted).into()
     }
 }

@@ -190,9 +190,11 @@ impl Layers<'_> {
         let (given, unknown) = lenient::from_json::<Flags>(&all).map_err(|problem| {
             let mut is_used =
                 |key, text| take(&mut all, key).is_some_and(|value| value.as_str() == Some(text));
-            let of_variable = variables.iter().rev().filter(|(_, key, text)| is_used(key, text));
-            let of_variable =
-                of_variable.into_iter().find_map(|(name, key, text)| check_alone(name, key, text));
+            let of_variable = variables
+                .iter()
+                .rev()
+                .filter(|(_, key, text)| is_used(key, text))
+                .find_map(|(name, key, text)| check_alone(name, key, text));
             let problem = problem.to_string();
             of_variable.unwrap_or_else(|| Error::Invalid { path: self.path.to_owned(), problem })
         })?;

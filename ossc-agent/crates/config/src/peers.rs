@@ -218,7 +218,7 @@ fn security(settings: &PeerFlags) -> Result<Option<Security>, Error> {
         ((None, None, None), Some(file), false) => Ok(Some(Security::Psk(file))),
         ((None, None, None), None, true) => Ok(Some(Security::Insecure)),
         ((None, None, None), None, false) => Ok(None),
-        ((ca, cert, key), None, false) if ca.is_none() || cert.is_none() || key.is_none() => {
+        (_, None, false) => {
             fail("certificates", "--peers-ca, --peers-cert and --peers-key belong together; give all three")
         }
         _ => {

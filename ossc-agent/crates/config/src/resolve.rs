@@ -19,7 +19,7 @@ use super::{
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
-use ossc_origin::{CredentialSource, Variables as _};
+use ossc_origin::{CredentialSource, SettingError, Variables as _};
 use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
@@ -93,7 +93,7 @@ fn check_directories(config: &mut Config, flags: &Flags, env: &Environment) -> R
 /// The same error. If a setting is missing because of sudo, it says so.
 fn explain_missing(error: Error, env: &Environment) -> Error {
     match error {
-        Error::Missing { .. } | Error::NoModel { .. } if env.is_from_sudo() => {
+        Error::Setting(SettingError::Missing { .. }) | Error::NoModel { .. } if env.is_from_sudo() => {
             Error::MissingUnderSudo(Box::new(error))
         }
         error => error,
@@ -223,7 +223,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if flags.subcommand.is_run() {
         config.waiter = Waiter::Launcher(client);
     }
-    let of_run = config.waiter.policy().client;
+    let of_run = config.hub_client();
     if of_run != HubClient::None {
         retry_soon(&mut config.fetch, settings);
     }
@@ -337,12 +337,12 @@ fn directory(
 }
 
 fn required_model_dir(named: Option<PathBuf>) -> Result<PathBuf, Error> {
-    named.ok_or(Error::Missing {
+    named.ok_or(Error::Setting(SettingError::Missing {
         what: "model directory",
         flag: "--model-dir",
         env: "MODEL_DIR",
         key: "modelDir",
-    })
+    }))
 }
 
 /// The configuration file and its path, both empty if there is none.

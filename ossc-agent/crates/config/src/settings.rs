@@ -202,6 +202,11 @@ impl Config {
         self.sources.first().map(ossc_origin::Config::url).unwrap_or_default()
     }
 
+    /// The client of a hub through which the program reads the model.
+    pub fn hub_client(&self) -> crate::HubClient {
+        self.waiter.policy().client
+    }
+
     /// URLs of all sources, with a blank between them, as in `OSSC_FROM`.
     #[must_use]
     pub fn urls(&self) -> String {

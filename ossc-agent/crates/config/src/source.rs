@@ -7,7 +7,7 @@ use super::source_url::{self, SourceUrl};
 use super::{Addressing, Config, Environment, Error, Flags, hub};
 use ossc_base::Nic;
 use ossc_base::text::{escape_control, unquote};
-use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, Settings};
+use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, SettingError, Settings};
 
 /// `is_profile_flag`: the command line names the profile.
 pub(super) fn check(
@@ -18,7 +18,7 @@ pub(super) fn check(
     is_profile_flag: bool,
     warnings: &mut Vec<String>,
 ) -> Result<ossc_origin::Config, Error> {
-    let url = settings.from.first().ok_or(Error::Missing {
+    let url = settings.from.first().ok_or(SettingError::Missing {
         what: "model path",
         flag: "--from (hf://ORG/NAME, oss://BUCKET/PREFIX/) or --oss-path",
         env: "OSSC_FROM or OSS_PATH",

@@ -8,7 +8,7 @@ mod s3;
 use std::path::Path;
 
 use super::*;
-use ossc_origin::CredentialSource;
+use ossc_origin::{CredentialSource, SettingError};
 
 fn base_env() -> [(&'static str, &'static str); 3] {
     [("OSS_PATH", "oss://models/r1/"), ("OSS_ENDPOINT", "oss-cn-hangzhou.aliyuncs.com"), ("MODEL_DIR", "/m")]
@@ -165,7 +165,10 @@ fn values_are_normalized_alike_in_file_and_environment() {
 fn region_without_endpoint_is_an_error() {
     let env =
         Environment::from([("OSS_PATH", "oss://models/"), ("MODEL_DIR", "/m"), ("OSS_REGION", "cn-beijing")]);
-    assert!(matches!(resolve(&Flags::default(), &env), Err(Error::Missing { env: "OSS_ENDPOINT", .. })));
+    assert!(matches!(
+        resolve(&Flags::default(), &env),
+        Err(Error::Setting(SettingError::Missing { env: "OSS_ENDPOINT", .. }))
+    ));
 }
 
 #[test]
@@ -315,7 +318,10 @@ fn auto_credentials_follow_the_environment() {
         with(&[("OSS_ACCESS_KEY_ID", "id"), ("OSS_ACCESS_KEY_SECRET", "secret")]),
         Ok(CredentialSource::Static(..))
     ));
-    assert!(matches!(with(&[("OSS_ACCESS_KEY_ID", "id")]), Err(Error::IncompleteKeyPair { .. })));
+    assert!(matches!(
+        with(&[("OSS_ACCESS_KEY_ID", "id")]),
+        Err(Error::Setting(SettingError::IncompleteKeyPair { .. }))
+    ));
     assert!(matches!(with(&[("ALIBABA_CLOUD_ECS_METADATA", "role")]), Ok(CredentialSource::InstanceRole(_))));
     assert!(matches!(
         with(&[

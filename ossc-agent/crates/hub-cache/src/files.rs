@@ -63,7 +63,7 @@ impl HubFiles {
             Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
             Hub::ModelScope => cache.revision.clone(),
         };
-        let of_program = config.waiter.policy().client;
+        let of_program = config.hub_client();
         let snapshot = (of_program == HubClient::Locking).then(|| paths::snapshot_dir(cache, &commit));
         choice::exclude_unread(config, client, listing, snapshot).await?;
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };

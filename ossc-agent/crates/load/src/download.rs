@@ -245,7 +245,7 @@ async fn start(
     listing::add_checksums(&client, destination.model_dir(), &mut listing.objects).await?;
     let start = StartOptions { is_ungated: true, keep_edited: config.keep_edited, ..StartOptions::default() };
     let layout = super::lay_out(config, prepared, listing, start, started).await?;
-    let of_client = config.waiter.policy().client.is_online().then(|| IdleTimeouts::for_client(config));
+    let of_client = config.hub_client().is_online().then(|| IdleTimeouts::for_client(config));
     let reader_timeout = of_client.map(|timeouts| timeouts.within_file).or(config.fetch.reader_timeout);
     let settings = ossc_fetch::Config { reader_timeout, ..config.fetch.clone() };
     let fetch = FetchOptions { settings, peers: PeerUse::Optional, audit: None, is_takeover: false };

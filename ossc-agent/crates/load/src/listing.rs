@@ -176,7 +176,7 @@ pub async fn list(
     let timed_out = |_| Error::ListingTimeout { url: config.url(), seconds: timeout.as_secs() };
     let (hub, listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
     // Without ossc, an offline program reads the version that the cache has.
-    if config.waiter.policy().client == HubClient::Offline
+    if config.hub_client() == HubClient::Offline
         && hub.as_ref().is_some_and(|hub| {
             hub.replaces_version(&listing.objects, &listing.excluded) && hub.has_whole_version()
         })

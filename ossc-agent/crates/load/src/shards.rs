@@ -121,9 +121,7 @@ impl ShardCheck {
 /// Whether this load is the one that decides which version programs find.
 pub(super) fn applies(config: &Config, listing: &Listing) -> bool {
     let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
-    !(has_commits && config.waiter.policy().client.is_online())
-        && config.volume.is_none()
-        && !listing.is_recorded
+    !(has_commits && config.hub_client().is_online()) && config.volume.is_none() && !listing.is_recorded
 }
 
 /// Whether each source is a single object, so that the listing lacks the files beside it.

@@ -31,15 +31,18 @@ pub trait Variables {
     }
 }
 
-/// A setting that a source cannot work with. The crate `config` words the message.
-#[derive(Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "as in the errors of `config`")]
+/// A setting that a source cannot work with.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum SettingError {
     /// A required setting is missing.
+    #[error("no {what}: give {flag}, set {env}, or write \"{key}\" in the configuration file")]
     Missing { what: &'static str, flag: &'static str, env: &'static str, key: &'static str },
     /// A value that its setting does not accept.
+    #[error("{name} = '{value}': {wanted}")]
     InvalidValue { name: &'static str, value: String, wanted: String },
     /// Only one half of a key pair is set.
+    #[error("{given} is set but {missing} is not; set both, or neither for anonymous access")]
     IncompleteKeyPair { given: &'static str, missing: &'static str },
 }
 
@@ -49,7 +52,8 @@ impl SettingError {
         Self::Missing { what, flag: "--credentials with another source", env, key: "credentials" }
     }
 
-    pub(crate) fn invalid(name: &'static str, value: &str, wanted: impl Into<String>) -> Self {
+    /// A wrong `value` of the setting `name`, and what to write instead.
+    pub fn invalid(name: &'static str, value: &str, wanted: impl Into<String>) -> Self {
         Self::InvalidValue { name, value: value.to_owned(), wanted: wanted.into() }
     }
 }
