@@ -1,6 +1,5 @@
 //! Runs a download as the work of a process: event loop, signals and progress bar.
 
-use std::io;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -16,7 +15,7 @@ use ossc_sys::{signals, start_state};
 /// `ossc-agent download`. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`].
 pub(crate) fn download(config: &Config, target: Target) -> Result<(Outcome, Download), Error> {
     block_on(async {
-        let mut stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+        let mut stop = StopSignals::listen()?;
         let download = with_progress(config, target, &mut stop).await;
         ossc_load::Destination::of(config).close(config, None);
         let download = download?;
@@ -72,8 +71,9 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
-    pub(crate) fn listen() -> io::Result<Self> {
-        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    pub(crate) fn listen() -> Result<Self, ossc_sys::Error> {
+        let listen = |kind| signal(kind).map_err(ossc_sys::Error::context("receive signals"));
+        let (interrupt, terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
         Ok(Self { interrupt, terminate, received: None })
     }
 

@@ -281,11 +281,10 @@ fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, no
         Err(_) => return false,
     };
     let added = match recorded.add_shared(text, model, now_ms) {
-        Ok(is_new) => is_new
-            .then(|| plan_store.save(&recorded))
-            .transpose()
-            .map_err(|error| error_chain(&error).to_string()),
-        Err(error) => Err(error_chain(&error).to_string()),
+        Ok(is_new) => {
+            is_new.then(|| plan_store.save(&recorded)).transpose().map_err(|error| error_chain(&error))
+        }
+        Err(error) => Err(error_chain(&error)),
     };
     match added {
         Ok(added) => {

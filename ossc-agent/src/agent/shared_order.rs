@@ -24,7 +24,7 @@ pub(crate) async fn download(client: &ossc_origin::Client, beside_model: &[Objec
     } else {
         match tokio::time::timeout(TIMEOUT, read(client, object)).await {
             Ok(Ok(text)) => return Some(text),
-            Ok(Err(error)) => error_chain(&error).to_string(),
+            Ok(Err(error)) => error_chain(&error),
             Err(_) => format!("the source has not sent it within {TIMEOUT:?}"),
         }
     };

@@ -93,7 +93,7 @@ fn download_behind_locks(config: &Config, cache: &HubCache, program: u32) -> Res
     ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
     block_on(async {
-        let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+        let stop = StopSignals::listen()?;
         let mut downloader = Downloader { cache, locks, program, stop, is_announced };
         log_completion(&with_progress(config, Target::ModelDir, &mut downloader).await?);
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
@@ -133,8 +133,7 @@ impl DownloadObserver for Downloader<'_> {
         if self.is_announced {
             return Ok(());
         }
-        let (url, bytes) =
-            (config.url(), objects.iter().map(|object| object.size).fold(0, u64::saturating_add));
+        let (url, bytes) = (config.url(), ossc_base::total_size(&*objects));
         if objects.is_empty() && is_left_to_client {
             StartMode::Present.announce(format_args!("the hub's client has begun to download {url} itself"));
         } else if objects.is_empty() {

@@ -193,7 +193,7 @@ impl Launch {
             Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
                 self.start(Privileges::None, "another process is loading this model")
             }
-            Err(failure) => self.start(Privileges::None, &error_chain(&failure).to_string()),
+            Err(failure) => self.start(Privileges::None, &error_chain(&failure)),
         }
     }
 

@@ -46,8 +46,7 @@ pub(super) fn download_or_join(
     library: Result<Variables, String>,
 ) -> Result<Provided, Error> {
     block_on(async {
-        let listen = || StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"));
-        let (mut stop, of_download) = (listen()?, listen()?);
+        let (mut stop, of_download) = (StopSignals::listen()?, StopSignals::listen()?);
         let work = async {
             let advice = match library {
                 Ok(variables) => match preload::start(config).await {
@@ -184,7 +183,7 @@ impl DownloadObserver for Listed<'_> {
                 "the files of {url} are there; the program starts when they are compared"
             ));
         } else {
-            let bytes = objects.iter().map(|object| object.size).fold(0, u64::saturating_add);
+            let bytes = ossc_base::total_size(&*objects);
             StartMode::DownloadFirst.announce_load(
                 config,
                 bytes,

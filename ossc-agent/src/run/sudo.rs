@@ -136,7 +136,7 @@ impl ElevatedAgent {
     /// # Errors
     /// If the program cannot be started, or if the agent was killed, so that it may have missed files or read holes.
     pub(crate) fn run(self, config: &Config) -> Result<ExitStatus, Error> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = ossc_sys::wait::event_loop();
         let program =
             config.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
         let (is_killed, shown) = (Arc::new(AtomicBool::new(false)), ShownFiles::of(config));

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
-use ossc_base::{BlockIndex, Digest, FileId, lock};
+use ossc_base::{Digest, FileId, lock};
 use ossc_modeldir::{Error, File, Hasher};
 use ossc_origin::Archive;
 use ossc_sys::{privileges, process};
@@ -83,7 +83,7 @@ impl Hashers {
             let mut hasher = Hasher::new(&archive.digest, archive.size);
             for ((before, _), file) in archive.parts.iter().zip(files) {
                 hasher.update(before);
-                for block in (0..file.layout().block_count()).map(BlockIndex) {
+                for block in file.layout().blocks() {
                     if state.is_stopped.load(Ordering::Relaxed) {
                         return Ok(None);
                     }

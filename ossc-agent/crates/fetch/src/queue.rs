@@ -385,7 +385,7 @@ impl Queue {
                 (BlockState::Missing, true) => BlockState::Origin,
                 (source, true) => source,
             };
-            (0..file.layout().block_count()).map(BlockIndex).map(state_of).collect()
+            file.layout().blocks().map(state_of).collect()
         })
     }
 

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tokio::runtime::Builder;
 use tokio::task::{JoinSet, LocalSet, spawn_local};
 
 use super::connection::Connection;
@@ -46,7 +45,7 @@ impl WorkerThreads {
             Self { shared: Arc::clone(shared), handles: ThreadHandles { handles: Vec::new(), ended }.into() };
         for number in 0..threads + u32::from(!shared.connections.reserved().is_empty()) {
             let fail = |source| StartError { number, source };
-            let runtime = Builder::new_current_thread().enable_all().build().map_err(fail)?;
+            let runtime = ossc_sys::wait::event_loop().map_err(fail)?;
             let (shared, connector, alive) = (Arc::clone(shared), Arc::clone(connector), alive.clone());
             let run = move || {
                 let tasks = LocalSet::new();

@@ -20,7 +20,7 @@ const QUEUE_CAPACITY: usize = 8192;
 const BATCH_RECORDS: usize = 128;
 
 /// One request and its outcome. Never contains a header or a query of a request.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct AuditRecord {
     /// Start of the request: RFC 3339, UTC, milliseconds.
     pub time: String,
@@ -69,19 +69,10 @@ impl AuditRecord {
             time: Timestamp::try_from(SystemTime::now())
                 .map_or_else(|_| String::new(), |now| format!("{now:.3}")),
             operation,
-            peer: None,
             key: key.to_owned(),
             range: range.map(|range| format!("bytes={}-{}", range.start(), range.end().saturating_sub(1))),
-            nic: None,
-            local: None,
-            status: None,
-            request_id: None,
-            bytes: 0,
-            duration_ms: 0.0,
-            lane: None,
             attempt,
-            code: None,
-            error: None,
+            ..Self::default()
         }
     }
 
@@ -107,8 +98,8 @@ struct SerializedRecord<'a> {
     #[serde(flatten)]
     line: &'a AuditRecord,
     /// Lines before this one that were dropped, because the queue was full or the write failed.
-    #[serde(skip_serializing_if = "is_zero")]
-    lost: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost: Option<u64>,
 }
 
 /// The audit log of a run; clones share it.
@@ -166,20 +157,15 @@ impl AuditLog {
         let mut state = self.0.lock();
         state.is_closed = true;
         self.0.changed.notify_all();
-        let deadline = Instant::now() + limit;
-        while state.is_writing || !state.lines.is_empty() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                tracing::warn!(
-                    event = "audit_flush_timed_out",
-                    lines = state.lines.len(),
-                    "the audit log was not written in time; its last lines are missing"
-                );
-                return;
-            }
-            state = ignore_poison(self.0.changed.wait_timeout(state, left)).0;
-        }
-        if state.dropped > 0 {
+        let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
+        let (state, wait) = ignore_poison(self.0.changed.wait_timeout_while(state, limit, is_busy));
+        if wait.timed_out() {
+            tracing::warn!(
+                event = "audit_flush_timed_out",
+                lines = state.lines.len(),
+                "the audit log was not written in time; its last lines are missing"
+            );
+        } else if state.dropped > 0 {
             tracing::warn!(
                 event = "audit_lines_dropped",
                 lines = state.dropped,
@@ -255,7 +241,7 @@ fn to_json_lines(lines: &[AuditRecord], lost: u64) -> Vec<u8> {
     let mut text = Vec::new();
     for (nth, line) in lines.iter().enumerate() {
         let begin = text.len();
-        let lost = if nth == 0 { lost } else { 0 };
+        let lost = (nth == 0 && lost > 0).then_some(lost);
         match serde_json::to_writer(&mut text, &SerializedRecord { line, lost }) {
             Ok(()) => text.push(b'\n'),
             // Cannot happen: every key of a line is text.
@@ -270,11 +256,6 @@ fn to_json_lines(lines: &[AuditRecord], lost: u64) -> Vec<u8> {
         }
     }
     text
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 /// A request to a peer in progress. Dropping it writes its line.

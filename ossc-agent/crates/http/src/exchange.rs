@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use super::authority::Authority;
 use super::dial::{Dialer, Stream};
 use super::proxy::Proxy;
 use super::request_observer::{ObservedRequest, RequestInfo};
-use super::{AGENT, BoxFuture, with_timeout};
+use super::{AGENT, with_timeout};
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::Remote;
 
@@ -180,7 +180,10 @@ impl Exchange<'_> {
 
     /// Sends the request to another address after `delay`, and to further ones later. Ends only with a response; errors are
     /// left to the first attempt.
-    fn hedge(&self, delay: Duration) -> BoxFuture<'_, (Received, ObservedRequest)> {
+    fn hedge(
+        &self,
+        delay: Duration,
+    ) -> Pin<Box<dyn Future<Output = (Received, ObservedRequest)> + Send + '_>> {
         Box::pin(async move {
             tokio::time::sleep(delay).await;
             // The dialer itself passes over addresses that take no connection.

@@ -1,11 +1,7 @@
-//! Futures on the heap, and with a time limit.
+//! Futures with a time limit.
 
 use std::io;
-use std::pin::Pin;
 use std::time::Duration;
-
-/// A future on the heap.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The future's result, or `TimedOut` after `limit`.
 pub async fn with_timeout<T>(limit: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {

@@ -27,7 +27,7 @@ pub use self::api_client::{ApiClient, origin_of};
 pub use self::audit::{AuditLog, PeerRequest};
 pub use self::collector::export_spans;
 pub use self::dial::{Sink, Stream};
-pub use self::future::{BoxFuture, with_timeout};
+pub use self::future::with_timeout;
 pub use self::piece_buffer::PieceBuffer;
 pub use self::proxy::AGENT;
 pub use self::stream::MaybeTlsStream;

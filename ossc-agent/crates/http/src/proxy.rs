@@ -145,10 +145,7 @@ fn basic_auth(user: &str) -> Result<Secret, &'static str> {
     if name.is_empty() || name.contains(&b':') {
         return Err("the user name is empty or contains a colon");
     }
-    let mut both = Zeroizing::new(Vec::with_capacity(name.len() + password.len() + 1));
-    both.extend_from_slice(&name);
-    both.push(b':');
-    both.extend_from_slice(&password);
+    let both = Zeroizing::new([&name[..], b":", &password].concat());
     let encoded = Zeroizing::new(STANDARD.encode(&*both));
     Ok(Secret::new(&Zeroizing::new(format!("Basic {}", *encoded))))
 }

@@ -8,7 +8,7 @@ use std::fs::{self, File, Permissions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -49,7 +49,7 @@ pub(super) struct Folder {
 impl Folder {
     /// Opens a folder that exists, for reading.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let file = File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path)?;
+        let file = file::open_with_flags(path, OFlag::O_DIRECTORY)?;
         Ok(Self { file, has_user_umask: false, caller: None })
     }
 

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
@@ -123,7 +122,6 @@ pub fn path(cache: &HubCache, commit: &str, object: &Object) -> PathBuf {
 
 /// An `O_PATH` descriptor of the regular file at that path.
 pub(crate) fn locate(cache: &HubCache, commit: &str, object: &Object) -> Option<File> {
-    let found =
-        File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(path(cache, commit, object));
+    let found = ossc_sys::file::open_with_flags(&path(cache, commit, object), OFlag::O_PATH);
     found.ok().filter(|file| file.metadata().is_ok_and(|about| about.is_file()))
 }

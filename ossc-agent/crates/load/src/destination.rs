@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use nix::fcntl::{OFlag, open};
+use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::error::Error;
@@ -20,7 +20,7 @@ use ossc_config::{Config, HubCache};
 use ossc_hub_cache::HubFiles;
 pub use ossc_hub_cache::release_abandoned_cache as release_abandoned;
 use ossc_modeldir::{ModelFiles, Owner};
-use ossc_sys::file::open_beneath;
+use ossc_sys::file::{open_beneath, open_with_flags};
 
 /// Folder of the state directory with the empty model directories of caches that take no load.
 const UNUSED_MODEL_DIRS: &str = "complete-models";
@@ -169,11 +169,7 @@ impl Destination {
 fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let existing = path.ancestors().find(|above| above.exists()).unwrap_or(&path);
-    let mut folder = fs::File::from(open(
-        existing,
-        OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC,
-        Mode::empty(),
-    )?);
+    let mut folder = open_with_flags(existing, OFlag::O_DIRECTORY)?;
     for part in path.strip_prefix(existing).unwrap_or(Path::new("")) {
         let above = folder.metadata()?;
         if !ossc_hub_cache::may_write(owner.user, &above) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
@@ -26,10 +26,7 @@ const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 
 /// The event loop of a command that has no readers.
 pub fn runtime() -> Result<Runtime, Error> {
-    Ok(Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(ossc_sys::Error::context("start the event loop"))?)
+    Ok(ossc_sys::wait::event_loop().map_err(ossc_sys::Error::context("start the event loop"))?)
 }
 
 /// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the agent
@@ -52,7 +49,11 @@ pub async fn lay_out(
     // A file may take a second descriptor for its journal.
     let kept = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
     let shards = ShardCheck::of(config, destination, &listing);
-    let start = prepared.start_options(start)?;
+    let start = match destination.open()? {
+        None => start,
+        // The cache of a hub only stages its files there.
+        directory => StartOptions { directory, is_staging: true, keep_edited: true, ..start },
+    };
     if !listing.excluded.is_empty() {
         let mixed =
             update::compare(config, destination.model_dir(), &listing, update::Loader::Download).mixed;
@@ -191,7 +192,12 @@ impl Layout {
         let (pending, (sender, events)) = (PendingFiles::of(&model), unbounded_channel());
         let fetcher =
             Fetcher::start(&options.settings, Arc::clone(&model), client, peers.clone(), sender.clone())?;
-        peer_bridge::attach(peers.as_ref(), &model, &fetcher);
+        if let Some(peers) = &peers {
+            peers.set_block_provider(Arc::new(peer_bridge::PeerFetchBridge {
+                model: Arc::clone(&model),
+                fetcher: fetcher.clone(),
+            }));
+        }
         if let Some(hub) = &hub {
             hub.withdraw(&model)?;
         }

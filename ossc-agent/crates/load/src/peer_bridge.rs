@@ -21,20 +21,10 @@ pub(super) fn start(
     Ok(Some(Peers::start(peers, &buckets, Arc::clone(model), config.fetch.peer_slots(), audit)?))
 }
 
-/// Lets peers request blocks that this node must fetch first.
-pub(super) fn attach(peers: Option<&Peers>, model: &Arc<ModelFiles>, fetcher: &Fetcher) {
-    if let Some(peers) = peers {
-        peers.set_block_provider(Arc::new(PeerFetchBridge {
-            model: Arc::clone(model),
-            fetcher: fetcher.clone(),
-        }));
-    }
-}
-
 /// Fetches blocks for peers.
-struct PeerFetchBridge {
-    model: Arc<ModelFiles>,
-    fetcher: Fetcher,
+pub(super) struct PeerFetchBridge {
+    pub(super) model: Arc<ModelFiles>,
+    pub(super) fetcher: Fetcher,
 }
 
 impl BlockProvider for PeerFetchBridge {

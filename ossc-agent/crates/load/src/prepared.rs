@@ -5,7 +5,7 @@
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::listing::Listing;
-use ossc_modeldir::{Condition, StartOptions};
+use ossc_modeldir::Condition;
 
 /// A destination whose model directory has the files of earlier loads that a listing needs.
 pub struct Prepared<'a> {
@@ -35,18 +35,5 @@ impl<'a> Prepared<'a> {
             ) => false,
         };
         Ok(Self { destination, is_changed })
-    }
-
-    /// Adds what the layout needs to know about this place.
-    pub(super) fn start_options(&self, start: StartOptions) -> Result<StartOptions, Error> {
-        Ok(match self.destination {
-            Destination::Directory(_) | Destination::CompleteCache { .. } => start,
-            Destination::HubCache { .. } => StartOptions {
-                directory: self.destination.open()?,
-                is_staging: true,
-                keep_edited: true,
-                ..start
-            },
-        })
     }
 }

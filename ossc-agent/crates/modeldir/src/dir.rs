@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use nix::dir::Dir;
@@ -51,7 +51,7 @@ pub(super) fn open_for_reading(dir: &File, path: impl AsRef<Path>) -> io::Result
 /// # Errors
 /// Those of open(2); `NotFound` if no agent has used the model directory yet.
 pub fn state_dir(model_dir: &Path) -> io::Result<File> {
-    let root = File::options().read(true).custom_flags(libc::O_DIRECTORY).open(model_dir)?;
+    let root = file::open_with_flags(model_dir, OFlag::O_DIRECTORY)?;
     open_in(&root, STATE_DIR, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)
 }
 

@@ -93,9 +93,8 @@ impl ModelDir {
 
     pub(super) fn open_existing(path: &Path) -> Result<Self, Error> {
         let path = std::path::absolute(path).map_err(Error::io("resolve", path))?;
-        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let root = nix::fcntl::open(&path, flags, Mode::empty()).map_err(Error::io("open", &path))?;
-        Self::of_root(File::from(root), path)
+        let root = file::open_with_flags(&path, OFlag::O_DIRECTORY).map_err(Error::io("open", &path))?;
+        Self::of_root(root, path)
     }
 
     fn of_root(root: File, path: PathBuf) -> Result<Self, Error> {

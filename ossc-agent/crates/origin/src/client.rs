@@ -103,8 +103,7 @@ impl Client {
             };
             let Err(error) = rest.await else { break };
             bytes.clear();
-            let Some(wait) = retry.next_delay(&error, fastrand::f64()) else { return Err(error) };
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(retry.next_delay(&error, fastrand::f64()).ok_or(error)?).await;
         }
         Ok(bytes)
     }

@@ -324,6 +324,11 @@ pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string(BOOT_ID)?.trim().to_owned())
 }
 
+/// Opens a path for reading, with further flags of open(2).
+pub fn open_with_flags(path: &Path, flags: OFlag) -> io::Result<File> {
+    File::options().read(true).custom_flags(flags.bits()).open(path)
+}
+
 /// Opens the file behind a descriptor again, for reads that bypass the page cache.
 ///
 /// # Errors
@@ -331,7 +336,7 @@ pub fn boot_id() -> io::Result<String> {
 ///
 /// The reads bypass the page cache, and need an [`AlignedBuffer`].
 pub fn reopen_direct(file: BorrowedFd<'_>) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_DIRECT).open(fd_path(file))
+    open_with_flags(&fd_path(file), OFlag::O_DIRECT)
 }
 
 /// Alignment in memory, and of offsets and lengths in a file, that every disk accepts for O_DIRECT (open(2)).

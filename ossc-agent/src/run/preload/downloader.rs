@@ -46,7 +46,7 @@ impl Report {
 /// Downloads until the model is complete, or no process of `program` or of another `run` needs it.
 pub(crate) fn download(config: &Config, program: u32) -> Result<(), Error> {
     block_on(async {
-        let stop = StopSignals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
+        let stop = StopSignals::listen()?;
         let mut downloader =
             Downloader { config, program, stop, shared_order: None, serving: None, obstacle: None };
         let result = with_progress(config, Target::ModelDir, &mut downloader).await;

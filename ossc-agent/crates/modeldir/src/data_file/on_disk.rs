@@ -319,11 +319,7 @@ impl File {
     }
 
     fn write_ready_file(&self, record: &ReadyRecord, sync: bool) -> Result<(), Error> {
-        let outcome = self.directories.state.write_record(record, sync);
-        if outcome.is_err() {
-            self.record.set_dirty(true);
-        }
-        outcome
+        self.directories.state.write_record(record, sync).inspect_err(|_| _ = self.record.set_dirty(true))
     }
 
     /// The current state. Bits are loaded before checksums, because a checksum is stored before its bit.
@@ -473,7 +469,7 @@ impl File {
     /// Marks every block as ready again if no byte was freed. The journal is unused again.
     fn restore_ready(&self) {
         self.record.needs_cleanup.store(true, Ordering::Release);
-        for block in (0..self.layout.block_count()).map(BlockIndex) {
+        for block in self.layout.blocks() {
             self.blocks.ready.set(block);
         }
         self.complete.store(true, Ordering::Release);

@@ -7,7 +7,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use ossc_base::{ByteRange, lock};
 use ossc_sys::mapped_file::MappedFile;
@@ -42,7 +42,7 @@ impl ParallelWriter {
     /// To be called when this range is complete.
     pub(super) fn release(&self, range: ByteRange) {
         // The lock is not held during the call.
-        let mapping = self.lock().clone();
+        let mapping = lock(&self.mapping).clone();
         if let Some(mapping) = mapping {
             mapping.release(range);
         }
@@ -50,20 +50,16 @@ impl ParallelWriter {
 
     /// To be called when the file is complete.
     pub(super) fn unmap(&self) {
-        *self.lock() = None;
+        *lock(&self.mapping) = None;
     }
 
     /// `None` if the file cannot be mapped.
     pub(super) fn mapping(&self, file: &fs::File, size: u64) -> Option<Arc<MappedFile>> {
-        let mut mapping = self.lock();
+        let mut mapping = lock(&self.mapping);
         if mapping.is_none() {
             *mapping = MappedFile::new(file, size).ok().map(Arc::new);
         }
         mapping.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<MappedFile>>> {
-        lock(&self.mapping)
     }
 }
 
@@ -78,10 +74,10 @@ mod tests {
         let writer = ParallelWriter::default();
         let write = |bytes: &[u8], offset| writer.write_at(&file, 8192, bytes, offset).unwrap();
         write(b"first", 0);
-        assert!(writer.lock().is_none() && writer.pwrites.load(Ordering::Relaxed) == 0);
+        assert!(lock(&writer.mapping).is_none() && writer.pwrites.load(Ordering::Relaxed) == 0);
         writer.pwrites.store(MAX_PWRITES, Ordering::Relaxed);
         write(b"second", 4093);
-        assert!(writer.lock().is_some());
+        assert!(lock(&writer.mapping).is_some());
         // Another program shortens the file, so that only pwrite(2) can write there.
         file.set_len(0).unwrap();
         write(b"third", 8000);
@@ -90,6 +86,6 @@ mod tests {
         file.read_exact_at(&mut found, 7999).unwrap();
         assert_eq!(&found, b"\0third");
         writer.unmap();
-        assert!(writer.lock().is_none());
+        assert!(lock(&writer.mapping).is_none());
     }
 }

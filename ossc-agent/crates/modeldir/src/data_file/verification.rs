@@ -321,7 +321,6 @@ impl File {
     /// next start knows that without reading it again.
     pub fn compare(&self) -> Result<bool, Error> {
         let Some(expected) = self.comparison.expected() else { return Ok(true) };
-        let blocks = || (0..self.layout.block_count()).map(BlockIndex);
         let polynomial = self.object.polynomial;
         let examine = || FileStat::of(self.kept()).map_err(Error::io("examine", &self.path));
         let mut stat = examine()?;
@@ -350,7 +349,7 @@ impl File {
         }
         self.ensure_owner_mark()?;
         fchmod(self.kept(), DATA_MODE).map_err(Error::io("set the mode of", &self.path))?;
-        blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
+        self.layout.blocks().zip(&sums.block_crcs).for_each(|(block, crc64)| self.mark_ready(block, *crc64));
         self.finalize_with(None)?;
         // Last, because from now on the file is recorded, and could be hidden if it were incomplete.
         self.comparison.has_matched.store(true, Ordering::Release);

@@ -96,8 +96,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
         .iter()
         .map(|one| (has_children(&listed, &one.object.name), is_hadoop_marker(&listed, one)))
         .collect();
-    let (mut tool_files, mut excluded) = (SkippedObjects::default(), SkippedObjects::default());
-    let (mut folders, mut invalid) = (SkippedObjects::default(), SkippedObjects::default());
+    let [mut tool_files, mut excluded, mut folders, mut invalid]: [SkippedObjects; 4] = Default::default();
     let mut used = patterns.no_matches();
     let (mut chosen, mut left_out) = (Vec::with_capacity(listed.len()), Vec::new());
     for (mut one, (is_parent, is_hadoop_marker)) in listed.into_iter().zip(roles) {

@@ -46,7 +46,7 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
                 shared.checksums.record_mismatch(member.id(), found);
                 refetch_or_fail(&shared, member, archive.digest.clone(), found.clone(), is_first);
             }
-            Err(error) => fail_to_finalize(&shared, member, ossc_base::error_chain(error).to_string().into()),
+            Err(error) => fail_to_finalize(&shared, member, ossc_base::error_chain(error).into()),
         }
     }
 }

@@ -51,10 +51,11 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let named = ACCOUNT.iter().find_map(|name| settings.first_word(name));
     let account = parts.next().or(account_at(&endpoint)).or(named).or(connection.account());
     let mut is_other = |owner: Option<&str>| {
-        let other = owner.filter(|_| owner != account);
-        other
-            .inspect(|_| settings.warn(format!("keys of another storage account are not used for {bucket}")))
-            .is_some()
+        let is_other = owner.is_some() && owner != account;
+        if is_other {
+            settings.warn(format!("keys of another storage account are not used for {bucket}"));
+        }
+        is_other
     };
     if is_other(connection.account()) {
         connection.0 = "";

@@ -2,13 +2,12 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use nix::fcntl::OFlag;
 
 use crate::settings::{SettingError, Variables};
-use ossc_sys::file::current_metadata;
+use ossc_sys::file::{current_metadata, open_with_flags};
 use ossc_sys::procfs::fd_path;
 
 /// The user and group of pods. The driver does not learn those of a pod, and NFS maps root to these (exports(5), `root_squash`).
@@ -46,18 +45,18 @@ impl DirectoryAccess {
 
     /// What the server has, not what the client of this machine remembers.
     pub(super) fn metadata(&self, path: &Path) -> io::Result<fs::Metadata> {
-        self.with(path, |path| current_metadata(&open_path(path)?))
+        self.with(path, |path| current_metadata(&open_with_flags(path, OFlag::O_PATH)?))
     }
 
     /// Opens a file for reading, and does not wait for the writer of a FIFO that has replaced it.
     pub(super) fn open(&self, path: &Path) -> io::Result<File> {
-        self.with(path, |path| File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path))
+        self.with(path, |path| open_with_flags(path, OFlag::O_NONBLOCK))
     }
 
     /// Calls `action` with a path of the same file that no link can redirect any more, if the file is below a root.
     pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         let Some(roots) = &self.roots else { return action(path) };
-        let file = open_path(path)?;
+        let file = open_with_flags(path, OFlag::O_PATH)?;
         let pinned = fd_path(&file);
         let real = fs::read_link(&pinned)?;
         if !roots.iter().any(|root| real.starts_with(root)) {
@@ -65,9 +64,4 @@ impl DirectoryAccess {
         }
         action(&pinned)
     }
-}
-
-/// Opens any kind of file without an effect (open(2), `O_PATH`).
-fn open_path(path: &Path) -> io::Result<File> {
-    File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(path)
 }

@@ -29,21 +29,16 @@ fn parse_short(text: &str) -> Parsed {
     let text = text.trim_matches('/');
     refuse_other_kinds(text)?;
     let text = text.strip_prefix("models/").unwrap_or(text);
-    let (name, rest) = match text.split_once('@') {
-        // An `@` in the name of a file.
-        Some((name, _)) if name.matches('/').count() > 1 => (name, None),
-        Some((name, rest)) => (name, Some(rest)),
-        None => (text, None),
-    };
-    let (repository, path, revision) = match rest {
-        Some(rest) => {
+    // An `@` after the second slash belongs to the path.
+    let (repository, path, revision) = match text.split_once('@') {
+        Some((name, rest)) if name.matches('/').count() <= 1 => {
             // `refs/pr/1` is the one kind of revision with slashes.
             let parts = if rest.starts_with("refs/") { 3 } else { 1 };
             let end = rest.match_indices('/').nth(parts - 1).map_or(rest.len(), |(at, _)| at);
             let (revision, path) = rest.split_at(end);
             (name, path, Some(decode(revision)?))
         }
-        None => {
+        _ => {
             let end = text.match_indices('/').nth(1).map_or(text.len(), |(at, _)| at);
             let (repository, path) = text.split_at(end);
             (repository, path, None)

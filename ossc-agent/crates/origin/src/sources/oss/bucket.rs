@@ -195,7 +195,7 @@ async fn discover_region(session: &Session) -> bool {
         }
         // The listing fails for the same reason and reports it.
         Err(error) if error.service().is_none() => return false,
-        Err(error) => error_chain(&error).to_string(),
+        Err(error) => error_chain(&error),
     };
     tracing::warn!(
         event = "region_unknown",
